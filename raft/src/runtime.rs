@@ -321,7 +321,7 @@ impl AsyncRuntime for Runtime {
     #[cfg(not(madsim))]
     type ThreadLocalRng = <Inner as AsyncRuntime>::ThreadLocalRng;
     #[cfg(madsim)]
-    type ThreadLocalRng = rand_next::rngs::SmallRng;
+    type ThreadLocalRng = rand::rngs::SmallRng;
 
     #[track_caller]
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
@@ -359,7 +359,7 @@ impl AsyncRuntime for Runtime {
         }
         #[cfg(madsim)]
         {
-            rand_next::SeedableRng::seed_from_u64(madsim::rand::random::<u64>())
+            rand::SeedableRng::seed_from_u64(madsim::rand::random::<u64>())
         }
     }
 

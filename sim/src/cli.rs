@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use crate::batches::{self, BatchOptions};
 use crate::mutants::{MutantSpec, ROWS};
@@ -38,7 +40,7 @@ struct Options {
     trace: bool,
     /// Print the log of the members to standard error, with a filter as in RUST_LOG (info, quorate_raft=debug)
     #[arg(long, value_name = "FILTER")]
-    log: Option<String>,
+    log: Option<Targets>,
     /// Run each seed twice and compare the events
     #[arg(long)]
     twice: bool,
@@ -74,8 +76,8 @@ fn mutant(name: &str) -> Result<&'static MutantSpec, String> {
 pub fn main() -> ExitCode {
     let options = Options::parse();
     if let Some(filter) = &options.log {
-        let lines = tracing_subscriber::fmt().with_env_filter(filter.as_str()).with_timer(SimTime);
-        lines.with_writer(std::io::stderr).with_ansi(false).init();
+        let lines = tracing_subscriber::fmt::layer().with_timer(SimTime).with_writer(std::io::stderr).with_ansi(false);
+        tracing_subscriber::registry().with(lines).with(filter.clone()).init();
     }
     let fresh =
         || SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_micros() as u64 % 1_000_000_000);

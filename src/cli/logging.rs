@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::Context;
 use tokio::signal::unix::{SignalKind, signal};
 
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
+use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 use crate::config::{Id, LogFormat, LogLevel, Settings};
 
@@ -112,7 +113,7 @@ fn reopen_on_hangup(file: Option<LogFile>) -> anyhow::Result<()> {
 
 /// Dependencies log at a higher minimum severity: operators want one line per event, and openraft logs every attempt. This
 /// process reports its failures itself, and an orderly stop is none.
-fn directives(level: LogLevel) -> anyhow::Result<EnvFilter> {
+fn directives(level: LogLevel) -> anyhow::Result<Targets> {
     let base = match level {
         LogLevel::Debug => "trace,openraft=info,sled=info,hyper=info,mio=info",
         LogLevel::Verbose => "debug,openraft=warn,sled=warn,hyper=info,mio=info",
@@ -121,7 +122,7 @@ fn directives(level: LogLevel) -> anyhow::Result<EnvFilter> {
         LogLevel::Nothing => "off",
     };
     match std::env::var(VARIABLE) {
-        Ok(more) if !more.is_empty() => Ok(EnvFilter::try_new(format!("{base},{more}"))?),
-        _ => Ok(EnvFilter::try_new(base)?),
+        Ok(more) if !more.is_empty() => format!("{base},{more}").parse().context(VARIABLE),
+        _ => Ok(base.parse()?),
     }
 }

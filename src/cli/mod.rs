@@ -25,12 +25,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::config::Settings;
 use crate::errors::with_causes;
-use crate::node::Start;
-
-/// Resolves when the parent process has ended, or never if that was not requested.
-pub type ParentExit = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A Raft-replicated, strongly consistent, Redis-compatible store.
 #[derive(Debug, Parser)]
@@ -80,8 +75,8 @@ impl Target {
     }
 }
 
-/// Runs the command line. `run` is the server; it returns when the member has stopped.
-pub fn main(run: impl FnOnce(Settings, Start, ParentExit) -> anyhow::Result<()>) -> ExitCode {
+/// Runs the command line.
+pub fn main() -> ExitCode {
     let command = Cli::parse().command;
     // Whatever the umask of the user: data, logs, backups and configuration can contain secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -90,7 +85,7 @@ pub fn main(run: impl FnOnce(Settings, Start, ParentExit) -> anyhow::Result<()>)
         sigpipe::reset();
     }
     match command {
-        Command::Serve(serve) => report(serve.run(run)),
+        Command::Serve(serve) => report(serve.run()),
         Command::Dev(dev) => report(dev.run()),
         Command::Status(status) => status.run().unwrap_or_else(|problem| answer(&status.target, Err(problem))),
         Command::Member(member) => answer(&member.target, member.run()),

@@ -8,7 +8,7 @@ use clap::{ArgGroup, Args};
 use rustix::fs::{Access, access};
 
 use super::flags::SettingFlags;
-use super::{ParentExit, logging, parent};
+use super::{logging, parent};
 use crate::config::Settings;
 use crate::node::Start;
 
@@ -61,7 +61,7 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self, run: impl FnOnce(Settings, Start, ParentExit) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         let (settings, problems) = Settings::load_all(self.config.as_deref(), &self.settings.0);
         let mut problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         if self.check_config {
@@ -91,7 +91,7 @@ impl Serve {
         for name in settings.without_effect() {
             tracing::warn!(setting = name, "ignoring a Redis setting that has no effect in Quorate");
         }
-        let parent_exit: ParentExit =
+        let parent_exit: quorate_raft::BoxFuture<()> =
             if self.exit_with_parent { Box::pin(parent::gone()?) } else { Box::pin(std::future::pending()) };
         let start = match self.rebuild {
             _ if self.bootstrap => Start::Bootstrap,
@@ -100,7 +100,7 @@ impl Serve {
             true => Start::Rebuild(self.join),
             false => Start::Join(self.join),
         };
-        run(settings, start, parent_exit)
+        crate::node::run(settings, start, parent_exit)
     }
 }
 

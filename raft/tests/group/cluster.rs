@@ -300,6 +300,7 @@ impl Cluster {
 
 /// `RUST_LOG=info cargo test` shows the log of the nodes.
 pub fn init_log() {
-    let filter = tracing_subscriber::EnvFilter::from_default_env();
-    let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
+    use tracing_subscriber::{filter::Targets, fmt, prelude::*};
+    let filter: Targets = std::env::var("RUST_LOG").as_deref().unwrap_or("error").parse().expect("a valid RUST_LOG");
+    let _ = tracing_subscriber::registry().with(fmt::layer().with_test_writer()).with(filter).try_init();
 }
