@@ -1,13 +1,13 @@
 //! A large sorted set: its members with their scores in a hash trie, and the order of the members in a sequence.
 //!
 //! Only the trie is stored and compared between members of the group. The order follows from it: a restore sorts the members
-//! again. Both refer to the same allocations, so the order takes some ten bytes for each member.
+//! again. Both refer to the same allocations, so the order takes some twenty bytes for each member.
 
 use std::ops::Range;
 
 use triomphe::ThinArc;
 
-use super::score::{self, Entry, ascending, place};
+use super::score::{self, Entry, place};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::wire::Reader;
@@ -65,9 +65,27 @@ impl Element for Member {
     }
 }
 
+/// A reference to a member, with its score. Searches read the member, which costs a cache miss, only if scores are equal.
+#[derive(Clone)]
+pub(super) struct Ref {
+    /// See [`score::ascending`].
+    score: u64,
+    member: Member,
+}
+
+impl Ref {
+    fn new(member: &Member) -> Self {
+        Self { score: member.place().0, member: member.clone() }
+    }
+
+    pub(super) fn entry(&self) -> Entry<'_> {
+        self.member.entry()
+    }
+}
+
 /// References to members, in order.
 #[derive(Clone, Default)]
-pub(super) struct Refs(Vec<Member>);
+pub(super) struct Refs(Vec<Ref>);
 
 /// Maximum number of members in a page.
 const PAGE_MEMBERS: usize = 64;
@@ -77,8 +95,8 @@ const REF_WEIGHT: usize = sequence::PAGE_WEIGHT / PAGE_MEMBERS;
 const STEP: usize = 8;
 
 impl Page for Refs {
-    type Element<'a> = &'a Member;
-    type Iter<'a> = std::slice::Iter<'a, Member>;
+    type Element<'a> = &'a Ref;
+    type Iter<'a> = std::slice::Iter<'a, Ref>;
 
     fn len(&self) -> usize {
         self.0.len()
@@ -88,7 +106,7 @@ impl Page for Refs {
         self.0.len() * REF_WEIGHT
     }
 
-    fn weight_of(_element: &Member) -> usize {
+    fn weight_of(_element: &Ref) -> usize {
         REF_WEIGHT
     }
 
@@ -96,7 +114,7 @@ impl Page for Refs {
         self.0.iter()
     }
 
-    fn insert(&mut self, at: usize, element: &Member) {
+    fn insert(&mut self, at: usize, element: &Ref) {
         if self.0.len() == self.0.capacity() {
             self.0.reserve_exact(STEP);
         }
@@ -119,10 +137,10 @@ impl Page for Refs {
     }
 
     fn first_key(&self) -> u64 {
-        self.0.first().map_or(0, |first| first.place().0)
+        self.0.first().map_or(0, |first| first.score)
     }
 
-    fn partition_point(&self, before: impl Fn(&Member) -> bool) -> usize {
+    fn partition_point(&self, before: impl Fn(&Ref) -> bool) -> usize {
         self.0.partition_point(before)
     }
 }
@@ -153,12 +171,12 @@ impl Table {
     }
 
     fn sort(&mut self) {
-        // With the scores beside the references, the comparison hardly ever reads a member.
-        let members = self.members.trie().iter().map(|(_, member)| (ascending(member.entry().1), member));
-        let mut all: Vec<(u64, &Member)> = members.collect();
-        all.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.key().cmp(other.1.key())));
+        let mut all: Vec<Ref> = self.members.trie().iter().map(|(_, member)| Ref::new(member)).collect();
+        all.sort_unstable_by(|one, other| {
+            one.score.cmp(&other.score).then_with(|| one.member.key().cmp(other.member.key()))
+        });
         self.order = Sequence::new(0);
-        self.order.extend(all.into_iter().map(|(_, member)| member));
+        self.order.extend(&all);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -185,7 +203,10 @@ impl Table {
 
     /// Returns the number of entries before a place in the order, with the one there if `including`.
     pub(super) fn position(&self, at: (u64, &[u8]), including: bool) -> usize {
-        self.order.partition_point(at.0, |member| member.place() < at || including && member.place() == at)
+        self.order.partition_point(at.0, |other| {
+            let order = other.score.cmp(&at.0).then_with(|| other.member.key().cmp(at.1));
+            order.is_lt() || including && order.is_eq()
+        })
     }
 
     /// Sets the score of a member. Returns the previous one.
@@ -195,7 +216,7 @@ impl Table {
         if let Some(old) = &old {
             self.unlink(old);
         }
-        self.order.insert(self.position(new.place(), false), &new);
+        self.order.insert(self.position(new.place(), false), &Ref::new(&new));
         old.map(|old| old.entry().1)
     }
 
@@ -214,7 +235,7 @@ impl Table {
     /// Removes the members at these positions, and returns what is to be freed.
     pub(super) fn remove_range(&mut self, positions: Range<usize>) -> Box<dyn FreeInSteps> {
         let removed = self.order.remove_range(positions);
-        for member in removed.iter() {
+        for Ref { member, .. } in removed.iter() {
             self.members.trie_mut().remove(self.hasher.hash(member.key()), member.key());
         }
         removed.into_content()

@@ -6,7 +6,7 @@ use std::ops::{Bound, Deref, Range, RangeBounds};
 
 use super::packed::{self, Packed, PackedRef};
 use super::score::{Entry, ascending, place};
-use super::table::{Member, Refs, Table};
+use super::table::{Ref, Refs, Table};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::settings::Setting;
@@ -358,7 +358,7 @@ impl<'a> ZSetRef<'a> {
     /// Estimated memory.
     pub fn memory_bytes(self) -> usize {
         /// Head of a member, its places in the trie and in the order, and unused space.
-        const MEMBER: usize = 52;
+        const MEMBER: usize = 61;
         match self.0 {
             ReprRef::Packed(packed) => packed.bytes().len(),
             ReprRef::Table(table) => {
@@ -388,7 +388,7 @@ impl<'a> Iterator for Entries<'a> {
         match &mut self.0 {
             Source::Packed(entries) => entries.next(),
             Source::Listed(entries) => entries.next(),
-            Source::Table(members) => members.next().map(Member::entry),
+            Source::Table(members) => members.next().map(Ref::entry),
         }
     }
 
@@ -396,7 +396,7 @@ impl<'a> Iterator for Entries<'a> {
         match &mut self.0 {
             Source::Packed(entries) => entries.nth(n),
             Source::Listed(entries) => entries.nth(n),
-            Source::Table(members) => members.nth(n).map(Member::entry),
+            Source::Table(members) => members.nth(n).map(Ref::entry),
         }
     }
 
@@ -417,7 +417,7 @@ impl<'a> DoubleEndedIterator for Entries<'a> {
         match &mut self.0 {
             Source::Packed(_) => unreachable!("listed above"),
             Source::Listed(entries) => entries.next_back(),
-            Source::Table(members) => members.next_back().map(Member::entry),
+            Source::Table(members) => members.next_back().map(Ref::entry),
         }
     }
 }
