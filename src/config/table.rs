@@ -172,7 +172,7 @@ settings! {
 
     ["Process"]
     IoThreads "io-threads", Kind::Int(0, 128), "0", FIXED,
-        "Number of threads that serve clients and peers; 0: one for each core";
+        "Number of threads that serve clients and peers; 0: the number of cores minus one";
     ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", NONE, "Maximum seconds for a clean shutdown";
 
     ["Value encodings"]

@@ -509,10 +509,10 @@ impl Settings {
         text.split_ascii_whitespace().filter_map(|word| word.parse().ok()).collect()
     }
 
-    /// `io-threads`, or the number of cores.
+    /// `io-threads`, or one thread per core except the core that consensus needs.
     pub fn io_threads(&self) -> usize {
         match self.size(Id::IoThreads) {
-            0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+            0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1)),
             threads => threads,
         }
     }
