@@ -95,7 +95,12 @@ fn refusal(user: Option<&User>, call: &Call<'_>) -> Option<CmdError> {
 /// entry, on keys by those that [`spec::keys_of`] finds in the request.
 pub fn denial(user: &User, call: &Call<'_>) -> Option<String> {
     let (name, command) = (user.name(), &call.entry.full_name);
-    let may = call.entry.has(flag::NO_AUTH) || user.may_run(command);
+    // Every member runs a script, and the log does not name its user. So that user must be allowed to make any call.
+    let may = if call.entry.runs_script {
+        user.is_unrestricted()
+    } else {
+        call.entry.has(flag::NO_AUTH) || user.may_run(command)
+    };
     (!may).then(|| format!("User {name} has no permissions to run the '{command}' command"))
 }
 
@@ -207,6 +212,16 @@ mod tests {
         let calls = resolve(&requests);
         assert_eq!(error(None, &calls).as_deref(), Some("NOAUTH Authentication required."));
         assert!(error(None, &calls[1..]).is_none());
+    }
+
+    #[test]
+    fn a_script_cannot_bypass_the_rules_of_its_user() {
+        let user = User::new("eve");
+        user.set_rules(Rules { denied_commands: ["get".to_owned()].into() });
+        let requests = requests(&["eval s 0", "evalsha_ro s 0", "fcall f 0"]);
+        for call in resolve(&requests) {
+            assert!(error(Some(&user), &[call]).unwrap().starts_with("NOPERM"));
+        }
     }
 
     #[test]
