@@ -15,7 +15,7 @@ use crate::entry::{self, Watch};
 use crate::item::Item;
 use crate::panics;
 use crate::portable::Portable;
-use crate::scripts::{self, End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
+use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script};
 use crate::state::db::Place;
 use crate::state::view::View;
@@ -281,7 +281,7 @@ impl ReadRun {
         let first = self.answered == 0 || self.whole;
         let must = self.must();
         let bytes = if first { self.budget.first_bytes } else { self.budget.bytes };
-        let (limit, left) = (scripts::limit(view), self.budget.steps.saturating_sub(self.steps) / STEPS_PER_UNIT);
+        let (limit, left) = (view.script_work_limit(), self.budget.steps.saturating_sub(self.steps) / STEPS_PER_UNIT);
         let units = if must { limit } else { limit.min(left) };
         if !must && (units == 0 || out.written() - self.begin >= bytes) {
             return false;

@@ -10,7 +10,6 @@ use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
-use crate::base::settings::Setting;
 use crate::commands;
 use crate::effects::ScriptCalls;
 use crate::spec::{Command, Handler, Script, ScriptCode, flag, resolve};
@@ -19,7 +18,6 @@ use crate::state::view::View;
 
 /// A unit of the interpreter's budget is about a microsecond: this many steps of [`crate::work`].
 pub(crate) const STEPS_PER_UNIT: u64 = 10;
-const UNITS_PER_MS: u64 = 1000;
 
 /// EVALSHA of a script that is not cached.
 pub(crate) const NO_SCRIPT: CmdError = CmdError::fixed("NOSCRIPT No matching script. Please use EVAL.");
@@ -53,11 +51,6 @@ impl From<End> for CmdError {
             End::Writes => "ERR the script was stopped and changed nothing: it writes",
         })
     }
-}
-
-/// The maximum work of a script, in units of the interpreter's budget.
-pub(crate) fn limit(view: &View) -> u64 {
-    (view.settings.limit(Setting::ScriptWorkLimit) as u64).saturating_mul(UNITS_PER_MS)
 }
 
 /// Finds a function, and loads its library.

@@ -118,11 +118,13 @@ impl KeyspaceState {
                     return Ok(work);
                 }
                 let Some(db) = commands.next_command(&mut args)? else { break };
-                if let Some(key) = args.get(1) {
+                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+                let is_script = matches!(command.handler, Handler::Script(_));
+                // The keys of a script follow its name and their number.
+                if let Some(key) = args.get(if is_script { 3 } else { 1 }) {
                     ahead.add(db, key);
                 }
-                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
-                if let Handler::Script(_) = command.handler {
+                if is_script {
                     (grows, work.runs_script) = (true, true);
                     continue;
                 }

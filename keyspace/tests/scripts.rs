@@ -175,6 +175,27 @@ fn the_scripts_of_a_unit_share_the_limit() {
 }
 
 #[test]
+fn failed_scripts_and_libraries_count_towards_the_limit() {
+    let slow = "for i = 1, 2e6 do end";
+    let library = |code: &str| format!("FUNCTION LOAD REPLACE \"#!lua name=l\\n{code}\"");
+    let register = "redis.register_function('f', function() end)";
+    for first in [
+        "EVAL \"redis.call('setrange', 'k', 2e6, 'x')\" 0".to_owned(),
+        library(&format!("{slow} {register}")),
+        // The library is cached now, which must not change the result.
+        library(&format!("{slow} {register}")),
+        library(slow),
+    ] {
+        let mut member = newest();
+        member.set("script-work-limit", 2);
+        member.set("write-memory-limit", 1 << 20);
+        let reply = member.transaction(&[], &[&first, "EVAL \"return 1\" 0", &library(register)]);
+        assert_eq!(reply.matches("(script-work-limit)").count(), 2, "{first}: {reply}");
+        member.expect(&library(register), "$1\r\nl\r\n");
+    }
+}
+
+#[test]
 fn scripts_in_use_stay_cached() {
     let mut member = newest();
     member.eval("return 'used'", "0");

@@ -61,22 +61,31 @@ struct Functions {
     name: Vec<u8>,
     /// In the order in which the library registers them.
     functions: Vec<Function>,
+    work: u64,
 }
 
 impl Library {
     /// Loads a library: its source starts with `#!lua name=…` and registers functions.
     ///
     /// # Errors
-    /// The reply for a library that does not load within `budget`.
-    pub fn load(source: &[u8], budget: u64) -> Result<Library, Error> {
-        let (start, name) = shebang::of_library(source).map_err(|message| Error::new(&message))?;
+    /// The reply for a library that does not load within `budget`, and the work of the attempt.
+    pub fn load(source: &[u8], budget: u64) -> Result<Library, (Error, u64)> {
+        let (start, name) = shebang::of_library(source).map_err(|message| (Error::new(&message), 0))?;
         let budget = i64::try_from(budget.saturating_mul(1000)).unwrap_or(i64::MAX);
-        let functions = with_interpreter(|interpreter| interpreter.load(Code::Library(&source[start..]), budget))
-            .map_err(|message| Error::new(&message))?;
+        let (functions, left) = with_interpreter(|interpreter| {
+            (interpreter.load(Code::Library(&source[start..]), budget), interpreter.budget_left())
+        });
+        let work = (budget - left).cast_unsigned().div_ceil(1000);
+        let functions = functions.map_err(|message| (Error::new(&message), work))?;
         if functions.is_empty() {
-            return Err(Error::new(b"No functions registered"));
+            return Err((Error::new(b"No functions registered"), work));
         }
-        Ok(Library(Arc::new(Functions { source: source.into(), start, name, functions })))
+        Ok(Library(Arc::new(Functions { source: source.into(), start, name, functions, work })))
+    }
+
+    /// The work of loading it, in units of [`Call::budget`]. It is the same on every machine.
+    pub fn work(&self) -> u64 {
+        self.0.work
     }
 
     /// The source, as it was loaded.
@@ -142,7 +151,7 @@ mod tests {
     }
 
     fn error(source: &str) -> String {
-        String::from_utf8(Library::load(source.as_bytes(), 100_000).unwrap_err().0).unwrap()
+        String::from_utf8(Library::load(source.as_bytes(), 100_000).unwrap_err().0.0).unwrap()
     }
 
     /// Replies of Redis 7.2.

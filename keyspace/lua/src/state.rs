@@ -227,6 +227,11 @@ impl Interpreter {
         Ok(context.functions.unwrap_or_default())
     }
 
+    /// The nanoseconds that the last load has left of its budget.
+    pub fn budget_left(&mut self) -> i64 {
+        self.header().left.max(0)
+    }
+
     /// The place of this code's image.
     fn find(&self, code: Code) -> Option<usize> {
         self.compiled.iter().rposition(|(source, is_library, _)| (&**source, *is_library) == code.parts())

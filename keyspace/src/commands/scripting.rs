@@ -118,7 +118,7 @@ fn function_load(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) 
     if let Some(unknown) = options.iter().find(|option| !is(option, "replace")) {
         return Err(CmdError::new(format!("ERR Unknown option given: {}", CmdError::shown(unknown))));
     }
-    let library = programs::library(source)?;
+    let library = cx.load_library(source)?;
     if options.is_empty() && cx.has_library(library.name()) {
         let name = CmdError::shown(library.name());
         return Err(CmdError::new(format!("ERR Library '{name}' already exists")));
@@ -152,7 +152,7 @@ fn function_restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
             return Err(CmdError::fixed("ERR given type is not a function"));
         }
         let source = payload.string().ok_or(CmdError::fixed("ERR failed loading the given functions payload"))?;
-        libraries.push(programs::library(&source)?);
+        libraries.push(cx.load_library(&source)?);
     }
     install(cx, &libraries, policy)?;
     out.ok();

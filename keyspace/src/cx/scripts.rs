@@ -6,7 +6,11 @@ use quorate_lua::{Library, Program};
 
 use super::{ReadCx, WriteCx};
 use crate::base::error::CmdError;
+use crate::state::programs;
 use crate::state::scripts::Kept;
+
+const NO_WORK_LEFT: CmdError =
+    CmdError::fixed("ERR no library was loaded: the request exceeds the work limit (script-work-limit)");
 
 impl WriteCx<'_> {
     /// Adds a script to the cache, which keeps it until it is flushed.
@@ -17,6 +21,16 @@ impl WriteCx<'_> {
     /// Removes all scripts from the cache.
     pub(crate) fn flush_scripts(&mut self) {
         self.state.flush_scripts();
+    }
+
+    /// Runs the top level of a library without adding it. The work counts towards the unit's `script-work-limit`.
+    pub(crate) fn load_library(&mut self, source: &[u8]) -> Result<Library, CmdError> {
+        if self.state.unit_script_work >= self.state.view.script_work_limit() {
+            return Err(NO_WORK_LEFT);
+        }
+        let (library, work) = programs::library_and_work(source);
+        self.state.unit_script_work += work;
+        library
     }
 
     /// Whether there is a library of this name.

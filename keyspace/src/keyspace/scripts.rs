@@ -8,7 +8,7 @@ use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::reply::{self, ReplyBuf};
 use crate::effects::ScriptCalls;
-use crate::scripts::{self, End, Invocation, Runner};
+use crate::scripts::{End, Invocation, Runner};
 use crate::spec::{Command, Handler, Script};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::programs;
@@ -17,8 +17,9 @@ use crate::state::view::View;
 
 /// Work after which a script is stopped, to show readers the state before it, and then run again. About a millisecond.
 const LONG: u64 = 1000;
-/// The same for the scripts of an entry together, none of which runs again.
-const LONG_TOGETHER: u64 = 5 * LONG;
+/// The same for the scripts of an entry together, none of which runs again. It exceeds a typical batch of short scripts,
+/// because every write after the view copies the path to its key.
+const LONG_TOGETHER: u64 = 15 * LONG;
 
 impl KeyspaceState {
     /// Adds a script to the cache, if it compiles.
@@ -45,7 +46,7 @@ impl KeyspaceState {
         self.view.script_us = (self.view.now_ms.saturating_mul(1000)).max(self.view.script_us + 1);
         let seed = self.rng.next_u64();
         // The scripts of a transaction or a pipeline share the limit: nothing else can run before the last one ends.
-        let limit = scripts::limit(&self.view).saturating_sub(self.unit_script_work);
+        let limit = self.view.script_work_limit().saturating_sub(self.unit_script_work);
         if self.script_work > LONG_TOGETHER {
             self.show_state();
         }
@@ -59,7 +60,8 @@ impl KeyspaceState {
             (ended, calls) = self.attempt_script(&invocation, db, seed, limit, out, &mut reply);
         }
         self.effects.script(calls);
-        let work = if ended == Err(End::Budget) { limit } else { *ended.as_ref().unwrap_or(&0) };
+        // A script that runs out of memory may have used nearly all of its budget, too.
+        let work = ended.unwrap_or(limit);
         self.unit_script_work = self.unit_script_work.saturating_add(work);
         self.script_work = self.script_work.saturating_add(work);
         ended?;

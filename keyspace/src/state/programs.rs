@@ -26,18 +26,18 @@ impl<T: Clone> Cache<T> {
         Self { found: BTreeMap::new(), bytes: 0 }
     }
 
-    fn get(
+    fn get<E>(
         &mut self,
         source: &[u8],
         source_of: impl Fn(&T) -> &[u8],
-        create: impl FnOnce(&[u8]) -> Result<T, quorate_lua::Error>,
-    ) -> Result<T, CmdError> {
+        create: impl FnOnce(&[u8]) -> Result<T, E>,
+    ) -> Result<T, E> {
         let hash = xxh3_128(source);
         // A client can provoke collisions of this hash.
         if let Some(known) = self.found.get(&hash).filter(|known| source_of(known) == source) {
             return Ok(known.clone());
         }
-        let new = create(source).map_err(|error| CmdError::new(String::from_utf8_lossy(&error.0)))?;
+        let new = create(source)?;
         if self.found.len() >= MOST || self.bytes + source.len() > MOST_BYTES {
             *self = Self::new();
         }
@@ -54,11 +54,23 @@ thread_local! {
 
 /// Compiles a script.
 pub(crate) fn program(source: &[u8]) -> Result<Program, CmdError> {
-    PROGRAMS.with_borrow_mut(|programs| programs.get(source, Program::source, Program::compile))
+    PROGRAMS.with_borrow_mut(|programs| programs.get(source, Program::source, Program::compile)).map_err(reply)
 }
 
 /// Loads a library.
 pub(crate) fn library(source: &[u8]) -> Result<Library, CmdError> {
+    library_and_work(source).0
+}
+
+/// Loads a library. Also returns the work of loading it, whether it was cached, has loaded or has failed.
+pub(crate) fn library_and_work(source: &[u8]) -> (Result<Library, CmdError>, u64) {
     let load = |source: &[u8]| Library::load(source, LOAD_BUDGET);
-    LIBRARIES.with_borrow_mut(|libraries| libraries.get(source, Library::source, load))
+    match LIBRARIES.with_borrow_mut(|libraries| libraries.get(source, Library::source, load)) {
+        Ok(library) => (Ok(library.clone()), library.work()),
+        Err((error, work)) => (Err(reply(error)), work),
+    }
+}
+
+fn reply(error: quorate_lua::Error) -> CmdError {
+    CmdError::new(String::from_utf8_lossy(&error.0))
 }

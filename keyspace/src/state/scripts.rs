@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::base::error::Corrupt;
+use crate::base::settings::Setting;
 use crate::item::Item;
 use crate::state::db::Slot;
 use crate::state::view::View;
@@ -113,6 +114,11 @@ fn source(item: &Item) -> Option<Cow<'_, [u8]>> {
 }
 
 impl View {
+    /// `script-work-limit` in units of the interpreter's budget, which are about microseconds.
+    pub(crate) fn script_work_limit(&self) -> u64 {
+        (self.settings.limit(Setting::ScriptWorkLimit) as u64).saturating_mul(1000)
+    }
+
     pub(super) fn system_item(&self, kind: u8, name: &[u8]) -> Option<&Item> {
         let key = key_of(kind, name);
         self.scripts.get(self.hasher.hash(&key), &key)
