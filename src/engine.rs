@@ -306,6 +306,7 @@ impl Engine {
         } else {
             options
         };
+        let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
         let writing = work.runs_script.then(|| self.scripts.write());
         let Ok(applied) = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options))) else {
             // Never release the lock of a half-applied state: the process is about to end.
@@ -316,11 +317,12 @@ impl Engine {
         self.clock.observe(keyspace.now_ms());
         self.level.store(keyspace.level(), Ordering::Relaxed);
         let (garbage, revision) = (keyspace.take_garbage(), keyspace.revision());
-        self.metrics.expired_keys.set(keyspace.expired_keys());
+        self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
+        self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
         drop(shown);
         drop(keyspace);
         if let Some(garbage) = garbage {
-            freeing::free(garbage);
+            freeing::free_values(garbage, self.metrics.clone());
         }
         if timeout.is_some() {
             self.worked(work.steps);

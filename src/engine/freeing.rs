@@ -5,12 +5,29 @@
 //! `DEL` could delay consensus by hundreds of milliseconds. Small steps with pauses spread the work.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use quorate_keyspace::Garbage;
 
+use crate::metrics::Metrics;
+
 /// Frees removed state in the background.
-#[cfg(not(madsim))]
 pub(super) fn free(garbage: impl Into<Garbage>) {
+    free_then(garbage.into(), || ());
+}
+
+/// Frees the values that commands have removed in the background, and counts them for INFO.
+pub(super) fn free_values(garbage: Garbage, metrics: Arc<Metrics>) {
+    let values = garbage.values();
+    metrics.lazyfree_pending.add(values);
+    free_then(garbage, move || {
+        metrics.lazyfreed.add(values);
+        metrics.lazyfree_pending.subtract(values);
+    });
+}
+
+#[cfg(not(madsim))]
+fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
     use std::sync::LazyLock;
     use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
     use std::time::Instant;
@@ -25,7 +42,6 @@ pub(super) fn free(garbage: impl Into<Garbage>) {
     /// Garbage that waits for the thread, or is being freed.
     static PENDING: AtomicU32 = AtomicU32::new(0);
 
-    let mut garbage = garbage.into();
     PENDING.fetch_add(1, Relaxed);
     THREAD.spawn(move || {
         let mut began = Instant::now();
@@ -35,13 +51,15 @@ pub(super) fn free(garbage: impl Into<Garbage>) {
             began = Instant::now();
         }
         PENDING.fetch_sub(1, Relaxed);
+        done();
     });
 }
 
 /// The simulator has one thread.
 #[cfg(madsim)]
-pub(super) fn free(garbage: impl Into<Garbage>) {
-    drop(garbage.into());
+fn free_then(garbage: Garbage, done: impl FnOnce()) {
+    drop(garbage);
+    done();
 }
 
 /// A state that may be the last owner of its keys: it is freed in the background when this is dropped.

@@ -52,6 +52,14 @@ impl Gauge {
     pub fn inc(&self) {
         self.0.fetch_add(1, Relaxed);
     }
+    /// Adds `n`.
+    pub fn add(&self, n: u64) {
+        self.0.fetch_add(n, Relaxed);
+    }
+    /// Subtracts `n`.
+    pub fn subtract(&self, n: u64) {
+        self.0.fetch_sub(n, Relaxed);
+    }
     /// Subtracts one.
     pub fn dec(&self) {
         self.0.fetch_sub(1, Relaxed);

@@ -66,7 +66,13 @@ pub struct Metrics {
     /// Reads that did not find their key.
     pub misses: Counter,
     /// Keys removed because they had expired.
-    pub expired_keys: Gauge,
+    pub expired_keys: Counter,
+    /// Fields of hashes removed because they had expired.
+    pub expired_fields: Counter,
+    /// Removed values that the background thread has not freed yet.
+    pub lazyfree_pending: Gauge,
+    /// Removed values that the background thread has freed.
+    pub lazyfreed: Counter,
     /// Messages of PUBLISH that another member did not receive.
     pub messages_lost: Counter,
     /// Failed AUTH and HELLO AUTH.
@@ -126,7 +132,10 @@ impl Metrics {
             errors: Counter::new(),
             hits: Counter::new(),
             misses: Counter::new(),
-            expired_keys: Gauge::new(),
+            expired_keys: Counter::new(),
+            expired_fields: Counter::new(),
+            lazyfree_pending: Gauge::new(),
+            lazyfreed: Counter::new(),
             messages_lost: Counter::new(),
             auth_failures: Counter::new(),
             panics: Counter::new(),
@@ -234,6 +243,9 @@ impl Metrics {
             &self.errors,
             &self.hits,
             &self.misses,
+            &self.expired_keys,
+            &self.expired_fields,
+            &self.lazyfreed,
             &self.messages_lost,
             &self.auth_failures,
         ] {

@@ -206,8 +206,8 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "mem_aof_buffer" => memory.log_queue,
         "mem_allocator" => "mimalloc",
         "active_defrag_running" => 0,
-        "lazyfree_pending_objects" => 0,
-        "lazyfreed_objects" => 0,
+        "lazyfree_pending_objects" => facts.cx.metrics().lazyfree_pending.get(),
+        "lazyfreed_objects" => facts.cx.metrics().lazyfreed.get(),
     );
 }
 
@@ -315,6 +315,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
         "sync_partial_ok" => 0,
         "sync_partial_err" => 0,
         "expired_keys" => metrics.expired_keys.get(),
+        "expired_subkeys" => metrics.expired_fields.get(),
         "expired_stale_perc" => "0.00",
         "expired_time_cap_reached_count" => 0,
         "evicted_keys" => 0,

@@ -153,3 +153,19 @@ fn info_tells_data_from_overhead() {
     assert!(dataset > before + (30 << 20), "{before} before, now {dataset}");
     assert!(startup > 0 && memory(&mut conn, "used_memory_overhead") >= startup);
 }
+
+#[test]
+fn info_counts_expired_and_freed_values_until_a_reset() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let mut conn = cluster.members[0].conn();
+    let fill = "EVAL \"for i = 1, 1000 do redis.call('sadd', 'large', i) end\" 0";
+    for line in [fill, "DEL large", "SET k v PX 1", "HSET h a 1 b 2 c 3", "HPEXPIRE h 1 FIELDS 2 a b"] {
+        assert_eq!(conn.cmd(line).unwrap().error(), None, "{line}");
+    }
+    let names = ["expired_keys", "expired_subkeys", "lazyfreed_objects", "lazyfree_pending_objects"];
+    let counts = |conn: &mut Conn| names.map(|name| conn.info("all", name));
+    wait_until("INFO has counted all of them", || (counts(&mut conn) == ["1", "2", "1", "0"]).then_some(()));
+    conn.cmd("CONFIG RESETSTAT").unwrap();
+    conn.cmd("SET k v").unwrap();
+    assert_eq!(counts(&mut conn), ["0"; 4]);
+}

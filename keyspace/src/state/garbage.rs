@@ -58,6 +58,11 @@ impl Garbage {
         }
     }
 
+    /// The number of whole values in it, including those of flushed databases.
+    pub fn values(&self) -> u64 {
+        self.items.len() as u64 + self.dbs.iter().map(Slots::len).sum::<u64>()
+    }
+
     /// Whether freeing it takes long enough to be done elsewhere.
     pub(crate) fn is_heavy(&self) -> bool {
         !self.dbs.is_empty() || self.work >= HEAVY
