@@ -82,3 +82,13 @@ fn a_monitor_sees_scripts_before_the_commands_that_they_call() {
         assert!(info.contains(counts), "{info}");
     }
 }
+
+#[test]
+fn a_monitor_on_a_follower_sees_the_calls_of_scripts_that_write() {
+    let cluster = three_members();
+    let mut monitor = cluster.members[cluster.follower()].conn();
+    assert_eq!(monitor.cmd("MONITOR").unwrap(), Value::ok());
+    cluster.members[cluster.leader()].conn().cmd("EVAL \"redis.call('set', 'k', 'v')\" 0").unwrap();
+    let line = monitor.read().unwrap().as_text().expect("a line");
+    assert!(line.ends_with(r#" [0 lua] "set" "k" "v""#), "{line}");
+}

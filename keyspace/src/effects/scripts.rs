@@ -39,13 +39,14 @@ pub struct ScriptCalls {
 }
 
 impl ScriptCalls {
-    /// Starts to collect. Without `is_wanted`, nothing is collected, for members without a client that gets the reply.
+    /// Starts to collect. `is_wanted` is false on members without a client that gets the reply: they collect only for
+    /// their monitors.
     pub(crate) fn new(is_wanted: bool, is_monitored: bool) -> Self {
-        Self { is_wanted, is_monitored: is_wanted && is_monitored, room: SHOWN_BYTES, ..Self::default() }
+        Self { is_wanted, is_monitored, room: SHOWN_BYTES, ..Self::default() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.counts.is_empty() && self.errors.is_empty() && self.messages.is_empty()
+        self.counts.is_empty() && self.errors.is_empty() && self.shown.is_empty() && self.messages.is_empty()
     }
 
     fn counts(&mut self, name: [&'static str; 2]) -> Option<&mut CallCounts> {
