@@ -24,8 +24,8 @@ use crate::work::steps_of_arguments;
 
 /// Returned instead of a reply: the script was stopped, because it writes. The caller must run it through the log.
 pub const WRITES: &[u8] = &[3];
-/// Returned instead of a reply: the script is not cached. The caller must use the log, which can add it or confirm that
-/// it is missing.
+/// Returned instead of a reply: the script is not cached. The caller must use the log, which confirms that it is
+/// missing.
 pub const NEEDS_LOG: &[u8] = &[4];
 
 const NOT_A_READ: CmdError = CmdError::fixed("ERR command can't run as a read");
@@ -298,8 +298,6 @@ impl ReadRun {
                 out.fail(&error);
                 Ok((&[][..], 0))
             }
-            // Without memory, only a read can refuse the commands that need it, so the script is not cached.
-            Ok(call) if !script.read_only && self.budget.may_need_memory && !call.is_cached(view) => Ok((NEEDS_LOG, 0)),
             Ok(call) => {
                 let mark_running = |is_running| {
                     if let Some(switch) = &moment.switch {

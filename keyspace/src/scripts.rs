@@ -78,13 +78,11 @@ impl View {
             _ => flags,
         }
     }
-}
 
-impl View {
-    /// The script of an EVAL_RO, unless it is cached: EVALSHA must find it, but a script that only reads does not run through the
-    /// log, which would cache it. `args` starts with the name of the command.
+    /// The script of an EVAL or EVAL_RO, unless it is cached: EVALSHA must find it, but a script that only reads does not run
+    /// through the log, which would cache it. `args` starts with the name of the command.
     pub fn uncached_script<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Option<&'a [u8]> {
-        let Handler::Script(Script { code: ScriptCode::Source, read_only: true }) = command.handler else {
+        let Handler::Script(Script { code: ScriptCode::Source, .. }) = command.handler else {
             return None;
         };
         let source = args.get(1)?;
@@ -146,11 +144,6 @@ impl<'a> Invocation<'a> {
             Code::Script(program) => Some(program),
             Code::Function(..) => None,
         }
-    }
-
-    /// Whether EVALSHA finds the script. Functions are always there.
-    pub(crate) fn is_cached(&self, view: &View) -> bool {
-        self.program().is_none_or(|program| view.has_script(program.sha1()))
     }
 
     /// Whether writes are an error.

@@ -362,9 +362,6 @@ fn scripts_that_only_read_need_no_log() {
     let mut member = newest();
     member.run("SET k v");
     let (read, write) = ("return redis.call('get', 'k')", "redis.call('get', 'k') return redis.call('del', 'k')");
-    // The first time, EVAL also adds the script to the cache.
-    assert_eq!(member.try_read(&["EVAL", read, "0"], ROOMY), (1, "\\x04".to_owned()));
-    member.eval(read, "0");
     assert_eq!(member.try_read(&["EVAL", read, "0"], ROOMY), (1, "$1\\r\\nv\\r\\n".to_owned()));
     assert_eq!(
         member.try_read(&["EVAL_RO", "return redis.call('exists', 'k')", "0"], ROOMY),

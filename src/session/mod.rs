@@ -410,9 +410,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let mut began = Instant::now();
         let start = self.out.bytes().len();
-        let answered = run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await;
-        if answered {
-            self.cache_script(run.first()).await;
+        if run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await {
+            // The script has written nothing, and its reply is in the output.
         } else if may_block(&run.first()) {
             self.blocking_call(run).await;
             // The time that a blocking command waits does not count.
@@ -430,6 +429,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let notices = self.may_notify(Take::BeforeInvalidation).filter(|_| !publishes);
             let replies = self.socket.meanwhile(notices, group.write(unit)).await;
             self.state.written = group.acknowledged();
+            if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
+                self.state.see_writes(group).await;
+            }
             let seen = replies.is_ok().then_some(None);
             match replies {
                 Ok(replies) => self.answer(replies).await,

@@ -7,6 +7,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_keyspace::spec::Group;
 use quorate_keyspace::{NEEDS_LOG, WRITES, encode_script_unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -43,6 +44,12 @@ impl WritingScripts {
     }
 }
 
+/// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because sessions
+/// look up scripts and their flags in the member's own state.
+pub(super) fn manages_scripts(call: &Call<'_>) -> bool {
+    call.entry.meta.group == Group::Scripting && !call.entry.runs_script
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Whether a call runs a script that is to be tried as a read. Such a call runs alone. When memory is exhausted,
     /// this also applies to known writers, because a read rejects the commands that need memory.
@@ -65,14 +72,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         if writes || needs_log {
             self.out.truncate(mark);
+            return false;
         }
-        !writes && !needs_log
+        self.cache_script(call.first()).await;
+        true
     }
 
-    /// Adds the script of an EVAL_RO to the cache after it has run as a read.
-    pub(super) async fn cache_script(&mut self, call: Permit<'_>) {
+    /// Adds the script of an EVAL or EVAL_RO to the cache after it has run as a read.
+    async fn cache_script(&mut self, call: Permit<'_>) {
         // A local read must not wait for a group that may be out of reach.
-        if self.read_mode() == ReadMode::Local {
+        if self.read_mode() == ReadMode::Local && call.entry.class == Class::Read {
             return;
         }
         let group = self.shared.router().of_call(&call);
@@ -82,6 +91,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             // If it fails, EVALSHA returns NOSCRIPT, and clients then send EVAL again.
             let _ = self.socket.meanwhile(None, group.write(Unit::of_member(encode_script_unit(source)))).await;
             self.state.written = group.acknowledged();
+            self.state.see_writes(group).await;
         }
     }
 }

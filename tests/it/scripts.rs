@@ -31,10 +31,13 @@ fn loaded_scripts_and_functions_run_on_every_member_and_survive_a_failover() {
 fn a_script_that_only_reads_can_be_stopped() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
     let (mut conn, mut other) = (cluster.members[0].conn(), cluster.members[0].conn());
-    conn.send(&["EVAL_RO", "while true do end", "0"]).unwrap();
-    wait_until("it is stopped", || (other.cmd("SCRIPT KILL").unwrap() == Value::ok()).then_some(()));
-    let reply = conn.read().unwrap();
-    assert!(reply.error().is_some_and(|error| error.contains("killed by user")), "{reply:?}");
+    // EVAL comes first, while the script is not cached.
+    for command in ["EVAL", "EVAL_RO"] {
+        conn.send(&[command, "while true do end", "0"]).unwrap();
+        wait_until("it is stopped", || (other.cmd("SCRIPT KILL").unwrap() == Value::ok()).then_some(()));
+        let reply = conn.read().unwrap();
+        assert!(reply.error().is_some_and(|error| error.contains("killed by user")), "{command}: {reply:?}");
+    }
     let reply = other.cmd("SCRIPT KILL").unwrap();
     assert!(reply.error().is_some_and(|error| error.starts_with("NOTBUSY")), "{reply:?}");
 }
@@ -61,5 +64,23 @@ fn a_script_that_only_reads_can_be_called_by_its_digest() {
         (&mut leader, "return 2", "7f923f79fe76194c868d7e1d0820de36700eb649"),
     ] {
         assert_eq!(conn.call(&["EVAL_RO", source, "0"]).unwrap(), conn.call(&["EVALSHA", sha1, "0"]).unwrap());
+    }
+}
+
+#[test]
+fn a_follower_knows_the_scripts_that_its_client_has_just_changed() {
+    let cluster = three_members();
+    let mut conn = cluster.members[cluster.follower()].conn();
+    let source = "#!lua flags=no-writes\nreturn 1";
+    let sha1 = conn.call(&["SCRIPT", "LOAD", source]).unwrap().as_text().unwrap();
+    // During a pause, EVALSHA runs only if the follower finds the script's flags.
+    for pauses in [false, true].repeat(5) {
+        conn.cmd("SCRIPT FLUSH").unwrap();
+        if pauses {
+            conn.cmd("CLIENT PAUSE 600000 WRITE").unwrap();
+        }
+        assert_eq!(conn.call(&["EVAL", source, "0"]).unwrap(), Value::Int(1));
+        assert_eq!(conn.call(&["EVALSHA", &sha1, "0"]).unwrap(), Value::Int(1));
+        conn.cmd("CLIENT UNPAUSE").unwrap();
     }
 }
