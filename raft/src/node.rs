@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_storage::checkpoint::{CheckpointError, CheckpointStore};
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
@@ -108,12 +109,17 @@ impl Node {
     }
 
     /// Recovers a group from disk, or begins it, and takes part in it.
-    pub async fn open_group(
+    pub fn open_group(
         &self,
         id: GroupId,
         machine: Arc<dyn StateMachine>,
         start: Start,
-    ) -> Result<Group, NodeError> {
+    ) -> BoxFuture<'_, Result<Group, NodeError>> {
+        // The caller's crate compiles the body of an `async fn`. The box makes this crate compile openraft, in parallel.
+        Box::pin(self.start_group(id, machine, start))
+    }
+
+    async fn start_group(&self, id: GroupId, machine: Arc<dyn StateMachine>, start: Start) -> Result<Group, NodeError> {
         let node = &*self.inner;
         if node.groups.lock().contains_key(&id) {
             return Err(NodeError::Config(format!("group {id} is open already")));
