@@ -3,7 +3,6 @@
 use crate::load;
 use crate::options::Options;
 use crate::sides::{Memory, Side};
-use quorate_testkit::Conn;
 use std::fmt::Write as _;
 use std::thread::sleep;
 use std::time::Duration;
@@ -54,9 +53,8 @@ pub fn measure(start: impl Fn() -> Side, options: &Options) -> anyhow::Result<Ve
 }
 
 fn one(mut side: Side, number: usize, content: &Content, options: &Options) -> anyhow::Result<Row> {
-    // Warm up first, so that one-time allocations are not attributed to the keys.
-    side.preload(1000)?;
-    Conn::open(side.leader())?.cmd("FLUSHALL")?;
+    // Overwrite one key until the caches and buffers of replication have their full size: they do not grow with the data.
+    side.fill("SET warm-up @", 200_000)?;
     let settle = Duration::from_secs(if options.quick { 1 } else { 2 });
     sleep(settle);
     let before = side.memory();
