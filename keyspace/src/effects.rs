@@ -238,6 +238,8 @@ pub(crate) struct Effects {
     owner: Option<u128>,
     /// The client of this member whose command runs, if the log names it.
     sender: Option<u64>,
+    /// This member has sent the unit that runs.
+    is_own_unit: bool,
     found: Vec<Effect>,
     /// Size of the replies to blocking calls.
     call_bytes: usize,
@@ -245,12 +247,17 @@ pub(crate) struct Effects {
 
 impl Effects {
     pub(crate) fn new(wanted: Interests, owner: Option<u128>) -> Self {
-        Self { wanted, owner, sender: None, found: Vec::new(), call_bytes: 0 }
+        Self { wanted, owner, sender: None, is_own_unit: false, found: Vec::new(), call_bytes: 0 }
     }
 
     /// Whether this member waits for the outcome of the owner's blocking calls.
     pub(crate) fn is_owner(&self, owner: u128) -> bool {
         self.owner == Some(owner)
+    }
+
+    /// The following unit comes from this member, if the log names one.
+    pub(crate) fn begin_unit(&mut self, owner: Option<u128>) {
+        self.is_own_unit = owner.is_some_and(|owner| self.is_owner(owner));
     }
 
     /// The following changes are those of this client, if it is one of this member.
@@ -332,7 +339,7 @@ impl Effects {
 
     /// Starts to collect what a script calls. `is_wanted`: see [`ScriptCalls::new`].
     pub(crate) fn begin_script(&self, is_wanted: bool) -> ScriptCalls {
-        ScriptCalls::new(is_wanted, self.wanted.meets(Interests::SCRIPT_CALLS))
+        ScriptCalls::new(is_wanted || self.is_own_unit, self.wanted.meets(Interests::SCRIPT_CALLS))
     }
 
     pub(crate) fn script(&mut self, calls: ScriptCalls) {

@@ -144,6 +144,7 @@ impl Keyspace {
             let sender = origin.and_then(|origin| Some((origin.owner, origin.client?)));
             let is_stale = origin.is_some_and(|origin| state.is_stale(origin));
             let awaited = options.awaited(origin).filter(|_| !is_stale);
+            state.effects.begin_unit(origin.map(|origin| origin.owner));
             out.mute(!want_replies && awaited.is_none());
             if is_stale {
                 out.bound(usize::MAX);

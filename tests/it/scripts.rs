@@ -84,3 +84,17 @@ fn a_follower_knows_the_scripts_that_its_client_has_just_changed() {
         conn.cmd("CLIENT UNPAUSE").unwrap();
     }
 }
+
+#[test]
+fn a_follower_counts_the_calls_of_its_clients_writing_scripts() {
+    let cluster = three_members();
+    let mut conn = cluster.members[cluster.follower()].conn();
+    // The log names the member of a write only after that member has applied its first epoch.
+    conn.cmd("BLPOP nothing 0.01").unwrap();
+    for _ in 0..20 {
+        conn.cmd("EVAL \"redis.call('incr', 'k')\" 0").unwrap();
+    }
+    wait_until("all calls are counted", || {
+        conn.cmd("INFO commandstats").unwrap().as_text()?.contains("cmdstat_incr:calls=20,").then_some(())
+    });
+}
