@@ -18,6 +18,7 @@ use crate::portable::Portable;
 use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script};
 use crate::state::db::Place;
+use crate::state::programs::LONG_SOURCE;
 use crate::state::view::View;
 use crate::types::string::Str;
 use crate::work::steps_of_arguments;
@@ -283,7 +284,8 @@ impl ReadRun {
         let bytes = if first { self.budget.first_bytes } else { self.budget.bytes };
         let (limit, left) = (view.script_work_limit(), self.budget.steps.saturating_sub(self.steps) / STEPS_PER_UNIT);
         let units = if must { limit } else { limit.min(left) };
-        if !must && (units == 0 || out.written() - self.begin >= bytes) {
+        let is_long = args.all().get(1).is_some_and(|named| named.len() > LONG_SOURCE);
+        if !must && (is_long || units == 0 || out.written() - self.begin >= bytes) {
             return false;
         }
         let (mark, before) = (out.mark(), moment.counts());

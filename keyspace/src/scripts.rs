@@ -86,8 +86,7 @@ impl View {
             return None;
         };
         let source = args.get(1)?;
-        let program = programs::program(source).ok()?;
-        (!self.has_script(program.sha1())).then_some(source)
+        (!self.has_script(&quorate_lua::sha1(source))).then_some(source)
     }
 }
 

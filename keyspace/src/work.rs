@@ -11,6 +11,7 @@ use crate::entry::{Entry, Origin, Unit};
 use crate::spec::{self, Command, Group, Handler, Work, key};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::prefetch::Prefetch;
+use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
 use crate::state::view::View;
 
 /// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding them.
@@ -109,6 +110,9 @@ impl KeyspaceState {
         let mut args = Vec::with_capacity(16);
         let mut ahead = Prefetch::new(&self.view);
         while let Some((origin, unit)) = entry.next_unit()? {
+            if let Unit::Script(_) = unit {
+                work.steps = work.steps.saturating_add(LOAD_STEPS);
+            }
             let (Unit::Commands(mut commands) | Unit::Call(_, mut commands)) = unit else { continue };
             if !work.add_arguments(commands.watches()) {
                 return Ok(work);
@@ -126,6 +130,9 @@ impl KeyspaceState {
                 }
                 if is_script {
                     (grows, work.runs_script) = (true, true);
+                    if args[1].len() > LONG_SOURCE {
+                        work.steps = work.steps.saturating_add(LOAD_STEPS);
+                    }
                     continue;
                 }
                 work.steps = work.steps.saturating_add(self.steps_of_calls(db, command, &args));

@@ -5,8 +5,10 @@ mod common;
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 
+use bytes::BytesMut;
 use common::{Member, fingerprint, restore, words};
 use quorate_keyspace::effects::event;
+use quorate_keyspace::entry::{Stamp, encode_entry_at};
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{
     ApplyOptions, Args, Budget, Effect, Interests, Keyspace, LEVEL, Moment, Proto, ReplyBuf, ShowView, UnitHead,
@@ -416,4 +418,28 @@ fn functions_are_kept_with_their_libraries() {
     assert!(dump.contains("shop"), "{dump}");
     member.expect("FUNCTION FLUSH", "+OK\r\n");
     member.expect("FCALL buy 1 k", "-ERR Function not found\r\n");
+}
+
+/// Otherwise the consensus thread would do this work, and the leader would miss its heartbeats.
+#[test]
+fn compiling_and_loading_are_estimated_as_long() {
+    let member = newest();
+    let long_script = "local x = 1 ".repeat(10_000);
+    let calls: [&[&str]; 4] = [
+        &["FUNCTION", "LOAD", "#!lua name=l\nwhile true do end"],
+        &["FUNCTION", "RESTORE", "payload"],
+        &["SCRIPT", "LOAD", &long_script],
+        &["EVAL", &long_script, "0"],
+    ];
+    let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+    let units = calls.map(|args| encode_unit(head, [(0, args)].into_iter()));
+    for (nth, unit) in units.into_iter().chain([encode_script_unit(long_script.as_bytes())]).enumerate() {
+        let mut entry = BytesMut::new();
+        encode_entry_at(LEVEL, Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
+        let work = member.keyspace.work_of_entry(&entry, ApplyOptions::default()).unwrap();
+        assert!(work.steps > 1_000_000, "unit {nth}: {work:?}");
+    }
+    for read in [&["FUNCTION", "LIST"][..], &["EVAL_RO", &long_script, "0"]] {
+        assert_eq!(member.try_read(read, Budget { steps: 2500, must: false, ..ROOMY }).0, 0, "{}", read[0]);
+    }
 }

@@ -56,6 +56,22 @@ fn a_pipeline_of_slow_reads_unseats_no_leader() {
 }
 
 #[test]
+fn libraries_that_never_finish_loading_unseat_no_leader() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 60s"));
+    let before = reign(&cluster);
+    let mut conn = cluster.members[cluster.leader()].conn();
+    conn.cmd("MULTI").unwrap();
+    for _ in 0..PIPELINE {
+        conn.call(&["FUNCTION", "LOAD", "#!lua name=l\nwhile true do end"]).unwrap();
+    }
+    let replies = conn.cmd("EXEC").unwrap().items();
+    let count = |words| replies.iter().filter(|reply| reply.error().is_some_and(|error| error.contains(words))).count();
+    assert_eq!([count("FUNCTION LOAD timeout"), count("script-work-limit")], [4, PIPELINE - 4]);
+    assert_eq!(conn.cmd("SET k v").unwrap(), Value::ok());
+    assert_eq!(reign(&cluster), before, "leader and term");
+}
+
+#[test]
 fn a_slow_write_unseats_no_leader_and_reads_go_on() {
     let cluster = with_keys(3);
     let before = reign(&cluster);

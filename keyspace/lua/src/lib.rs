@@ -20,4 +20,5 @@ mod state;
 
 pub use api::{Call, Error, Flags, Function, Halt, Host, Stop};
 pub use program::{Library, Program, run, run_function};
+pub use redis::sha1;
 pub use shebang::declared_flags;

@@ -298,7 +298,8 @@ const FUNCTION: Meta = Meta { args: FUNCTION_ARGS, since: "7.0.0", ..Meta::BASE 
 
 /// Redis marks few of these commands as writes or reads.
 const MANAGED: u32 = flag::NOSCRIPT | flag::UNMARKED;
-const WORK: Work = Work::Arguments;
+/// These commands compile code, run the top level of libraries, or visit all cached scripts.
+const WORK: Work = Work::Of(|_, _, _| programs::LOAD_STEPS);
 const TO_ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 const TO_ALL_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
 const FLUSH_TYPE: &[Arg] = &[Arg::word("async", "ASYNC"), Arg::word("sync", "SYNC")];
@@ -366,7 +367,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                     summary: "Returns for each digest whether the script is in the cache.",
                     since: "2.6.0",
                     complexity: "O(N) for N digests",
-                    work: WORK,
+                    work: Work::Arguments,
                     flags: MANAGED,
                     tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
                     args: &[Arg::string("sha1").multiple()],
@@ -440,6 +441,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                     since: "7.0.0",
                     flags: flag::NOSCRIPT,
                     tips: TO_ALL_SHARDS,
+                    work: WORK,
                     args: &[Arg::string("library-name")],
                     ..Meta::BASE
                 },

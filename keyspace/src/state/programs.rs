@@ -15,6 +15,10 @@ const MOST: usize = 1000;
 const MOST_BYTES: usize = 16 << 20;
 /// The work that a library may do while it loads, in units of [`quorate_lua::Call::budget`]. As in Redis, half a second.
 const LOAD_BUDGET: u64 = 500_000;
+/// The estimate for compiling or loading code, in steps of [`crate::work`]: nothing shows the real time beforehand.
+pub(crate) const LOAD_STEPS: u64 = 10 * LOAD_BUDGET;
+/// A longer script takes milliseconds to compile, so other clients must not wait for it.
+pub(crate) const LONG_SOURCE: usize = 64 << 10;
 
 struct Cache<T> {
     found: BTreeMap<u128, T>,
