@@ -10,8 +10,12 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Settings of Redis. Rewrites of the append-only file are off, so that none distorts a measurement.
-const REDIS_SETTINGS: [(&str, &str); 3] =
-    [("appendonly", "yes"), ("appendfsync", "always"), ("auto-aof-rewrite-percentage", "0")];
+const REDIS_SETTINGS: [(&str, &str); 4] = [
+    ("repl-diskless-sync-delay", "0"),
+    ("appendonly", "yes"),
+    ("appendfsync", "always"),
+    ("auto-aof-rewrite-percentage", "0"),
+];
 
 /// One side, running.
 pub enum Side {
