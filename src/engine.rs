@@ -13,7 +13,7 @@ mod scripts;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -68,6 +68,8 @@ pub struct Engine {
     clock: Arc<GroupClock>,
     /// The group's feature level, readable without the lock.
     level: AtomicU8,
+    /// See [`Engine::applied`].
+    applied: AtomicU64,
     /// The highest level that this member supports.
     known_level: Level,
     /// The listeners on this member, once the log is replayed.
@@ -83,6 +85,7 @@ impl Engine {
     pub fn new(keyspace: Keyspace, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Self {
         let (wall, level, known_level) = (env.clone(), AtomicU8::new(keyspace.level()), keyspace.known_level());
         let clock = Arc::new(GroupClock::new(move || wall.wall_us()));
+        let applied = AtomicU64::new(keyspace.revision());
         let keyspace = RwLock::new(keyspace);
         let before = Arc::<Mutex<_>>::default();
         let shown = before.clone();
@@ -94,6 +97,7 @@ impl Engine {
             metrics,
             clock,
             level,
+            applied,
             known_level,
             hub: OnceLock::new(),
             calls: Arc::default(),
@@ -116,6 +120,11 @@ impl Engine {
         while self.hub.get().map_or(0, |hub| hub.delivered()) < revision && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The latest revision that reads see, and whose invalidations are in the clients' mailboxes.
+    pub fn applied(&self) -> u64 {
+        self.applied.load(Ordering::Acquire)
     }
 
     /// The blocking calls of this member's clients.
@@ -342,6 +351,7 @@ impl Engine {
             self.calls.apply(&applied.effects);
             self.metrics.messages_lost.add(hub.publish(&applied.effects, wanted, revision) as u64);
         }
+        self.applied.store(revision, Ordering::Release);
         if applied.panicked > 0 {
             self.metrics.panics.add(applied.panicked as u64);
             tracing::error!(
@@ -419,6 +429,7 @@ impl StateMachine for Engine {
             hub.everything_changed();
             hub.skip(view.0.revision());
         }
+        self.applied.store(view.0.revision(), Ordering::Release);
     }
 }
 

@@ -270,7 +270,7 @@ impl Executor {
     /// Waits until this member has applied all entries up to a revision. Gives up after a second, or if no leader is
     /// reachable. Later calls then return at once until the member has caught up.
     pub async fn until_applied(&self, revision: u64) {
-        let applied = || self.check_reach().is_ok().then(|| self.revision());
+        let applied = || self.check_reach().is_ok().then(|| self.engine.applied());
         self.lag.wait(revision, MAX_LAG_WAIT, || self.acknowledged(), applied).await;
     }
 

@@ -271,6 +271,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return Ok(());
         }
         if self.client.mailbox.in_use() {
+            self.await_invalidations().await;
             // A message that was published before a request was sent arrives before its reply.
             self.socket.send_waiting_notices(self.state.proto).await?;
         }

@@ -16,6 +16,7 @@ use super::Session;
 use super::registry::Clients;
 use crate::dispatch::{Class, Permit, slices};
 use crate::executor::Executor;
+use crate::hub::Take;
 use crate::hub::caches::{Reading, Redirect, Tracking};
 
 /// An error of CLIENT TRACKING.
@@ -221,6 +222,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         out.bulk(b"prefixes");
         out.array(options.prefixes.as_ref().map_or(0, BTreeSet::len));
         options.prefixes.iter().flatten().for_each(|prefix| out.bulk(prefix));
+    }
+
+    /// If the client caches values, waits until this member has applied the writes that it has acknowledged to any client. As in
+    /// Redis, their invalidations then precede the client's next reply. Only followers have to wait.
+    pub(super) async fn await_invalidations(&mut self) {
+        if self.state.tracking.is_none() || !self.shared.is_loaded() {
+            return;
+        }
+        let notices = self.may_notify(Take::All);
+        for group in self.shared.router().all() {
+            self.socket.meanwhile(notices, group.until_applied(group.acknowledged())).await;
+        }
     }
 
     /// Call this before a client runs commands, each with its database. The result is for [`Session::end_read`]. `None` if

@@ -71,6 +71,18 @@ impl Cache {
 }
 
 #[test]
+fn a_follower_invalidates_what_it_has_acknowledged_before_its_next_reply() {
+    let cluster = three_members();
+    let follower = &cluster.members[cluster.follower()];
+    let (mut cache, mut writer) = (Cache::new(follower.conn(), ""), follower.conn());
+    for count in 1..=20 {
+        writer.cmd("INCR k").unwrap();
+        cache.cmd("PING");
+        assert_eq!(cache.get("k").as_text(), Some(count.to_string()));
+    }
+}
+
+#[test]
 fn a_client_of_any_member_hears_of_changes_through_any_member() {
     let cluster = three_members();
     for (nth, member) in cluster.members.iter().enumerate() {
