@@ -158,8 +158,8 @@ fn info_tells_data_from_overhead() {
 fn info_counts_expired_and_freed_values_until_a_reset() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
     let mut conn = cluster.members[0].conn();
-    let fill = "EVAL \"for i = 1, 1000 do redis.call('sadd', 'large', i) end\" 0";
-    for line in [fill, "DEL large", "SET k v PX 1", "HSET h a 1 b 2 c 3", "HPEXPIRE h 1 FIELDS 2 a b"] {
+    let fill = (0..1000).fold("SADD large".to_owned(), |line, member| format!("{line} {member}"));
+    for line in [&fill, "DEL large", "SET k v PX 1", "HSET h a 1 b 2 c 3", "HPEXPIRE h 1 FIELDS 2 a b"] {
         assert_eq!(conn.cmd(line).unwrap().error(), None, "{line}");
     }
     let names = ["expired_keys", "expired_subkeys", "lazyfreed_objects", "lazyfree_pending_objects"];
