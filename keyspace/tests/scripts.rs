@@ -182,7 +182,7 @@ fn failed_scripts_and_libraries_count_towards_the_limit() {
     let library = |code: &str| format!("FUNCTION LOAD REPLACE \"#!lua name=l\\n{code}\"");
     let register = "redis.register_function('f', function() end)";
     for first in [
-        "EVAL \"redis.call('setrange', 'k', 2e6, 'x')\" 0".to_owned(),
+        "EVAL \"local s = ('x'):rep(1e5) for i = 1, 11 do redis.call('publish', 'c', s) end\" 0".to_owned(),
         library(&format!("{slow} {register}")),
         // The library is cached now, which must not change the result.
         library(&format!("{slow} {register}")),
@@ -322,8 +322,12 @@ fn the_member_that_replies_reports_what_a_script_has_called() {
     let shown: Vec<&[u8]> = calls.shown.iter().map(|(_, args)| &args[0][..]).collect();
     assert_eq!(shown, [&b"set"[..], b"lpush", b"xgroup"]);
     assert_eq!(calls.messages, [(3, "odd 1".to_owned())]);
-    let effects = member.keyspace.apply_with(&entry, ApplyOptions { replies: false, ..options }).unwrap().effects;
-    assert_eq!(effects, []);
+    // Other members collect only for their monitors.
+    let elsewhere = member.keyspace.apply_with(&entry, ApplyOptions { replies: false, ..options }).unwrap().effects;
+    let [Effect::Script(elsewhere)] = &elsewhere[..] else { panic!("{elsewhere:?}") };
+    assert_eq!(elsewhere.shown, calls.shown);
+    assert!(elsewhere.counts.is_empty() && elsewhere.errors.is_empty() && elsewhere.messages.is_empty());
+    assert_eq!(member.keyspace.apply_with(&entry, ApplyOptions::default()).unwrap().effects, []);
 }
 
 #[test]
