@@ -447,3 +447,11 @@ fn compiling_and_loading_are_estimated_as_long() {
         assert_eq!(member.try_read(read, Budget { steps: 2500, must: false, ..ROOMY }).0, 0, "{}", read[0]);
     }
 }
+
+#[test]
+fn a_rejected_count_costs_a_script_nothing() {
+    for command in ["srandmember", "hrandfield", "zrandmember"] {
+        let reply = newest().eval(&format!("return redis.pcall('{command}', 'k', '{}')", i64::MIN), "0");
+        assert!(reply.starts_with("-ERR value is out of range"), "{command}: {reply}");
+    }
+}

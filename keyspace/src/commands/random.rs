@@ -76,6 +76,10 @@ const MAX_REPLY: u64 = 512 * 1024 * 1024;
 /// Size of an empty string in a reply.
 const SHORTEST: u64 = 6;
 
+fn is_too_many(count: i64) -> bool {
+    count < 0 && count.unsigned_abs().saturating_mul(SHORTEST) > MAX_REPLY
+}
+
 /// Replies with `count` different elements, or with `-count` elements that may repeat. `put` writes one element. With
 /// values it writes two replies, which are flat in RESP2 and nested in RESP3.
 pub(crate) fn reply<'a, C: Selectable<'a>>(
@@ -87,7 +91,7 @@ pub(crate) fn reply<'a, C: Selectable<'a>>(
     mut put: impl FnMut(&mut ReplyBuf, &C::Element),
 ) -> Result<(), CmdError> {
     const TOO_MANY: CmdError = CmdError::fixed("ERR the reply would be longer than 512 MB");
-    if count < 0 && count.unsigned_abs().saturating_mul(SHORTEST) > MAX_REPLY {
+    if is_too_many(count) {
         return Err(TOO_MANY);
     }
     let size = from.len();
@@ -133,6 +137,8 @@ fn with_repetition<'a, C: Selectable<'a>>(
 /// The steps of a command whose second argument is the count, if there is one.
 pub(crate) fn steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     match args.get(2).and_then(|count| number::parse_int(count)) {
+        // The command rejects it at once. A script must get that error instead of exceeding its limit.
+        Some(count) if is_too_many(count) => 0,
         None => 0,
         Some(count @ ..0) => count.unsigned_abs(),
         Some(count) => view.steps_of_value(db, args[1]).min(count.unsigned_abs().saturating_mul(2)),
