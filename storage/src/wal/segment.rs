@@ -74,7 +74,8 @@ impl Job {
     }
 }
 
-/// Fills a range with zeros. Overwriting allocated bytes changes no metadata, which makes later syncs cheaper.
+/// Fills a range with zeros. Overwriting allocated bytes changes no metadata, which makes later syncs cheaper. The
+/// caller syncs the last piece.
 pub(super) fn fill(file: &dyn DiskFile, from: u64, to: u64) -> std::io::Result<()> {
     let zeros = vec![0; FILL_BYTES.min(usize::try_from(to - from).unwrap_or(FILL_BYTES))];
     let mut at = from;
@@ -82,7 +83,7 @@ pub(super) fn fill(file: &dyn DiskFile, from: u64, to: u64) -> std::io::Result<(
         let len = (zeros.len() as u64).min(to - at);
         file.write_at(&zeros[..usize::try_from(len).unwrap_or(zeros.len())], at)?;
         at += len;
-        if (at - from).is_multiple_of(8 * FILL_BYTES as u64) {
+        if at < to {
             file.sync_data()?;
         }
     }
@@ -91,3 +92,50 @@ pub(super) fn fill(file: &dyn DiskFile, from: u64, to: u64) -> std::io::Result<(
 
 /// Prepares segments in the background, so that filling a file does not delay the log.
 pub(super) type Maker = Background<Job>;
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// Records how many bytes are written between syncs.
+    struct Recorder(Mutex<Vec<usize>>);
+
+    impl DiskFile for Recorder {
+        fn write_at(&self, data: &[u8], _offset: u64) -> io::Result<()> {
+            *self.0.lock().last_mut().unwrap() += data.len();
+            Ok(())
+        }
+
+        fn sync_data(&self) -> io::Result<()> {
+            self.0.lock().push(0);
+            Ok(())
+        }
+
+        fn read_at(&self, _buf: &mut [u8], _offset: u64) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+
+        fn size(&self) -> io::Result<u64> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+
+        fn set_len(&self, _bytes: u64) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+
+        fn allocate(&self, _bytes: u64) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+    }
+
+    #[test]
+    fn zeros_reach_the_disk_in_small_pieces() {
+        let file = Recorder(Mutex::new(vec![0]));
+        fill(&file, BLOCK_BYTES, 3 * FILL_BYTES as u64).unwrap();
+        assert_eq!(*file.0.lock(), [FILL_BYTES, FILL_BYTES, FILL_BYTES - BLOCK_BYTES as usize]);
+    }
+}
