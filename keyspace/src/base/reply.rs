@@ -6,7 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use crate::base::error::CmdError;
 use crate::base::number;
@@ -136,6 +136,7 @@ impl ReplyBuf {
     }
 
     /// Makes room for this many bytes. Returns false if they must not be written.
+    #[inline]
     fn room(&mut self, bytes: usize) -> bool {
         if self.is_muted() {
             return false;
@@ -153,16 +154,21 @@ impl ReplyBuf {
     }
 
     /// Writes bytes for which there is room.
-    fn put(&mut self, mut bytes: &[u8]) {
-        while self.grant.is_some() && self.buf.len() + bytes.len() > PIECE {
+    #[inline]
+    fn put(&mut self, bytes: &[u8]) {
+        if self.grant.is_some() { self.put_in_pieces(bytes) } else { self.buf.extend_from_slice(bytes) }
+    }
+
+    fn put_in_pieces(&mut self, mut bytes: &[u8]) {
+        while self.buf.len() + bytes.len() > PIECE {
             let (now, rest) = bytes.split_at(PIECE.saturating_sub(self.buf.len()).min(bytes.len()));
-            self.buf.put_slice(now);
+            self.buf.extend_from_slice(now);
             self.full_bytes += self.buf.len();
             self.full.push(self.buf.split().freeze());
             self.buf.reserve(PIECE);
             bytes = rest;
         }
-        self.buf.put_slice(bytes);
+        self.buf.extend_from_slice(bytes);
     }
 
     /// The content of the buffer. (With a grant, only the last piece.)
@@ -188,7 +194,7 @@ impl ReplyBuf {
             self.full_bytes -= last.len();
             last.truncate(mark.0.saturating_sub(self.full_bytes));
             self.buf.clear();
-            self.buf.put_slice(&last);
+            self.buf.extend_from_slice(&last);
         }
         self.buf.truncate(mark.0 - self.full_bytes);
     }
@@ -225,23 +231,33 @@ impl ReplyBuf {
     }
 
     fn line(&mut self, kind: u8, n: i64) {
-        if !self.room(number::INT_LEN + 3) {
-            return;
+        if self.room(number::INT_LEN + 3) {
+            self.put_line(kind, n);
         }
-        let mut digits = [0; number::INT_LEN];
-        let digits = number::write_int(n, &mut digits);
-        self.buf.put_u8(kind);
-        self.buf.put_slice(digits);
-        self.buf.put_slice(b"\r\n");
+    }
+
+    /// Writes a line with a number, for which there is room. Most numbers are short lengths: their lines have a constant
+    /// size, so that copying them needs no call.
+    #[inline]
+    fn put_line(&mut self, kind: u8, n: i64) {
+        let digit = |unit: i64| b'0' + (n / unit % 10) as u8;
+        match n {
+            0..10 => self.buf.extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
+            10..100 => self.buf.extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
+            _ => self.put_text(kind, number::write_int(n, &mut [0; number::INT_LEN])),
+        }
     }
 
     fn text(&mut self, kind: u8, text: &[u8]) {
-        if !self.room(text.len() + 3) {
-            return;
+        if self.room(text.len() + 3) {
+            self.put_text(kind, text);
         }
-        self.buf.put_u8(kind);
-        self.buf.put_slice(text);
-        self.buf.put_slice(b"\r\n");
+    }
+
+    fn put_text(&mut self, kind: u8, text: &[u8]) {
+        self.buf.extend_from_slice(&[kind]);
+        self.buf.extend_from_slice(text);
+        self.buf.extend_from_slice(b"\r\n");
     }
 
     /// `+OK`.
@@ -285,13 +301,14 @@ impl ReplyBuf {
     }
 
     /// A string.
+    #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         if !self.room(bytes.len() + number::INT_LEN + 5) {
             return;
         }
-        self.line(b'$', bytes.len() as i64);
+        self.put_line(b'$', bytes.len() as i64);
         self.put(bytes);
-        self.buf.put_slice(b"\r\n");
+        self.buf.extend_from_slice(b"\r\n");
     }
 
     /// A string of `len` bytes, given in pieces.
@@ -299,9 +316,9 @@ impl ReplyBuf {
         if !self.room(len + number::INT_LEN + 5) {
             return;
         }
-        self.line(b'$', len as i64);
+        self.put_line(b'$', len as i64);
         pieces.for_each(|piece| self.put(piece));
-        self.buf.put_slice(b"\r\n");
+        self.buf.extend_from_slice(b"\r\n");
     }
 
     /// An integer as a string.
@@ -412,11 +429,11 @@ impl ReplyBuf {
         if !self.room(text.len() + number::INT_LEN + 9) {
             return;
         }
-        self.line(b'=', (text.len() + 4) as i64);
-        self.buf.put_slice(&format.as_bytes()[..3]);
-        self.buf.put_u8(b':');
-        self.buf.put_slice(text);
-        self.buf.put_slice(b"\r\n");
+        self.put_line(b'=', (text.len() + 4) as i64);
+        self.buf.extend_from_slice(&format.as_bytes()[..3]);
+        self.buf.extend_from_slice(b":");
+        self.buf.extend_from_slice(text);
+        self.buf.extend_from_slice(b"\r\n");
     }
 
     /// Complete replies in pieces; each piece is dropped once it is copied.

@@ -18,11 +18,19 @@ impl<'a, P: Page> Range<'a, P> {
     pub(super) fn new(sequence: &'a Sequence<P>, from: usize, to: usize) -> Self {
         Self { sequence, from, to, front: None, back: None }
     }
+
+    /// Moves the front to the page that holds a position, and returns the element there.
+    #[cold]
+    fn enter_page(&mut self, at: usize) -> Option<P::Element<'a>> {
+        let place = self.sequence.pages.at(at);
+        self.front.insert(place.page.iter()).nth(at - place.start)
+    }
 }
 
 impl<'a, P: Page> Iterator for Range<'a, P> {
     type Item = P::Element<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.from >= self.to {
             return None;
@@ -32,8 +40,7 @@ impl<'a, P: Page> Iterator for Range<'a, P> {
         if let Some(element) = self.front.as_mut().and_then(Iterator::next) {
             return Some(element);
         }
-        let place = self.sequence.pages.at(at);
-        self.front.insert(place.page.iter()).nth(at - place.start)
+        self.enter_page(at)
     }
 
     fn nth(&mut self, n: usize) -> Option<P::Element<'a>> {

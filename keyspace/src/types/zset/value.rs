@@ -384,6 +384,7 @@ enum Source<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = Entry<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Entry<'a>> {
         match &mut self.0 {
             Source::Packed(entries) => entries.next(),
