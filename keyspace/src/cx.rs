@@ -194,7 +194,11 @@ impl<'a> WriteCx<'a> {
 
     /// The item of a key.
     pub fn get(&self, key: &[u8]) -> Option<&Item> {
-        let item = self.state.dbs[usize::from(self.db)].get(self.place(key))?;
+        self.get_at(self.place(key))
+    }
+
+    fn get_at(&self, place: Place<'_>) -> Option<&Item> {
+        let item = self.state.dbs[usize::from(self.db)].get(place)?;
         (!item.is_expired(self.now_ms)).then_some(item)
     }
 
@@ -299,15 +303,27 @@ impl<'a> WriteCx<'a> {
         edit: impl FnOnce(&mut T) -> R,
     ) -> Result<Option<R>, CmdError> {
         let place = self.place(key);
-        let (revision, now_ms) = (self.revision, self.now_ms);
-        match self.database().slots.get(place) {
-            None => return Ok(None),
-            Some(item) if item.is_expired(now_ms) => {
-                self.drop_expired(place);
-                return Ok(None);
-            }
-            Some(item) => T::from_ref(item.value()).ok_or(CmdError::WRONG_TYPE)?,
-        };
+        if self.holds::<T>(place)? {
+            return self.edit_at(place, event, edit).map(Some);
+        }
+        self.drop_expired(place);
+        Ok(None)
+    }
+
+    /// Whether a key holds a collection. Returns an error if it holds another type.
+    fn holds<T: Variant>(&self, place: Place<'_>) -> Result<bool, CmdError> {
+        let Some(item) = self.get_at(place) else { return Ok(false) };
+        T::from_ref(item.value()).map(|_| true).ok_or(CmdError::WRONG_TYPE)
+    }
+
+    /// Like [`WriteCx::edit`], for a key that holds such a collection.
+    fn edit_at<T: Variant, R>(
+        &mut self,
+        place: Place<'_>,
+        event: Event,
+        edit: impl FnOnce(&mut T) -> R,
+    ) -> Result<R, CmdError> {
+        let (key, revision, now_ms) = (place.key, self.revision, self.now_ms);
         let edited = self.database().edit(place, revision, |item| {
             item.edit(revision, now_ms, |value| {
                 let collection = T::from_mut(value)?;
@@ -322,7 +338,7 @@ impl<'a> WriteCx<'a> {
             self.notify(key, event);
             let item = self.take_at(place, DELETED);
             self.state.garbage.item(item);
-            return Ok(Some(result));
+            return Ok(result);
         }
         if self.state.effects.any_wanted() {
             self.report(place, Before::Live, event);
@@ -330,7 +346,7 @@ impl<'a> WriteCx<'a> {
         if event.wakes_readers() {
             self.state.waiters.signal(self.db, key);
         }
-        Ok(Some(result))
+        Ok(result)
     }
 
     /// Like [`WriteCx::edit`], but creates a missing key, unless the collection would be empty.
@@ -340,8 +356,9 @@ impl<'a> WriteCx<'a> {
         event: Event,
         edit: impl FnOnce(&mut T) -> R,
     ) -> Result<R, CmdError> {
-        if self.collection::<T>(key)?.is_some() {
-            return self.edit(key, event, edit)?.ok_or(CmdError::NO_SUCH_KEY);
+        let place = self.place(key);
+        if self.holds::<T>(place)? {
+            return self.edit_at(place, event, edit);
         }
         let mut value = T::default();
         let result = edit(&mut value);

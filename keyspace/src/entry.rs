@@ -507,6 +507,7 @@ type WatchRef<'a> = (u16, &'a [u8], u64);
 
 /// The commands of a batch or transaction, after its watched keys. Opening it costs the same however many there are, because
 /// a caller that holds the keyspace's lock has to know their number first.
+#[derive(Clone)]
 pub(crate) struct Commands<'a> {
     pub(crate) transaction: bool,
     pub(crate) proto: Proto,

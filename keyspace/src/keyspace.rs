@@ -27,10 +27,11 @@ use crate::spec::{Command, Handler};
 use crate::state::db::{Expiries, Place, Slot, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::prefetch;
 use crate::state::view::{ShowView, View};
 use crate::state::waiters::CallOwner;
 use crate::trie::Keyed;
-use crate::work::EntryWork;
+use crate::work::{EntryWork, SHORT_UNIT};
 
 /// The state machine; see the module's documentation. [`View`] has the methods for reads.
 pub struct Keyspace {
@@ -194,7 +195,7 @@ impl Keyspace {
     }
 
     /// The estimated work of applying an entry with these options. Reads in it run only if their replies are wanted. The
-    /// estimate also prefetches the keys, because the entry is applied next.
+    /// estimate also prefetches the keys of short units, because the entry is applied next.
     pub fn work_of_entry(&self, entry: &[u8], options: ApplyOptions<'_>) -> Result<EntryWork, Corrupt> {
         self.state.work_of_entry(entry, |origin| options.replies || options.awaited(origin).is_some())
     }
@@ -328,7 +329,11 @@ impl KeyspaceState {
         if commands.transaction {
             out.array(commands.len());
         }
-        while let Some(db) = commands.next_command(args)? {
+        for nth in 0usize.. {
+            if nth.is_multiple_of(prefetch::BATCH) && commands.len() > SHORT_UNIT {
+                self.prefetch(commands.clone(), args);
+            }
+            let Some(db) = commands.next_command(args)? else { break };
             // Waiting calls that this command serves are not its client's.
             self.effects.set_sender(sender);
             let done = self.answer(db, args, out, false);

@@ -7,10 +7,10 @@
 use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::commands;
-use crate::entry::{Entry, Origin, Unit};
+use crate::entry::{Commands, Entry, Origin, Unit};
 use crate::spec::{self, Command, Group, Handler, Work, key};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::prefetch::Prefetch;
+use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
 use crate::state::view::View;
 
@@ -18,6 +18,19 @@ use crate::state::view::View;
 const MANY_ARGUMENTS: usize = 20_000;
 /// Up to this number, the arguments are part of the fixed cost of a command.
 const FEW_ARGUMENTS: usize = 32;
+/// The estimate prefetches the keys of units with up to this many commands. Longer units prefetch while they run: the keys
+/// of many pipelines would push each other out of the CPU's caches before their turn.
+pub(crate) const SHORT_UNIT: usize = 3;
+
+/// The argument that is the first key of most commands.
+fn first_key<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
+    let is_script = |name| commands::lookup(name).is_some_and(|command| matches!(command.handler, Handler::Script(_)));
+    match *args {
+        [name, _script, [b'1'..=b'9'], key, ..] if is_script(name) => Some(key),
+        [_, key, ..] => Some(key),
+        _ => None,
+    }
+}
 
 /// The steps of handling this many arguments, whatever the command does with them.
 pub(crate) fn steps_of_arguments(count: usize) -> u64 {
@@ -52,6 +65,19 @@ impl EntryWork {
 }
 
 impl View {
+    /// Prefetches the keys of the next batch of commands. Overwrites `args`.
+    pub(crate) fn prefetch<'e>(&self, mut commands: Commands<'e>, args: &mut Vec<&'e [u8]>) {
+        let mut ahead = Prefetch::new(self);
+        for _ in 0..prefetch::BATCH {
+            // Damaged bytes are reported when they are applied.
+            let Ok(Some(db)) = commands.next_command(args) else { break };
+            if let Some(key) = first_key(args) {
+                ahead.add(db, key);
+            }
+        }
+        ahead.fetch();
+    }
+
     /// The steps of a call. `args` starts with the name.
     pub fn steps_of(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
         match command.meta.work {
@@ -117,18 +143,17 @@ impl KeyspaceState {
             if !work.add_arguments(commands.watches()) {
                 return Ok(work);
             }
+            let is_short = commands.len() <= SHORT_UNIT;
             loop {
                 if !work.add_arguments(commands.next_arguments()?) {
                     return Ok(work);
                 }
                 let Some(db) = commands.next_command(&mut args)? else { break };
                 let Ok((command, _)) = commands::lookup_full(&args) else { continue };
-                let is_script = matches!(command.handler, Handler::Script(_));
-                // The keys of a script follow its name and their number.
-                if let Some(key) = args.get(if is_script { 3 } else { 1 }) {
+                if is_short && let Some(key) = first_key(&args) {
                     ahead.add(db, key);
                 }
-                if is_script {
+                if let Handler::Script(_) = command.handler {
                     (grows, work.runs_script) = (true, true);
                     if args[1].len() > LONG_SOURCE {
                         work.steps = work.steps.saturating_add(LOAD_STEPS);

@@ -83,6 +83,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    #[inline]
     pub(crate) fn take(&mut self, n: usize) -> Result<&'a [u8], Corrupt> {
         let (taken, rest) = self.rest.split_at_checked(n).ok_or(self.corrupt("ends too early"))?;
         self.rest = rest;
@@ -111,7 +112,14 @@ impl<'a> Reader<'a> {
         Ok(u128::from(high) << 64 | u128::from(low))
     }
 
+    #[inline]
     pub(crate) fn u64(&mut self) -> Result<u64, Corrupt> {
+        let [byte @ ..0x80, rest @ ..] = self.rest else { return self.long_u64() };
+        self.rest = rest;
+        Ok(u64::from(*byte))
+    }
+
+    fn long_u64(&mut self) -> Result<u64, Corrupt> {
         let mut n: u64 = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -138,15 +146,17 @@ impl<'a> Reader<'a> {
 
     /// A number of elements of at least `least` bytes each. It is limited by the remaining bytes, so it can safely size
     /// an allocation.
+    #[inline]
     pub(crate) fn count(&mut self, least: usize) -> Result<usize, Corrupt> {
         let n = self.u64()?;
         let room = self.rest.len() / least.max(1);
         usize::try_from(n).ok().filter(|n| *n <= room).ok_or(self.corrupt("count larger than the bytes"))
     }
 
+    #[inline]
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], Corrupt> {
-        let len = self.count(1)?;
-        self.take(len)
+        let len = self.u64()?;
+        self.take(usize::try_from(len).unwrap_or(usize::MAX))
     }
 
     pub(crate) fn end(&self) -> Result<(), Corrupt> {

@@ -6,11 +6,12 @@
 use std::hint::black_box;
 use std::mem::take;
 
+use crate::chunking::Element;
 use crate::state::db::Place;
 use crate::state::view::View;
 
 /// Approximate number of parallel cache misses of a processor.
-const BATCH: usize = 16;
+pub(crate) const BATCH: usize = 16;
 
 /// Keys that will be looked up soon.
 pub struct Prefetch<'v, 'k> {
@@ -32,6 +33,10 @@ impl<'v, 'k> Prefetch<'v, 'k> {
             self.fetch();
             self.db = db;
         }
+        // Many calls in a row can name one queue or stream.
+        if self.keys[..self.count].last() == Some(&key) {
+            return;
+        }
         self.keys[self.count] = key;
         self.count += 1;
     }
@@ -49,6 +54,9 @@ impl<'v, 'k> Prefetch<'v, 'k> {
         let leaves = tries.map(|trie| trie.and_then(|(trie, hash)| Some((trie.leaf(hash)?, hash))));
         let items = leaves.map(|leaf| leaf.and_then(|(leaf, hash)| leaf.first(hash)));
         black_box(items.iter().flatten().fold(0, |sum, item| sum ^ item.revision()));
+        // The rest of each item, and the head of a value with its own allocation.
+        black_box(items.iter().flatten().fold(0, |sum, item| sum ^ item.touch()));
+        black_box(items.iter().flatten().fold(0, |sum, item| sum ^ item.due_at()));
     }
 }
 

@@ -175,7 +175,8 @@ fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         return Ok(());
     }
     let id = id.choose(stream.map_or(Id::MIN, |stream| stream.head().last_id), cx.now_ms())?;
-    let (mut names, mut values) = (Vec::with_capacity(32), Vec::with_capacity(64));
+    let buffer = |side: usize| Vec::with_capacity(pairs.iter().map(|pair| pair[side].len() + 2).sum());
+    let (mut names, mut values) = (buffer(0), buffer(1));
     for [name, value] in pairs {
         put_string(&mut names, name);
         put_string(&mut values, value);
