@@ -45,7 +45,7 @@ impl<P: Page> Sequence<P> {
             if to - from == place.page.len() {
                 place.page.weight()
             } else {
-                self.range(from..to).map(P::weight_of).sum()
+                place.page.iter().skip(from - place.start).take(to - from).map(P::weight_of).sum()
             }
         };
         let first = self.pages.at(from);

@@ -122,6 +122,17 @@ impl<P: Page> Sequence<P> {
         self.insert(position, element);
     }
 
+    /// Inserts an element at [`Sequence::partition_point`], usually with one descent less. O(log n).
+    pub fn insert_sorted(&mut self, key: u64, before: impl Fn(P::Element<'_>) -> bool, element: P::Element<'_>) {
+        let place = self.pages.before_key(key, &before);
+        let within = place.page.partition_point(before);
+        if rules::fits(place.page.weight(), P::weight_of(element), P::MAX_WEIGHT) {
+            self.pages.edit(place.label, |page| page.insert(within, element));
+        } else {
+            self.insert(place.start + within, element);
+        }
+    }
+
     /// Inserts an element before all others. O(log n).
     pub fn push_front(&mut self, element: P::Element<'_>) {
         self.insert(0, element);
@@ -184,19 +195,32 @@ impl<P: Page> Sequence<P> {
         let place = self.pages.at(position);
         let (label, start, within) = (place.label, place.start, position - place.start);
         let result = place.page.iter().nth(within).map(read);
-        if place.page.len() == 1 {
+        self.remove_from_page(label, start..place.end(), within);
+        result
+    }
+
+    /// Removes the element before [`Sequence::partition_point`], if there is one, with one descent less. O(log n).
+    pub fn remove_sorted(&mut self, key: u64, before: impl Fn(P::Element<'_>) -> bool) {
+        let place = self.pages.before_key(key, &before);
+        if let Some(within) = place.page.partition_point(before).checked_sub(1) {
+            self.remove_from_page(place.label, place.start..place.end(), within);
+        }
+    }
+
+    /// Removes an element from the page with this label, which holds these positions.
+    fn remove_from_page(&mut self, label: u32, positions: std::ops::Range<usize>, within: usize) {
+        if positions.len() == 1 {
             self.pages.remove(label);
-            self.join_at(position);
+            self.join_at(positions.start);
         } else {
             let is_light = self.pages.edit(label, |page| {
                 page.remove(within);
                 rules::is_light(page.weight(), P::MAX_WEIGHT)
             });
             if is_light {
-                self.join_if_light(start);
+                self.join_if_light(positions.start);
             }
         }
-        result
     }
 
     /// Removes the first element and returns the result of `read` for it. O(log n).

@@ -77,6 +77,19 @@ impl<P: Page> Pages<P> {
 
     /// Returns the page that holds the element at a position, or the last page if the position is behind all elements.
     pub(super) fn at(&self, position: usize) -> Place<'_, P> {
+        // Queues and streams work at the ends, which need no counting.
+        if let Self::Trie(pages) = self {
+            if position == 0
+                && let Some((label, first)) = pages.trie().first()
+            {
+                return Place { label, start: 0, page: &first.page };
+            }
+            if position >= self.len().saturating_sub(1)
+                && let Some((label, last)) = pages.trie().last()
+            {
+                return Place { label, start: self.len() - last.page.len(), page: &last.page };
+            }
+        }
         self.search(|start| start.before.len <= position)
     }
 

@@ -22,20 +22,20 @@ enum At<'a, T: Keyed> {
 impl<'a, T: Keyed> Start<'a, T> {
     /// Returns the first item. For a subtree this costs a descent, so look at the summary first.
     pub fn first(&self) -> Option<&'a T> {
-        let mut node = match self.node {
-            At::Item(item) => return Some(item),
-            At::Node(node) => node,
-        };
-        loop {
-            match node {
-                Node::Empty => return None,
-                Node::Leaf(leaf) => return leaf.items.first(),
-                Node::Branch(branch) => {
-                    node = &branch.children[branch.totals.iter().position(|totals| totals.len > 0)?];
-                }
-            }
+        match self.node {
+            At::Item(item) => Some(item),
+            At::Node(node) => first(node).map(|(_, item)| item),
         }
     }
+}
+
+/// Returns the first item below a node, with its tag.
+fn first<T: Keyed>(mut node: &Node<Vec<T>>) -> Option<(u32, &T)> {
+    while let Node::Branch(branch) = node {
+        node = &branch.children[branch.totals.iter().position(|totals| totals.len > 0)?];
+    }
+    let Node::Leaf(leaf) = node else { return None };
+    leaf.tags.first().copied().zip(leaf.items.first())
 }
 
 /// An item, and where it is.
@@ -106,6 +106,21 @@ impl<I: Items> Trie<I> {
 }
 
 impl<T: Keyed> Trie<Vec<T>> {
+    /// Returns the first item, with its tag.
+    pub fn first(&self) -> Option<(u32, &T)> {
+        first(&self.root)
+    }
+
+    /// Returns the last item, with its tag.
+    pub fn last(&self) -> Option<(u32, &T)> {
+        let mut node = &self.root;
+        while let Node::Branch(branch) = node {
+            node = &branch.children[branch.totals.iter().rposition(|totals| totals.len > 0)?];
+        }
+        let Node::Leaf(leaf) = node else { return None };
+        leaf.tags.last().copied().zip(leaf.items.last())
+    }
+
     /// Returns the last item that `reaches` accepts, or the first item if it accepts none. `reaches` must accept a run of
     /// items from the first one on, and a subtree if it accepts the first item in it. Costs one descent.
     pub fn search(&self, reaches: impl Fn(&Start<'_, T>) -> bool) -> Option<Found<'_, T>> {

@@ -81,6 +81,13 @@ impl Ref {
     pub(super) fn entry(&self) -> Entry<'_> {
         self.member.entry()
     }
+
+    /// Whether the member is before a place in the order, or at that place if `including`.
+    #[inline]
+    fn precedes(&self, (score, name): (u64, &[u8]), including: bool) -> bool {
+        let order = self.score.cmp(&score).then_with(|| self.member.key().cmp(name));
+        order.is_lt() || including && order.is_eq()
+    }
 }
 
 /// References to members, in order.
@@ -141,6 +148,8 @@ impl Page for Refs {
     }
 
     fn partition_point(&self, before: impl Fn(&Ref) -> bool) -> usize {
+        // Load all cache lines of the page at once. The binary search would wait for one after another.
+        std::hint::black_box(self.0.iter().step_by(64 / size_of::<Ref>()).fold(0, |sum, one| sum ^ one.score));
         self.0.partition_point(before)
     }
 }
@@ -203,10 +212,7 @@ impl Table {
 
     /// Returns the number of entries before a place in the order, with the one there if `including`.
     pub(super) fn position(&self, at: (u64, &[u8]), including: bool) -> usize {
-        self.order.partition_point(at.0, |other| {
-            let order = other.score.cmp(&at.0).then_with(|| other.member.key().cmp(at.1));
-            order.is_lt() || including && order.is_eq()
-        })
+        self.order.partition_point(at.0, |other| other.precedes(at, including))
     }
 
     /// Sets the score of a member. Returns the previous one.
@@ -216,7 +222,8 @@ impl Table {
         if let Some(old) = &old {
             self.unlink(old);
         }
-        self.order.insert(self.position(new.place(), false), &Ref::new(&new));
+        let at = place(entry);
+        self.order.insert_sorted(at.0, |other| other.precedes(at, false), &Ref { score: at.0, member: new });
         old.map(|old| old.entry().1)
     }
 
@@ -229,7 +236,8 @@ impl Table {
     }
 
     fn unlink(&mut self, member: &Member) {
-        self.order.remove(self.position(member.place(), false), |_| ());
+        let at = member.place();
+        self.order.remove_sorted(at.0, |other| other.precedes(at, true));
     }
 
     /// Removes the members at these positions, and returns what is to be freed.

@@ -105,21 +105,24 @@ pub(super) fn add(
     out: &mut ReplyBuf,
 ) -> Result<(), CmdError> {
     let set = cx.collection::<ZSet>(key)?;
-    let (mut changes, mut last) = (false, None);
-    for (member, given) in entries {
+    let (mut first_change, mut last) = (None, None);
+    for (at, (member, given)) in entries.iter().enumerate() {
         let old = set.and_then(|set| set.get(member));
         last = options.score(old, *given)?;
-        changes |= last.is_some() && last != old;
+        if last.is_some() && last != old {
+            first_change = Some((at, old));
+            break;
+        }
     }
     let (mut added, mut changed) = (0, 0);
-    if changes {
+    if let Some((first, first_old)) = first_change {
         cx.reserve(entries.len() * ELEMENT)?;
         let limits = ZSetLimits::new(cx.group());
         let event = event(if options.add { "zincr" } else { "zadd" });
         cx.edit_or_create(key, event, |set: &mut ZSet| {
             set.expect(entries.len(), &limits);
-            for (member, given) in entries {
-                let old = set.get_ref().get(member);
+            for (at, (member, given)) in entries.iter().enumerate().skip(first) {
+                let old = if at == first { first_old } else { set.get_ref().get(member) };
                 // Only a single increment can fail, and that one did not.
                 let new = options.score(old, *given).ok().flatten().filter(|new| old != Some(*new));
                 if let Some(new) = new {
