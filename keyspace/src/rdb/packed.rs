@@ -28,13 +28,13 @@ pub(crate) fn listpack<'a>(items: impl Iterator<Item = &'a [u8]>) -> Option<Vec<
 }
 
 /// Joins elements in the encoding of [`Text::put`] to a listpack. `None` if it exceeds the 32-bit length.
-pub(crate) fn listpack_of(count: usize, elements: &[&[u8]]) -> Option<Vec<u8>> {
-    let total = LISTPACK_HEAD + elements.iter().map(|part| part.len()).sum::<usize>() + 1;
+pub(crate) fn listpack_of(count: usize, elements: &[impl AsRef<[u8]>]) -> Option<Vec<u8>> {
+    let total = LISTPACK_HEAD + elements.iter().map(|part| part.as_ref().len()).sum::<usize>() + 1;
     let mut out = Vec::with_capacity(total);
     out.extend(u32::try_from(total).ok()?.to_le_bytes());
     // The highest count means "unknown".
     out.extend(u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
-    elements.iter().for_each(|part| out.extend_from_slice(part));
+    elements.iter().for_each(|part| out.extend_from_slice(part.as_ref()));
     out.push(END);
     Some(out)
 }
@@ -44,8 +44,8 @@ pub(crate) fn read_listpack<'a>(bytes: &'a [u8], take: Take<'_, 'a>) -> Option<(
     let mut pack = Listpack::open(bytes)?;
     while !pack.is_at_end() {
         take(match pack.next()? {
-            Text::Int(value) => decimal(value),
             Text::Bytes(bytes) => Cow::Borrowed(bytes),
+            text => text.to_vec().into(),
         })?;
     }
     pack.finish()
@@ -83,7 +83,7 @@ impl<'a> Listpack<'a> {
     pub(crate) fn int(&mut self) -> Option<i64> {
         match self.next()? {
             Text::Int(value) => Some(value),
-            Text::Bytes(bytes) => parse_int(bytes),
+            text => parse_int(&text.to_vec()),
         }
     }
 

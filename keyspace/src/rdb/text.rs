@@ -1,21 +1,37 @@
 //! Elements in the encoding of listpacks. Pages of lists hold the same bytes, so integers take a fraction of their digits,
 //! and DUMP copies whole pages.
 
+use std::borrow::Cow;
+use std::cmp::Ordering;
+
 use bytes::BufMut;
 
 use super::input::Input;
 use crate::base::number::{INT_LEN, parse_int, write_int};
+use crate::base::reply::ReplyBuf;
 
 /// The text of an element.
 ///
 /// Invariant: an integer in its shortest decimal form is always an `Int`, so equal texts are equal values. Only
 /// `Text::read` may break it, for bytes that a client supplies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Eq)]
 pub enum Text<'a> {
     /// A 64-bit integer in its shortest decimal form.
     Int(i64),
     /// Any other bytes.
     Bytes(&'a [u8]),
+    /// Like `Bytes`, in two parts: the prefix that the strings of a page share, and the rest.
+    Prefixed(&'a [u8], &'a [u8]),
+}
+
+impl PartialEq for Text<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        match (*self, *other) {
+            (Self::Int(one), Self::Int(other)) => one == other,
+            (Self::Int(_), _) | (_, Self::Int(_)) => false,
+            (one, other) => one.length() == other.length() && one.cmp_bytes(other).is_eq(),
+        }
+    }
 }
 
 /// Number of bytes before a string of this length.
@@ -60,19 +76,52 @@ impl<'a> Text<'a> {
     }
 
     /// Returns its bytes. `digits` receives those of an integer.
-    pub fn bytes<'d>(self, digits: &'d mut [u8; INT_LEN]) -> &'d [u8]
+    pub fn bytes<'d>(self, digits: &'d mut [u8; INT_LEN]) -> Cow<'d, [u8]>
+    where
+        'a: 'd,
+    {
+        match self.parts(digits) {
+            [[], bytes] => bytes.into(),
+            parts => parts.concat().into(),
+        }
+    }
+
+    /// Like [`Text::bytes`], in two parts and without a copy.
+    fn parts<'d>(self, digits: &'d mut [u8; INT_LEN]) -> [&'d [u8]; 2]
     where
         'a: 'd,
     {
         match self {
-            Self::Int(n) => write_int(n, digits),
-            Self::Bytes(bytes) => bytes,
+            Self::Int(n) => [&[], write_int(n, digits)],
+            Self::Bytes(bytes) => [&[], bytes],
+            Self::Prefixed(prefix, rest) => [prefix, rest],
+        }
+    }
+
+    /// Compares the bytes of two elements.
+    pub(crate) fn cmp_bytes(self, other: Text<'_>) -> Ordering {
+        let [digits, other_digits] = &mut [[0; INT_LEN]; 2];
+        let ([prefix, rest], [other_prefix, other_rest]) = (self.parts(digits), other.parts(other_digits));
+        let Some((aligned, surplus)) = other_prefix.split_at_checked(prefix.len()) else {
+            return other.cmp_bytes(self).reverse();
+        };
+        let (middle, rest) = rest.split_at(surplus.len().min(rest.len()));
+        (prefix, middle, rest).cmp(&(aligned, surplus, other_rest))
+    }
+
+    /// Writes it as a string in a reply.
+    #[inline]
+    pub(crate) fn reply(self, out: &mut ReplyBuf) {
+        match self {
+            Self::Int(n) => out.bulk_int(n),
+            Self::Bytes(bytes) => out.bulk(bytes),
+            Self::Prefixed(prefix, rest) => out.bulk_pieces(prefix.len() + rest.len(), [prefix, rest].into_iter()),
         }
     }
 
     /// Returns a copy of its bytes.
     pub fn to_vec(self) -> Vec<u8> {
-        self.bytes(&mut [0; INT_LEN]).to_vec()
+        self.bytes(&mut [0; INT_LEN]).into_owned()
     }
 
     /// Size without the length after it.
@@ -85,6 +134,7 @@ impl<'a> Text<'a> {
             Self::Int(-0x8000_0000..=0x7fff_ffff) => 5,
             Self::Int(_) => 9,
             Self::Bytes(bytes) => head_size(bytes.len()) + bytes.len(),
+            Self::Prefixed(prefix, rest) => head_size(prefix.len() + rest.len()) + prefix.len() + rest.len(),
         }
     }
 
@@ -105,16 +155,13 @@ impl<'a> Text<'a> {
         match self {
             Self::Int(n) => put_int(out, n),
             Self::Bytes(bytes) => {
-                let length = (bytes.len() as u32).to_le_bytes();
-                match bytes.len() {
-                    0..64 => out.put_u8(0x80 | length[0]),
-                    64..4096 => out.put_slice(&[0xe0 | length[1], length[0]]),
-                    _ => {
-                        out.put_u8(0xf0);
-                        out.put_slice(&length);
-                    }
-                }
+                put_head(out, bytes.len());
                 out.put_slice(bytes);
+            }
+            Self::Prefixed(prefix, rest) => {
+                put_head(out, prefix.len() + rest.len());
+                out.put_slice(prefix);
+                out.put_slice(rest);
             }
         }
     }
@@ -152,6 +199,7 @@ impl<'a> Text<'a> {
     }
 
     /// Reads an element without the length after it.
+    #[inline]
     fn read(input: &mut Input<'a>) -> Option<Self> {
         let first = input.byte()?;
         let length = match first {
@@ -189,6 +237,7 @@ impl<'a> Text<'a> {
     }
 
     /// Splits off the first of several elements that were checked.
+    #[inline]
     pub(crate) fn split_first(elements: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let mut input = Input(elements);
         let text = Self::read(&mut input)?;
@@ -197,6 +246,7 @@ impl<'a> Text<'a> {
     }
 
     /// Splits off the last of several elements that were checked.
+    #[inline]
     pub(crate) fn split_last(elements: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (mut length, mut size) = (0, 0);
         for byte in elements.iter().rev().take(5) {
@@ -208,6 +258,19 @@ impl<'a> Text<'a> {
         }
         let (rest, last) = elements.split_at_checked(elements.len().checked_sub(length + size)?)?;
         Some((Self::read(&mut Input(last))?, rest))
+    }
+}
+
+/// Writes the bytes before a string of this length.
+fn put_head(out: &mut impl BufMut, length: usize) {
+    let bytes = (length as u32).to_le_bytes();
+    match length {
+        0..64 => out.put_u8(0x80 | bytes[0]),
+        64..4096 => out.put_slice(&[0xe0 | bytes[1], bytes[0]]),
+        _ => {
+            out.put_u8(0xf0);
+            out.put_slice(&bytes);
+        }
     }
 }
 
@@ -264,6 +327,20 @@ mod tests {
             (from_start, from_end) = (rest, before);
         }
         assert!(from_start.is_empty() && from_end.is_empty());
+    }
+
+    #[test]
+    fn order_and_equality_do_not_depend_on_where_the_prefix_ends() {
+        let words: [&[u8]; 7] = [b"", b"a", b"ab", b"abc", b"abd", b"b", b"bab"];
+        let splits = |word: &'static [u8]| (0..=word.len()).map(move |at| Text::Prefixed(&word[..at], &word[at..]));
+        let texts: Vec<Text<'_>> =
+            words.into_iter().flat_map(splits).chain(words.map(Text::Bytes)).chain([9, 10].map(Text::Int)).collect();
+        for one in &texts {
+            for other in &texts {
+                let order = one.to_vec().cmp(&other.to_vec());
+                assert_eq!((one.cmp_bytes(*other), one == other), (order, order.is_eq()), "{one:?}, {other:?}");
+            }
+        }
     }
 
     #[test]

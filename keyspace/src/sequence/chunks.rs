@@ -17,11 +17,11 @@ impl<P: StoredPage> Element for PageRef<P> {
     const KIND: u8 = P::KIND;
 
     fn put(&self, label: u32, out: &mut Vec<u8>) {
-        put_page(label, self.page.bytes(), out);
+        put_page(label, &self.page.bytes(), out);
     }
 
     fn touch(&self) -> u8 {
-        self.page.bytes().first().copied().unwrap_or_default()
+        self.page.iter().next().map_or(0, |first| P::weight_of(first) as u8)
     }
 
     fn read(reader: &mut Reader<'_>, _hasher: &Hasher) -> Result<(u32, Self), Corrupt> {
@@ -86,7 +86,7 @@ impl<P: StoredPage> Elements for Sequence<P> {
 
     fn put(&self, out: &mut Vec<u8>) {
         match &self.pages {
-            Pages::One { page, .. } => put_single_page(page.bytes(), out),
+            Pages::One { page, .. } => put_single_page(&page.bytes(), out),
             Pages::Trie(pages) => {
                 out.push(rules::VERSION);
                 pages.put(out);

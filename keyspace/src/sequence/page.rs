@@ -1,5 +1,7 @@
 //! The traits for types of elements, which define how elements are packed into pages.
 
+use std::borrow::Cow;
+
 use triomphe::Arc;
 
 use super::rules::PAGE_WEIGHT;
@@ -81,8 +83,8 @@ pub trait StoredPage: Page {
     /// Kind of the elements in a chunk.
     const KIND: u8;
 
-    /// The bytes of the page.
-    fn bytes(&self) -> &[u8];
+    /// The bytes of the page in a chunk.
+    fn bytes(&self) -> Cow<'_, [u8]>;
 
     /// Returns the page with these bytes. None if `bytes` never returns them: equal pages must have equal bytes.
     fn from_bytes(bytes: &[u8]) -> Option<Self>;

@@ -102,7 +102,7 @@ fn found<'a>(
 ) -> impl Iterator<Item = Found<'a>> {
     let find = move |element: Text<'a>, get: &Pattern<'_>| match get {
         Pattern::Element => Found::Element(element),
-        get => get.find(source, element.bytes(&mut [0; INT_LEN])).map_or(Found::Nothing, Found::Value),
+        get => get.find(source, &element.bytes(&mut [0; INT_LEN])).map_or(Found::Nothing, Found::Value),
     };
     elements.into_iter().flat_map(move |element| options.get.iter().map(move |get| find(element, get)))
 }
@@ -112,8 +112,7 @@ fn reply(item: &Item, options: &Options<'_>, source: &impl Source, out: &mut Rep
     out.array(elements.len() * options.get.len());
     for found in found(elements, options, source) {
         match found {
-            Found::Element(Text::Int(n)) => out.bulk_int(n),
-            Found::Element(Text::Bytes(bytes)) => out.bulk(bytes),
+            Found::Element(element) => element.reply(out),
             Found::Value(string) => out.string_or_null(Some(string)),
             Found::Nothing => out.null(),
         }

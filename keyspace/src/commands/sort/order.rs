@@ -14,7 +14,7 @@ use crate::types::value::ValueRef;
 
 /// An element with its sort key.
 pub(super) struct Entry<'a> {
-    element: Text<'a>,
+    element: &'a Text<'a>,
     weight: Weight<'a>,
     /// The element's position before sorting. Equal elements keep their order, so that all members agree on it.
     index: u32,
@@ -73,22 +73,17 @@ fn compare_strings(one: Str<'_>, other: Str<'_>) -> Ordering {
     }
 }
 
-fn compare_texts(one: Text<'_>, other: Text<'_>) -> Ordering {
-    one.bytes(&mut [0; INT_LEN]).cmp(other.bytes(&mut [0; INT_LEN]))
-}
-
 impl Entry<'_> {
     /// The ascending order.
     fn compare(&self, other: &Self) -> Ordering {
         match (self.weight, other.weight) {
             // Scores are never NaN.
-            (Weight::Score(one), Weight::Score(two)) => one
-                .partial_cmp(&two)
-                .unwrap_or(Ordering::Equal)
-                .then_with(|| compare_texts(self.element, other.element)),
+            (Weight::Score(one), Weight::Score(two)) => {
+                one.partial_cmp(&two).unwrap_or(Ordering::Equal).then_with(|| self.element.cmp_bytes(*other.element))
+            }
             (Weight::Found(Some(one)), Weight::Found(Some(two))) => compare_strings(one, two),
             (Weight::Found(one), Weight::Found(two)) => one.is_some().cmp(&two.is_some()),
-            _ => compare_texts(self.element, other.element),
+            _ => self.element.cmp_bytes(*other.element),
         }
     }
 }
@@ -117,21 +112,22 @@ pub(super) fn sorted<'a>(
         elements.reverse();
         return Ok(elements);
     };
-    let entry = |(index, element): (usize, Text<'a>)| {
-        let found = |by: Pattern<'_>| by.find(source, element.bytes(&mut [0; INT_LEN]));
-        let weight = match (alphabetic, by, element) {
+    let all = elements(value, 0..len);
+    let entry = |index: usize| {
+        let element = &all[index];
+        let found = |by: Pattern<'_>| by.find(source, &element.bytes(&mut [0; INT_LEN]));
+        let weight = match (alphabetic, by, *element) {
             (true, None, _) => Some(Weight::Own),
             (true, Some(by), _) => Some(Weight::Found(found(by))),
             (false, None, Text::Int(n)) => Some(Weight::Score(n as f64)),
-            (false, None, Text::Bytes(bytes)) => score(bytes).map(Weight::Score),
+            (false, None, text) => score(&text.bytes(&mut [0; INT_LEN])).map(Weight::Score),
             // A missing weight counts as 0.
             (false, Some(by), _) => found(by).map_or(Some(0.0), |text| score(text.flat()?)).map(Weight::Score),
         };
         let weight = weight.ok_or(CmdError::fixed("ERR One or more scores can't be converted into double"))?;
         Ok(Entry { element, weight, index: index as u32 })
     };
-    let mut entries =
-        elements(value, 0..len).into_iter().enumerate().map(entry).collect::<Result<Vec<_>, CmdError>>()?;
+    let mut entries = (0..all.len()).map(entry).collect::<Result<Vec<_>, CmdError>>()?;
     let compare = |one: &Entry<'_>, other: &Entry<'_>| {
         let order = one.compare(other);
         if options.descending { order.reverse() } else { order }.then(one.index.cmp(&other.index))
@@ -141,5 +137,5 @@ pub(super) fn sorted<'a>(
         entries.truncate(range.end);
     }
     entries.sort_unstable_by(compare);
-    Ok(entries[range].iter().map(|entry| entry.element).collect())
+    Ok(entries[range].iter().map(|entry| all[entry.index as usize]).collect())
 }

@@ -60,7 +60,7 @@ impl ValueType for ListRef<'_> {
 
     fn for_each_element(&self, each: &mut dyn FnMut(&[&[u8]])) {
         for (position, element) in self.range(..).enumerate() {
-            each(&[&position.to_le_bytes(), element.bytes(&mut [0; 20])]);
+            each(&[&position.to_le_bytes(), &element.bytes(&mut [0; 20])]);
         }
     }
 
@@ -70,26 +70,26 @@ impl ValueType for ListRef<'_> {
         let small = self.small().map(Small::to_page);
         let mut nodes = vec![Node::default()];
         for page in small.iter().chain(self.sequence().into_iter().flat_map(Sequence::pages)) {
-            let bytes = page.bytes();
-            if nodes.last().is_some_and(|node| node.size > 0 && node.size + bytes.len() > most) {
+            if nodes.last().is_some_and(|node| node.size > 0 && node.size + page.weight() > most) {
                 nodes.push(Node::default());
             }
             if let Some(node) = nodes.last_mut() {
                 node.len += page.len();
-                node.size += bytes.len();
-                node.pages.push(bytes);
+                node.size += page.weight();
+                node.pages.push(page);
             }
         }
         out.byte(RDB_QUICKLIST);
         out.length(nodes.len());
         for node in nodes {
-            if let Some(pack) = rdb::listpack_of(node.len, &node.pages) {
+            let pages: Vec<Cow<'_, [u8]>> = node.pages.iter().map(|page| page.bytes()).collect();
+            if let Some(pack) = rdb::listpack_of(node.len, &pages) {
                 out.length(PACKED);
                 out.string(&pack);
             } else {
                 // Only an element of 4 GB does not fit. It has a page of its own.
                 out.length(PLAIN);
-                let element = Text::split_first(node.pages[0]).map(|(element, _)| element.to_vec());
+                let element = node.pages[0].iter().next().map(Text::to_vec);
                 out.string(&element.unwrap_or_default());
             }
         }
@@ -101,7 +101,7 @@ impl ValueType for ListRef<'_> {
 
     fn put(&self, out: &mut Vec<u8>) {
         match self.small() {
-            Some(small) => sequence::put_single_page(small.to_page().bytes(), out),
+            Some(small) => sequence::put_single_page(&small.to_page().bytes(), out),
             None => self.sequence().into_iter().for_each(|elements| elements.put(out)),
         }
     }
@@ -182,7 +182,7 @@ impl Collection for List {
 struct Node<'a> {
     len: usize,
     size: usize,
-    pages: Vec<&'a [u8]>,
+    pages: Vec<&'a Strings>,
 }
 
 /// Builds a list from the elements of a payload. They join it in batches, which is cheaper than one by one.

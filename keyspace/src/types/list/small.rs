@@ -16,7 +16,7 @@ impl<'a> Small<'a> {
     /// Encodes the elements of a page.
     pub(super) fn encode(page: &Strings) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(page.weight());
-        Text::shorten(page.bytes(), &mut bytes);
+        Text::shorten(&page.bytes(), &mut bytes);
         bytes
     }
 

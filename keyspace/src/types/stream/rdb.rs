@@ -196,7 +196,7 @@ fn read_node(first: Id, pack: &[u8], payload: &mut Payload<'_>, stream: &mut Str
     let master_fields = count(&mut pack)?;
     let (mut master, mut digits) = (Vec::new(), [0; INT_LEN]);
     for _ in 0..master_fields {
-        put_string(&mut master, pack.next()?.bytes(&mut digits));
+        put_string(&mut master, &pack.next()?.bytes(&mut digits));
     }
     if pack.int()? != 0 {
         return None;
@@ -211,9 +211,9 @@ fn read_node(first: Id, pack: &[u8], payload: &mut Payload<'_>, stream: &mut Str
         values.clear();
         for _ in 0..fields {
             if !same {
-                put_string(&mut names, pack.next()?.bytes(&mut digits));
+                put_string(&mut names, &pack.next()?.bytes(&mut digits));
             }
-            put_string(&mut values, pack.next()?.bytes(&mut digits));
+            put_string(&mut values, &pack.next()?.bytes(&mut digits));
         }
         if pack.int()? != items_of(fields as i64, same) {
             return None;

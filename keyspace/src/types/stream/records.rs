@@ -6,6 +6,7 @@
 //! Invariant: removing a record never makes the others longer than all of them were before. So no page outgrows its limit
 //! except by an insertion, which the sequence checks.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use super::id::Id;
@@ -349,8 +350,8 @@ impl Page for Records {
 impl StoredPage for Records {
     const KIND: u8 = 6;
 
-    fn bytes(&self) -> &[u8] {
-        &self.bytes
+    fn bytes(&self) -> Cow<'_, [u8]> {
+        Cow::Borrowed(&self.bytes)
     }
 
     /// Writes the records again: only then are the bytes certainly those that [`put`] writes.
@@ -430,7 +431,7 @@ mod tests {
         let backwards: Vec<_> = page.iter().rev().map(|record| record.key).collect();
         assert!(backwards.iter().rev().eq(records.iter().map(|(key, ..)| key)));
         if !records.is_empty() {
-            let restored = Records::from_bytes(page.bytes()).expect("our own bytes");
+            let restored = Records::from_bytes(&page.bytes()).expect("our own bytes");
             assert_eq!(contents(&restored), records);
         }
     }
@@ -507,7 +508,7 @@ mod tests {
                 bytes[at] = value;
             }
             if let Some(page) = Records::from_bytes(&bytes) {
-                prop_assert_eq!(page.bytes(), &bytes);
+                prop_assert_eq!(&*page.bytes(), &bytes);
                 check(&page, &contents(&page));
             }
         }

@@ -7,7 +7,7 @@ use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
 use crate::sequence::Text;
 use crate::state::view::View;
-use crate::types::list::commands::{list_event, put, steps_of};
+use crate::types::list::commands::{list_event, steps_of};
 use crate::types::list::{List, ListLimits, ListRef};
 
 pub(super) fn llen(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -22,7 +22,7 @@ pub(super) fn lindex(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -
         return Ok(());
     };
     match list.position(args.int()?).and_then(|position| list.get(position)) {
-        Some(element) => put(out, element),
+        Some(element) => element.reply(out),
         None => out.null(),
     }
     Ok(())
@@ -37,7 +37,7 @@ pub(super) fn lrange(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -
     let positions = list.positions(first, last);
     out.array(positions.len());
     for element in list.range(positions) {
-        put(out, element);
+        element.reply(out);
         if out.is_muted() {
             break;
         }

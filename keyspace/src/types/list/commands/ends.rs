@@ -7,7 +7,7 @@ use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::effects::Event;
 use crate::state::view::View;
-use crate::types::list::commands::{list_event, put, steps_of};
+use crate::types::list::commands::{list_event, steps_of};
 use crate::types::list::{End, List, ListLimits};
 
 const fn pushed(end: End) -> Event {
@@ -33,7 +33,7 @@ pub(super) fn push(
     only_existing: bool,
 ) -> Result<(), CmdError> {
     let key = args.next()?;
-    if cx.collection::<List>(key)?.is_none() && only_existing {
+    if only_existing && cx.collection::<List>(key)?.is_none() {
         out.int(0);
         return Ok(());
     }
@@ -57,8 +57,8 @@ fn take(cx: &mut WriteCx<'_>, key: &[u8], end: End, count: usize, out: &mut Repl
     let Some(taken) = taken else { return Ok(()) };
     if !out.is_muted() {
         match end {
-            End::Left => taken.iter().for_each(|element| put(out, element)),
-            End::Right => taken.iter().rev().for_each(|element| put(out, element)),
+            End::Left => taken.iter().for_each(|element| element.reply(out)),
+            End::Right => taken.iter().rev().for_each(|element| element.reply(out)),
         }
     }
     cx.discard(taken);
@@ -80,7 +80,7 @@ pub(crate) fn pop(cx: &mut WriteCx<'_>, key: &[u8], end: End, out: &mut ReplyBuf
         return Ok(false);
     }
     let limits = ListLimits::new(cx.group());
-    cx.edit(key, popped(end), |list: &mut List| list.pop(end, limits, |element| put(out, element)))?;
+    cx.edit(key, popped(end), |list: &mut List| list.pop(end, limits, |element| element.reply(out)))?;
     Ok(true)
 }
 

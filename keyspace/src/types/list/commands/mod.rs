@@ -8,9 +8,7 @@ use std::ops::Range;
 use self::elements::{lindex, linsert, llen, lpos, lrange, lrange_steps, lrem, lset, ltrim};
 use self::ends::{lmove, lmpop, lmpop_steps, move_steps, pop_command, pop_steps, push, rpoplpush};
 use crate::base::level;
-use crate::base::reply::ReplyBuf;
 use crate::effects::{Event, event};
-use crate::sequence::Text;
 use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeySpec, Meta, Work, acl, flag, key};
 use crate::state::view::View;
 use crate::types::list::{End, List, ListRef};
@@ -18,14 +16,6 @@ use crate::types::value::Variant;
 
 const fn list_event(name: &'static str) -> Event {
     Event::new(event::LIST, name)
-}
-
-/// Writes an element as a string.
-fn put(out: &mut ReplyBuf, element: Text<'_>) {
-    match element {
-        Text::Int(n) => out.bulk_int(n),
-        Text::Bytes(bytes) => out.bulk(bytes),
-    }
 }
 
 /// The steps of work to visit the elements of a list at some positions.
