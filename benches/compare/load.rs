@@ -5,7 +5,8 @@
 //! requested), reads all replies, records the time, and sends the next round.
 //!
 //! Requests are templates such as `SET key:# @`, encoded once. In a template, `#` is the number of one of the workload's
-//! keys and `+` a number that rises with each request, both with twelve digits; `@` is a value of [`VALUE_BYTES`].
+//! keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits; `@` pads its word
+//! to [`VALUE_BYTES`].
 
 use hdrhistogram::Histogram;
 use mio::net::TcpStream;
@@ -19,6 +20,7 @@ const WAIT: &[u8] = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
 /// Commands that change nothing, so that no `WAIT` follows them.
 const READS: [&str; 3] = ["GET", "ZRANGE", "PUBLISH"];
 const DIGITS: usize = 12;
+const NUMBERS: [char; 3] = ['#', '+', '?'];
 
 pub const SET: Mix = Mix::only("SET key:# @");
 pub const GET: Mix = Mix::only("GET key:#");
@@ -97,8 +99,8 @@ struct Client {
 /// An encoded template.
 struct Request {
     bytes: Vec<u8>,
-    /// Where numbers belong, and whether each is the rising one.
-    numbers: Vec<(usize, bool)>,
+    /// Where numbers belong, each with its sign in the template.
+    numbers: Vec<(usize, u8)>,
     writes: bool,
 }
 
@@ -113,10 +115,11 @@ impl Request {
             writes: !READS.contains(&words[0]),
         };
         for word in words {
-            let text = if word == "@" { value.clone() } else { word.replace(['#', '+'], &zeros) };
+            let text = word.replace(NUMBERS, &zeros);
+            let text = text.replace('@', &value[..VALUE_BYTES.saturating_sub(text.len() - 1)]);
             request.bytes.extend(format!("${}\r\n", text.len()).into_bytes());
-            if let Some(at) = word.find(['#', '+']) {
-                request.numbers.push((request.bytes.len() + at, word.contains('+')));
+            if let Some(at) = word.find(NUMBERS) {
+                request.numbers.push((request.bytes.len() + at, word.as_bytes()[at]));
             }
             request.bytes.extend(text.into_bytes());
             request.bytes.extend(b"\r\n");
@@ -127,8 +130,12 @@ impl Request {
     fn push(&self, out: &mut Vec<u8>, key: u64, rising: u64) {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
-        for (at, is_rising) in &self.numbers {
-            let mut rest = if *is_rising { rising } else { key };
+        for (at, sign) in &self.numbers {
+            let mut rest = match sign {
+                b'#' => key,
+                b'+' => rising,
+                _ => rising.wrapping_mul(0x9E37_79B9_7F4A_7C15),
+            };
             for digit in out[start + at..start + at + DIGITS].iter_mut().rev() {
                 *digit = b'0' + (rest % 10) as u8;
                 rest /= 10;

@@ -11,7 +11,7 @@ use std::time::Duration;
 struct Content {
     name: &'static str,
     template: &'static str,
-    /// How often the template is sent for each key. There are as many keys fewer.
+    /// How often the template is sent for each key.
     rounds: u64,
 }
 
@@ -19,7 +19,7 @@ const fn once(name: &'static str, template: &'static str) -> Content {
     Content { name, template, rounds: 1 }
 }
 
-const CONTENTS: [Content; 11] = [
+const CONTENTS: [Content; 12] = [
     once("strings of 100 bytes", load::SET.first),
     once("lists of 10", "RPUSH list:# item:0 item:1 item:2 item:3 item:4 item:5 item:6 item:7 item:8 item:9"),
     once("sets of 10", "SADD set:# item:0 item:1 item:2 item:3 item:4 item:5 item:6 item:7 item:8 item:9"),
@@ -30,6 +30,7 @@ const CONTENTS: [Content; 11] = [
     once("hashes of 10", "HSET hash:# f:0 v:0 f:1 v:1 f:2 v:2 f:3 v:3 f:4 v:4 f:5 v:5 f:6 v:6 f:7 v:7 f:8 v:8 f:9 v:9"),
     Content { name: "streams of 10", template: "XADD stream:# * field value", rounds: 10 },
     once("elements of one list", "RPUSH list item:#"),
+    once("elements of one list, no common prefix", "RPUSH list ?:item"),
     once("elements of one set", "SADD set item:#"),
     once("elements of one sorted set", "ZADD zset # item:#"),
     once("fields of one hash", "HSET hash field:# value"),
@@ -58,7 +59,7 @@ fn one(mut side: Side, number: usize, content: &Content, options: &Options) -> a
     let settle = Duration::from_secs(if options.quick { 1 } else { 2 });
     sleep(settle);
     let before = side.memory();
-    let keys = options.memory_keys / content.rounds;
+    let keys = options.memory_keys;
     for _ in 0..content.rounds {
         side.fill(content.template, keys)?;
     }

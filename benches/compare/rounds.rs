@@ -51,7 +51,8 @@ const fn row(name: &'static str, clients: usize, pipeline: usize, mix: Mix, targ
 }
 
 const MOSTLY_READS: Mix = Mix { first: SET.first, second: GET.first, first_percent: 10 };
-const QUEUE: Mix = Mix { first: "LPUSH queue @", second: "RPOP queue", first_percent: 50 };
+/// The elements differ from their first byte on, so that the list cannot compress them.
+const QUEUE: Mix = Mix { first: "LPUSH queue ?@", second: "RPOP queue", first_percent: 50 };
 const SADD: Mix = Mix::only("SADD visitors:# +");
 const ZADD: Mix = Mix::only("ZADD scores + member:#");
 const ZRANGE: Mix = Mix::only("ZRANGE scores 1000 1099");

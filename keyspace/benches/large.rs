@@ -75,10 +75,10 @@ fn fill(keyspace: &mut Keyspace, collection: &Collection) {
     }
 }
 
-/// The median time of a command right after a view, and the size of the next checkpoint.
+/// The median time of a command right after a view, and the median size of the next checkpoint.
 fn after_a_view(keyspace: &mut Keyspace, what: &str, line: impl Fn(usize) -> String) {
     let mut times = Vec::new();
-    let mut cost = (0, 0);
+    let mut costs = Vec::new();
     for round in 0..ROUNDS {
         let view = keyspace.view();
         let entry = entry(&words(&line(round)));
@@ -88,16 +88,19 @@ fn after_a_view(keyspace: &mut Keyspace, what: &str, line: impl Fn(usize) -> Str
         let now = keyspace.view();
         let chunks = now.changes(view.revision()).flat_map(|change| change.chunks);
         let mut bytes = Vec::new();
-        cost = (0, 0);
+        let mut cost = (0, 0);
         for (id, _) in chunks.filter(|(_, at)| *at > view.revision()) {
             bytes.clear();
             now.encode(id, &mut bytes);
             cost = (cost.0 + 1, cost.1 + bytes.len());
         }
+        costs.push(cost);
     }
     times.sort_unstable();
+    costs.sort_unstable();
+    let ((chunks, bytes), (most, _)) = (costs[ROUNDS / 2], costs[ROUNDS - 1]);
     let (median, worst) = (times[ROUNDS / 2], times[ROUNDS - 1]);
-    println!("{what:44} median {median:>10.1?}  worst {worst:>10.1?}  {} chunks of {} bytes", cost.0, cost.1);
+    println!("{what:44} median {median:>10.1?}  worst {worst:>10.1?}  {chunks} chunks of {bytes} B, worst {most}");
 }
 
 fn main() {
