@@ -110,12 +110,7 @@ impl Generator {
                 parts.extend(std::iter::repeat_n(at, callable.weight));
             }
         }
-        // Swapping databases twice restores the watched value, which counts as no change here but does in Redis;
-        // lines/transaction.txt covers it.
         let watches = self.random.random_bool(0.2);
-        if watches {
-            parts.retain(|at| self.callables[*at].name != "swapdb");
-        }
         let length = self.random.random_range(1..80);
         let begins = rules::BEGINNINGS.iter().filter(|(group, _)| chosen.contains(&group.name()));
         let mut steps: Vec<Step> = begins.map(|(_, line)| vec![Call::line(line, Compare::Exact)]).collect();
@@ -124,7 +119,7 @@ impl Generator {
         if with_scripts {
             steps.push(vec![scripts::library()]);
         }
-        let mut in_transaction = false;
+        let (mut in_transaction, mut earlier) = (false, BTreeSet::new());
         for _ in 0..length {
             let step = match self.random.random_range(0..100) {
                 0 => vec![Call::line("MULTI", Compare::Exact)],
@@ -146,7 +141,9 @@ impl Generator {
                     None => continue,
                 },
             };
-            if !step.is_empty() {
+            earlier.extend(step.iter().flat_map(Call::all).map(|call| call.name.clone()));
+            let differs = |call: &Call| rules::differs_after(&earlier, &call.name, &call.words);
+            if !step.is_empty() && !step.iter().flat_map(Call::all).any(differs) {
                 steps.push(step);
             }
         }

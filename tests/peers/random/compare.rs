@@ -2,7 +2,7 @@
 
 use quorate_testkit::resp::{Value, decode, reply_length};
 
-use super::rules::Compare;
+use super::rules::{Compare, REPORTED_FIRST};
 
 /// Whether two replies are equal as far as they are promised to be.
 pub fn same(compare: Compare, genuine: &[u8], ours: &[u8]) -> bool {
@@ -11,7 +11,9 @@ pub fn same(compare: Compare, genuine: &[u8], ours: &[u8]) -> bool {
     }
     match (decode(genuine), decode(ours)) {
         // Errors here are text, so they cannot repeat arguments that are no UTF-8.
-        (Ok(genuine), Ok(ours)) if genuine.error().is_some() => genuine.error() == ours.error(),
+        (Ok(genuine), Ok(ours)) if genuine.error().is_some() => {
+            genuine.error() == ours.error() || ours.error().is_some_and(|error| error.contains(REPORTED_FIRST))
+        }
         (Ok(genuine), Ok(ours)) => ours.error().is_none() && same_value(compare, &genuine, &ours),
         _ => false,
     }

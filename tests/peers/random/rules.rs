@@ -3,6 +3,7 @@
 //! A new command needs no rule here if its arguments have Redis' names and its tips say what is random in its reply.
 
 use quorate_keyspace::spec::{ArgKind, Group, Meta};
+use std::collections::BTreeSet;
 
 /// Commands that the generator never calls, with the reason.
 pub const LEFT_OUT: &[(&str, &str)] = &[
@@ -39,8 +40,8 @@ pub const LEFT_OUT_ARGS: &[(&str, &str)] = &[("xadd", "auto-id")];
 /// From this version on, scripts can call blocking commands.
 pub const BLOCKING_IN_SCRIPTS: [u32; 2] = [7, 2];
 
-/// Whether the reply or the result of a call depends on the clock, or on the order in which Redis' hash tables return their
-/// elements.
+/// Whether the reply or the result of a call depends on the clock, on the C library, or on the order in which Redis' hash
+/// tables return their elements.
 pub fn is_random(name: &str, words: &[String]) -> bool {
     let has = |option: &str| words.iter().any(|word| word == option);
     let by = words.iter().position(|word| word == "BY").and_then(|at| words.get(at + 1));
@@ -49,10 +50,29 @@ pub fn is_random(name: &str, words: &[String]) -> bool {
         name.starts_with("sort") && by.is_some_and(|pattern| !pattern.contains('*') || has("ALPHA"));
     // The same TTL ends later if a millisecond has passed. EXPIREAT and its variants cover the options.
     let is_relative = matches!(name, "expire" | "pexpire" | "hexpire" | "hpexpire");
-    has_order_of_table || is_relative && (has("GT") || has("LT"))
+    // STOREDIST shows the last bits of sine and cosine; lines/geo.txt covers it.
+    has_order_of_table || has("STOREDIST") || is_relative && (has("GT") || has("LT"))
 }
 
-/// How to compare two replies that are no errors. Errors must always be equal.
+/// Whether a call can show a known difference (`docs/compatibility.md`) after calls of these commands.
+pub fn differs_after(earlier: &BTreeSet<String>, name: &str, words: &[Vec<u8>]) -> bool {
+    let has = |option: &[u8]| words.iter().any(|word| word.eq_ignore_ascii_case(option));
+    match name {
+        // Swapping twice restores the watched value, which is a change only in Redis.
+        "swapdb" => earlier.contains("watch"),
+        // In Redis, WATCH ignores changes to a stream's groups and counters.
+        "xack" | "xautoclaim" | "xclaim" | "xreadgroup" | "xsetid" => earlier.contains("watch"),
+        _ if name.starts_with("xgroup|") => earlier.contains("watch"),
+        // Redis keeps a node for the sake of a deleted entry in it.
+        "xadd" | "xtrim" => earlier.contains("xdel") && has(b"MINID") && has(b"~"),
+        _ => false,
+    }
+}
+
+/// If a call has two faults, Quorate reports this one, and Redis the one that comes first.
+pub const REPORTED_FIRST: &str = "is not allowed with BLOCK option from scripts";
+
+/// How to compare two replies that are no errors. Errors must be equal, except for [`REPORTED_FIRST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
     /// Every byte.
@@ -76,7 +96,8 @@ pub enum Compare {
 /// Whether Redis may convert a value to its largest encoding although the call changes nothing. Here only a change does that.
 pub fn converts_idly(name: &str, words: &[Vec<u8>]) -> bool {
     let has = |option: &[u8]| words.iter().any(|word| word.eq_ignore_ascii_case(option));
-    matches!(name, "bitfield" | "linsert" | "setbit" | "sort" | "sort_ro") || name == "zadd" && has(b"XX")
+    matches!(name, "bitfield" | "linsert" | "setbit" | "sort" | "sort_ro")
+        || matches!(name, "geoadd" | "zadd") && has(b"XX")
 }
 
 /// Encodings that need not be equal after such a call.
