@@ -6,7 +6,7 @@
 //! that stays valid whatever changes in between. Pages of long strings use their number.
 //!
 //! Nodes are shared by reference count. A clone of a trie is a consistent view that costs one reference; the first write to
-//! a shared path copies that path (a branch has four children, a leaf up to 64 items) and nothing else. A leaf holds its
+//! a shared path copies that path (a branch has four children, a leaf up to 256 items) and nothing else. A leaf holds its
 //! items in a vector, or [`Packed`] into one allocation where they are small and many.
 //!
 //! The parent of a node knows the totals of everything below it (`totals`): the weight and the moment of the last change,

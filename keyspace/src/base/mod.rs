@@ -1,6 +1,7 @@
 //! The base layer: errors, arguments, replies, numbers, patterns, hashes, settings, byte encoding.
 
 pub mod args;
+pub(crate) mod buffer;
 pub mod error;
 pub mod glob;
 mod grisu;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use super::page::{Page, StoredPage};
 use super::rules::PAGE_WEIGHT;
+use crate::base::buffer;
 use crate::base::number::INT_LEN;
 use crate::rdb::Text;
 
@@ -89,13 +90,10 @@ impl Strings {
         }
     }
 
-    /// Inserts zeros at an offset. The capacity follows the sizes that the allocator has, four for each doubling.
+    /// Inserts zeros at an offset.
     fn open(&mut self, offset: usize, size: usize) {
         let (old, new) = (self.bytes.len(), self.bytes.len() + size);
-        if new > self.bytes.capacity() {
-            let capacity = new.next_multiple_of((new.next_power_of_two() / 8).max(16));
-            self.bytes.reserve_exact(capacity - old);
-        }
+        buffer::reserve(&mut self.bytes, size);
         self.bytes.resize(new, 0);
         self.bytes.copy_within(offset..old, offset + size);
     }

@@ -5,6 +5,9 @@ use super::totals::{FreeInSteps, Keyed, Summary, Totals};
 /// Leaves and similar lists grow by this many items.
 const STEP: usize = 8;
 
+/// The default of [`Items::LEAF_MAX`].
+pub(super) const LEAF_MAX: usize = 64;
+
 /// Capacity of a leaf with `len` items. Few distinct sizes let one leaf reuse the memory of another; doubling throughout
 /// would waste a third on average.
 pub(super) fn capacity_for(len: usize) -> usize {
@@ -46,6 +49,9 @@ pub trait Items: Clone + Default {
 
     /// What a removal returns.
     type Removed;
+
+    /// A leaf with more items splits, unless its tag bits are used up. Neither order nor chunks depend on it.
+    const LEAF_MAX: usize = LEAF_MAX;
 
     /// Their number.
     fn len(&self) -> usize;

@@ -10,8 +10,6 @@ use super::totals::{Keyed, PART_WEIGHT, Summary, Totals};
 pub(super) const BITS: u32 = 2;
 pub(super) const FANOUT: usize = 1 << BITS;
 pub(super) const TAG_BITS: u32 = 32;
-/// A leaf with more items splits, unless its tag bits are used up.
-const LEAF_MAX: usize = 64;
 /// A branch with this many items becomes a leaf again. It is lower than `LEAF_MAX`, so that adding and removing one key
 /// does not split and merge each time. The order of items does not depend on either.
 const LEAF_MERGE: usize = 32;
@@ -117,7 +115,7 @@ pub(super) fn build<I: Items>(tags: &[u32], items: &mut I, shift: u32, at: u64) 
     if tags.is_empty() {
         return (Node::Empty, Totals::none_since(at));
     }
-    if tags.len() <= LEAF_MAX || shift == 0 {
+    if tags.len() <= I::LEAF_MAX || shift == 0 {
         let from = items.len() - tags.len();
         let totals = items::totals(items, from, at);
         if totals.fits_in_part() || tags.len() == 1 || shift == 0 {
@@ -228,7 +226,7 @@ pub(super) fn change<I: Items, F: FnOnce(&mut I, Result<usize, usize>) -> bool>(
                     edit(&mut leaf.items, Ok(place));
                     totals.add_item(leaf.items.at(place));
                 }
-                Err(_) if leaf.tags.len() >= LEAF_MAX && shift > 0 => {
+                Err(_) if leaf.tags.len() >= I::LEAF_MAX && shift > 0 => {
                     split_leaf(node, shift, at);
                     return change(node, totals, shift, tag, key, edit);
                 }

@@ -1,7 +1,7 @@
 //! Leaves of many small items: one allocation holds the bytes of all of them.
 //!
 //! An allocation for each item would take 24 bytes more: a pointer, a reference count and a length. A change moves the
-//! bytes after the item, which are a few hundred.
+//! bytes after the item, usually less than 2 KB.
 
 use std::borrow::Cow;
 use std::marker::PhantomData;
@@ -12,6 +12,7 @@ use triomphe::ThinArc;
 use super::items::{self, Items};
 use super::map::Trie;
 use super::totals::{Keyed, Summary};
+use crate::base::buffer;
 
 /// How items are written in a packed leaf.
 pub trait Packing: 'static {
@@ -20,6 +21,9 @@ pub trait Packing: 'static {
 
     /// An item that refers to its bytes.
     type Item<'a>: Keyed<Summary = Self::Summary> + Copy;
+
+    /// See [`Items::LEAF_MAX`].
+    const LEAF_MAX: usize = items::LEAF_MAX;
 
     /// The bytes of an item.
     fn bytes(item: Self::Item<'_>) -> Cow<'_, [u8]>;
@@ -88,19 +92,12 @@ impl<P> Packed<P> {
         (1..=LONG).contains(&new) && self.bytes.len() - old + new <= u16::MAX.into()
     }
 
-    /// Makes room for more bytes. Sizes that grow by an eighth are those of the allocator.
-    fn reserve(&mut self, more: usize) {
-        if self.bytes.capacity() - self.bytes.len() < more {
-            self.bytes.reserve_exact(more.max(self.bytes.len() / 8));
-        }
-    }
-
     /// Replaces the bytes of the item at a position by others that fit.
     fn set_bytes(&mut self, at: usize, new: &[u8]) {
         let (old, len) = (self.range(at), self.bytes.len());
         let end = old.start + new.len();
         if end != old.end {
-            self.reserve(new.len().saturating_sub(old.len()));
+            buffer::reserve(&mut self.bytes, new.len().saturating_sub(old.len()));
             self.bytes.resize(len.max(len - old.len() + new.len()), 0);
             self.bytes.copy_within(old.end..len, end);
             self.bytes.truncate(len - old.len() + new.len());
@@ -162,6 +159,8 @@ impl<P: Packing> Items for Packed<P> {
     /// Small items leave nothing to be freed.
     type Removed = Option<Lone>;
 
+    const LEAF_MAX: usize = P::LEAF_MAX;
+
     fn len(&self) -> usize {
         self.ends.len()
     }
@@ -190,7 +189,7 @@ impl<P: Packing> Items for Packed<P> {
     }
 
     fn append(&mut self, next: &Self) {
-        self.reserve(next.bytes.len());
+        buffer::reserve(&mut self.bytes, next.bytes.len());
         let mut long = next.long.iter().flat_map(|all| &all.0);
         for at in 0..next.ends.len() {
             let range = next.range(at);

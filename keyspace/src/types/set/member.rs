@@ -80,6 +80,9 @@ impl Packing for Bytes {
     type Summary = ();
     type Item<'a> = Entry<'a>;
 
+    /// Members are short, so more of them must share the four allocations of a leaf.
+    const LEAF_MAX: usize = 256;
+
     fn bytes(member: Self::Item<'_>) -> Cow<'_, [u8]> {
         member.0.into()
     }

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use super::id::Id;
-use crate::base::wire;
+use crate::base::{buffer, wire};
 use crate::sequence::{Page, StoredPage};
 
 /// A kind of records. `groups` describes those with a group; all entries have [`RecordKind::ENTRIES`].
@@ -222,17 +222,8 @@ impl Records {
         ahead
     }
 
-    /// Makes room for more bytes. The capacity follows the sizes that the allocator has, four for each doubling.
-    fn reserve(&mut self, more: usize) {
-        let new = self.bytes.len() + more;
-        if new > self.bytes.capacity() {
-            let capacity = new.next_multiple_of((new.next_power_of_two() / 8).max(16));
-            self.bytes.reserve_exact(capacity - self.bytes.len());
-        }
-    }
-
     fn push(&mut self, record: Record<'_>) {
-        self.reserve(Self::weight_of(record));
+        buffer::reserve(&mut self.bytes, Self::weight_of(record));
         let same_kind = record.key.kind == self.last.kind;
         let names = if same_kind { self.names.clone() } else { 0..0 };
         let new_names = self.bytes[names.clone()] != *record.names;
@@ -270,7 +261,7 @@ impl Records {
         }
         // Without names, nothing but its key is known of the last record.
         let same_last = next.is_some() && self.names.is_empty();
-        self.reserve(bytes.len().saturating_sub(to - from));
+        buffer::reserve(&mut self.bytes, bytes.len().saturating_sub(to - from));
         self.bytes.splice(from..to, bytes);
         self.len = self.len + u32::from(new.is_some()) - u32::from(removed);
         if !same_last {
@@ -335,7 +326,7 @@ impl Page for Records {
         let mut ahead = next.cursor();
         if let Some(first) = ahead.next() {
             self.push(first);
-            self.reserve(ahead.rest.len());
+            buffer::reserve(&mut self.bytes, ahead.rest.len());
             self.bytes.extend_from_slice(ahead.rest);
             self.len += next.len - 1;
             self.find_last();
