@@ -57,12 +57,14 @@ fn one(mut side: Side, number: usize, content: &Content, options: &Options) -> a
     // Overwrite one key until the caches and buffers of replication have their full size: they do not grow with the data.
     side.fill("SET warm-up @", 200_000)?;
     let settle = Duration::from_secs(if options.quick { 1 } else { 2 });
+    side.await_replicas()?;
     sleep(settle);
     let before = side.memory();
     let keys = options.memory_keys;
     for _ in 0..content.rounds {
         side.fill(content.template, keys)?;
     }
+    side.await_replicas()?;
     sleep(settle);
     let after = side.memory();
     let per_key = |of: fn(&Memory) -> u64| of(&after).saturating_sub(of(&before)) as f64 / keys as f64;
@@ -82,13 +84,13 @@ pub fn table(sides: &[Vec<Row>], keys: u64, out: &mut String) {
     let _ = writeln!(
         out,
         "\n| bytes for each of {keys} | `used_memory`: Redis | Quorate | ratio | resident, leader: Redis | Quorate | ratio \
-         | resident, other: Redis | Quorate |"
+         | resident, other: Redis | Quorate | ratio |"
     );
-    out.push_str("|---|---:|---:|---:|---:|---:|---:|---:|---:|\n");
+    out.push_str("|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n");
     for (redis, ours) in redis.iter().zip(ours) {
         let _ = writeln!(
             out,
-            "| {} | {:.1} | {:.1} | {:.2} × | {:.1} | {:.1} | {:.2} × | {:.1} | {:.1} |",
+            "| {} | {:.1} | {:.1} | {:.2} × | {:.1} | {:.1} | {:.2} × | {:.1} | {:.1} | {:.2} × |",
             CONTENTS[ours.content].name,
             redis.used,
             ours.used,
@@ -98,6 +100,7 @@ pub fn table(sides: &[Vec<Row>], keys: u64, out: &mut String) {
             ours.leader_resident / redis.leader_resident,
             redis.other_resident,
             ours.other_resident,
+            ours.other_resident / redis.other_resident,
         );
     }
     out.push_str("\nTarget: at most 1.0 ×.\n");

@@ -106,6 +106,19 @@ impl Side {
         Ok(())
     }
 
+    /// Waits until both replicas have all writes. Until then, Redis' primary holds their backlog in memory.
+    pub fn await_replicas(&self) -> io::Result<()> {
+        let mut conn = Conn::open(self.leader())?;
+        // WAIT covers the writes up to the last one of its own connection.
+        conn.cmd("SET replicated 1")?;
+        for _ in 0..300 {
+            if conn.cmd("WAIT 2 1000")?.as_int() == Some(2) {
+                return Ok(());
+            }
+        }
+        Err(io::Error::other("the replicas have not caught up"))
+    }
+
     pub fn plan(&self, clients: usize, pipeline: usize, mix: Mix, keys: u64) -> Plan {
         Plan { clients, pipeline, mix, wait: self.waits(), keys: Keys::Random(keys) }
     }
