@@ -1,9 +1,7 @@
 //! Blocking commands: who is served, in which order, and that all members agree.
 
-mod common;
-
+use crate::common::{Member, fingerprint, restore, shown, words};
 use bytes::Bytes;
-use common::{Member, fingerprint, restore, shown, words};
 use proptest::prelude::*;
 use quorate_keyspace::{
     ApplyOptions, CallId, CallReply, Effect, Keyspace, LEVEL, Outcome, Proto, UnitKind, encode_call_unit,

@@ -1,11 +1,9 @@
 //! Large values in chunks: the cost of checkpointing a change does not depend on the size of the value, and chunks
 //! restore it completely.
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{Member, fingerprint};
+use crate::common::{Member, fingerprint};
 use proptest::prelude::*;
 use quorate_keyspace::snapshot::{Change, Restore};
 use quorate_keyspace::{Garbage, Keyspace, UnitKind, View};
@@ -363,7 +361,7 @@ fn a_moved_value_keeps_its_chunks() {
         let cost = checkpoint.take(&view);
         let restored = checkpoint.load().unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(fingerprint(&restored), fingerprint(&view), "{what}");
-        assert_eq!(fingerprint(&common::restore(&view)), fingerprint(&view), "{what}");
+        assert_eq!(fingerprint(&crate::common::restore(&view)), fingerprint(&view), "{what}");
         cost
     };
     check(&member, "first");

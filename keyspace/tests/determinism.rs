@@ -3,11 +3,9 @@
 //!
 //! The calls come from the syntax in the command table, so a new command is covered without a change here.
 
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::{Member, fingerprint, shown};
+use crate::common::{Member, fingerprint, shown};
 use proptest::prelude::*;
 use quorate_keyspace::commands;
 use quorate_keyspace::spec::{Arg, ArgKind, Command, Group, Handler, ScriptCode};

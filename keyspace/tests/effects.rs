@@ -1,10 +1,8 @@
 //! What `apply` reports besides replies: the events that Redis announces, and changed keys.
 
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::{Member, fingerprint, words};
+use crate::common::{Member, fingerprint, words};
 use quorate_keyspace::commands;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::spec::{Handler, flag};

@@ -1,12 +1,11 @@
 //! Compares the keyspace's formats with the golden files of each version (`docs/formats.md` describes them): log
 //! entries, and the header and chunks of a view.
 
-mod common;
 #[path = "../../tests/formats/mod.rs"]
 mod golden;
 
+use crate::common::{Member, fingerprint};
 use bytes::{Bytes, BytesMut};
-use common::{Member, fingerprint};
 use golden::Files;
 use quorate_keyspace::snapshot::Restore;
 use quorate_keyspace::{
@@ -28,7 +27,8 @@ const VIEW_V5_SCRIPTS: &str = include_str!("../../tests/formats/view-v5-scripts.
 const VIEW_V2: &str = include_str!("../../tests/formats/view-v2.hex");
 
 fn unit(kind: UnitKind, proto: Proto, watches: &[Watch], commands: &[(u16, &str)]) -> Bytes {
-    let commands: Vec<(u16, Vec<Vec<u8>>)> = commands.iter().map(|(db, line)| (*db, common::words(line))).collect();
+    let commands: Vec<(u16, Vec<Vec<u8>>)> =
+        commands.iter().map(|(db, line)| (*db, crate::common::words(line))).collect();
     encode_unit(UnitHead { kind, proto, watches }, commands.iter().map(|(db, args)| (*db, &args[..])))
 }
 
@@ -235,7 +235,11 @@ fn collections_are_restored_and_written_unchanged() {
             assert!(!reply.starts_with('-'), "{reply}");
         }
         golden::check(family, golden, &view_files(&member.keyspace.view()));
-        golden::check(&format!("restored {family}"), golden, &view_files(&common::restore(&member.keyspace.view())));
+        golden::check(
+            &format!("restored {family}"),
+            golden,
+            &view_files(&crate::common::restore(&member.keyspace.view())),
+        );
     }
 }
 
@@ -244,7 +248,7 @@ fn waiting() -> Member {
     let mut member = Member::over(Keyspace::new(1, [0, 0]));
     let owner = 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10;
     let call = |epoch, number, line: &str| {
-        encode_call_unit(CallId { owner, epoch, number }, Proto::Resp3, 0, &common::words(line))
+        encode_call_unit(CallId { owner, epoch, number }, Proto::Resp3, 0, &crate::common::words(line))
     };
     // The level that introduced them.
     member.apply(encode_level_unit(3));
@@ -263,7 +267,7 @@ fn waiting() -> Member {
 fn waiting_calls_are_restored_and_written_unchanged() {
     let view = waiting().keyspace.view();
     golden::check("waiting calls", VIEW_V5_WAITING, &view_files(&view));
-    golden::check("restored waiting calls", VIEW_V5_WAITING, &view_files(&common::restore(&view)));
+    golden::check("restored waiting calls", VIEW_V5_WAITING, &view_files(&crate::common::restore(&view)));
 }
 
 #[test]
@@ -280,7 +284,7 @@ fn scripts_are_restored_and_written_unchanged() {
     }
     let view = member.keyspace.view();
     golden::check("scripts", VIEW_V5_SCRIPTS, &view_files(&view));
-    golden::check("restored scripts", VIEW_V5_SCRIPTS, &view_files(&common::restore(&view)));
+    golden::check("restored scripts", VIEW_V5_SCRIPTS, &view_files(&crate::common::restore(&view)));
 }
 
 /// The formats at feature level 1: the entry that raises the level, a later one, and the header of a view.

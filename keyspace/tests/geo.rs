@@ -1,10 +1,8 @@
 //! Searches on the map, compared with a plain filter over all members.
 
-mod common;
-
 use std::f64::consts::PI;
 
-use common::Member;
+use crate::common::Member;
 use proptest::prelude::*;
 use quorate_keyspace::commands;
 
@@ -147,7 +145,7 @@ fn a_search_visits_only_members_near_the_area() {
     let view = member.keyspace.view();
     let steps = |longitude: &str, latitude: &str, radius: &str| {
         let line = format!("GEOSEARCH g FROMLONLAT {longitude} {latitude} BYRADIUS {radius} km");
-        let words = common::words(&line);
+        let words = crate::common::words(&line);
         view.steps_of(0, command, &words.iter().map(Vec::as_slice).collect::<Vec<_>>())
     };
     assert_eq!(steps("0", "0", "30000"), 20_000);

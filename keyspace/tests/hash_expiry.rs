@@ -1,10 +1,8 @@
 //! Fields that expire: reads hide them at once, entries remove them, and their TTL is part of the state.
 
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::{Member, fingerprint, words};
+use crate::common::{Member, fingerprint, words};
 use quorate_keyspace::commands;
 use quorate_keyspace::{Args, LEVEL, Moment, ReplyBuf, encode_level_unit};
 
@@ -63,7 +61,7 @@ fn an_expired_field_is_invisible_to_every_command() {
             ("HSETNX h gone x", ":1\r\n"),
             ("HLEN h", ":3\r\n"),
         ] {
-            assert_eq!(member.run(line), common::shown(reply.as_bytes()), "{line}, table {table}");
+            assert_eq!(member.run(line), crate::common::shown(reply.as_bytes()), "{line}, table {table}");
         }
     });
 }

@@ -1,10 +1,8 @@
 //! Hash commands whose replies depend on randomness or on earlier commands.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{Member, chi_square};
+use crate::common::{Member, chi_square};
 use quorate_keyspace::Proto;
 
 fn strings(reply: &str) -> Vec<String> {

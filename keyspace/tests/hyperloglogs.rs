@@ -1,8 +1,6 @@
 //! HyperLogLogs must have the same bytes as in Redis. The sums and counts here were recorded from Redis 7.2.6.
 
-mod common;
-
-use common::Member;
+use crate::common::Member;
 use quorate_keyspace::{LEVEL, encode_level_unit};
 
 /// FNV-1a of a reply as the tests show it.

@@ -1,10 +1,8 @@
 //! Commands on keys whose replies depend on time, randomness or earlier commands.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{Member, words};
+use crate::common::{Member, words};
 
 /// The strings in a reply, in order.
 fn strings(reply: &str) -> Vec<String> {

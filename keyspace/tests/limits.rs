@@ -1,9 +1,7 @@
 //! Limits in `apply`: everything that can be written can be read, and a unit creates no more memory than allowed.
 
-mod common;
-
+use crate::common::{Member, fingerprint, restore};
 use bytes::{Bytes, BytesMut};
-use common::{Member, fingerprint, restore};
 use proptest::prelude::*;
 use quorate_keyspace::{
     ApplyOptions, Corrupt, Keyspace, LEVEL, Stamp, UnitKind, encode_entry_at, encode_level_unit, encode_setting_unit,
@@ -93,7 +91,7 @@ fn commands_that_multiply_bytes_count_the_created_memory() {
     dump.run_args(&[b"SET".to_vec(), b"k".to_vec(), vec![b'x'; 900_000]]);
     let payload = dump.keyspace.portable(&quorate_keyspace::Moment::new(0, 0), 0, b"k").unwrap().payload();
     let restore = |n: u32| vec![b"RESTORE".to_vec(), format!("r{n}").into_bytes(), b"0".to_vec(), payload.clone()];
-    let line = |line: String| common::words(&line);
+    let line = |line: String| crate::common::words(&line);
     let amplifiers: &[(&str, Nth<'_>)] = &[
         ("BITOP", &|n| line(format!("BITOP NOT d{n} long"))),
         ("SETRANGE", &|n| line(format!("SETRANGE s{n} 15000 x"))),
@@ -329,7 +327,7 @@ fn estimates_follow_the_parsed_options() {
         ("SORT l BY w_* GET a_* GET b_*", 3000),
         (many.as_str(), 1000),
     ] {
-        let words = common::words(line);
+        let words = crate::common::words(line);
         let args: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         let (command, _) = quorate_keyspace::commands::lookup_full(&args).unwrap();
         let steps = member.keyspace.view().steps_of(0, command, &args);

@@ -1,10 +1,8 @@
 //! List commands against a model, with restores in between, and the encodings that OBJECT ENCODING shows.
 
-mod common;
-
 use std::collections::{BTreeMap, VecDeque};
 
-use common::{Member, fingerprint, restore, shown, words};
+use crate::common::{Member, fingerprint, restore, shown, words};
 use proptest::prelude::*;
 use quorate_keyspace::{Proto, commands};
 

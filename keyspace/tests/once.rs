@@ -1,9 +1,7 @@
 //! Units with a number: they run once, and the member that has sent them can produce their replies.
 
-mod common;
-
+use crate::common::{Member, fingerprint, shown};
 use bytes::Bytes;
-use common::{Member, fingerprint, shown};
 use quorate_keyspace::{
     ApplyOptions, CallReply, Effect, Interests, LEVEL, Origin, UnitKind, encode_close_unit, encode_level_unit,
     encode_open_unit, encode_panic_unit, encode_setting_unit,

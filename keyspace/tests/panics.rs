@@ -1,8 +1,6 @@
 //! Commands that panic return an error, and leave the state unchanged.
 
-mod common;
-
-use common::{Member, fingerprint};
+use crate::common::{Member, fingerprint};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{Command, Handler, Meta};
 use quorate_keyspace::{

@@ -2,12 +2,10 @@
 
 #![expect(clippy::disallowed_types, reason = "the tests keep the account that a member keeps; nothing here is applied")]
 
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use common::Member;
+use crate::common::Member;
 use quorate_keyspace::reply::{Grant, LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::{ApplyOptions, Budget, CmdError, Moment, UnitKind};
 

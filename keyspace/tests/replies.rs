@@ -4,7 +4,7 @@
 //! Each file in `replies/` lists commands with the reply below each. `#` starts a section with an empty keyspace.
 //! `!resp3`, `!db N` and `!set NAME VALUE` apply to the following commands; `~` before a command means that the order
 //! of the reply may differ. To record the replies again, start a server whose data can be lost, and run
-//! `RECORD=127.0.0.1:PORT cargo test -p quorate-keyspace --test replies`.
+//! `RECORD=127.0.0.1:PORT cargo test -p quorate-keyspace --test keyspace replies`.
 
 #![expect(clippy::disallowed_methods, reason = "recording writes files, and is asked for by the environment")]
 

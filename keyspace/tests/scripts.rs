@@ -1,12 +1,10 @@
 //! Scripts and functions as part of the replicated state machine. `lua/` tests the interpreter itself.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 
+use crate::common::{Member, fingerprint, restore, words};
 use bytes::BytesMut;
-use common::{Member, fingerprint, restore, words};
 use quorate_keyspace::effects::event;
 use quorate_keyspace::entry::{Stamp, encode_entry_at};
 use quorate_keyspace::spec::flag;
@@ -43,7 +41,7 @@ impl Member {
         let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
         let unit = encode_unit(head, [(0, &args[..])].into_iter());
         let (answered, reply) = self.keyspace.read_unit(moment, &unit, budget).unwrap();
-        (answered, common::shown(&reply))
+        (answered, crate::common::shown(&reply))
     }
 }
 
@@ -152,7 +150,7 @@ fn a_script_that_exceeds_its_limit_changes_nothing() {
         let effects = Interests::events(event::ALL).and(Interests::CHANGES);
         let options = ApplyOptions { replies: true, effects, ..ApplyOptions::default() };
         let applied = member.keyspace.apply_with(&entry, options).unwrap();
-        let reply = common::shown(&applied.replies[0]);
+        let reply = crate::common::shown(&applied.replies[0]);
         assert!(reply.starts_with("-ERR the script was stopped and changed nothing"), "{change}: {reply}");
         let is_report = |effect: &Effect| matches!(effect, Effect::Script(_));
         assert!(applied.effects.iter().all(is_report), "{change}: {:?}", applied.effects);
@@ -237,7 +235,7 @@ fn readers_can_see_the_state_before_a_long_script() {
             let mut out = ReplyBuf::new(Proto::Resp2);
             let get = commands::lookup(b"get").unwrap();
             view.read_at(&member.moment(), 0, 0, get, Args::new(&[b"get", b"n"], 1), &mut out);
-            common::shown(&out.take())
+            crate::common::shown(&out.take())
         };
         let seen: Vec<String> = shown.try_iter().map(value).collect();
         assert_eq!(seen, values.iter().map(|n| format!("$1\\r\\n{n}\\r\\n")).collect::<Vec<_>>());
@@ -339,7 +337,7 @@ fn without_memory_scripts_can_read_and_delete() {
     assert!(refused.starts_with("-OOM command not allowed when used memory > "), "{refused}");
     assert_eq!(read("return redis.call('get', 'k')"), "$1\\r\\nv\\r\\n");
     for script in ["return redis.call('del', 'k')", "#!lua flags=allow-oom\nreturn redis.call('set', 'k', 1)"] {
-        assert_eq!(read(script), common::shown(WRITES), "{script}");
+        assert_eq!(read(script), crate::common::shown(WRITES), "{script}");
     }
 }
 
@@ -375,7 +373,7 @@ fn scripts_that_only_read_need_no_log() {
     );
     let sha1 = quorate_lua::Program::compile(write.as_bytes()).unwrap().sha1().to_owned();
     member.script("SCRIPT", "LOAD", &format!("\"{write}\""));
-    assert_eq!(member.try_read(&["EVALSHA", &sha1, "0"], ROOMY), (1, common::shown(WRITES)));
+    assert_eq!(member.try_read(&["EVALSHA", &sha1, "0"], ROOMY), (1, crate::common::shown(WRITES)));
     let refused = member.try_read(&["EVALSHA_RO", &sha1, "0"], ROOMY).1;
     assert!(refused.starts_with("-ERR Write commands are not allowed from read-only scripts."), "{refused}");
     // A long script is not answered under the lock.

@@ -1,10 +1,8 @@
 //! Set commands whose replies depend on randomness, on the form of the set, or on earlier commands.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{Member, chi_square, fingerprint};
+use crate::common::{Member, chi_square, fingerprint};
 use proptest::prelude::*;
 use quorate_keyspace::{LEVEL, UnitKind, encode_level_unit};
 

@@ -1,8 +1,6 @@
 //! A restored keyspace equals the original one in content and order, and behaves the same afterwards.
 
-mod common;
-
-use common::{Member, fingerprint, restore};
+use crate::common::{Member, fingerprint, restore};
 use proptest::prelude::*;
 use quorate_keyspace::commands;
 use quorate_keyspace::snapshot::Restore;

@@ -1,9 +1,7 @@
 //! Applying entries: units, transactions, time, expiry, settings, whole databases.
 
-mod common;
-
+use crate::common::{Member, fingerprint, shown};
 use bytes::{Bytes, BytesMut};
-use common::{Member, fingerprint, shown};
 use quorate_keyspace::reply::LARGEST;
 use quorate_keyspace::{
     Args, Budget, Keyspace, Moment, Proto, ReplyBuf, Stamp, UnitHead, UnitKind, commands, encode_entry,
@@ -189,7 +187,7 @@ fn reads_count_the_keys_that_they_hide_as_expired() {
     member.run("SET {a}1 v PX 100");
     let hidden = |member: &Member, line: &str| {
         let moment = member.moment();
-        let args = common::words(line);
+        let args = crate::common::words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let (command, at) = commands::lookup_full(&args).unwrap();
         let mut out = ReplyBuf::new(member.proto);

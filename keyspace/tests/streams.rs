@@ -1,8 +1,6 @@
 //! Streams: entries, trims, consumer groups, and what snapshots and payloads keep of them.
 
-mod common;
-
-use common::{Member, fingerprint, shown};
+use crate::common::{Member, fingerprint, shown};
 use quorate_keyspace::{LEVEL, Proto, encode_level_unit};
 
 fn strings(reply: &str) -> Vec<String> {

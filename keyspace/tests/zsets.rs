@@ -1,10 +1,8 @@
 //! Sorted sets: the order of members, conversions, snapshots and estimates, compared with a simple model.
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{Member, fingerprint};
+use crate::common::{Member, fingerprint};
 use proptest::prelude::*;
 use quorate_keyspace::Proto;
 
@@ -226,7 +224,7 @@ fn dumps_are_those_of_redis() {
     for (key, expected) in [("z", packed), ("y", table)] {
         let reply = member.run(&format!("DUMP {key}"));
         let body = reply.split_once("\\r\\n").unwrap().1;
-        let expected = common::shown(&common::words(expected)[0]);
+        let expected = crate::common::shown(&crate::common::words(expected)[0]);
         assert!(body.starts_with(&expected), "{key}:\n{body}\n{expected}");
     }
 }
