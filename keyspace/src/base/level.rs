@@ -12,7 +12,7 @@
 pub type Level = u8;
 
 /// The highest level that this build supports.
-pub const LEVEL: Level = SCRIPTS;
+pub const LEVEL: Level = 4;
 
 /// From this level on, `apply` checks memory limits, and a member stops at an unknown command.
 pub(crate) const BOUNDED: Level = 1;
@@ -24,3 +24,15 @@ pub(crate) const COLLECTIONS: Level = 3;
 /// From this level on, a group has scripts, functions and messages in transactions, and units can have an
 /// [`Origin`](crate::Origin).
 pub const SCRIPTS: Level = 3;
+
+/// From this level on, scripts are charged for the work that they did, and each has a limit of its own.
+pub const MEASURED_WORK: Level = 4;
+
+/// From this level on, the outcome of a blocking call is part of the state until its member has it.
+pub const KEPT_OUTCOMES: Level = 4;
+
+/// From this level on, members report their subscriptions through the log, so that PUBLISH in an entry can count them.
+pub const COUNTED_RECEIVERS: Level = 4;
+
+/// From this level on, commands have the options of Redis 7.4 to 8.8 and Valkey 9.1.
+pub const NEWER_OPTIONS: Level = 4;
