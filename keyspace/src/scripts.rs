@@ -56,7 +56,7 @@ impl From<End> for CmdError {
 /// Finds a function, and loads its library.
 fn function(view: &View, name: &[u8]) -> Result<(Library, Function), CmdError> {
     let source = view.library_of(name).and_then(|library| view.library(&library)).ok_or(NO_FUNCTION)?;
-    let library = programs::library(&source)?;
+    let library = programs::library(&source, view.level())?;
     let found = library.functions().iter().find(|function| function.name.eq_ignore_ascii_case(name)).cloned();
     Ok((library, found.ok_or(NO_FUNCTION)?))
 }
@@ -165,7 +165,8 @@ impl<'a> Invocation<'a> {
             return Ok(0);
         }
         let resp3 = proto == Proto::Resp3;
-        let call = Call { keys: self.keys, argv: self.argv, seed, budget, resp3 };
+        let rules = programs::rules(runner.view().level());
+        let call = Call { keys: self.keys, argv: self.argv, seed, budget, resp3, rules };
         let reply = ReplyBuf::new(Proto::Resp2);
         let no_memory = runner.has_no_memory() && !self.flags.is_some_and(|flags| flags.allow_oom);
         let mut host =

@@ -30,6 +30,15 @@ pub trait Host {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stop;
 
+/// How the interpreter charges work. Scripts can observe charges, so the rules of a release never change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rules {
+    /// Some library functions are charged their worst case, and `string.gfind` is not charged for matching.
+    Estimated,
+    /// Library functions are charged the work that they did.
+    Measured,
+}
+
 /// One run of a script.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
@@ -44,6 +53,8 @@ pub struct Call<'a> {
     pub budget: u64,
     /// Whether the client that gets the reply speaks RESP3.
     pub resp3: bool,
+    /// How the work is charged.
+    pub rules: Rules,
 }
 
 /// The flags that a script or a function declares (`#!lua flags=…`).

@@ -18,7 +18,7 @@ mod redis;
 mod shebang;
 mod state;
 
-pub use api::{Call, Error, Flags, Function, Halt, Host, LocalFailure, Stop};
+pub use api::{Call, Error, Flags, Function, Halt, Host, LocalFailure, Rules, Stop};
 pub use program::{Library, Program, run, run_function};
 pub use redis::sha1;
 pub use shebang::declared_flags;

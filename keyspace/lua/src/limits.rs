@@ -125,7 +125,7 @@ fn garbage_is_collected_before_memory_runs_out() {
 fn a_library_is_small_when_it_has_loaded() {
     let source =
         b"#!lua name=l\nlocal s = '' for i = 1, 2e5 do s = {s, i} end redis.register_function('f', function() end)";
-    let error = String::from_utf8(Library::load(source, 10_000_000).unwrap_err().0.0).unwrap();
+    let error = String::from_utf8(Library::load(source, 10_000_000, crate::Rules::Measured).unwrap_err().0.0).unwrap();
     assert!(error.ends_with("the library needs too much memory"), "{error}");
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::api::{Call, Error, Flags, Function, Halt, Host};
+use crate::api::{Call, Error, Flags, Function, Halt, Host, Rules};
 use crate::redis::sha1;
 use crate::shebang;
 use crate::state::{Code, with_interpreter};
@@ -62,6 +62,7 @@ struct Functions {
     /// In the order in which the library registers them.
     functions: Vec<Function>,
     work: u64,
+    rules: Rules,
 }
 
 impl Library {
@@ -69,7 +70,7 @@ impl Library {
     ///
     /// # Errors
     /// The reply for a library that does not load within `budget`, and the work of the attempt.
-    pub fn load(source: &[u8], budget: u64) -> Result<Library, (Error, u64)> {
+    pub fn load(source: &[u8], budget: u64, rules: Rules) -> Result<Library, (Error, u64)> {
         let (start, name) = shebang::of_library(source).map_err(|message| (Error::new(&message), 0))?;
         let budget = i64::try_from(budget.saturating_mul(1000)).unwrap_or(i64::MAX);
         let (functions, left) = with_interpreter(|interpreter| {
@@ -80,12 +81,17 @@ impl Library {
         if functions.is_empty() {
             return Err((Error::new(b"No functions registered"), work));
         }
-        Ok(Library(Arc::new(Functions { source: source.into(), start, name, functions, work })))
+        Ok(Library(Arc::new(Functions { source: source.into(), start, name, functions, work, rules })))
     }
 
     /// The work of loading it, in units of [`Call::budget`]. It is the same on every machine.
     pub fn work(&self) -> u64 {
         self.0.work
+    }
+
+    /// The rules under which it was loaded.
+    pub fn rules(&self) -> Rules {
+        self.0.rules
     }
 
     /// The source, as it was loaded.
@@ -144,14 +150,21 @@ mod tests {
     use crate::state::tests::Echo;
 
     fn call(library: &Library, function: &str) -> String {
-        let call = Call { keys: &[b"k"], argv: &[b"a", b"b"], seed: 0, budget: 1_000_000, resp3: false };
+        let call = Call {
+            keys: &[b"k"],
+            argv: &[b"a", b"b"],
+            seed: 0,
+            budget: 1_000_000,
+            resp3: false,
+            rules: Rules::Measured,
+        };
         let mut out = Vec::new();
         run_function(library, function.as_bytes(), &call, &mut Echo, &mut out).unwrap();
         String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned()
     }
 
     fn error(source: &str) -> String {
-        String::from_utf8(Library::load(source.as_bytes(), 100_000).unwrap_err().0.0).unwrap()
+        String::from_utf8(Library::load(source.as_bytes(), 100_000, Rules::Measured).unwrap_err().0.0).unwrap()
     }
 
     /// Replies of Redis 7.2.
@@ -165,6 +178,7 @@ mod tests {
               register('late', function() register('x', register) end)
               register('global', function() KEYS = 1 end)",
             100_000,
+            Rules::Measured,
         )
         .unwrap();
         assert_eq!(library.name(), b"lib");

@@ -477,7 +477,7 @@ pub mod tests {
 
     /// Runs a script. Returns its reply, or why it ended, and a digest of where its values were in memory and of its work.
     pub fn run(source: &str, argv: &[&[u8]], budget: u64) -> (String, u64) {
-        let call = Call { keys: &[b"key"], argv, seed: 1, budget, resp3: false };
+        let call = Call { keys: &[b"key"], argv, seed: 1, budget, resp3: false, rules: crate::Rules::Estimated };
         let digest = redis::sha1(source.as_bytes());
         let mut out = Vec::new();
         with_interpreter(|interpreter| {

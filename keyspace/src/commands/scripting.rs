@@ -213,7 +213,7 @@ fn function_list(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Re
             return Err(CmdError::new(format!("ERR Unknown argument {}", CmdError::shown(word))));
         }
     }
-    let libraries = cx.libraries().iter().map(|source| programs::library(source)).collect::<Result<Vec<_>, _>>()?;
+    let libraries = cx.loaded_libraries()?;
     let is_wanted = |library: &&Library| pattern.is_none_or(|pattern| glob::matches_nocase(pattern, library.name()));
     let wanted: Vec<&Library> = libraries.iter().filter(is_wanted).collect();
     out.array(wanted.len());

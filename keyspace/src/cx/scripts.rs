@@ -28,7 +28,7 @@ impl WriteCx<'_> {
         if self.state.unit_script_work >= self.state.view.script_work_limit() {
             return Err(NO_WORK_LEFT);
         }
-        let (library, work) = programs::library_and_work(source);
+        let (library, work) = programs::library_and_work(source, self.state.view.level());
         self.state.unit_script_work += work;
         library
     }
@@ -79,5 +79,10 @@ impl<'a> ReadCx<'a> {
     /// The sources of all libraries, in the order of their names.
     pub(crate) fn libraries(&self) -> Vec<Cow<'a, [u8]>> {
         self.view.libraries()
+    }
+
+    /// Loads all libraries, in the order of their names.
+    pub(crate) fn loaded_libraries(&self) -> Result<Vec<Library>, CmdError> {
+        self.view.libraries().iter().map(|source| programs::library(source, self.view.level())).collect()
     }
 }
