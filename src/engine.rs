@@ -20,13 +20,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
-use quorate_keyspace::entry::{Stamp, encode_entry_at};
+use quorate_keyspace::entry::{Stamp, encode_entry_at, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
-    Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Interests, Keyspace, Level, Moment, ShowView,
+    Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Interests, Keyspace, Level, LocalFailure, Moment,
+    ShowView,
 };
-use quorate_raft::{ApplyError, Change, GroupClock, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -76,6 +77,7 @@ pub struct Engine {
     hub: OnceLock<Arc<Hub>>,
     calls: Arc<Calls>,
     scripts: RunningScripts,
+    applying: Arc<Applying>,
 }
 
 impl Engine {
@@ -102,6 +104,7 @@ impl Engine {
             hub: OnceLock::new(),
             calls: Arc::default(),
             scripts: RunningScripts::default(),
+            applying: Arc::default(),
         }
     }
 
@@ -135,6 +138,11 @@ impl Engine {
     /// The scripts that run on this member.
     pub fn scripts(&self) -> &RunningScripts {
         &self.scripts
+    }
+
+    /// The unit that is being applied.
+    pub fn applying(&self) -> &Arc<Applying> {
+        &self.applying
     }
 
     /// The members with blocking calls. `None` while a long entry is applied.
@@ -300,8 +308,8 @@ impl Engine {
         };
         let effects = self.hub.get().map_or(Interests::NONE, |hub| hub.interests());
         let awaits = |number| self.calls.awaits(number);
-        let show = Some(&self.show);
-        let options = ApplyOptions { replies, effects, guard, owner: self.calls.owner(), awaits: Some(&awaits), show };
+        let (owner, show) = (self.calls.owner(), Some(&self.show));
+        let options = ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None };
         // Damaged bytes are reported when they are applied.
         let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
         let estimate = self.estimate(entry, work);
@@ -317,10 +325,27 @@ impl Engine {
         };
         let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
         let writing = work.runs_script.then(|| self.scripts.write());
-        let Ok(applied) = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options))) else {
-            // Never release the lock of a half-applied state: the process is about to end.
-            std::mem::forget((keyspace, shown));
-            return Some(Err(ApplyError::panicked()));
+        let before_unit = |unit| {
+            self.applying.begin_unit(unit);
+            #[cfg(madsim)]
+            if work.runs_script {
+                self.env.map_script_memory();
+            }
+        };
+        let options = ApplyOptions { before_unit: Some(&before_unit), ..options };
+        let applied = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options)));
+        self.applying.end_entry(matches!(applied, Ok(Ok(_))));
+        let applied = match applied {
+            Ok(applied) => applied,
+            Err(panic) => {
+                // Never release the lock of a half-applied state: the process is about to end.
+                std::mem::forget((keyspace, shown));
+                if let Some(LocalFailure(reason)) = panic.downcast_ref() {
+                    self.env.stop(reason);
+                    return Some(Err(ApplyError::new(reason)));
+                }
+                return Some(Err(ApplyError::panicked()));
+            }
         };
         drop(writing);
         self.clock.observe(keyspace.now_ms());
@@ -399,6 +424,11 @@ impl StateMachine for Engine {
 
     fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
         self.apply_within(entry, want_replies, None, true).expect("it does not give up")
+    }
+
+    fn without_unit(&self, entry: &Bytes, unit: usize) -> Bytes {
+        // Damaged bytes are reported when they are applied.
+        without_unit(entry, unit).unwrap_or_else(|_| entry.clone())
     }
 
     fn view(&self) -> Arc<dyn View> {

@@ -21,6 +21,20 @@ pub trait Env: Send + Sync + 'static {
     /// that time.
     fn was_busy(&self, _time: Duration) {}
 
+    /// Ends the process at once, because this machine has refused a resource that a command needs. Whatever the member
+    /// replied instead, other members would reply something else.
+    fn stop(&self, reason: &str) {
+        tracing::error!(
+            "this member stopped itself: {reason}. No data was lost. Raise the limits of this process (ulimit, cgroup), or \
+             give its machine more memory, and start it again"
+        );
+        std::process::exit(1);
+    }
+
+    /// Stands for the mapping of an interpreter's memory, which simulated machines share.
+    #[cfg(madsim)]
+    fn map_script_memory(&self) {}
+
     /// Wall clock in milliseconds since 1970.
     fn wall_ms(&self) -> u64 {
         self.wall_us() / 1000

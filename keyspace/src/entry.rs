@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::error::Corrupt;
-use crate::base::level::Level;
+use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::{self, Reader};
 use crate::effects::Outcome;
@@ -71,8 +71,33 @@ const SUSPEND: u8 = 13;
 const SCRIPT: u8 = 14;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
-/// Part of a panic unit, so that no damaged byte can create one.
-const ON_PURPOSE: &[u8] = b"panic on purpose";
+
+/// How a unit for tests fails while it is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// It panics.
+    Panic,
+    /// It overflows the stack.
+    Crash,
+    /// It never ends.
+    Hang,
+}
+
+impl Bug {
+    /// The feature level that the group needs.
+    pub fn level(self) -> Level {
+        if self == Self::Panic { level::BOUNDED } else { level::SKIPS }
+    }
+
+    /// Part of the unit, so that no damaged byte can create one.
+    fn on_purpose(self) -> &'static [u8] {
+        match self {
+            Self::Panic => b"panic on purpose",
+            Self::Crash => b"crash on purpose",
+            Self::Hang => b"hang on purpose",
+        }
+    }
+}
 
 /// Encodes a session's commands as one unit; each has its database.
 pub fn encode_unit<'a, A: AsRef<[u8]> + 'a>(
@@ -306,9 +331,14 @@ pub fn encode_level_unit(level: Level) -> Bytes {
 
 /// A unit that sets a string in database 0 and then panics. For tests, at feature level 1 or higher.
 pub fn encode_panic_unit(key: &[u8]) -> Bytes {
+    encode_bug_unit(Bug::Panic, key)
+}
+
+/// A unit that sets a string in database 0 and then fails in this way.
+pub fn encode_bug_unit(bug: Bug, key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     out.put_u8(PANIC);
-    wire::put_bytes(&mut out, ON_PURPOSE);
+    wire::put_bytes(&mut out, bug.on_purpose());
     wire::put_bytes(&mut out, key);
     out.freeze()
 }
@@ -331,6 +361,23 @@ pub fn encode_entry_at(level: Level, stamp: Stamp, units: &[Bytes], out: &mut By
     for unit in units {
         wire::put_bytes(out, unit);
     }
+}
+
+/// Returns the entry with an empty batch in place of the unit at this position, so that the other units keep theirs.
+///
+/// # Errors
+/// If the entry is damaged.
+pub fn without_unit(bytes: &Bytes, unit: usize) -> Result<Bytes, Corrupt> {
+    let mut entry = Entry::open(bytes, level::LEVEL)?;
+    let units = (0..entry.left).map(|_| Ok(bytes.slice_ref(entry.units.bytes()?)));
+    let mut units = units.collect::<Result<Vec<Bytes>, Corrupt>>()?;
+    if let Some(unit) = units.get_mut(unit) {
+        let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+        *unit = encode_unit::<Bytes>(head, std::iter::empty());
+    }
+    let mut out = BytesMut::new();
+    encode_entry_at(bytes[0] - VERSION, entry.stamp, &units, &mut out);
+    Ok(out.freeze())
 }
 
 /// Decodes a unit without an entry: reads that another member forwards.
@@ -398,10 +445,11 @@ impl<'a> Entry<'a> {
                 reader.end()?;
                 Unit::Create(databases, seed)
             }
-            PANIC if reader.bytes()? == ON_PURPOSE => {
-                let key = reader.bytes()?;
+            PANIC => {
+                let (text, key) = (reader.bytes()?, reader.bytes()?);
                 reader.end()?;
-                Unit::Panic(key)
+                let bug = [Bug::Panic, Bug::Crash, Bug::Hang].into_iter().find(|bug| bug.on_purpose() == text);
+                Unit::Bug(bug.ok_or_else(|| reader.corrupt("unknown kind"))?, key)
             }
             CALL => {
                 let (owner, epoch, number) = (reader.u128_le()?, reader.u64()?, reader.u64()?);
@@ -451,7 +499,7 @@ pub(crate) enum Unit<'a> {
     Setting(&'a str, i64),
     Create(u16, [u64; 2]),
     Level(Level),
-    Panic(&'a [u8]),
+    Bug(Bug, &'a [u8]),
     /// A blocking command.
     Call(CallId, Commands<'a>),
     Open {

@@ -38,7 +38,7 @@ pub enum UnitFacts {
     Create(u16),
     /// Raises the group's feature level to this one.
     Level(u8),
-    /// A deliberate panic (DEBUG PANIC-APPLY).
+    /// A deliberate failure (DEBUG PANIC-APPLY).
     Panic,
     /// A blocking command with its database, and the member and the number that name the call.
     Call(u128, u64, CommandFacts),
@@ -103,7 +103,7 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Setting(name, value) => Ok(UnitFacts::Setting(name.to_owned(), value)),
         Unit::Create(databases, _) => Ok(UnitFacts::Create(databases)),
         Unit::Level(level) => Ok(UnitFacts::Level(level)),
-        Unit::Panic(_) => Ok(UnitFacts::Panic),
+        Unit::Bug(..) => Ok(UnitFacts::Panic),
     }
 }
 

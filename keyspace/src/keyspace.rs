@@ -58,6 +58,8 @@ pub struct ApplyOptions<'a> {
     pub awaits: Option<&'a dyn Fn(u64) -> bool>,
     /// Shows readers the state before a long script, until the entry is applied. Called once at most.
     pub show: Option<&'a ShowView>,
+    /// Called with the position of each unit in the entry, before it runs.
+    pub before_unit: Option<&'a dyn Fn(usize)>,
 }
 
 impl ApplyOptions<'_> {
@@ -141,7 +143,13 @@ impl Keyspace {
         let mut out = ReplyBuf::over(std::mem::take(&mut self.replies), Proto::Resp2);
         let mut replies = Vec::with_capacity(if want_replies { entry.len() } else { 0 });
         let mut args = Vec::with_capacity(16);
-        while let Some((origin, unit)) = entry.next_unit()? {
+        for position in 0.. {
+            let Some((origin, unit)) = entry.next_unit()? else { break };
+            let answers = unit.replies();
+            let run = |state: &mut KeyspaceState, sender, args: &mut _, out: &mut ReplyBuf| {
+                options.before_unit.inspect(|before_unit| before_unit(position));
+                state.run(unit, sender, args, out)
+            };
             let sender = origin.and_then(|origin| Some((origin.owner, origin.client?)));
             let is_stale = origin.is_some_and(|origin| state.is_stale(origin));
             let awaited = options.awaited(origin).filter(|_| !is_stale);
@@ -151,14 +159,13 @@ impl Keyspace {
                 out.bound(usize::MAX);
                 out.raw(&CallReply::Stale.encode());
             } else if options.guard {
-                let answers = unit.replies();
-                if state.guarded(|state| state.run(unit, sender, &mut args, &mut out))? {
+                if state.guarded(|state| run(state, sender, &mut args, &mut out))? {
                     panicked += 1;
                     out.clear();
                     (0..answers).for_each(|_| out.fail(&CmdError::PANICKED));
                 }
             } else {
-                state.run(unit, sender, &mut args, &mut out)?;
+                run(state, sender, &mut args, &mut out)?;
             }
             if want_replies || awaited.is_some() {
                 let reply = out.take();
@@ -301,9 +308,9 @@ impl KeyspaceState {
             Unit::Setting(name, value) => self.settings.set(name, value)?,
             Unit::Create(databases, seed) => self.create(databases, seed),
             Unit::Level(level) => self.level = self.level.max(level),
-            Unit::Panic(key) => {
+            Unit::Bug(bug, key) => {
                 WriteCx::new(self, self.now_ms, 0).set_string(key, b"half done", Ttl::Clear, Event::NONE);
-                panic!("a client asked for this (DEBUG PANIC-APPLY)");
+                panics::trigger(bug);
             }
         }
         out.ok();

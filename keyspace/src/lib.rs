@@ -59,6 +59,7 @@ pub use entry::{
 };
 pub use keyspace::{Applied, ApplyOptions, Keyspace};
 pub use portable::Portable;
+pub use quorate_lua::LocalFailure;
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::SERVER_COMMANDS;
 pub use snapshot::Restore;

@@ -1,10 +1,11 @@
 //! Commands that panic return an error, and leave the state unchanged.
 
 use crate::common::{Member, fingerprint};
+use quorate_keyspace::entry::without_unit;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{Command, Handler, Meta};
 use quorate_keyspace::{
-    Applied, ApplyOptions, Args, LEVEL, Proto, ReplyBuf, UnitKind, encode_level_unit, encode_panic_unit,
+    Applied, ApplyOptions, Args, LEVEL, LocalFailure, Proto, ReplyBuf, UnitKind, encode_level_unit, encode_panic_unit,
 };
 
 #[test]
@@ -68,4 +69,26 @@ fn a_panicking_read_is_an_error_for_its_client_only() {
     member.keyspace.read_at(&member.moment(), 0, 0, &BROKEN, Args::new(&[b"broken"], 1), &mut out);
     assert_eq!(out.take(), format!("-{}\r\n", CmdError::PANICKED.text()));
     member.expect("GET k", "$1\r\nv\r\n");
+}
+
+#[test]
+fn the_guard_lets_a_local_failure_pass() {
+    let mut member = Member::default();
+    let entry = member.entry(&[member.unit(UnitKind::Batch, &[], &["SET k new"])]);
+    let fail = |_| LocalFailure::raise("no memory");
+    let options = ApplyOptions { guard: true, before_unit: Some(&fail), ..ApplyOptions::default() };
+    let applied =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| member.keyspace.apply_with(&entry, options)));
+    assert!(applied.unwrap_err().is::<LocalFailure>());
+}
+
+#[test]
+fn an_entry_without_one_unit_keeps_the_others() {
+    let mut member = Member::default();
+    member.apply(encode_level_unit(LEVEL));
+    let unit = |line: &str| member.unit(UnitKind::Batch, &[], &[line]);
+    let units = [unit("SET k first"), encode_panic_unit(b"k"), unit("APPEND k ,last")];
+    let amended = without_unit(&member.entry(&units).into(), 1).unwrap();
+    assert_eq!(without_unit(&amended, 1).unwrap(), amended, "a member may get the entry in either form");
+    assert_eq!(member.keyspace.apply(&amended, true).unwrap(), ["+OK\r\n", "", ":10\r\n"]);
 }

@@ -65,6 +65,12 @@ pub trait StateMachine: Send + Sync + 'static {
         self.apply(entry, want_replies)
     }
 
+    /// Returns the entry with a unit that does nothing in place of this one. A state machine that reports its units to
+    /// [`Applying`](crate::Applying) must implement this.
+    fn without_unit(&self, entry: &Bytes, _unit: usize) -> Bytes {
+        entry.clone()
+    }
+
     /// Returns a consistent, immutable view of the whole state. This must take only microseconds.
     fn view(&self) -> Arc<dyn View>;
 

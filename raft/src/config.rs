@@ -11,6 +11,7 @@ use quorate_storage::wal::WalConfig;
 use uuid::Uuid;
 
 use crate::clock::GroupClock;
+use crate::skips::Skips;
 use crate::stream::PeerTls;
 use crate::types::{Member, MemberId};
 
@@ -142,6 +143,8 @@ pub struct NodeConfig {
     pub clock: Arc<GroupClock>,
     /// Restarts the process when an entry made the state machine panic. Without it the node stops.
     pub restart: Option<Restart>,
+    /// The records of units that crash or hang, and how long a start pauses for an operator if there is such a unit.
+    pub skips: Option<(Arc<Skips>, Duration)>,
 }
 
 impl NodeConfig {
@@ -161,6 +164,7 @@ impl NodeConfig {
             progress: Arc::default(),
             clock: Arc::default(),
             restart: None,
+            skips: None,
         }
     }
 }

@@ -26,6 +26,7 @@ pub mod inspect;
 mod node;
 mod offline;
 mod runtime;
+mod skips;
 mod stream;
 #[cfg(test)]
 mod suite_tests;
@@ -52,6 +53,7 @@ pub use runtime::Spawner;
 pub use runtime::lower_priority;
 #[cfg(madsim)]
 pub use runtime::{run_openrafts_suite, set_clock_rate};
+pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};
 pub use throttle::{RejectionThrottle, Throttle};
 pub use types::{GroupId, Member, MemberId};

@@ -26,6 +26,7 @@ use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
 use crate::inspect;
+use crate::skips::Skips;
 use crate::types::{
     Entry, GroupId, LeaderId, LogId, Member, MemberId, Membership, SnapshotMeta, StoredMembership, Vote,
 };
@@ -134,7 +135,9 @@ pub fn survey(
         if let Some(words) = gap(held.purged.as_ref().map(|(cut, _)| *cut), durable.index()) {
             return Err(NodeError::Damaged(words));
         }
-        adapter.replay(entries_behind(&log, group, durable.index())).map_err(storage)?;
+        let skips = Skips::read(place.disk.clone(), &place.dir, group, Arc::default()).map_err(storage)?;
+        let entries = entries_behind(&log, group, durable.index()).map(|entry| Ok(skips.amend(&*machine, entry?)));
+        adapter.replay(entries).map_err(storage)?;
         committed = held.committed.clone().map(inspect::committed).transpose().map_err(storage)?.flatten();
     }
     let applied = adapter.applied();

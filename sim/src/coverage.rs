@@ -18,6 +18,7 @@ pub const PROMOTED: &str = "members promoted";
 pub const REMOVED: &str = "members removed";
 pub const LEADERS_REMOVED: &str = "leaders removed";
 pub const STARTED_ANEW: &str = "restarts after a panic";
+pub const LOCAL_FAILURES: &str = "stops after a local failure";
 pub const SENT_AGAIN: &str = "retried writes";
 pub const SERVED: &str = "blocked clients served";
 pub const SCRIPTS: &str = "operations sent as scripts";
@@ -39,6 +40,7 @@ const CHIEF: &[(u64, &str)] = &[
     (30, REMOVED),
     (150, TORN_TAILS),
     (200, FLIPS_FOUND),
+    (200, LOCAL_FAILURES),
 ];
 
 /// Counts by name.

@@ -75,6 +75,7 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
         Fault::EmptyDisk => crate::membership::replace(run, chance).await,
         Fault::DiskTrouble => disk_faults::trouble(run, &machine, chance).await,
         Fault::Rolling => rolling(run, chance),
+        Fault::NoMemory => no_memory(run, chance),
         Fault::Blackout => {
             record(run, "power failure on all machines");
             disk_faults::power_cut(run.machines(), chance);
@@ -91,6 +92,19 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
 fn down_for_a_while(machine: &Arc<Machine>, chance: &mut Chance) {
     machine.kill(false);
     start_after(machine, chance.millis(20, 2500));
+}
+
+/// Any machines, also a majority, refuse memory for a while.
+fn no_memory(run: &Run, chance: &mut Chance) {
+    let time = chance.millis(100, 1500);
+    for machine in run.machines().into_iter().filter(|_| chance.one_in(2)) {
+        machine.record(Kind::Fault, format!("no memory for scripts for {time:?}"));
+        machine.refuses_memory.store(true, Relaxed);
+        tokio::spawn(async move {
+            sleep(time).await;
+            machine.refuses_memory.store(false, Relaxed);
+        });
+    }
 }
 
 pub fn start_after(machine: &Arc<Machine>, after: Duration) {

@@ -71,6 +71,8 @@ pub struct Machine {
     pub faulty_disk: AtomicBool,
     /// A bit on the disk has flipped and was not detected yet.
     pub flipped: AtomicBool,
+    /// The system refuses to map memory for scripts.
+    pub refuses_memory: AtomicBool,
     /// The highest feature level that the installed program supports; takes effect at the next start.
     pub known_level: AtomicU8,
     /// Joins as a learner that never votes.
@@ -102,6 +104,7 @@ impl Machine {
             ruined: AtomicBool::new(false),
             faulty_disk: AtomicBool::new(false),
             flipped: AtomicBool::new(false),
+            refuses_memory: AtomicBool::new(false),
             known_level: AtomicU8::new(known_level),
             learner: AtomicBool::new(false),
             stop: Mutex::new(Arc::new(Stop::default())),

@@ -47,6 +47,7 @@ pub enum Mutant {
     LoadNotAwaited,
     MessagesLost,
     PublishedAtOnce,
+    LocalFailureIsPanic,
     Inside(Inside),
 }
 
@@ -395,6 +396,14 @@ pub const ROWS: &[MutantSpec] = &[
         oracles: &[scenarios::NAME],
         faults: &[],
         needs: |plan| plan.play("an_entry_that_panics_costs_nothing_but_itself"),
+    },
+    MutantSpec {
+        mutant: Mutant::LocalFailureIsPanic,
+        words: "a refused mapping counts as a bug of the command, which the member then skips",
+        within: 10,
+        oracles: &[state_machine::NAME],
+        faults: &[Fault::NoMemory],
+        needs: |plan| (plan.scripts, plan.tuning.known_level) = (true, LEVEL),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::BlockingCallRepeated),

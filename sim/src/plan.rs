@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_keyspace::{LEVEL, Level};
+use quorate_keyspace::{LEVEL, Level, level};
 
 use crate::caches;
 use crate::mutants::Mutant;
@@ -110,6 +110,8 @@ pub enum Fault {
     RestartVotersAfterElection,
     /// All machines restart, one after the other.
     Rolling,
+    /// Some machines cannot map memory for scripts. Only runs with scripts draw it.
+    NoMemory,
 }
 
 impl Fault {
@@ -309,7 +311,7 @@ impl Plan {
             sync_us: *chance.pick(&[500, 2000, 8000]),
             step_us: if Chance::new(!seed).one_in(4) { LONG_STEP_US } else { 0 },
             // Machines get the new version when they restart, so that upgrades coincide with any other fault.
-            known_level: if seed.is_multiple_of(4) { 0 } else { LEVEL },
+            known_level: [0, LEVEL, LEVEL, LEVEL, level::SCRIPTS, LEVEL, LEVEL, LEVEL][seed as usize % 8],
             // A group of upgraded machines would reject one that has not restarted yet.
             forms: seed % 3 == 1 && !seed.is_multiple_of(4),
         };
@@ -323,17 +325,21 @@ impl Plan {
             tuning.snapshot_rate = chance.between(8 << 10, 64 << 10);
             tuning.snapshot_frame_bytes = *chance.pick(&[512, 4 << 10]);
         }
-        // Before an upgrade, there are no scripts and messages.
-        let is_upgraded = tuning.known_level == LEVEL;
+        // The first release has no scripts and messages.
+        let is_upgraded = tuning.known_level >= level::SCRIPTS;
         let mut more = Chance::new(seed.rotate_left(56));
+        let (caches, messengers, scripts) = (*more.pick(&[0, 0, 3]), *more.pick(&[0, 0, 6]), more.one_in(2));
+        if scripts && is_upgraded && !faults.is_empty() && more.one_in(2) {
+            faults.push(Fault::NoMemory);
+        }
         Self {
             seed,
             machines: *chance.pick(&[1, 3, 3, 3, 4, 5, 5, 5]),
             clients: chance.between(4, 12) as usize,
             workers: *Chance::new(seed.rotate_left(40)).pick(&[0, 4, 6, 9]),
-            caches: *more.pick(&[0, 0, 3]),
-            messengers: *more.pick(&[0, 0, 6]) * usize::from(is_upgraded),
-            scripts: more.one_in(2) && is_upgraded,
+            caches,
+            messengers: messengers * usize::from(is_upgraded),
+            scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
             tuning,
             duration: Duration::from_secs(12),

@@ -12,7 +12,7 @@ use quorate::config::Settings;
 use quorate::engine::Engine;
 use quorate::env::Env;
 use quorate::node::MemberEnvironment;
-use quorate_keyspace::Level;
+use quorate_keyspace::{Level, LocalFailure};
 use quorate_raft::{BoxFuture, Event, Group, Limits, Node, NodeConfig, NodeError, Restart, StateMachine, Stores};
 use quorate_storage::checkpoint::{CheckpointStore, Rows};
 use quorate_storage::disk::Disk;
@@ -72,6 +72,30 @@ impl Env for SimEnv {
     fn was_busy(&self, time: Duration) {
         self.machine.is_busy(time);
     }
+
+    fn stop(&self, reason: &str) {
+        self.machine.record(Kind::Process, format!("stops itself: {reason}"));
+        self.machine.run.cover(coverage::LOCAL_FAILURES);
+        restart_after(&self.machine, Duration::from_millis(300));
+    }
+
+    fn map_script_memory(&self) {
+        if self.machine.refuses_memory.load(Relaxed) && !self.machine.run.is_healed() {
+            assert!(!self.machine.has(Mutant::LocalFailureIsPanic), "no memory for scripts");
+            // Without the hook, which would print it.
+            std::panic::resume_unwind(Box::new(LocalFailure("no memory for scripts".into())));
+        }
+    }
+}
+
+/// Ends the process from inside, and lets a supervisor start the next one. Nothing of the process runs after this call.
+fn restart_after(machine: &Arc<Machine>, time: Duration) {
+    machine.kill(false);
+    let restarted = machine.clone();
+    machine.run.operator().spawn(async move {
+        sleep(time).await;
+        restarted.start();
+    });
 }
 
 /// The environment of one process on a machine.
@@ -145,14 +169,7 @@ impl MemberEnvironment for SimWorld {
         Arc::new(move || {
             machine.record(Kind::Process, "restarts itself after a panic");
             machine.run.cover(coverage::STARTED_ANEW);
-            // Nothing of this process runs after this call.
-            machine.kill(false);
-            let machine = machine.clone();
-            let operator = machine.run.clone();
-            operator.operator().spawn(async move {
-                sleep(Duration::from_millis(20)).await;
-                machine.start();
-            });
+            restart_after(&machine, Duration::from_millis(20));
         })
     }
 

@@ -4,9 +4,11 @@
 use std::backtrace::Backtrace;
 use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Write};
+use std::panic::PanicHookInfo;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
+use quorate_keyspace::LocalFailure;
 use tokio::signal::unix::{SignalKind, signal};
 
 use tracing_subscriber::filter::Targets;
@@ -16,6 +18,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 use crate::config::{Id, LogFormat, LogLevel, Settings};
+use crate::env::{Env, SystemEnv};
 
 /// Directives that override `loglevel`, for debugging: `QUORATE_LOG=openraft=debug`.
 const VARIABLE: &str = "QUORATE_LOG";
@@ -41,6 +44,9 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
     tracing_subscriber::registry().with(lines.with_filter(filter)).try_init()?;
     // Log panics with a backtrace, where operators look for problems.
     std::panic::set_hook(Box::new(|panic| {
+        if let Some(reason) = local_failure(panic) {
+            SystemEnv.stop(reason);
+        }
         let thread = std::thread::current();
         let trace = Backtrace::force_capture();
         tracing::error!(thread = thread.name().unwrap_or_default(), "{panic}\n{trace}");
@@ -50,6 +56,16 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
         handle.reload(filter).map_err(|error| error.to_string())
     });
     Ok(())
+}
+
+/// The reason of a panic that this machine has caused, and not a bug. tokio and the standard library report a thread that
+/// cannot start in this way.
+fn local_failure<'p>(panic: &'p PanicHookInfo<'_>) -> Option<&'p str> {
+    const NO_THREAD: [&str; 2] = ["OS can't spawn worker thread", "failed to spawn thread"];
+    match panic.payload().downcast_ref() {
+        Some(LocalFailure(reason)) => Some(reason),
+        None => panic.payload_as_str().filter(|text| NO_THREAD.iter().any(|start| text.starts_with(start))),
+    }
 }
 
 /// The log file. Clones write to the same one.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_keyspace::Moment;
 use quorate_keyspace::View;
 use quorate_keyspace::args::Args;
+use quorate_keyspace::entry::Bug;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Command, Handler, Meta, ReadFn};
@@ -211,7 +212,11 @@ pub trait ServerCx: Send + Sync {
         Err(CmdError::fixed("NOTBUSY No scripts in execution right now."))
     }
     /// Makes every member panic while it applies an entry that sets this key (DEBUG PANIC-APPLY).
-    fn panic_in_apply<'a>(&'a self, _key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
+    fn panic_in_apply<'a>(&'a self, key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
+        self.fail_in_apply(Bug::Panic, key)
+    }
+    /// The same for any kind of failure.
+    fn fail_in_apply<'a>(&'a self, _bug: Bug, _key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
         Box::pin(async { Err(CmdError::fixed("ERR there is no log here")) })
     }
     /// Blocks all commands of this member for that time (DEBUG SLEEP).

@@ -29,7 +29,16 @@ use crate::errors::with_causes;
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
-const PARTS: [&str; 6] = [LOG_DIR, "checkpoint", "group-1.begun", "group-1.damaged", "group-1.panicked", "IDENTITY"];
+const PARTS: [&str; 8] = [
+    LOG_DIR,
+    "checkpoint",
+    "group-1.begun",
+    "group-1.damaged",
+    "group-1.panicked",
+    "group-1.stuck",
+    "group-1.skipped",
+    "IDENTITY",
+];
 
 /// Advice for operators whose member stops because of damaged data.
 const ADVICE: &str = "To rebuild this member from the others, start it with --rebuild --join http://HOST:ADMIN-PORT of \

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_keyspace::entry::{Bug, encode_bug_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::settings::Settings as GroupSettings;
-use quorate_keyspace::{self as keyspace, LEVEL, Moment, encode_panic_unit, encode_setting_unit};
+use quorate_keyspace::{self as keyspace, LEVEL, Moment, encode_setting_unit};
 use quorate_raft::{ChangeError, GroupStatus, Node};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -449,15 +450,14 @@ impl ServerCx for View {
         self.executor.engine().scripts().kill()
     }
 
-    fn panic_in_apply<'a>(&'a self, key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
+    fn fail_in_apply<'a>(&'a self, bug: Bug, key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
         Box::pin(async move {
-            if self.executor.engine().level() == 0 {
+            if self.executor.engine().level() < bug.level() {
                 return Err(CmdError::fixed(
-                    "ERR not all members run a version that can recover from a panic; nothing \
-                     was done",
+                    "ERR not all members run a version that can recover from this; nothing was done",
                 ));
             }
-            let done = self.executor.write(Unit::of_member(encode_panic_unit(key))).await;
+            let done = self.executor.write(Unit::of_member(encode_bug_unit(bug, key))).await;
             done.map(|_| ()).map_err(|error| CmdError::new(error.to_string()))
         })
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_keyspace::args::{Args, is};
 use quorate_keyspace::cx::ReadCx;
+use quorate_keyspace::entry::Bug;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::item::Item;
 use quorate_keyspace::number::parse_double;
@@ -40,6 +41,10 @@ fn debug<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
             }
             ("panic-apply", [key]) => {
                 cx.panic_in_apply(key).await?;
+                out.ok();
+            }
+            ("panic-apply", [key, how]) if is(how, "crash") || is(how, "hang") => {
+                cx.fail_in_apply(if is(how, "crash") { Bug::Crash } else { Bug::Hang }, key).await?;
                 out.ok();
             }
             ("reload", _) => {
@@ -278,8 +283,9 @@ fn debug_help(out: &mut ReplyBuf) {
             "    Write <text> to the log.",
             "OBJECT <key>",
             "    Return internal details of the value.",
-            "PANIC-APPLY <key>",
+            "PANIC-APPLY <key> [CRASH|HANG]",
             "    Panic on every member while it applies a write to this key, to test that the group recovers.",
+            "    After CRASH or HANG, the group needs 'quorate skip'.",
             "PROTOCOL <type>",
             "    Return a value of this type: string, integer, double, bignum, null, array, set, map, attrib,",
             "    push, verbatim, true or false.",

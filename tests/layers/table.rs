@@ -54,7 +54,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api clock config counters error events histogram runtime stream throttle types unauthenticated",
+            "api clock config counters error events histogram runtime skips stream throttle types unauthenticated",
             "codec",
             "transport",
             "consensus",

@@ -107,13 +107,13 @@ pub struct Function {
 
 /// A failure of this machine, such as a refused mapping. Other machines would get a result, so it must never become one.
 ///
-/// It unwinds like a panic, with this type as the payload. Code that turns panics into errors must let it pass.
+/// It is a panic with this type as the payload. Code that turns panics into errors must let it pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalFailure(pub String);
 
 impl LocalFailure {
-    /// Starts unwinding.
+    /// Panics. A server's panic hook ends the process before anything unwinds.
     pub fn raise(reason: impl Into<String>) -> ! {
-        std::panic::resume_unwind(Box::new(LocalFailure(reason.into())))
+        std::panic::panic_any(LocalFailure(reason.into()))
     }
 }

@@ -36,3 +36,6 @@ pub const COUNTED_RECEIVERS: Level = 4;
 
 /// From this level on, commands have the options of Redis 7.4 to 8.8 and Valkey 9.1.
 pub const NEWER_OPTIONS: Level = 4;
+
+/// From this level on, every member supports `quorate skip`, and has the units that test it.
+pub(crate) const SKIPS: Level = 4;

@@ -20,9 +20,11 @@ use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 use tokio::sync::oneshot;
 
+use crate::api::StateMachine;
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::skips::Skips;
+use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
 
 /// Maximum bytes of entries in one message to a follower, and in one step of applying.
 const READ_BYTES: u64 = 1 << 20;
@@ -51,6 +53,8 @@ impl Durable {
 pub(crate) struct LogStore {
     log: GroupLog,
     durable: Durable,
+    /// Amends the entries that are read.
+    skips: Option<(Arc<Skips>, Arc<dyn StateMachine>)>,
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -70,7 +74,26 @@ fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
 
 impl LogStore {
     pub(crate) fn new(log: GroupLog, durable: Durable) -> Self {
-        Self { log, durable }
+        Self { log, durable, skips: None }
+    }
+
+    /// Reads entries without the units that are skipped.
+    pub(crate) fn skipping(self, skips: Option<Arc<Skips>>, machine: Arc<dyn StateMachine>) -> Self {
+        Self { skips: skips.map(|skips| (skips, machine)), ..self }
+    }
+
+    /// Returns the last membership in the log. Reads all of it.
+    pub(crate) fn last_membership(&self) -> io::Result<Option<Membership>> {
+        let (mut next, mut found) = (self.log.first_index(), None);
+        while let Some(from) = next.take() {
+            for entry in self.entries(from, u64::MAX, READ_BYTES)? {
+                next = Some(entry.log_id.index() + 1);
+                if let Payload::Membership(membership) = entry.payload {
+                    found = Some(membership);
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Returns whether the log holds nothing: no entries, no purge and no vote.
@@ -79,7 +102,13 @@ impl LogStore {
     }
 
     pub(crate) fn entries(&self, from: u64, to: u64, limit: u64) -> io::Result<Vec<Entry>> {
-        self.log.read_limited(from..to, limit)?.into_iter().map(|(index, bytes)| read_entry(index, bytes)).collect()
+        let entries =
+            self.log.read_limited(from..to, limit)?.into_iter().map(|(index, bytes)| read_entry(index, bytes));
+        let amend = |entry| match &self.skips {
+            Some((skips, machine)) => skips.amend(&**machine, entry),
+            None => entry,
+        };
+        entries.map(|entry| entry.map(amend)).collect()
     }
 }
 

@@ -36,6 +36,7 @@ use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 
 use crate::api::StateMachine;
+use crate::codec::manifest::decode_manifest;
 use crate::config::{NodeConfig, RaftTimings};
 use crate::consensus::barrier::Barrier;
 use crate::consensus::catch_up::CatchUp;
@@ -93,8 +94,11 @@ impl Consensus {
         let (me, timings, limits) = (config.identity.member, &config.timings, &config.limits);
         let (durable, counters) = (Durable::default(), Arc::new(Counters::default()));
         let checkpoints = Checkpoints::new(group, store.clone(), durable.clone(), counters.clone());
+        let skips = config.skips.as_ref().map(|(skips, _)| skips.clone());
+        let log_store = LogStore::new(log.clone(), durable.clone()).skipping(skips.clone(), machine.clone());
+        pause_for_skips(group, config, &store, &log_store).await?;
         let adapter = recover(machine.clone(), checkpoints, config).await?;
-        let log_store = LogStore::new(log.clone(), durable.clone());
+        skips.into_iter().for_each(|skips| adapter.report_to(skips));
         let begun = Marker::begun(config.disk.clone(), &config.dir, group);
         let damaged = Marker::damaged(config.disk.clone(), &config.dir, group);
         let purged = log.purged().map(|(index, _)| index);
@@ -220,6 +224,25 @@ impl Consensus {
         }
         checkpoints.durable.index().ok_or(ChangeError::Stopped)
     }
+}
+
+/// Gives an operator the chance to skip a unit that has crashed or hung this member.
+async fn pause_for_skips(
+    group: GroupId,
+    config: &NodeConfig,
+    store: &CheckpointStore,
+    log: &LogStore,
+) -> Result<(), NodeError> {
+    let Some((skips, pause)) = &config.skips else { return Ok(()) };
+    // Loading the checkpoint reports why it is unreadable.
+    let manifest = store.manifest(group).ok().flatten().and_then(|(_, bytes)| decode_manifest(bytes).ok());
+    let meta = manifest.map(|(meta, ..)| meta);
+    let checkpoint = meta.as_ref().and_then(|meta| Some(meta.last_log_id?.index()));
+    let members = || {
+        let last = log.last_membership()?.or_else(|| Some(meta?.last_membership.membership().clone()));
+        Ok(last.iter().flat_map(|membership| membership.nodes()).map(|(id, member)| (*id, member.clone())).collect())
+    };
+    skips.pause_start(checkpoint, *pause, members).await.map_err(|error| NodeError::Storage(error.to_string()))
 }
 
 /// Loads the last checkpoint on a thread that may block.

@@ -28,6 +28,7 @@ use crate::consensus::digests::{DigestAt, Digests};
 use crate::consensus::health::Health;
 use crate::consensus::panics::Panics;
 use crate::runtime::{self, Instant};
+use crate::skips::Skips;
 use crate::types::{Data, Entry, GroupId, LogId, Payload, Replies, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// The pause before a snapshot that waits for room on the disk is tried again.
@@ -75,6 +76,7 @@ struct Shared {
     version: AtomicU64,
     digests: Arc<Digests>,
     panics: Panics,
+    skips: OnceLock<Arc<Skips>>,
 }
 
 /// The progress of replaying the log.
@@ -181,6 +183,7 @@ impl StateMachineAdapter {
             version: AtomicU64::new(1),
             digests: Arc::default(),
             panics,
+            skips: OnceLock::new(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -192,6 +195,11 @@ impl StateMachineAdapter {
             self.apply_at_once(&entry.payload, entry.log_id, false)?;
         }
         Ok(())
+    }
+
+    /// Reports the entries that are applied from now on.
+    pub(crate) fn report_to(&self, skips: Arc<Skips>) {
+        let _ = self.shared.skips.set(skips);
     }
 
     /// Announces that this many bytes of the log are about to be replayed.
@@ -307,15 +315,16 @@ impl StateMachineAdapter {
         }
         let replies = match payload {
             Payload::Normal(Data::App(bytes)) => {
-                let start = Instant::now();
+                let (start, index, skips) = (Instant::now(), log_id.index(), shared.skips.get());
+                skips.inspect(|skips| skips.before_entry(log_id.committed_leader_id().term, index));
                 let Some(applied) = apply(bytes) else { return Ok(None) };
-                let index = log_id.index();
                 let replies = applied.map_err(|error| match error {
                     ApplyError { panicked: true, .. } => shared.panics.record(shared.checkpoints.group, index),
                     ApplyError { words, of_other_version, .. } => {
                         unreadable(format!("entry {index} can't be applied: {words}"), of_other_version)
                     }
                 })?;
+                skips.inspect(|skips| skips.after_entry(index));
                 shared.checkpoints.counters.apply_us.record(start.elapsed().as_micros() as u64);
                 shared.checkpoints.log_bytes.fetch_add(bytes.len() as u64 + ENTRY_HEAD_BYTES, Relaxed);
                 if shared.health.get().is_none()

@@ -125,6 +125,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(members::half_of_an_even_group_is_no_majority, |plan| plan.machines = 4),
     scenario!(members::a_change_survives_the_death_of_its_leader),
     scenario!(panics::an_entry_that_panics_costs_nothing_but_itself),
+    scenario!(panics::a_local_failure_of_a_majority_loses_no_write),
     scenario!(upgrades::an_upgrade_member_by_member_uses_new_features_at_its_end, |plan| plan.tuning.known_level = 0),
     scenario!(members::members_are_the_same_after_replay_and_snapshot, with_snapshots),
 ];

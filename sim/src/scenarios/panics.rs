@@ -1,4 +1,6 @@
-//! Entries that make the program panic.
+//! Entries that make the program panic, and local failures, which must not count as such.
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use quorate::resp::Reply;
 
@@ -32,4 +34,29 @@ pub async fn an_entry_that_panics_costs_nothing_but_itself(s: Stage) -> Scenario
         expect(matches!(found, Reply::Null), format!("half an entry was kept: {found:?}"))?;
     }
     s.client(1).must_find(NOTES, &kept).await
+}
+
+/// Both followers cannot map memory for a script that the leader has acknowledged. They stop instead of skipping it.
+pub async fn a_local_failure_of_a_majority_loses_no_write(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let followers = s.others(leader);
+    let mut connection = s.connection(leader).await?;
+    say(&mut connection, &["SET", "k", "old"]).await?;
+    for number in &followers {
+        s.machine(*number)?.refuses_memory.store(true, Relaxed);
+    }
+    let answer = say(&mut connection, &["EVAL", "return redis.call('set', 'k', 'new')", "0"]).await?;
+    expect(matches!(answer, Reply::Simple(_)), format!("the script has failed: {answer:?}"))?;
+    for number in followers {
+        s.until("it stops at each attempt", || s.count_events(number, "stops itself: no memory") >= 2).await?;
+        s.machine(number)?.refuses_memory.store(false, Relaxed);
+    }
+    s.leader().await?;
+    for number in s.numbers() {
+        s.serves(number).await?;
+        s.client(number).write(NOTES).await?;
+        let found = say(&mut s.connection(number).await?, &["GET", "k"]).await?;
+        expect(found.text() == Some(b"new"), format!("an acknowledged write was lost: {found:?}"))?;
+    }
+    Ok(())
 }

@@ -185,7 +185,7 @@ fn put_unit(out: &mut String, unit: &UnitFacts) {
             line(format!("expire if due: {}", keys.join(", ")));
         }
         UnitFacts::Setting(name, value) => line(format!("setting {name} = {value}")),
-        UnitFacts::Panic => line("deliberate panic (DEBUG PANIC-APPLY)".to_owned()),
+        UnitFacts::Panic => line("deliberate failure (DEBUG PANIC-APPLY)".to_owned()),
         UnitFacts::Level(level) => line(format!("feature level {level}")),
         UnitFacts::Create(databases) => line(format!("new keyspace with {databases} databases")),
         UnitFacts::Call(owner, number, (db, args)) => {
