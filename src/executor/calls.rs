@@ -19,9 +19,9 @@ use quorate_keyspace::{
 use quorate_raft::Pieces;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
-use super::{Attempt, ExecError, Executor, Unit, left, response_grace};
+use super::{Attempt, ExecError, Executor, Unit, response_grace};
 use crate::engine::{CallOutcome, Step, Ticket, UndeliveredReply};
 
 /// Pause before a member retries a proposal for its clients.
@@ -113,9 +113,8 @@ impl Executor {
         let calls = self.engine.calls();
         let owner = calls.owner().ok_or_else(ExecError::removed)?;
         let deadline = self.begin()?;
-        let too_late = || ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id());
         // One epoch serves all clients that wait for one.
-        let _opening = timeout(left(deadline), self.opening_epoch.lock()).await.map_err(|_| too_late())?;
+        let _opening = self.within_timeout(self.opening_epoch.lock()).await.ok_or_else(|| self.too_late())?;
         while calls.epoch().is_none_or(|epoch| Some(epoch) == seen) {
             let (epoch, keep) = self.engine.next_epoch();
             let unit = encode_open_unit(owner, epoch, keep);
@@ -125,14 +124,19 @@ impl Executor {
                     break opened;
                 }
             };
-            match opened {
-                Ok(_) if calls.epoch_after(seen, APPLY_TIMEOUT).await => {}
-                Err(error @ ExecError::NotDone(_)) => return Err(error),
-                _ if Instant::now() >= deadline => return Err(too_late()),
-                // Opening a second epoch is harmless.
-                Ok(_) => {}
-                Err(_) => sleep(PAUSE).await,
-            }
+            // Opening a second epoch is harmless.
+            let applied = async {
+                match opened {
+                    Ok(_) => Ok(calls.epoch_after(seen, APPLY_TIMEOUT).await),
+                    Err(error @ ExecError::NotDone(_)) => Err(error),
+                    Err(ExecError::Unknown(_)) => Ok(calls.epoch_after(seen, PAUSE).await),
+                }
+            };
+            tokio::select! {
+                biased;
+                applied = applied => applied?,
+                () = self.overdue_unless(deadline, || self.learns_outcomes()) => return Err(self.too_late()),
+            };
         }
         Ok(())
     }

@@ -5,10 +5,12 @@
 //! * A write is retried only if it has certainly not run and never will. If the leader's response is lost, the log shows
 //!   whether it has run (`once.rs`). If nothing shows it in time, the reply is `-UNKNOWN`.
 //! * A read may be retried until the timeout, because it changes nothing.
+//! * No request times out while the group works through committed entries (`backlog.rs`).
 //! * A request from another member is executed here or rejected, never forwarded ([`wire`]).
 //! * The lease is checked after the reads and before their replies leave, so that one check covers a pause at any
 //!   point. Long reads are checked when their view is taken (`long_reads.rs`).
 
+mod backlog;
 mod calls;
 mod lag;
 mod level;
@@ -35,6 +37,7 @@ use tokio::time::{Instant, sleep};
 use crate::config::ReadMode;
 use crate::engine::Engine;
 use crate::metrics::Metrics;
+use backlog::Backlog;
 pub use calls::CallStart;
 use lag::Lag;
 use long_reads::LongReads;
@@ -59,6 +62,11 @@ const MAX_LAG_WAIT: Duration = Duration::from_secs(1);
 /// Redis' error code for a server that cannot write because of its disk. Clients do not retry it automatically.
 const NO_ROOM: &str = "MISCONF The leader's disk is full; nothing was done. Reads still work, and writes resume when \
                        there is free space";
+/// Maximum number of forwarded requests in flight. The leader accepts 1024 calls of a member, and some must be left for
+/// [`Request::Position`].
+const FORWARDED: usize = 1000;
+/// The transport needs a timeout, but the executor decides when a request is overdue.
+const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of expired keys that one entry removes.
 const EXPIRE_KEYS: usize = 1000;
 
@@ -132,6 +140,8 @@ pub struct Executor {
     /// See [`Executor::acknowledged`].
     acknowledged: AtomicU64,
     lag: Lag,
+    backlog: Backlog,
+    forwarded: tokio::sync::Semaphore,
     long_reads: LongReads,
     reply_memory: Arc<ReplyMemory>,
     connections: Arc<calls::Connections>,
@@ -192,6 +202,8 @@ impl Executor {
             write_timeout_ms: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             lag: Lag::default(),
+            backlog: Backlog::default(),
+            forwarded: tokio::sync::Semaphore::new(FORWARDED),
             reply_memory: ReplyMemory::new(0),
             long_reads: LongReads::new(),
             connections: Arc::default(),
@@ -240,9 +252,12 @@ impl Executor {
         loop {
             let leader = self.leader_elsewhere();
             let attempt = match origin {
-                // Through a third member, a blocking command would reach the log, but its outcome would not come back.
-                _ if unit.is_call && leader.is_some_and(|leader| self.group.connected_run(leader).is_none()) => {
-                    Attempt::Again
+                _ if unit.is_call && !self.learns_outcomes() => {
+                    if Instant::now() >= deadline {
+                        Attempt::Done(Err(self.too_late()))
+                    } else {
+                        Attempt::Again
+                    }
                 }
                 Some(origin) => self.write_once(leader, origin, &unit.bytes, deadline).await,
                 None => self.write_on(leader, None, &unit.bytes, deadline, response_grace()).await,
@@ -338,7 +353,7 @@ impl Executor {
                         revision: has_scripts,
                         no_memory: has_scripts && !self.engine.has_memory(),
                     };
-                    match self.ask(leader, request.encode(), left(deadline), NO_GRACE).await {
+                    match self.ask(leader, request.encode(), deadline, NO_GRACE).await {
                         Attempt::Done(Ok(answer)) => Attempt::Done(self.keep(answer)),
                         attempt => attempt,
                     }
@@ -384,7 +399,7 @@ impl Executor {
                 None => self.revisions_here(keys, deadline).await,
                 Some(leader) => {
                     let request = Request::Revisions(keys.to_vec());
-                    self.ask(leader, request.encode(), left(deadline), NO_GRACE).await.map(ReadReplies::joined)
+                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined)
                 }
             };
             if let Some(result) = self.end_of(attempt, deadline).await {
@@ -403,9 +418,7 @@ impl Executor {
                 None => self.barrier(deadline).await.unwrap_or(Attempt::Done(Ok(None))),
                 Some(leader) => {
                     let request = Request::Server { proto, db, args: args.to_vec() };
-                    self.ask(leader, request.encode(), left(deadline), NO_GRACE)
-                        .await
-                        .map(|answer| Some(answer.joined()))
+                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(|answer| Some(answer.joined()))
                 }
             };
             if let Some(result) = self.end_of(attempt, deadline).await {
@@ -436,6 +449,20 @@ impl Executor {
         self.group.leader().map(|(id, _)| id).filter(|id| *id != self.group.member_id())
     }
 
+    /// Whether entries can reach this member. They do not travel through a third member, as requests do.
+    fn receives_log(&self) -> bool {
+        self.leader_elsewhere().is_none_or(|leader| self.group.connected_run(leader).is_some())
+    }
+
+    /// Whether this member can learn the outcomes of its blocking calls.
+    fn learns_outcomes(&self) -> bool {
+        self.receives_log()
+    }
+
+    fn too_late(&self) -> ExecError {
+        ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id())
+    }
+
     /// A removed member receives no more entries, so its clients must neither wait nor get stale data.
     fn check_membership(&self) -> Result<(), ExecError> {
         if self.group.is_removed() { Err(ExecError::removed()) } else { Ok(()) }
@@ -449,8 +476,8 @@ impl Executor {
 
     async fn pause_before_retry(&self, deadline: Instant) -> Result<(), ExecError> {
         self.check_reach()?;
-        if Instant::now() + POLL_INTERVAL >= deadline {
-            return Err(ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id()));
+        if self.extended(deadline).await <= Instant::now() + POLL_INTERVAL {
+            return Err(self.too_late());
         }
         sleep(POLL_INTERVAL).await;
         Ok(())
@@ -491,7 +518,7 @@ impl Executor {
     /// Proposes a log entry that removes the given keys if they have expired.
     async fn remove<T>(&self, due: &[(u16, Bytes)], deadline: Instant) -> Result<(), Attempt<T>> {
         let unit = encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..])));
-        match propose(self.group.propose_upkeep(unit), deadline).await {
+        match self.propose(self.group.propose_upkeep(unit), deadline).await {
             Attempt::Done(Ok(_)) => Ok(()),
             // Whatever the outcome, the read can run again.
             Attempt::Done(Err(ExecError::Unknown(_))) | Attempt::Again => Err(Attempt::Again),
@@ -524,10 +551,10 @@ impl Executor {
 
     /// Passes a read barrier. Returns the result of the attempt if that fails, otherwise `None`.
     async fn barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
-        match tokio::time::timeout(left(deadline), self.group.read_index()).await {
-            Ok(Ok(())) => None,
-            Ok(Err(ReadError::NotLeader { .. } | ReadError::NoQuorum)) | Err(_) => Some(Attempt::Again),
-            Ok(Err(ReadError::Stopped)) => Some(Attempt::Done(Err(stopped()))),
+        match self.within(deadline, self.group.read_index()).await {
+            Some(Ok(())) => None,
+            Some(Err(ReadError::NotLeader { .. } | ReadError::NoQuorum)) | None => Some(Attempt::Again),
+            Some(Err(ReadError::Stopped)) => Some(Attempt::Done(Err(stopped()))),
         }
     }
 
@@ -572,9 +599,18 @@ impl Executor {
         }
     }
 
+    async fn propose(
+        &self,
+        proposal: impl Future<Output = Result<Bytes, ProposeError>>,
+        deadline: Instant,
+    ) -> Attempt<Bytes> {
+        let too_late = || Attempt::Done(Err(ExecError::unknown("no majority confirmed it in time")));
+        self.within(deadline, proposal).await.map_or_else(too_late, from_proposal)
+    }
+
     async fn write_here(&self, unit: Bytes, deadline: Instant) -> Attempt<Bytes> {
         self.follow_connections();
-        propose(self.group.propose(unit), deadline).await
+        self.propose(self.group.propose(unit), deadline).await
     }
 
     /// Writes a unit here or on another member that leads: a single attempt. When that member loses its leadership,
@@ -596,7 +632,7 @@ impl Executor {
             }
             (Some(leader), origin) => {
                 let request = Request::encode_write(&origin.unwrap_or_default(), unit);
-                self.ask(leader, request, left(deadline), Some(response_grace)).await.map(|answer| {
+                self.ask(leader, request, deadline, Some(response_grace)).await.map(|answer| {
                     self.acknowledged.fetch_max(answer.revision.unwrap_or(0), Ordering::Relaxed);
                     answer.replies
                 })
@@ -610,7 +646,7 @@ impl Executor {
         &self,
         leader: MemberId,
         request: Bytes,
-        timeout: Duration,
+        deadline: Instant,
         response_grace: Option<impl Future<Output = ()>>,
     ) -> Attempt<ReadReplies> {
         let is_write = response_grace.is_some();
@@ -622,14 +658,26 @@ impl Executor {
             ))));
         }
         self.metrics.proxied.inc();
-        let over = async {
+        let lost = async {
             let why = self.group.lost(leader).await;
             if let Some(response_grace) = response_grace {
                 response_grace.await;
             }
             why
         };
-        match self.node.call_unless(leader, self.group.service(wire::SERVICE), request, timeout, over).await {
+        let mut over = std::pin::pin!(async {
+            tokio::select! {
+                biased;
+                why = lost => why,
+                () = self.overdue(deadline) => "no response in time".to_owned(),
+            }
+        });
+        let _turn = tokio::select! {
+            biased;
+            turn = self.forwarded.acquire() => turn,
+            _ = &mut over => return Attempt::Again,
+        };
+        match self.node.call_unless(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, over).await {
             Ok(answer) => match Response::decode(answer) {
                 Ok(Response::Done { answered, revision, replies }) => {
                     Attempt::Done(Ok(ReadReplies { commands: answered, replies, revision: Some(revision) }))
@@ -654,6 +702,7 @@ impl Executor {
         let deadline = self.deadline();
         match request {
             Request::Level => self.state_level(),
+            Request::Position => self.state_position().await,
             Request::Write(unit) => {
                 let response = from_attempt(self.write_here(unit, deadline).await);
                 // Members of earlier builds do not know revisions.
@@ -722,11 +771,8 @@ async fn response_grace() {
     sleep(RESPONSE_GRACE).await;
 }
 
-/// Waits for a proposal, and converts its result for the client.
-async fn propose(proposal: impl Future<Output = Result<Bytes, ProposeError>>, deadline: Instant) -> Attempt<Bytes> {
-    let Ok(proposed) = tokio::time::timeout(left(deadline), proposal).await else {
-        return Attempt::Done(Err(ExecError::unknown("no majority confirmed it in time")));
-    };
+/// Converts the result of a proposal for the client.
+fn from_proposal(proposed: Result<Bytes, ProposeError>) -> Attempt<Bytes> {
     match proposed {
         Ok(replies) => Attempt::Done(Ok(replies)),
         Err(ProposeError::NotLeader { .. }) => Attempt::Again,

@@ -104,7 +104,7 @@ impl Executor {
             biased;
             fate = sent.fate() => fate,
             () = cut_off => Fate::Missed,
-            () = sleep(left(deadline)) => Fate::Missed,
+            () = self.overdue_unless(deadline, || self.receives_log()) => Fate::Missed,
         }
     }
 }

@@ -7,7 +7,7 @@ use quorate_keyspace::Moment;
 use tokio::time::Instant;
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, left};
+use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies};
 use crate::wire::{Malformed, get_bytes, put_bytes};
 
 /// A response ends after the key with which it reaches this size. A single value may be longer, and is never split.
@@ -36,7 +36,7 @@ impl Executor {
                 None => self.portables_here(db, keys, deadline).await,
                 Some(leader) => {
                     let request = Request::Portables { db, keys: keys.to_vec() };
-                    self.ask(leader, request.encode(), left(deadline), NO_GRACE).await.map(ReadReplies::joined)
+                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined)
                 }
             };
             if let Some(result) = self.end_of(attempt, deadline).await {

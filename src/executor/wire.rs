@@ -50,6 +50,8 @@ pub enum Request {
     },
     /// The highest feature level that the member supports, as one byte. Any member answers it.
     Level,
+    /// The index of the last committed entry and that of the last applied one, as big-endian numbers.
+    Position,
 }
 
 /// The response.
@@ -117,6 +119,7 @@ impl Request {
                 }
             }
             Request::Level => out.put_u8(5),
+            Request::Position => out.put_u8(6),
         }
         out.freeze()
     }
@@ -159,6 +162,7 @@ impl Request {
                 Ok(Request::Portables { db, keys: get_all(bytes)? })
             }
             5 if bytes.is_empty() => Ok(Request::Level),
+            6 if bytes.is_empty() => Ok(Request::Position),
             _ => Err(Malformed),
         }
     }
@@ -238,6 +242,7 @@ mod tests {
             Request::Server { proto: Proto::Resp3, db: 9, args: vec![Bytes::from_static(b"memory")] },
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Level,
+            Request::Position,
         ];
         for request in requests {
             assert_eq!(Request::decode(request.encode()).unwrap(), request);

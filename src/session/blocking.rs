@@ -13,7 +13,7 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::flag;
 use quorate_raft::Pieces;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use super::Session;
 use super::registry::Client;
@@ -159,8 +159,8 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
         () = sleep_until(began + limit.unwrap_or(LONGEST).min(LONGEST)) => None,
     };
     ticket.cancel();
-    let reply = match timeout(group.write_timeout(), ticket.settled()).await {
-        Ok(CallOutcome::Done(reply)) => Some(reply),
+    let reply = match group.within_timeout(ticket.settled()).await {
+        Some(CallOutcome::Done(reply)) => Some(reply),
         _ => None,
     };
     let with_error = request.as_ref().is_some_and(|request| request.with_error);

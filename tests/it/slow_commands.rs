@@ -129,3 +129,30 @@ fn long_replies_share_a_bounded_memory() {
     wait_until("there is room again", || (!refused(&second(&mut conn))).then_some(()));
     assert!(peak(pid) < 1 << 30, "{} MB", peak(pid) >> 20);
 }
+
+/// Together, the scripts take longer than `write-timeout`, unless the machine is very fast.
+#[test]
+fn commands_behind_slow_scripts_do_not_time_out() {
+    const SCRIPT: &str = "redis.call('incr', 'runs') while true do end";
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 1s --election-timeout-ms 1000"));
+    let members = [cluster.leader(), cluster.follower()].map(|at| &cluster.members[at]);
+    let send = |member: usize, line: &[&str]| {
+        let mut conn = members[member % 2].conn();
+        conn.send(line).unwrap();
+        conn
+    };
+    assert_eq!(members[0].conn().cmd("CONFIG SET script-work-limit 600").unwrap(), Value::ok());
+    let position = |field: &str| members[0].status().and_then(|status| status[field].as_u64());
+    let mut scripts: Vec<Conn> = (0..5).map(|n| send(n, &["EVAL", SCRIPT, "0"])).collect();
+    wait_until("a script is applied", || (position("committed") > position("applied")).then_some(()));
+    let others: [(&[&str], Value); 3] =
+        [(&["SET", "k", "v"], Value::ok()), (&["BLPOP", "queue", "0.01"], Value::Null), (&["WATCH", "k"], Value::ok())];
+    let waiting = [0, 1].map(|member| others.each_ref().map(|(line, _)| send(member, line)));
+    for conn in &mut scripts {
+        let reply = conn.read().unwrap();
+        assert!(reply.error().is_some_and(|error| error.contains("script-work-limit")), "{reply:?}");
+    }
+    for (mut conn, (line, expected)) in waiting.into_iter().flatten().zip(others.iter().cycle()) {
+        assert_eq!(&conn.read().unwrap(), expected, "{line:?}");
+    }
+}
