@@ -89,6 +89,8 @@ pub struct WalConfig {
     pub queue_bytes: usize,
     /// Number of unused segment files to keep for reuse, besides the one that is always ready.
     pub spare_segments: usize,
+    /// How long an idle log keeps these files.
+    pub keep_spares: Duration,
     /// Idle time after which marks that need no sync are written. They also prove that everything before them was
     /// synced.
     pub idle_after: Duration,
@@ -106,6 +108,7 @@ impl Default for WalConfig {
             batch_bytes: 4 << 20,
             queue_bytes: 256 << 20,
             spare_segments: 2,
+            keep_spares: Duration::from_secs(3),
             idle_after: Duration::from_millis(50),
             sync: SyncPolicy::Always,
             salt: None,

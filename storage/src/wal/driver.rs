@@ -66,6 +66,8 @@ pub struct WalDriver {
     /// A later batch records that everything before it was synced.
     sealed: bool,
     orphans: VecDeque<Orphans>,
+    /// When a segment last became free.
+    freed_at: Instant,
 }
 
 /// Size of all records of a batch.
@@ -102,6 +104,7 @@ impl WalDriver {
             out_of_room: false,
             sealed: true,
             orphans: VecDeque::new(),
+            freed_at: Instant::now(),
         };
         if let Err(error) = driver.prepare() {
             driver.end(error);
@@ -138,6 +141,12 @@ impl WalDriver {
     pub fn idle(&mut self) {
         // Sync first: after a failure here nothing may be written, least of all that proof.
         self.sync_acknowledged(true);
+        // A log with pauses has the time to create its segments, so it need not hold disk space for them.
+        let are_spares_old = self.freed_at.elapsed() >= self.shared.config.keep_spares;
+        if are_spares_old && self.at.next.is_some() && !self.at.free.is_empty() {
+            self.drop_excess(0);
+            self.count();
+        }
         let mut state = self.shared.state.lock();
         if state.failed.is_some() {
             return;
@@ -197,7 +206,7 @@ impl WalDriver {
 
     /// True if [`WalDriver::idle`] has nothing to do.
     pub(super) fn is_idle(&self) -> bool {
-        self.sealed && self.at.next.is_some() && !self.has_unsynced_entries() && self.syncer.busy_since().is_none()
+        self.is_sealed() && self.at.next.is_some() && self.at.free.is_empty() && self.syncer.busy_since().is_none()
     }
 
     /// True if `idle` has nothing to write; the next segment may still be missing.
@@ -532,7 +541,8 @@ impl WalDriver {
             self.at.free.push_back(live.segment);
         }
         drop(state);
-        self.drop_excess();
+        self.freed_at = Instant::now();
+        self.drop_excess(self.shared.config.spare_segments);
         Ok(())
     }
 
@@ -555,11 +565,11 @@ impl WalDriver {
         self.write_built(true)
     }
 
-    /// Removes surplus files. After a power cut their names may reappear, but they are below the base.
-    fn drop_excess(&mut self) {
+    /// Removes all but `keep` free segments. After a power cut their names may reappear, but they are below the base.
+    fn drop_excess(&mut self, keep: usize) {
         let config = &self.shared.config;
         let odd = |free: &Segment| free.bytes != config.segment_bytes;
-        while self.at.free.len() > config.spare_segments || self.at.free.front().is_some_and(|free| odd(free)) {
+        while self.at.free.len() > keep || self.at.free.front().is_some_and(|free| odd(free)) {
             let Some(free) = self.at.free.pop_front() else { return };
             if let Err(error) = self.shared.disk.remove(&free.path) {
                 tracing::warn!(%error, path = %free.path.display(), "cannot delete an old log segment");
