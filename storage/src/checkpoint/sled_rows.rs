@@ -63,7 +63,7 @@ const LOCK_TRIES: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// sled evicts from a cache shard only after 64 accesses to that shard, and there are 256 shards: 128 MB of rows that
-/// are written once would stay in memory. So each row is read this many more times.
+/// are written once would stay in memory, and 2 GB of those that a scan reads. So each row is read this many more times.
 const EXTRA_READS: usize = 8;
 
 /// Nothing has failed.
@@ -183,6 +183,11 @@ fn is_damage(error: &sled::Error) -> bool {
         sled::Error::Io(error) => matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof),
         _ => true,
     }
+}
+
+/// Makes sled evict older pages after an access to this row: see [`EXTRA_READS`].
+fn evict(db: &sled::Db, key: &[u8]) -> sled::Result<()> {
+    (0..EXTRA_READS).try_for_each(|_| db.get(key).map(drop))
 }
 
 /// Calls sled for a read, and records damage.
@@ -308,7 +313,6 @@ impl SledRows {
             return Err(BROKEN.to_owned());
         }
         self.suspensions.store(suspensions, Relaxed);
-        // Closing also evicts what a load has read: see `EXTRA_READS`.
         open.db = None;
         Ok(())
     }
@@ -363,7 +367,7 @@ impl SledRows {
         self.write(|db| {
             // A failure here is the first one; errors of the reads below follow from it.
             let before = call(db)?;
-            (0..EXTRA_READS).try_for_each(|_| db.get(key).map(drop))?;
+            evict(db, key)?;
             Ok(before)
         })
     }
@@ -412,15 +416,19 @@ impl Rows for SledRows {
     }
 
     fn scan(&self, from: &[u8], to: &[u8]) -> Box<dyn Iterator<Item = Result<Row, String>> + Send> {
-        let rows = self.opened().and_then(|open| Ok(open.db()?.range(from.to_vec()..to.to_vec())));
-        let mut rows = match rows {
-            Ok(rows) => rows,
+        let db = match self.opened().and_then(|open| open.db().cloned()) {
+            Ok(db) => db,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
+        let mut rows = db.range(from.to_vec()..to.to_vec());
         let damaged = Arc::clone(&self.damaged);
         Box::new(std::iter::from_fn(move || {
-            let row = read(&damaged, || rows.next().transpose()).transpose()?;
-            Some(row.map(|(key, value)| (key.to_vec(), value.to_vec())))
+            let next = || {
+                let Some((key, value)) = rows.next().transpose()? else { return Ok(None) };
+                evict(&db, &key)?;
+                Ok(Some((key.to_vec(), value.to_vec())))
+            };
+            read(&damaged, next).transpose()
         }))
     }
 

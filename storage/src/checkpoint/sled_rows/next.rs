@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{EXTRA_READS, HEALTHY, Open, SUSPENSIONS, SledRows, no_panic, parent, text};
+use super::{HEALTHY, Open, SUSPENSIONS, SledRows, no_panic, parent, text};
 use crate::checkpoint::rows::Rows as _;
 use crate::disk::{Disk as _, OsDisk};
 
@@ -174,8 +174,6 @@ impl SledRows {
             if key != SUSPENSIONS {
                 next.put(&key, &value)?;
             }
-            // See `EXTRA_READS`.
-            (0..EXTRA_READS).try_for_each(|_| self.get(&key).map(drop))?;
         }
         for group in self.witnesses()? {
             if let Some(bytes) = self.witness(group)? {
