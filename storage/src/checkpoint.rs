@@ -558,8 +558,8 @@ impl CheckpointStore {
         Ok(writer)
     }
 
-    /// Whether the next checkpoint of a group should be full, given that `news` of its `chunks` chunks are new: most
-    /// are new, or the store takes much more disk space than its data.
+    /// Whether the next checkpoint of a group should be full, given that `news` of its `chunks` chunks are new or
+    /// removed: most are, or the store takes much more disk space than its data.
     #[must_use]
     pub fn should_be_full(&self, group: u64, news: usize, chunks: usize) -> bool {
         let groups: Vec<_> = self.groups.lock().values().cloned().collect();
