@@ -246,6 +246,19 @@ impl Item {
         HEAD + self.0.slice.len() + self.fixed().value.as_ref().map_or(0, |value| of_value(value))
     }
 
+    /// A rougher estimate than [`Item::memory_bytes`], which takes no samples and is cheap enough for every write.
+    pub(crate) fn footprint(&self) -> u64 {
+        /// The most that an element of a table takes in addition to its weight.
+        const ELEMENT: usize = 48;
+        let bytes = match self.fixed().value.as_deref().map(Value::as_ref) {
+            Some(table @ (ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_))) => {
+                size_of::<Value>() + self.0.slice.len() + table.weight() + table.len() * ELEMENT
+            }
+            _ => self.memory_bytes(),
+        };
+        bytes as u64
+    }
+
     /// Takes the value out of its own allocation, or copies it if a view shares it. [`Item::store`] puts it back.
     fn take_value(&mut self) -> Option<Box<Value>> {
         let taken = self.0.with_arc_mut(|arc| Arc::get_mut(arc)?.header_mut().value.take());

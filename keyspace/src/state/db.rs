@@ -63,12 +63,14 @@ pub(crate) struct Slots {
     /// installed.
     expires: u64,
     ends_sum: u128,
+    /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state, and zero in such a view too.
+    footprint: u64,
 }
 
 impl Default for Slots {
     fn default() -> Self {
         let root = Arc::new(Root { rows: [const { None }; WIDTH], counts: [0; WIDTH] });
-        Self { root, len: 0, floor: 0, expires: 0, ends_sum: 0 }
+        Self { root, len: 0, floor: 0, expires: 0, ends_sum: 0, footprint: 0 }
     }
 }
 
@@ -190,6 +192,16 @@ impl Slots {
         self.expires
     }
 
+    /// The estimated memory of all keys and values.
+    pub(crate) fn footprint(&self) -> u64 {
+        self.footprint
+    }
+
+    /// Records that an item has changed its size.
+    fn resized(&mut self, before: u64, after: u64) {
+        self.footprint = (self.footprint + after).saturating_sub(before);
+    }
+
     /// Average TTL in milliseconds.
     pub(crate) fn average_ttl_ms(&self, now_ms: u64) -> u64 {
         if self.expires == 0 {
@@ -224,9 +236,10 @@ impl Expiries {
     /// Builds the index of a view. This visits all keys.
     pub(crate) fn of(slots: &mut Slots) -> Self {
         let mut due = Vec::new();
-        let (mut expires, mut sum) = (0, 0);
+        let (mut expires, mut sum, mut footprint) = (0, 0, 0);
         for (number, keys) in slots.filled() {
             for (hash, item) in keys.iter() {
+                footprint += item.footprint();
                 if let Some(at) = item.expire_at() {
                     expires += 1;
                     sum += u128::from(at);
@@ -236,7 +249,7 @@ impl Expiries {
                 }
             }
         }
-        (slots.expires, slots.ends_sum) = (expires, sum);
+        (slots.expires, slots.ends_sum, slots.footprint) = (expires, sum, footprint);
         Self(due.into_iter().collect())
     }
 
@@ -320,6 +333,7 @@ impl Database<'_> {
         edit: impl FnOnce(Option<&mut Item>) -> Option<Item>,
     ) -> Option<Item> {
         let (mut before, mut after) = (ExpiryRange::NONE, ExpiryRange::NONE);
+        let (mut old_size, mut new_size) = (0, 0);
         let mut replaced = None;
         let slot = self.slots.slot_mut(place.slot);
         slot.stamp(revision);
@@ -329,14 +343,15 @@ impl Database<'_> {
             }
             match found {
                 Some(item) => {
-                    before = ExpiryRange::of(item);
+                    (before, old_size) = (ExpiryRange::of(item), item.footprint());
                     replaced = edit(Some(item)).map(|new| std::mem::replace(item, new));
-                    after = ExpiryRange::of(item);
+                    (after, new_size) = (ExpiryRange::of(item), item.footprint());
                     None
                 }
                 None => {
                     let new = edit(None);
                     after = new.as_ref().map_or(ExpiryRange::NONE, ExpiryRange::of);
+                    new_size = new.as_ref().map_or(0, Item::footprint);
                     new
                 }
             }
@@ -344,6 +359,7 @@ impl Database<'_> {
         if added {
             self.slots.counted(place.slot, 1);
         }
+        self.slots.resized(old_size, new_size);
         if before != after {
             self.update_expiries(place, before, after);
         }
@@ -356,15 +372,17 @@ impl Database<'_> {
         let slot = self.slots.slot_mut(place.slot);
         slot.stamp(revision);
         let (mut before, mut after) = (ExpiryRange::NONE, ExpiryRange::NONE);
+        let (mut old_size, mut new_size) = (0, 0);
         let result = slot.edit(place.hash, place.key, |item| {
             if let Some(former) = &mut self.former {
                 former.keep(place.key, Some(item));
             }
-            before = ExpiryRange::of(item);
+            (before, old_size) = (ExpiryRange::of(item), item.footprint());
             let result = edit(item);
-            after = ExpiryRange::of(item);
+            (after, new_size) = (ExpiryRange::of(item), item.footprint());
             result
         });
+        self.slots.resized(old_size, new_size);
         if before != after {
             self.update_expiries(place, before, after);
         }
@@ -381,6 +399,7 @@ impl Database<'_> {
             former.keep(place.key, Some(&item));
         }
         self.slots.counted(place.slot, -1);
+        self.slots.resized(item.footprint(), 0);
         self.update_expiries(place, ExpiryRange::of(&item), ExpiryRange::NONE);
         Some(item)
     }

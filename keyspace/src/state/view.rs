@@ -50,6 +50,11 @@ impl View {
         self.dbs.iter().map(Slots::len).sum()
     }
 
+    /// A rough estimate of the memory of all keys and values, in bytes. Not part of the state: members may differ.
+    pub fn footprint(&self) -> u64 {
+        self.dbs.iter().map(Slots::footprint).sum()
+    }
+
     /// The number of keys in each database.
     pub fn keys_by_database(&self) -> impl Iterator<Item = u64> + '_ {
         self.dbs.iter().map(Slots::len)

@@ -468,6 +468,20 @@ pub(crate) fn id_of(call: &Item) -> (u128, u64) {
 }
 
 impl View {
+    /// The number of keys that the calls of a member wait for, and of those whose removal ends a call.
+    pub fn blocking_keys(&self, owner: u128) -> (usize, usize) {
+        let calls =
+            self.waiting.iter().filter(|(_, item)| matches!(parse_key(item.key()), Some((of, Some(_))) if of == owner));
+        let contents: Vec<_> = calls.filter_map(|(_, item)| content(item)).collect();
+        let mut keys = BTreeMap::new();
+        for call in contents.iter().filter_map(|bytes| Call::read(bytes).ok()) {
+            for at in &call.keys {
+                *keys.entry((call.db, call.args[*at])).or_insert(false) |= call.on_removal;
+            }
+        }
+        (keys.len(), keys.values().filter(|on_removal| **on_removal).count())
+    }
+
     /// The epoch of a member, and its waiting calls with their timeouts and in the form of [`Waiting`](crate::Outcome::Waiting).
     pub fn calls_of(&self, owner: u128) -> (Option<u64>, BTreeMap<u64, (u64, Bytes)>) {
         let (mut epoch, mut calls) = (None, BTreeMap::new());
