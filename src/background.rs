@@ -7,7 +7,7 @@ use tokio::runtime::{Builder, Runtime};
 /// A tenth of the CPU time when others need it as well.
 const NICE: i32 = 10;
 /// Idle time after which a thread ends. Only then does the allocator return memory that other threads have freed.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// A bounded pool of such threads. Further work waits in a queue.
 pub(crate) struct BackgroundThreads {

@@ -350,7 +350,7 @@ impl Engine {
         drop(writing);
         self.clock.observe(keyspace.now_ms());
         self.level.store(keyspace.level(), Ordering::Relaxed);
-        let (garbage, revision) = (keyspace.take_garbage(), keyspace.revision());
+        let (garbage, revision, footprint) = (keyspace.take_garbage(), keyspace.revision(), keyspace.footprint());
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
         drop(shown);
@@ -358,6 +358,7 @@ impl Engine {
         if let Some(garbage) = garbage {
             freeing::free_values(garbage, self.metrics.clone());
         }
+        self.metrics.note_data(footprint);
         if timeout.is_some() {
             self.worked(work.steps);
         }
@@ -451,6 +452,7 @@ impl StateMachine for Engine {
         let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
         self.clock.observe(keyspace.now_ms());
         self.level.store(keyspace.level(), Ordering::Relaxed);
+        self.metrics.note_data(keyspace.footprint());
         // Freeing millions of keys takes a while.
         let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
         freeing::free(old);

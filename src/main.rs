@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-/// Keys are small objects, so the allocator determines the memory per key: see `Cargo.toml`.
+use quorate::metrics::allocator::CountingAllocator;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 fn main() -> ExitCode {
     quorate::cli::main()

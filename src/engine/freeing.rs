@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quorate_keyspace::Garbage;
 
 use crate::metrics::Metrics;
+use crate::metrics::memory::Hold;
 
 /// Frees removed state in the background.
 pub(super) fn free(garbage: impl Into<Garbage>) {
@@ -43,6 +44,7 @@ fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
     static PENDING: AtomicU32 = AtomicU32::new(0);
 
     PENDING.fetch_add(1, Relaxed);
+    let hold = Hold::new();
     THREAD.spawn(move || {
         let mut began = Instant::now();
         while garbage.free(STEP) {
@@ -50,6 +52,7 @@ fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
             std::thread::sleep(began.elapsed() * (PAUSE / PENDING.load(Relaxed).max(1)));
             began = Instant::now();
         }
+        drop((garbage, hold));
         PENDING.fetch_sub(1, Relaxed);
         done();
     });
@@ -63,21 +66,24 @@ fn free_then(garbage: Garbage, done: impl FnOnce()) {
 }
 
 /// A state that may be the last owner of its keys: it is freed in the background when this is dropped.
-pub(crate) struct FreedInBackground<T: Into<Garbage>>(Option<T>);
+pub(crate) struct FreedInBackground<T: Into<Garbage>> {
+    state: Option<T>,
+    _hold: Hold,
+}
 
 impl<T: Into<Garbage>> FreedInBackground<T> {
     pub(super) fn new(state: T) -> Self {
-        Self(Some(state))
+        Self { state: Some(state), _hold: Hold::new() }
     }
 
     pub(super) fn into_inner(mut self) -> T {
-        self.0.take().expect("it is taken once")
+        self.state.take().expect("it is taken once")
     }
 }
 
 impl<T: Into<Garbage>> Drop for FreedInBackground<T> {
     fn drop(&mut self) {
-        if let Some(state) = self.0.take() {
+        if let Some(state) = self.state.take() {
             free(state);
         }
     }
@@ -87,12 +93,12 @@ impl<T: Into<Garbage>> Deref for FreedInBackground<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("it is taken only when it ends")
+        self.state.as_ref().expect("it is taken only when it ends")
     }
 }
 
 impl<T: Into<Garbage>> DerefMut for FreedInBackground<T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_mut().expect("it is taken only when it ends")
+        self.state.as_mut().expect("it is taken only when it ends")
     }
 }

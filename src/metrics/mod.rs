@@ -1,12 +1,14 @@
 //! The statistics of this member, for INFO, SLOWLOG, LATENCY and the Prometheus page.
 //!
-//! Each process has one [`Metrics`], passed by reference. Nothing here is global, so one simulated process can run many
-//! members. Recording never waits for a reader.
+//! Each process has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated process
+//! can run many members. Recording never waits for a reader.
 
+pub mod allocator;
 pub mod backups;
 pub mod commands;
 pub mod histogram;
 pub mod latency;
+pub(crate) mod memory;
 pub mod process;
 pub mod sampler;
 pub mod slowlog;
@@ -57,6 +59,10 @@ pub struct Metrics {
     pub net_in: Counter,
     /// Bytes sent to clients.
     pub net_out: Counter,
+    /// Reads from the sockets of clients.
+    pub socket_reads: Counter,
+    /// Writes to the sockets of clients.
+    pub socket_writes: Counter,
     /// Commands forwarded to the leader.
     pub proxied: Counter,
     /// Error replies sent.
@@ -89,15 +95,16 @@ pub struct Metrics {
     /// This member's periodic backups.
     pub backups: Backups,
 
-    /// Resident memory without data, in bytes.
+    /// Allocated memory without data, in bytes.
     pub memory_at_start: Gauge,
-    /// Resident memory at the last tick, in bytes.
+    /// Allocated memory at the last tick, in bytes.
     pub memory: Gauge,
     /// `maxmemory`; 0: no limit.
     pub memory_limit: Gauge,
-    /// Highest resident memory at any tick, in bytes.
+    /// Highest allocated memory at any tick, in bytes.
     pub memory_peak: Gauge,
 
+    accounting: memory::Accounting,
     ops: Sampler,
     net_in_rate: Sampler,
     net_out_rate: Sampler,
@@ -128,6 +135,8 @@ impl Metrics {
             query_limit_closed: Counter::new(),
             net_in: Counter::new(),
             net_out: Counter::new(),
+            socket_reads: Counter::new(),
+            socket_writes: Counter::new(),
             proxied: Counter::new(),
             errors: Counter::new(),
             hits: Counter::new(),
@@ -147,6 +156,7 @@ impl Metrics {
             memory: Gauge::new(),
             memory_limit: Gauge::new(),
             memory_peak: Gauge::new(),
+            accounting: memory::Accounting::default(),
             ops: Sampler::default(),
             net_in_rate: Sampler::default(),
             net_out_rate: Sampler::default(),
@@ -201,27 +211,7 @@ impl Metrics {
         self.ops.sample(now_ms, self.commands.total_calls());
         self.net_in_rate.sample(now_ms, self.net_in.get());
         self.net_out_rate.sample(now_ms, self.net_out.get());
-        self.refresh_memory();
-    }
-
-    /// Records that the process has no data yet.
-    pub fn note_start(&self) {
-        self.memory_at_start.set(self.refresh_memory());
-    }
-
-    /// Whether this member uses more memory than `maxmemory`. The figure is sampled a few times per second; all members hold
-    /// the same keys.
-    pub fn is_memory_used_up(&self) -> bool {
-        let limit = self.memory_limit.get();
-        limit != 0 && self.memory.get() > limit
-    }
-
-    /// Measures the resident memory.
-    pub fn refresh_memory(&self) -> u64 {
-        let bytes = process::resident_bytes();
-        self.memory.set(bytes);
-        self.memory_peak.raise(bytes);
-        bytes
+        self.watch_memory(now_ms);
     }
 
     /// Commands, bytes in and bytes out per second.
@@ -239,6 +229,8 @@ impl Metrics {
             &self.query_limit_closed,
             &self.net_in,
             &self.net_out,
+            &self.socket_reads,
+            &self.socket_writes,
             &self.proxied,
             &self.errors,
             &self.hits,
@@ -255,6 +247,7 @@ impl Metrics {
             sampler.reset();
         }
         self.error_kinds.lock().clear();
+        self.reset_memory();
     }
 
     /// Writes all metrics to a page. Consensus and storage add their own.
@@ -281,7 +274,12 @@ impl Metrics {
             &self.barrier,
         );
         let cpu = process::cpu_times();
-        page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", self.refresh_memory() as f64);
+        page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process::resident_bytes() as f64);
+        let used = self.refresh_memory();
+        page.gauge("quorate_memory_used_bytes", "Allocated memory.", used as f64);
+        let counted = self.counted_memory(used);
+        page.gauge("quorate_memory_counted_bytes", "Allocated memory that counts towards maxmemory.", counted as f64);
+        page.gauge("quorate_memory_limit_bytes", "The setting maxmemory; 0: no limit.", self.memory_limit.get() as f64);
         page.counters(
             "process_cpu_seconds_total",
             "CPU time used by the process.",

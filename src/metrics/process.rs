@@ -23,6 +23,11 @@ pub fn resident_bytes() -> u64 {
     kib_line("/proc/self/status", "VmRSS:")
 }
 
+/// Resident memory in bytes, without the program's code and other mapped files.
+pub fn anonymous_bytes() -> u64 {
+    kib_line("/proc/self/status", "RssAnon:")
+}
+
 /// The machine's memory in bytes.
 pub fn machine_bytes() -> u64 {
     kib_line("/proc/meminfo", "MemTotal:")

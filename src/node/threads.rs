@@ -4,6 +4,8 @@
 //! client work. Its tasks hand over to each other without waking another thread. Sessions, admin HTTP and requests from
 //! peers share `io-threads` threads. The log has its own thread (in `storage`), because it blocks on the disk.
 
+mod purge;
+
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -12,6 +14,8 @@ use std::time::Duration;
 use quorate_raft::Spawner;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
+
+use crate::background::KEEP_ALIVE;
 
 /// How long the process waits at its end for a task in a blocking call.
 const TIMEOUT: Duration = Duration::from_millis(200);
@@ -32,9 +36,14 @@ impl Threads {
             builder.worker_threads(io_threads);
             builder
         };
-        let sessions = builder.thread_name("io").enable_all().build()?;
-        let runtime = Builder::new_current_thread().thread_name("raft-blocking").enable_all().build()?;
+        let sessions = builder.thread_name("io").thread_keep_alive(KEEP_ALIVE).enable_all().build()?;
+        let runtime = Builder::new_current_thread()
+            .thread_name("raft-blocking")
+            .thread_keep_alive(KEEP_ALIVE)
+            .enable_all()
+            .build()?;
         let consensus = runtime.block_on(async { Spawner::current() });
+        sessions.spawn(purge::run(consensus.clone()));
         let over = Arc::new(Notify::new());
         let until = over.clone();
         let thread = std::thread::Builder::new().name("raft".into()).spawn(move || {

@@ -132,6 +132,9 @@ fn server(facts: &Facts<'_>, out: &mut String) {
 
 fn clients(facts: &Facts<'_>, out: &mut String) {
     let totals = facts.cx.clients();
+    let own = facts.group.members.iter().find(|member| member.id == facts.group.id);
+    let (blocking_keys, on_removal) =
+        own.map_or((0, 0), |own| facts.cx.keyspace().blocking_keys(own.member.incarnation.as_u128()));
     fields!(out,
         "connected_clients" => totals.connected,
         "cluster_connections" => 0,
@@ -142,6 +145,8 @@ fn clients(facts: &Facts<'_>, out: &mut String) {
         "tracking_clients" => facts.cx.caches().clients,
         "watching_clients" => totals.watching,
         "clients_in_timeout_table" => totals.with_timeout,
+        "total_blocking_keys" => blocking_keys,
+        "total_blocking_keys_on_nokey" => on_removal,
     );
 }
 
@@ -159,8 +164,8 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
     fields!(out,
         "used_memory" => used,
         "used_memory_human" => human_bytes(used),
-        "used_memory_rss" => used,
-        "used_memory_rss_human" => human_bytes(used),
+        "used_memory_rss" => memory.resident,
+        "used_memory_rss_human" => human_bytes(memory.resident),
         "used_memory_peak" => peak,
         "used_memory_peak_human" => human_bytes(peak),
         "used_memory_peak_perc" => format!("{:.2}%", memory.peak_percentage()),
@@ -171,14 +176,14 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "used_memory_dataset" => memory.dataset(),
         "used_memory_dataset_perc" => format!("{:.2}%", memory.dataset_percentage()),
         "allocator_allocated" => used,
-        "allocator_active" => used,
-        "allocator_resident" => used,
-        "allocator_frag_ratio" => "1.00",
-        "allocator_frag_bytes" => 0,
-        "allocator_rss_ratio" => "1.00",
-        "allocator_rss_bytes" => 0,
-        "rss_overhead_ratio" => "1.00",
-        "rss_overhead_bytes" => 0,
+        "allocator_active" => memory.heap,
+        "allocator_resident" => memory.heap,
+        "allocator_frag_ratio" => format!("{:.2}", memory.allocator_fragmentation().ratio),
+        "allocator_frag_bytes" => memory.allocator_fragmentation().bytes,
+        "allocator_rss_ratio" => format!("{:.2}", memory.allocator_rss().ratio),
+        "allocator_rss_bytes" => memory.allocator_rss().bytes,
+        "rss_overhead_ratio" => format!("{:.2}", memory.rss_overhead().ratio),
+        "rss_overhead_bytes" => memory.rss_overhead().bytes,
         "used_memory_lua" => 0,
         "used_memory_lua_human" => human_bytes(0),
         "used_memory_vm_eval" => 0,
@@ -195,9 +200,9 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "maxmemory" => limit,
         "maxmemory_human" => human_bytes(limit),
         "maxmemory_policy" => setting(facts, "maxmemory-policy"),
-        "mem_fragmentation_ratio" => "1.00",
-        "mem_fragmentation_bytes" => 0,
-        "mem_not_counted_for_evict" => 0,
+        "mem_fragmentation_ratio" => format!("{:.2}", memory.fragmentation().ratio),
+        "mem_fragmentation_bytes" => memory.fragmentation().bytes,
+        "mem_not_counted_for_evict" => memory.not_counted,
         "mem_replication_backlog" => memory.log_cache,
         "mem_total_replication_buffers" => 0,
         "mem_cluster_links" => 0,
@@ -297,6 +302,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
     let (ops, bytes_in, bytes_out) = metrics.rates();
     let caches = facts.cx.caches();
     let [channels, patterns, shard_channels] = facts.cx.subscriptions();
+    let (total_over_limit_ms, over_limit_ms) = metrics.time_over_memory_limit();
     let kbps = |bytes: u64| format!("{:.2}", bytes as f64 / 1024.0);
     fields!(out,
         "total_connections_received" => metrics.connections.get(),
@@ -320,8 +326,8 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
         "expired_time_cap_reached_count" => 0,
         "evicted_keys" => 0,
         "evicted_clients" => 0,
-        "total_eviction_exceeded_time" => 0,
-        "current_eviction_exceeded_time" => 0,
+        "total_eviction_exceeded_time" => total_over_limit_ms,
+        "current_eviction_exceeded_time" => over_limit_ms,
         "keyspace_hits" => metrics.hits.get(),
         "keyspace_misses" => metrics.misses.get(),
         "pubsub_channels" => channels,
@@ -344,6 +350,8 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
         "log_units_panicked" => metrics.panics.get(),
         "total_error_replies" => metrics.errors.get(),
         "dump_payload_sanitizations" => 0,
+        "total_reads_processed" => metrics.socket_reads.get(),
+        "total_writes_processed" => metrics.socket_writes.get(),
         "io_threaded_reads_processed" => 0,
         "io_threaded_writes_processed" => 0,
         "acl_access_denied_auth" => metrics.auth_failures.get(),

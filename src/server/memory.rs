@@ -1,4 +1,4 @@
-//! MEMORY: memory statistics that need no support by the allocator.
+//! MEMORY, and the figures of memory that INFO shows too.
 
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
@@ -6,7 +6,8 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, KeySpec, Meta, flag, key};
 
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
-use crate::metrics::process::{human_bytes, machine_bytes};
+use crate::metrics::allocator::PURGE_REQUESTS;
+use crate::metrics::process::{anonymous_bytes, human_bytes, machine_bytes, resident_bytes};
 
 fn usage<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
@@ -30,9 +31,16 @@ fn usage<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
     })
 }
 
-/// How the resident memory is used, for INFO and MEMORY STATS.
+/// How the memory is used, for INFO and MEMORY.
 pub(super) struct MemoryUse {
+    /// Allocated bytes.
     pub(super) total: u64,
+    /// The part of `total` that does not count towards `maxmemory`.
+    pub(super) not_counted: u64,
+    /// Resident memory of the process.
+    pub(super) resident: u64,
+    /// The same without code: what the allocator has taken from the system, and the stacks and interpreters.
+    pub(super) heap: u64,
     pub(super) peak: u64,
     /// Without data.
     pub(super) startup: u64,
@@ -50,6 +58,9 @@ impl MemoryUse {
         let [.., scripts, libraries] = cx.keyspace().script_counts();
         Self {
             total,
+            not_counted: total - metrics.counted_memory(total),
+            resident: resident_bytes(),
+            heap: anonymous_bytes(),
             peak: metrics.memory_peak.get().max(total),
             startup: metrics.memory_at_start.get().min(total),
             clients: cx.clients().buffers,
@@ -77,6 +88,39 @@ impl MemoryUse {
     pub(super) fn peak_percentage(&self) -> f64 {
         percentage(self.total, self.peak)
     }
+
+    /// The resident memory of the process, compared with the allocated bytes.
+    pub(super) fn fragmentation(&self) -> Excess {
+        Excess::of(self.resident, self.total)
+    }
+
+    /// The heap, compared with the allocated bytes.
+    pub(super) fn allocator_fragmentation(&self) -> Excess {
+        Excess::of(self.heap, self.total)
+    }
+
+    /// The allocator's resident pages, compared with its active ones. mimalloc does not count active pages, so both are
+    /// the heap, as in Redis with any allocator but jemalloc.
+    pub(super) fn allocator_rss(&self) -> Excess {
+        Excess::of(self.heap, self.heap)
+    }
+
+    /// The resident memory of the process, compared with the heap.
+    pub(super) fn rss_overhead(&self) -> Excess {
+        Excess::of(self.resident, self.heap)
+    }
+}
+
+/// How much larger one size is than another.
+pub(super) struct Excess {
+    pub(super) ratio: f64,
+    pub(super) bytes: i64,
+}
+
+impl Excess {
+    fn of(size: u64, other: u64) -> Self {
+        Self { ratio: size as f64 / other.max(1) as f64, bytes: size.cast_signed() - other.cast_signed() }
+    }
 }
 
 fn percentage(part: u64, whole: u64) -> f64 {
@@ -84,24 +128,32 @@ fn percentage(part: u64, whole: u64) -> f64 {
 }
 
 fn doctor(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let used = cx.metrics().refresh_memory();
-    let peak = cx.metrics().memory_peak.get();
-    let machine = machine_bytes();
-    let mut text = format!(
-        "Resident memory: {}, peak: {}, machine: {}.\n",
-        human_bytes(used),
-        human_bytes(peak),
-        human_bytes(machine)
-    );
-    if machine > 0 && used > machine / 10 * 8 {
-        text.push_str(
-            "The process uses more than 80% of the machine's memory: set maxmemory or use a larger machine.\n",
+    /// Less unused memory is not worth a report.
+    const NOTABLE_BYTES: i64 = 64 << 20;
+    let (memory, machine) = (MemoryUse::of(cx), machine_bytes());
+    let mut findings = Vec::new();
+    findings.extend(cx.metrics().memory_warning().map(|warning| format!("Warning: {warning}.")));
+    if machine > 0 && memory.resident > machine / 10 * 8 {
+        findings.push(
+            "The process uses more than 80% of the machine's memory: set maxmemory or use a larger machine.".to_owned(),
         );
-    } else if peak > used.saturating_mul(3) / 2 && peak > 64 << 20 {
-        text.push_str("Memory usage has dropped considerably since its peak.\n");
-    } else {
-        text.push_str("No problems found.\n");
     }
+    let unused = memory.allocator_fragmentation();
+    if unused.ratio > 1.5 && unused.bytes > NOTABLE_BYTES {
+        findings.push(format!(
+            "The process holds {} of unused memory, usually gaps that deleted keys have left. New keys fill them, and \
+             a restart removes them. They do not count towards maxmemory.",
+            human_bytes(unused.bytes.cast_unsigned())
+        ));
+    }
+    if findings.is_empty() {
+        findings.push("No problems found.".to_owned());
+    }
+    let [used, peak, resident, machine] = [memory.total, memory.peak, memory.resident, machine].map(human_bytes);
+    let text = format!(
+        "Used memory: {used}, peak: {peak}. Resident memory: {resident}, machine: {machine}.\n{}\n",
+        findings.join("\n")
+    );
     out.verbatim("txt", text.as_bytes());
     Ok(())
 }
@@ -124,11 +176,19 @@ fn stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         ("keys.count", keys),
         ("keys.bytes-per-key", (memory.total - memory.startup).checked_div(keys).unwrap_or(0)),
         ("dataset.bytes", memory.dataset()),
-        ("allocator.resident", memory.total),
+        ("allocator.allocated", memory.total),
+        ("allocator.active", memory.heap),
+        ("allocator.resident", memory.heap),
     ];
     let percentages =
         [("dataset.percentage", memory.dataset_percentage()), ("peak.percentage", memory.peak_percentage())];
-    out.map(numbers.len() + percentages.len());
+    let excesses = [
+        ("allocator-fragmentation.ratio", "allocator-fragmentation.bytes", memory.allocator_fragmentation()),
+        ("allocator-rss.ratio", "allocator-rss.bytes", memory.allocator_rss()),
+        ("rss-overhead.ratio", "rss-overhead.bytes", memory.rss_overhead()),
+        ("fragmentation", "fragmentation.bytes", memory.fragmentation()),
+    ];
+    out.map(numbers.len() + percentages.len() + 2 * excesses.len());
     for (name, value) in numbers {
         out.bulk(name.as_bytes());
         out.int(value as i64);
@@ -137,16 +197,24 @@ fn stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         out.bulk(name.as_bytes());
         out.double(value);
     }
+    for (ratio, bytes, excess) in excesses {
+        out.bulk(ratio.as_bytes());
+        out.double(excess.ratio);
+        out.bulk(bytes.as_bytes());
+        out.int(excess.bytes);
+    }
     Ok(())
 }
 
 fn purge(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    PURGE_REQUESTS.notify_one();
     out.ok();
     Ok(())
 }
 
 fn malloc_stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let text = format!("Allocator: mimalloc. Resident memory: {} bytes.\n", cx.metrics().refresh_memory());
+    let (allocated, resident) = (cx.metrics().refresh_memory(), resident_bytes());
+    let text = format!("Allocator: mimalloc. Allocated: {allocated} bytes. Resident memory: {resident} bytes.\n");
     out.verbatim("txt", text.as_bytes());
     Ok(())
 }
@@ -160,7 +228,7 @@ fn memory_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> 
             "MALLOC-STATS",
             "    Return statistics of the allocator.",
             "PURGE",
-            "    Succeed without effect: the allocator returns memory by itself.",
+            "    Start to return unused memory to the operating system.",
             "STATS",
             "    Return details of memory usage.",
             "USAGE <key> [SAMPLES <count>]",
@@ -224,7 +292,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
         Command {
             meta: Meta {
                 name: "purge",
-                summary: "Succeeds without effect: the allocator returns memory by itself.",
+                summary: "Starts to return unused memory to the operating system.",
                 since: "4.0.0",
                 group: Group::Server,
                 arity: 2,

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::Session;
 use super::state::Watches;
 use crate::config::FollowerMode;
-use crate::dispatch::{Admitted, Class, Entry, Permit, SessionOp, slices};
+use crate::dispatch::{Admitted, Class, Entry, Permit, Resolved, SessionOp, slices};
 use crate::resp::Command;
 use crate::server::catalog;
 
@@ -116,10 +116,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         sent
     }
 
-    /// Rejects a run if one of its commands may need more memory while `maxmemory` is exceeded. Nothing of the run is
-    /// executed.
+    /// Waits until this member has applied all acknowledged writes, if `maxmemory` may reject the call: a follower may
+    /// be over its limit only because it has not applied a deletion yet.
+    pub(super) async fn see_deletions(&mut self, call: &Resolved<'_>) {
+        let Ok(call) = call else { return };
+        let needs_memory = call.entry.has(flag::DENYOOM) || call.entry.runs_script || self.state.multi.is_some();
+        if !needs_memory || !self.shared.is_loaded() || self.state.user.is_none() {
+            return;
+        }
+        let group = self.shared.router().of_call(call);
+        if !group.group().is_leader()
+            && let Ok(revision) = group.latest_revision().await
+        {
+            group.until_applied(revision).await;
+        }
+    }
+
+    /// Rejects a run of commands that may need more memory while `maxmemory` is exceeded. A run has other commands too
+    /// only if it was formed below the limit.
     pub(super) fn out_of_memory(&mut self, run: Admitted<'_>) -> bool {
-        if !self.memory_is_used_up() || !run.iter().any(|permit| self.flags_of(permit) & flag::DENYOOM != 0) {
+        if !self.memory_is_used_up() || !run.iter().all(|permit| self.flags_of(permit) & flag::DENYOOM != 0) {
             return false;
         }
         for permit in run.iter() {

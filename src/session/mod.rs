@@ -286,6 +286,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 // subscription come before its end.
                 self.flush().await?;
             }
+            if self.memory_is_used_up() {
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.see_deletions(&calls[at])).await;
+            }
             let caching = self.state.caching;
             match self.next_run(&calls[at..]) {
                 Some(run) => {
@@ -556,8 +560,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 Err(error) => return Err(CmdError::new(error.to_string())),
             }
         }
-        if self.state.written > 0 {
-            self.state.see_writes(self.shared.router().of_call(&permit)).await;
+        // INFO and others report this member's state, which must include the writes of all its clients.
+        if self.shared.is_loaded() && !permit.entry.has(flag::FAST) {
+            let group = self.shared.router().of_call(&permit);
+            group.until_applied(group.acknowledged()).await;
         }
         let cx = self.shared.server_cx().for_client(self.client.clone(), self.state.db, &permit);
         let notices = self.may_notify(Take::All);

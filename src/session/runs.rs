@@ -52,7 +52,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if class != Class::Write {
             return end;
         }
-        while !self.state.read_only && !self.memory_is_used_up() {
+        if self.memory_is_used_up() {
+            // A run is rejected as a whole, so commands that need memory do not share it with others. Whether a script
+            // does depends on the script.
+            let needs_memory = |call: &Resolved<'_>| {
+                call.as_ref().ok().filter(|call| !call.entry.runs_script).map(|call| call.entry.has(flag::DENYOOM))
+            };
+            let first = needs_memory(&calls[0]);
+            let alike = calls[..end].iter().take_while(|call| first.is_some() && needs_memory(call) == first);
+            return self.bounded(&calls[..alike.count().max(1)]);
+        }
+        while !self.state.read_only {
             let reads = skip(end, Class::Read, flag::FAST);
             let writes = skip(reads, Class::Write, 0);
             if writes == reads || reads > READ_COMMANDS {

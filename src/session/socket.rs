@@ -38,6 +38,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
         self.input.reserve(READ_BYTES);
         let read = ready!(pin!(self.inner.read_buf(&mut self.input)).poll(cx))?;
         shared.metrics.net_in.add(read as u64);
+        shared.metrics.socket_reads.inc();
         self.largest_input = self.largest_input.max(self.input.len());
         Poll::Ready(Ok(read > 0))
     }
@@ -49,6 +50,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
         poll_fn(|cx| {
             loop {
                 if let Poll::Ready(written) = Pin::new(&mut self.inner).poll_write(cx, bytes) {
+                    shared.metrics.socket_writes.inc();
                     return Poll::Ready(written);
                 }
                 if has_ended || self.input.len() >= shared.settings.client_query_buffer_limit() {

@@ -16,9 +16,6 @@ const MISSING_IN_INFO: &[(&str, &str)] = &[
     ("expire_cycle_cpu_milliseconds", "the log removes expired keys"),
     ("rdb_last_load_keys_", "expired keys are loaded too"),
     ("reply_buffer_", "reply buffers have no fixed size"),
-    ("total_blocking_keys", "the whole group holds the waiting calls"),
-    ("total_reads_processed", "threads share the reading"),
-    ("total_writes_processed", "threads share the writing"),
     ("used_cpu_sys_main_thread", "there is no main thread"),
     ("used_cpu_user_main_thread", "there is no main thread"),
 ];
@@ -78,13 +75,8 @@ fn members_describe_themselves_with_the_fields_of_redis() {
         compare("CONFIG GET", names(&mut genuine, "CONFIG GET *"), names(&mut ours, "CONFIG GET *"), MISSING_IN_CONFIG);
         compare("HELLO", names(&mut genuine, "HELLO 3"), names(&mut ours, "HELLO 3"), &[]);
         compare("CLIENT LIST", client(&mut genuine), client(&mut ours), &[]);
-        let allocator = [
-            ("allocator", "there are no figures"),
-            ("rss-", "there are no figures"),
-            ("fragmentation", "there are no figures"),
-            ("db.", "a table is no separate allocation"),
-        ];
-        compare("MEMORY STATS", names(&mut genuine, "MEMORY STATS"), names(&mut ours, "MEMORY STATS"), &allocator);
+        let tables = [("db.", "a table is no separate allocation")];
+        compare("MEMORY STATS", names(&mut genuine, "MEMORY STATS"), names(&mut ours, "MEMORY STATS"), &tables);
     }
     assert!(wrong.is_empty(), "missing here:\n{}", wrong.join("\n"));
 }
