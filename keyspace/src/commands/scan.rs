@@ -1,8 +1,9 @@
 //! SCAN, and the options that it shares with HSCAN, SSCAN and ZSCAN.
 
-use crate::base::args::Args;
+use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::glob;
+use crate::base::level::{self, Level};
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
@@ -13,26 +14,44 @@ use crate::trie::Keyed;
 
 const DEFAULT_COUNT: usize = 10;
 
+/// What a scan iterates over. It decides which options are valid.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scanned {
+    Keys,
+    Hash,
+    Set,
+    SortedSet,
+}
+
 /// The options of a scan.
 pub(crate) struct Options<'a> {
     pattern: Option<&'a [u8]>,
     /// Approximate number of elements to visit.
     pub(crate) count: usize,
     type_name: Option<&'a [u8]>,
+    /// NOVALUES or NOSCORES.
+    pub(crate) only_names: bool,
 }
 
 impl<'a> Options<'a> {
-    /// Parses all remaining arguments; only SCAN has TYPE.
-    pub(crate) fn parse(args: &mut Args<'a>, with_type: bool) -> Result<Self, CmdError> {
-        let mut options = Self { pattern: None, count: DEFAULT_COUNT, type_name: None };
+    /// Parses all remaining arguments.
+    pub(crate) fn parse(args: &mut Args<'a>, scanned: Scanned, level: Level) -> Result<Self, CmdError> {
+        let mut options = Self { pattern: None, count: DEFAULT_COUNT, type_name: None, only_names: false };
+        let only_names = match scanned {
+            Scanned::Hash if level >= level::NEWER_OPTIONS => Some("NOVALUES"),
+            Scanned::SortedSet if level >= level::NEWER_OPTIONS => Some("NOSCORES"),
+            _ => None,
+        };
         while !args.is_empty() {
             if args.keyword("COUNT") {
                 let count = args.int()?;
                 options.count = usize::try_from(count).ok().filter(|n| *n > 0).ok_or(CmdError::SYNTAX)?;
             } else if args.keyword("MATCH") {
                 options.pattern = Some(args.next()?).filter(|pattern| !glob::is_all(pattern));
-            } else if with_type && args.keyword("TYPE") {
+            } else if scanned == Scanned::Keys && args.keyword("TYPE") {
                 options.type_name = Some(args.next()?);
+            } else if only_names.is_some_and(|word| args.keyword(word)) {
+                options.only_names = true;
             } else {
                 return Err(CmdError::SYNTAX);
             }
@@ -75,7 +94,7 @@ pub(crate) fn head(out: &mut ReplyBuf, cursor: u64, elements: usize) {
 
 fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let from = cursor(args.next()?)?;
-    let options = Options::parse(args, true)?;
+    let options = Options::parse(args, Scanned::Keys, cx.group().level)?;
     let mut found = Vec::new();
     let next = cx.scan(from, options.count, |item| {
         let of_type = options.type_name.is_none_or(|name| name.eq_ignore_ascii_case(item.type_name().as_bytes()));
@@ -89,13 +108,18 @@ fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
 }
 
 fn steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    let options = Options::parse(&mut Args::new(args, 2), true);
+    let options = Options::parse(&mut Args::new(args, 2), Scanned::Keys, view.level());
     options.map_or(0, |options| options.count as u64).min(view.dbsize(db))
 }
 
 /// The steps of HSCAN, SSCAN and ZSCAN.
 pub(crate) fn steps_of_elements(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    let options = Options::parse(&mut Args::new(args, 3), false);
+    let scanned = match args[0] {
+        name if is(name, "hscan") => Scanned::Hash,
+        name if is(name, "zscan") => Scanned::SortedSet,
+        _ => Scanned::Set,
+    };
+    let options = Options::parse(&mut Args::new(args, 3), scanned, view.level());
     options.map_or(0, |options| options.count as u64).min(view.steps_of_value(db, args[1]))
 }
 

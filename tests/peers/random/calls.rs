@@ -227,8 +227,7 @@ impl Generator {
         }
         let mut count_at = None;
         for arg in order {
-            let is_known = arg.since.is_none_or(|since| version(since) <= self.version);
-            if !is_known || arg.is_optional && self.random.random_bool(0.6) {
+            if !self.may_use(name, arg) || arg.is_optional && self.random.random_bool(0.6) {
                 continue;
             }
             if rules::COUNTS.contains(&arg.name) {
@@ -257,6 +256,11 @@ impl Generator {
         }
     }
 
+    fn may_use(&self, name: &str, arg: &Arg) -> bool {
+        arg.since.is_none_or(|since| version(since) <= self.version)
+            && !rules::LEFT_OUT_ARGS.contains(&(name, arg.name))
+    }
+
     /// How often to repeat an argument.
     fn times(&mut self, arg: &Arg) -> usize {
         match self.keys {
@@ -271,8 +275,8 @@ impl Generator {
             ArgKind::PureToken => {}
             ArgKind::Block => self.list(name, meta, arg.args, out),
             ArgKind::OneOf => {
-                let may = |choice: &&Arg| !rules::LEFT_OUT_ARGS.contains(&(name, choice.name));
-                let choice = arg.args.iter().filter(may).choose(&mut self.random);
+                let choices: Vec<&Arg> = arg.args.iter().filter(|choice| self.may_use(name, choice)).collect();
+                let choice = choices.into_iter().choose(&mut self.random);
                 // As a list, so that the token and repetitions of the alternative count.
                 if let Some(choice) = choice {
                     self.list(name, meta, &[Arg { is_optional: false, ..*choice }], out);

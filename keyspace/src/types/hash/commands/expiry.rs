@@ -4,7 +4,7 @@ use super::live::Live;
 use super::{DELETED, FIELD, KEY, PAIRS, SET, delete_fields, hash};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
-use crate::base::level;
+use crate::base::level::{self, Level};
 use crate::base::reply::ReplyBuf;
 use crate::commands::expire::Conditions;
 use crate::cx::{ReadCx, WriteCx};
@@ -354,13 +354,15 @@ fn hgetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
 struct SetOptions {
     /// `FNX` sets the fields only if none of them exists, `FXX` only if all of them do.
     exist: Option<bool>,
+    /// Valkey's `NX` sets the fields only if the key is missing, `XX` only if it exists.
+    key_exists: Option<bool>,
     keep_ttl: bool,
     end: Option<u64>,
 }
 
 impl SetOptions {
     /// Takes an option. Returns whether it knows the word.
-    fn take(&mut self, word: &[u8], args: &mut Args<'_>, now_ms: u64) -> Result<bool, CmdError> {
+    fn take(&mut self, word: &[u8], args: &mut Args<'_>, now_ms: u64, level: Level) -> Result<bool, CmdError> {
         const ONE_CONDITION: CmdError = CmdError::fixed("ERR Only one of FXX or FNX arguments can be specified");
         const ONE_EXPIRY: CmdError =
             CmdError::fixed("ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified");
@@ -378,6 +380,10 @@ impl SetOptions {
                 return Err(ONE_CONDITION);
             }
             self.exist = Some(is(word, "FXX"));
+        } else if level >= level::NEWER_OPTIONS && (is(word, "NX") || is(word, "XX")) {
+            if self.key_exists.replace(is(word, "XX")) == Some(is(word, "NX")) {
+                return Err(CmdError::SYNTAX);
+            }
         } else {
             return Ok(false);
         }
@@ -388,11 +394,13 @@ impl SetOptions {
 fn hsetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     const FORM: Fields = Fields::new(2, "ERR wrong number of arguments for 'hsetex' command");
     let (key, now_ms) = (args.next()?, cx.now_ms());
-    let mut options = SetOptions::default();
-    let (pairs, _) = FORM.parse(args, |word, args| options.take(word, args, now_ms))?.as_chunks::<2>();
+    let (mut options, level) = (SetOptions::default(), cx.group().level);
+    let (pairs, _) = FORM.parse(args, |word, args| options.take(word, args, now_ms, level))?.as_chunks::<2>();
     let hash = cx.collection::<Hash>(key)?;
     let exists = |name: &[u8]| hash.is_some_and(|hash| hash.get(name, now_ms).is_some());
-    if options.exist.is_some_and(|wanted| pairs.iter().any(|[name, _]| exists(name) != wanted)) {
+    if options.key_exists == Some(hash.is_none())
+        || options.exist.is_some_and(|wanted| pairs.iter().any(|[name, _]| exists(name) != wanted))
+    {
         out.int(0);
         return Ok(());
     }
@@ -528,10 +536,12 @@ pub static COMMANDS: &[Command<Handler>] = &[
             keys: CHANGED,
             args: &[
                 KEY,
+                Arg::one_of("key-condition", &[Arg::word("nx", "NX"), Arg::word("xx", "XX")]).optional().since("9.0.0"),
                 Arg::one_of("condition", &[Arg::word("fnx", "FNX"), Arg::word("fxx", "FXX")]).optional(),
                 expiration(&[EX, PX, EXAT, PXAT, Arg::word("keepttl", "KEEPTTL")]),
                 Arg::block("fields", &[Arg::int("numfields"), PAIRS]).token("FIELDS"),
             ],
+            history: &[("9.0.0", "Accepts `NX` and `XX`, as Valkey does.")],
             ..Meta::BASE
         },
     ),

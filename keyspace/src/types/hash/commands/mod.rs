@@ -197,11 +197,12 @@ fn hscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
         scan::head(out, 0, 0);
         return Ok(());
     };
-    let options = scan::Options::parse(args, false)?;
+    let options = scan::Options::parse(args, scan::Scanned::Hash, cx.group().level)?;
     let mut found = Vec::new();
     let next = hash.all().scan(from, options.count, |entry| {
         if options.matches(entry.name) && hash.shows(&entry) {
-            found.extend([entry.name, entry.value]);
+            found.push(entry.name);
+            found.extend((!options.only_names).then_some(entry.value));
         }
     });
     scan::head(out, next, found.len());
@@ -397,8 +398,10 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::int("cursor"),
                 Arg::pattern("pattern").token("MATCH").optional(),
                 Arg::int("count").token("COUNT").optional(),
+                Arg::word("novalues", "NOVALUES").optional().since("7.4.0"),
             ],
             tips: &["nondeterministic_output"],
+            history: &[("7.4.0", "Accepts `NOVALUES`.")],
             ..Meta::BASE
         },
     ),

@@ -188,7 +188,7 @@ fn sscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
         scan::head(out, 0, 0);
         return Ok(());
     };
-    let options = scan::Options::parse(args, false)?;
+    let options = scan::Options::parse(args, scan::Scanned::Set, cx.group().level)?;
     let mut found = Vec::new();
     let next = set.scan(from, options.count, |member| {
         if options.matches(&member) {

@@ -4,6 +4,7 @@ use super::{KEY, Scores, Stored, WITH_SCORES, event, put_entries, zset};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
+use crate::base::level::{self, Level};
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
@@ -91,13 +92,19 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights.
+    Count,
 }
 
 impl Aggregate {
+    fn weigh(self, score: f64, weight: f64) -> f64 {
+        if let Self::Count = self { weight } else { score * weight }
+    }
+
     fn add(self, score: f64, next: f64) -> f64 {
         match self {
             // An infinity and its opposite cancel each other out.
-            Self::Sum => number_or_zero(score + next),
+            Self::Sum | Self::Count => number_or_zero(score + next),
             Self::Min => {
                 if next < score {
                     next
@@ -144,6 +151,7 @@ impl<'a> Call<'a> {
         args: &mut Args<'_>,
         operation: Operation,
         purpose: Purpose,
+        level: Level,
         get: impl Fn(&[u8]) -> Option<&'a Item>,
     ) -> Result<Self, CmdError> {
         let count = args.int()?;
@@ -156,12 +164,12 @@ impl<'a> Call<'a> {
         keys.iter().for_each(|_| _ = args.optional());
         let mut call = Self { operation, sources, aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
         while !args.is_empty() {
-            call.option(args, purpose)?;
+            call.option(args, purpose, level)?;
         }
         Ok(call)
     }
 
-    fn option(&mut self, args: &mut Args<'_>, purpose: Purpose) -> Result<(), CmdError> {
+    fn option(&mut self, args: &mut Args<'_>, purpose: Purpose, level: Level) -> Result<(), CmdError> {
         let weighs = self.operation != Operation::Difference && purpose != Purpose::Count;
         let behind = args.remaining() - 1;
         if weighs && behind >= self.sources.len() && args.keyword("WEIGHTS") {
@@ -174,6 +182,7 @@ impl<'a> Call<'a> {
                 word if args::is(word, "SUM") => Aggregate::Sum,
                 word if args::is(word, "MIN") => Aggregate::Min,
                 word if args::is(word, "MAX") => Aggregate::Max,
+                word if args::is(word, "COUNT") && level >= level::NEWER_OPTIONS => Aggregate::Count,
                 _ => return Err(CmdError::SYNTAX),
             };
         } else if purpose == Purpose::Reply && args.keyword("WITHSCORES") {
@@ -224,7 +233,8 @@ impl<'a> Call<'a> {
             if merged.max(source.len()) > most {
                 return Err(CmdError::TOO_MUCH_MEMORY);
             }
-            let entries = source.iter().map(|(member, score)| (member, number_or_zero(score * weight)));
+            let entries =
+                source.iter().map(|(member, score)| (member, number_or_zero(self.aggregate.weigh(score, *weight))));
             all.extend(entries.map(|entry| (hasher.hash(&entry.0), entry)));
             if all.len() > 2 * merged + FEW {
                 self.merge(&mut all);
@@ -251,9 +261,12 @@ impl<'a> Call<'a> {
     fn intersection(&self, most: usize) -> Result<Vec<Entry<'a>>, CmdError> {
         let Some(((smallest, weight), others)) = self.sources.split_first() else { return Ok(Vec::new()) };
         let common = smallest.iter().filter_map(|(member, score)| {
-            let score = others.iter().try_fold(number_or_zero(score * weight), |sum, (source, weight)| {
-                Some(self.aggregate.add(sum, source.get(&member)? * weight))
-            });
+            let score = others.iter().try_fold(
+                number_or_zero(self.aggregate.weigh(score, *weight)),
+                |sum, (source, weight)| {
+                    Some(self.aggregate.add(sum, self.aggregate.weigh(source.get(&member)?, *weight)))
+                },
+            );
             Some((member, score?))
         });
         collected(common.take(self.limit), most)
@@ -282,7 +295,7 @@ fn collected<'a>(entries: impl Iterator<Item = Entry<'a>>, most: usize) -> Resul
 }
 
 fn reply(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, operation: Operation) -> Result<(), CmdError> {
-    let call = Call::parse(args, operation, Purpose::Reply, |key| cx.get(key))?;
+    let call = Call::parse(args, operation, Purpose::Reply, cx.group().level, |key| cx.get(key))?;
     let scores = Scores::with(call.with_scores, out);
     // The same limit as for a result that is stored.
     let most = cx.settings().limit(Setting::WriteMemoryLimit) / ELEMENT;
@@ -298,9 +311,9 @@ fn store(
     event: Event,
 ) -> Result<(), CmdError> {
     let destination = args.next()?;
-    let steps = Call::parse(&mut args.clone(), operation, Purpose::Store, |key| cx.get(key))?.steps();
+    let steps = Call::parse(&mut args.clone(), operation, Purpose::Store, cx.group().level, |key| cx.get(key))?.steps();
     cx.reserve_work(steps)?;
-    let call = Call::parse(args, operation, Purpose::Store, |key| cx.get(key))?;
+    let call = Call::parse(args, operation, Purpose::Store, cx.group().level, |key| cx.get(key))?;
     let entries = call.run(&cx.group().hasher, cx.memory_left() / ELEMENT)?;
     Stored::of(cx, &entries)?.put(cx, destination, event, out)
 }
@@ -318,7 +331,7 @@ fn zdiff(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
 }
 
 fn zintercard(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let call = Call::parse(args, Operation::Intersection, Purpose::Count, |key| cx.get(key))?;
+    let call = Call::parse(args, Operation::Intersection, Purpose::Count, cx.group().level, |key| cx.get(key))?;
     out.len(call.run(cx.hasher(), usize::MAX)?.len());
     Ok(())
 }
@@ -343,7 +356,12 @@ const DIFFERENCE: &str = "O(L)+O(M*log(M)) for sources of L members together and
 const SOURCES: &[KeySpec] = &[KeySpec::counted(1, key::RO | key::ACCESS)];
 const STORE: &[KeySpec] = &[KeySpec::one(key::OW | key::UPDATE), KeySpec::counted(2, key::RO | key::ACCESS)];
 
-const WORDS: &[Arg] = &[Arg::word("sum", "SUM"), Arg::word("min", "MIN"), Arg::word("max", "MAX")];
+const WORDS: &[Arg] = &[
+    Arg::word("sum", "SUM"),
+    Arg::word("min", "MIN"),
+    Arg::word("max", "MAX"),
+    Arg::word("count", "COUNT").since("8.8.0"),
+];
 const DESTINATION: Arg = Arg::key("destination", 0);
 const NUMKEYS: Arg = Arg::int("numkeys");
 const WEIGHTS: Arg = Arg::int("weight").token("WEIGHTS").optional().multiple();

@@ -86,13 +86,18 @@ fn zscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
         scan::head(out, 0, 0);
         return Ok(());
     };
-    let options = scan::Options::parse(args, false)?;
+    let options = scan::Options::parse(args, scan::Scanned::SortedSet, cx.group().level)?;
     let mut found = Vec::new();
     let next = set.scan(from, options.count, |entry| {
         if options.matches(entry.0) {
             found.push(entry);
         }
     });
+    if options.only_names {
+        scan::head(out, next, found.len());
+        found.iter().for_each(|(member, _)| out.bulk(member));
+        return Ok(());
+    }
     scan::head(out, next, 2 * found.len());
     // In Redis, the text of a score depends on the encoding here, and only here.
     let text = if set.is_packed() { format_double } else { format_double_17 };
@@ -195,8 +200,10 @@ pub(super) const ZSCAN: Command<Handler> = zset(
             Arg::int("cursor"),
             Arg::pattern("pattern").token("MATCH").optional(),
             Arg::int("count").token("COUNT").optional(),
+            Arg::word("noscores", "NOSCORES").optional().since("8.0.0"),
         ],
         tips: &["nondeterministic_output"],
+        history: &[("8.0.0", "Accepts `NOSCORES`, as Valkey does.")],
         ..Meta::BASE
     },
 );

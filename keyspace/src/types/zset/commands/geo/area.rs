@@ -3,20 +3,21 @@
 use std::f64::consts::FRAC_PI_2;
 use std::ops::Range;
 
+use super::polygon::Polygon;
 use super::position::{Axis, BITS, LATITUDES, LONGITUDES, Position, RADIUS, interleave};
 
 /// The extent of an area in metres.
-#[derive(Clone, Copy)]
 pub(super) enum Shape {
     Circle { radius: f64 },
     Box { width: f64, height: f64 },
+    Polygon(Polygon),
 }
 
 /// An area around a position.
 #[derive(Clone, Copy)]
-pub(super) struct Area {
+pub(super) struct Area<'a> {
     pub(super) center: Position,
-    pub(super) shape: Shape,
+    pub(super) shape: &'a Shape,
 }
 
 /// The part of an axis that an area touches.
@@ -56,11 +57,12 @@ impl Span {
 /// The center's cell and its neighbours as steps to the east and to the north, in the order in which Redis searches them.
 const CELLS: [(i32, i32); 9] = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
 
-impl Area {
+impl Area<'_> {
     /// The distance from the center in metres, if the position is in the area.
     pub(super) fn distance(&self, to: Position) -> Option<f64> {
         let distance = || self.center.distance(to);
-        match self.shape {
+        match *self.shape {
+            Shape::Polygon(ref polygon) => polygon.contains(to).then(distance),
             Shape::Circle { radius } => Some(distance()).filter(|distance| *distance <= radius),
             Shape::Box { width, height } => {
                 let along = Position { longitude: to.longitude, ..self.center };
@@ -71,21 +73,32 @@ impl Area {
         }
     }
 
-    /// Half of the width and of the height, and the distance to the farthest point.
-    fn extent(&self) -> (f64, f64, f64) {
-        match self.shape {
-            Shape::Circle { radius } => (radius, radius, radius),
+    /// The distance to the farthest point.
+    fn radius(&self) -> f64 {
+        match *self.shape {
+            Shape::Circle { radius } => radius,
             Shape::Box { width, height } => {
                 let (width, height) = (width / 2.0, height / 2.0);
-                (width, height, (width * width + height * height).sqrt())
+                (width * width + height * height).sqrt()
             }
+            Shape::Polygon(ref polygon) => polygon.radius(self.center),
         }
     }
 
     /// The longitudes and latitudes of the area.
     fn spans(&self) -> [Span; 2] {
         let Position { longitude, latitude } = self.center;
-        let (width, height, _) = self.extent();
+        // From the center to the edge.
+        let (width, height) = match *self.shape {
+            Shape::Circle { radius } => (radius, radius),
+            Shape::Box { width, height } => (width / 2.0, height / 2.0),
+            Shape::Polygon(Polygon { south_west: from, north_east: to, .. }) => {
+                return [
+                    Span { axis: LONGITUDES, center: longitude, from: from.longitude, to: to.longitude },
+                    Span { axis: LATITUDES, center: latitude, from: from.latitude, to: to.latitude },
+                ];
+            }
+        };
         let along = (height / RADIUS).to_degrees();
         // Meridians are closest at the latitude next to a pole.
         let widest = (latitude.abs() + along).min(LATITUDES.max).to_radians();
@@ -104,7 +117,7 @@ impl Area {
     fn bits(&self, spans: &[Span; 2]) -> u32 {
         /// A quarter of the equator's length on a Mercator map.
         const QUARTER: f64 = 20_037_726.37;
-        let (_, _, radius) = self.extent();
+        let radius = self.radius();
         let halvings = (0..=BITS + 4).find(|halvings| radius * f64::from(1_u32 << halvings) >= QUARTER);
         let near_pole = [66.0, 80.0].iter().filter(|latitude| self.center.latitude.abs() > **latitude).count();
         // With one bit less than a score has, all bounds are exact: a score at the edge of the map has 54 bits.

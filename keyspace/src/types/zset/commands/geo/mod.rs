@@ -1,6 +1,7 @@
 //! Commands on positions: sorted sets whose scores are points on a map.
 
 mod area;
+mod polygon;
 mod position;
 mod search;
 
@@ -140,6 +141,12 @@ const FROM: Arg = Arg::one_of(
     "from",
     &[MEMBER.token("FROMMEMBER"), Arg::block("fromlonlat", &[LONGITUDE, LATITUDE]).token("FROMLONLAT")],
 );
+const POLYGON: Arg = Arg::block(
+    "polygon",
+    &[Arg::int("num-vertices").token("BYPOLYGON"), Arg::block("vertices", &[LONGITUDE, LATITUDE]).multiple()],
+);
+const AREA: Arg = Arg::one_of("area", &[Arg::block("around", &[FROM, BY]), POLYGON.since("9.0.0")]);
+const POLYGONS: (&str, &str) = ("9.0.0", "Accepts `BYPOLYGON`, as Valkey does.");
 const BY: Arg = Arg::one_of(
     "by",
     &[
@@ -325,12 +332,12 @@ pub static COMMANDS: &[Command<Handler>] = &[
         -7,
         Handler::Read(search::read::<{ search::SEARCH }>),
         Meta {
-            summary: "Returns the members in a circle or a box.",
+            summary: "Returns the members in a circle, a box or a polygon.",
             since: "6.2.0",
             work: Work::Of(search::steps::<{ search::SEARCH }>),
             keys: READ,
-            args: &[KEY, FROM, BY, ORDER, LIMIT, WITH_COORD, WITH_DIST, WITH_HASH],
-            history: &[UPPER_CASE],
+            args: &[KEY, AREA, ORDER, LIMIT, WITH_COORD, WITH_DIST, WITH_HASH],
+            history: &[UPPER_CASE, POLYGONS],
             ..Meta::BASE
         },
     ),
@@ -339,7 +346,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         -8,
         Handler::Write(search::write::<{ search::SEARCH_STORE }>),
         Meta {
-            summary: "Stores the members in a circle or a box in another key.",
+            summary: "Stores the members in a circle, a box or a polygon in another key.",
             since: "6.2.0",
             work: Work::Of(search::steps::<{ search::SEARCH_STORE }>),
             flags: flag::DENYOOM,
@@ -347,13 +354,12 @@ pub static COMMANDS: &[Command<Handler>] = &[
             args: &[
                 Arg::key("destination", 0),
                 Arg::key("source", 1),
-                FROM,
-                BY,
+                AREA,
                 ORDER,
                 LIMIT,
                 Arg::word("storedist", "STOREDIST").optional(),
             ],
-            history: &[UPPER_CASE],
+            history: &[UPPER_CASE, POLYGONS],
             ..Meta::BASE
         },
     ),

@@ -1,10 +1,12 @@
 //! GEOSEARCH, GEORADIUS and their relatives.
 
 use super::area::{Area, Shape};
+use super::polygon::Polygon;
 use super::position::Position;
 use super::{NO_MEMBER, distance_in, event, number_or, position, unit};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::level::{self, Level};
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
 use crate::state::view::View;
@@ -21,6 +23,9 @@ enum Syntax {
     /// In the options, together with the shape.
     Options,
 }
+
+/// The most work that a search in a polygon may take, which grows with both its vertices and the members: a few seconds.
+const POLYGON_STEPS: u64 = 50_000_000;
 
 /// A command, and whether it may store its result.
 pub(super) struct Form(Syntax, bool);
@@ -81,6 +86,7 @@ impl<'s, 'a> Search<'s, 'a> {
     fn parse(
         args: &mut Args<'a>,
         Form(syntax, stores): &Form,
+        level: Level,
         set: impl FnOnce(&[u8]) -> Result<Option<ZSetRef<'s>>, CmdError>,
     ) -> Result<Self, CmdError> {
         let destination = if *syntax == Syntax::Options && *stores { Some(args.next()?) } else { None };
@@ -112,7 +118,12 @@ impl<'s, 'a> Search<'s, 'a> {
             Syntax::Options => {}
         }
         while !args.is_empty() {
-            search.option(args, *syntax, *stores)?;
+            let may_be_polygon = *syntax == Syntax::Options && level >= level::NEWER_OPTIONS;
+            if may_be_polygon && args.remaining() > 2 && args.keyword("BYPOLYGON") {
+                search.polygon(args)?;
+            } else {
+                search.option(args, *syntax, *stores)?;
+            }
         }
         search.check(args, *syntax)?;
         Ok(search)
@@ -137,6 +148,24 @@ impl<'s, 'a> Search<'s, 'a> {
         self.unit = unit(args.next()?)?;
         self.shape = Some(Shape::Box { width: width * self.unit, height: height * self.unit });
         Ok(())
+    }
+
+    fn polygon(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
+        if !self.has_polygon() && (self.center.is_some() || self.shape.is_some()) {
+            return Err(CmdError::SYNTAX);
+        }
+        let count = args.int().map_err(|_| CmdError::fixed("ERR invalid number of vertices"))?;
+        if count < 3 || count > (args.remaining() / 2) as i64 {
+            return Err(CmdError::fixed("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices"));
+        }
+        let polygon = Polygon::new((0..count).map(|_| position(args)).collect::<Result<_, _>>()?);
+        self.center = Some(Center::At(polygon.center()));
+        self.shape = Some(Shape::Polygon(polygon));
+        Ok(())
+    }
+
+    fn has_polygon(&self) -> bool {
+        matches!(self.shape, Some(Shape::Polygon(_)))
     }
 
     fn member(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
@@ -171,6 +200,8 @@ impl<'s, 'a> Search<'s, 'a> {
             (self.destination, self.store_distance) = (Some(args.next()?), true);
         } else if searches && stores && args.keyword("STOREDIST") {
             self.store_distance = true;
+        } else if self.has_polygon() {
+            return Err(CmdError::SYNTAX);
         } else if searches && behind > 0 && !matches!(self.center, Some(Center::At(_))) && args.keyword("FROMMEMBER") {
             self.member(args)?;
         } else if searches
@@ -209,19 +240,31 @@ impl<'s, 'a> Search<'s, 'a> {
         if self.any && self.count.is_none() {
             return Err(CmdError::fixed("ERR the ANY argument requires COUNT argument"));
         }
+        if self.has_polygon() && self.steps() > POLYGON_STEPS {
+            return Err(CmdError::fixed(
+                "ERR the polygon has too many vertices for the number of members near it; nothing was done. Use fewer \
+                 vertices or a smaller area",
+            ));
+        }
         Ok(())
     }
 
     /// The area, if there is a sorted set to search.
-    fn area(&self) -> Option<(ZSetRef<'s>, Area)> {
+    fn area(&self) -> Option<(ZSetRef<'s>, Area<'_>)> {
         let (Center::At(center) | Center::Member(Some(center))) = self.center? else { return None };
-        Some((self.set?, Area { center, shape: self.shape? }))
+        Some((self.set?, Area { center, shape: self.shape.as_ref()? }))
     }
 
     /// The number of members near the area, whose distances a search computes.
     fn candidates(&self) -> usize {
         let Some((set, area)) = self.area() else { return 0 };
         area.scores().into_iter().map(|scores| set.by_score(scores).len()).sum()
+    }
+
+    /// The work of the search: one step for each distance, and more with a polygon of many vertices.
+    fn steps(&self) -> u64 {
+        let each = if let Some(Shape::Polygon(polygon)) = &self.shape { polygon.steps() } else { 1 };
+        (self.candidates() as u64).saturating_mul(each)
     }
 
     fn run(&self) -> Vec<Found<'s>> {
@@ -273,7 +316,7 @@ pub(super) fn read<const FORM: usize>(
     args: &mut Args<'_>,
     out: &mut ReplyBuf,
 ) -> Result<(), CmdError> {
-    Search::parse(args, &FORMS[FORM], |key| cx.collection::<ZSet>(key))?.reply(out);
+    Search::parse(args, &FORMS[FORM], cx.group().level, |key| cx.collection::<ZSet>(key))?.reply(out);
     Ok(())
 }
 
@@ -282,7 +325,7 @@ pub(super) fn write<const FORM: usize>(
     args: &mut Args<'_>,
     out: &mut ReplyBuf,
 ) -> Result<(), CmdError> {
-    let search = Search::parse(args, &FORMS[FORM], |key| cx.collection::<ZSet>(key))?;
+    let search = Search::parse(args, &FORMS[FORM], cx.group().level, |key| cx.collection::<ZSet>(key))?;
     let Some(destination) = search.destination else {
         let bytes = search.candidates().saturating_mul(ELEMENT);
         if bytes > cx.memory_left() {
@@ -297,9 +340,9 @@ pub(super) fn write<const FORM: usize>(
     Stored::of(cx, &entries)?.put(cx, destination, event(name), out)
 }
 
-/// The estimated work of a call: one step for each distance.
+/// The estimated work of a call.
 pub(super) fn steps<const FORM: usize>(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     let set = |key: &[u8]| Ok(seen(view, db, key));
-    let search = Search::parse(&mut Args::new(args, 1), &FORMS[FORM], set);
-    search.map_or(0, |search| search.candidates() as u64)
+    let search = Search::parse(&mut Args::new(args, 1), &FORMS[FORM], view.level(), set);
+    search.map_or(0, |search| search.steps())
 }
