@@ -114,7 +114,7 @@ pub struct Interests(u32);
 impl Interests {
     /// No effects.
     pub const NONE: Self = Self(0);
-    /// [`Effect::Changed`] of every key.
+    /// [`Effect::Changed`] of every key, and [`Effect::Read`].
     pub const CHANGES: Self = Self(1 << 30);
     /// [`ScriptCalls::shown`].
     pub const SCRIPT_CALLS: Self = Self(1 << 29);
@@ -164,6 +164,16 @@ pub enum Effect {
         key: Bytes,
         /// The client of this member that changed it, if the log names it ([`crate::Origin`]).
         by: Option<u64>,
+    },
+    /// A command has read a key for a client of this member that the log names ([`crate::Origin`]). A script counts as the
+    /// commands that it calls.
+    Read {
+        /// Its database.
+        db: u16,
+        /// The key; `None` if the entry has read too many keys to list them.
+        key: Option<Bytes>,
+        /// The client.
+        by: u64,
     },
     /// Any key of a database may have changed: it was emptied, or exchanged with another one.
     DatabaseChanged {
@@ -243,11 +253,13 @@ pub(crate) struct Effects {
     found: Vec<Effect>,
     /// Size of the replies to blocking calls.
     call_bytes: usize,
+    /// Size of the effects for keys that were read.
+    read_bytes: usize,
 }
 
 impl Effects {
     pub(crate) fn new(wanted: Interests, owner: Option<u128>) -> Self {
-        Self { wanted, owner, sender: None, is_own_unit: false, found: Vec::new(), call_bytes: 0 }
+        Self { wanted, owner, sender: None, is_own_unit: false, found: Vec::new(), call_bytes: 0, read_bytes: 0 }
     }
 
     /// Whether this member waits for the outcome of the owner's blocking calls.
@@ -317,6 +329,21 @@ impl Effects {
             if !self.found.last().is_some_and(is_known) {
                 self.found.push(Effect::Changed { db, key: Bytes::copy_from_slice(key), by });
             }
+        }
+    }
+
+    /// The client whose reads are reported, if there is one.
+    pub(crate) fn reader(&self) -> Option<u64> {
+        self.sender.filter(|_| self.wanted.meets(Interests::CHANGES))
+    }
+
+    pub(crate) fn read(&mut self, by: u64, db: u16, key: &[u8]) {
+        /// A script can read a key with a long name any number of times.
+        const MOST_BYTES: usize = 16 << 20;
+        self.read_bytes = self.read_bytes.saturating_add(size_of::<Effect>() + key.len());
+        let effect = Effect::Read { db, key: (self.read_bytes <= MOST_BYTES).then(|| Bytes::copy_from_slice(key)), by };
+        if self.found.last() != Some(&effect) {
+            self.found.push(effect);
         }
     }
 

@@ -23,7 +23,7 @@ use crate::effects::{Effect, Effects, Event, Interests};
 use crate::entry::{CallReply, Commands, Entry, KeyList, Origin, Unit};
 use crate::item::Item;
 use crate::panics;
-use crate::spec::{Command, Handler};
+use crate::spec::{Command, Handler, keys_of};
 use crate::state::db::{Expiries, Place, Slot, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::keyspace_state::KeyspaceState;
@@ -327,7 +327,7 @@ impl KeyspaceState {
         out.set_proto(commands.proto);
         let mut stale = false;
         while let Some((db, key, revision)) = commands.next_watch()? {
-            stale |= self.revision_of(&Moment::new(self.now_ms, 0), db, key) != revision;
+            stale |= self.has_changed(&Moment::new(self.now_ms, 0), db, key, revision);
         }
         if stale && commands.transaction {
             out.null_array();
@@ -404,6 +404,10 @@ impl KeyspaceState {
             }
             Handler::Read(run) => {
                 let seed = self.rng.next_u64();
+                if let Some(client) = self.effects.reader() {
+                    let keys = keys_of(&command.meta, args.all()).unwrap_or_default();
+                    keys.iter().for_each(|(at, _)| self.effects.read(client, db, args.all()[*at]));
+                }
                 // Without replies, a read has no effect except drawing its seed.
                 if out.is_muted() && !may_wait {
                     return Ok(());

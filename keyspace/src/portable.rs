@@ -15,7 +15,7 @@ impl Portable {
         Self { item, now_ms }
     }
 
-    /// Its revision, as for WATCH.
+    /// Its revision. A transaction that watches it fails after any change, also of the consumer groups of a stream.
     pub fn revision(&self) -> u64 {
         self.item.revision()
     }

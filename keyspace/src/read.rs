@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level;
 use crate::base::reply::{LARGEST, Mark, Overflow, Proto, ReplyBuf};
 use crate::commands;
 use crate::cx::{Moment, ReadCx};
@@ -20,8 +21,13 @@ use crate::spec::{Command, Handler, Script};
 use crate::state::db::Place;
 use crate::state::programs::LONG_SOURCE;
 use crate::state::view::View;
+use crate::types::stream::Stream;
 use crate::types::string::Str;
+use crate::types::value::Variant;
 use crate::work::steps_of_arguments;
+
+/// Set in a watched revision that ignores changes to the consumer groups of a stream. Without it, every change counts.
+const WITHOUT_GROUPS: u64 = 1 << 63;
 
 /// Returned instead of a reply: the script was stopped, because it writes. The caller must run it through the log.
 pub const WRITES: &[u8] = &[3];
@@ -94,7 +100,7 @@ impl View {
         }
         let mut stale = false;
         while let Some((db, key, revision)) = commands.next_watch()? {
-            stale |= self.revision_of(moment, db, key) != revision;
+            stale |= self.has_changed(moment, db, key, revision);
         }
         let all = commands.len();
         if commands.transaction {
@@ -145,7 +151,7 @@ impl View {
         if !budget.allows(watches.len()) {
             return false;
         }
-        if watches.iter().any(|watch| self.revision_of(moment, watch.db, &watch.key) != watch.revision) {
+        if watches.iter().any(|watch| self.has_changed(moment, watch.db, &watch.key, watch.revision)) {
             out.null_array();
             return true;
         }
@@ -163,7 +169,19 @@ impl View {
 
     /// The revision of a key for WATCH; 0 if it does not exist.
     pub fn revision_of(&self, moment: &Moment, db: u16, key: &[u8]) -> u64 {
-        self.peek(moment, db, key).map_or(0, Item::revision)
+        let Some(item) = self.peek(moment, db, key) else { return 0 };
+        match Stream::from_ref(item.value()).filter(|_| self.level() >= level::NEWER_OPTIONS) {
+            Some(stream) => stream.watched_revision(item.revision()) | WITHOUT_GROUPS,
+            None => item.revision(),
+        }
+    }
+
+    /// Whether a key has changed since [`View::revision_of`] or [`Portable::revision`] returned this revision.
+    pub(crate) fn has_changed(&self, moment: &Moment, db: u16, key: &[u8], revision: u64) -> bool {
+        match revision & WITHOUT_GROUPS {
+            0 => self.peek(moment, db, key).map_or(0, Item::revision) != revision,
+            _ => self.revision_of(moment, db, key) != revision,
+        }
     }
 
     /// The item of a key, without counting a hit or a miss.

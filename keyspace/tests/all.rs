@@ -14,6 +14,7 @@ mod keys;
 mod limits;
 mod lists;
 mod once;
+mod options;
 mod panics;
 mod reads;
 mod replies;

@@ -22,7 +22,9 @@ fn shown(effects: &[Effect]) -> Vec<String> {
     let show = |effect: &Effect| match effect {
         Effect::Changed { key, .. } => format!("~{}", text(key)),
         Effect::DatabaseChanged { db } => format!("*{db}"),
-        Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_) => unreachable!("no client of this member waits"),
+        Effect::Read { .. } | Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_) => {
+            unreachable!("no client of this member waits")
+        }
         Effect::Event { key, event, .. } => format!("{} {}", event.name, text(key)),
         Effect::Message { sharded, channel, payload } => {
             format!("{}{}: {}", if *sharded { "shard " } else { "" }, text(channel), text(payload))

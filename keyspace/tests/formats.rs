@@ -24,6 +24,7 @@ const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.he
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
 const VIEW_V5_SCRIPTS: &str = include_str!("../../tests/formats/view-v5-scripts.hex");
+const VIEW_V6_STREAM_MARKS: &str = include_str!("../../tests/formats/view-v6-stream-marks.hex");
 const VIEW_V2: &str = include_str!("../../tests/formats/view-v2.hex");
 
 fn unit(kind: UnitKind, proto: Proto, watches: &[Watch], commands: &[(u16, &str)]) -> Bytes {
@@ -241,6 +242,18 @@ fn collections_are_restored_and_written_unchanged() {
             &view_files(&crate::common::restore(&member.keyspace.view())),
         );
     }
+}
+
+#[test]
+fn streams_with_marks_are_restored_and_written_unchanged() {
+    let mut member = Member::over(Keyspace::new(1, [0, 0]));
+    member.apply(encode_level_unit(4));
+    for line in streams().iter().take_while(|line| !line.contains("split")) {
+        member.run(line);
+    }
+    let view = member.keyspace.view();
+    golden::check("streams with marks", VIEW_V6_STREAM_MARKS, &view_files(&view));
+    golden::check("restored streams with marks", VIEW_V6_STREAM_MARKS, &view_files(&crate::common::restore(&view)));
 }
 
 /// A member with two blocked clients, one of which has also waited in an earlier epoch.

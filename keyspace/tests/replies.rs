@@ -1,5 +1,5 @@
 //! Compares replies byte for byte with those of Redis 7.0.15, and of 8.8 for newer commands (`conditional.txt`,
-//! `hash_expiry.txt`).
+//! `hash_expiry.txt`, `newer_options.txt`). `valkey_options.txt` has those of Valkey 9.1.
 //!
 //! Each file in `replies/` lists commands with the reply below each. `#` starts a section with an empty keyspace.
 //! `!resp3`, `!db N` and `!set NAME VALUE` apply to the following commands; `~` before a command means that the order
@@ -329,4 +329,14 @@ fn sort() {
 #[test]
 fn conditional() {
     file("conditional.txt");
+}
+
+#[test]
+fn newer_options() {
+    file("newer_options.txt");
+}
+
+#[test]
+fn valkey_options() {
+    file("valkey_options.txt");
 }

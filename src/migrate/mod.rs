@@ -14,12 +14,13 @@
 mod plan;
 mod target;
 
+use std::iter::empty;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_unit};
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::reply::Proto;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 pub use plan::{Plan, find_keys, redact};
 use target::{Answer, Target, TargetError};
 
+use crate::config::ReadMode;
 use crate::executor::{ExecError, Executor, Portable, Unit};
 use crate::tls::{self, Tls};
 
@@ -157,8 +159,24 @@ impl<'a> Migration<'a> {
     /// Whether the values that were sent form a consistent snapshot of all accepted keys.
     async fn is_consistent(&mut self) -> Result<bool, CmdError> {
         let now = self.revisions().await?;
-        let same = |(sent, now): (&SentKey, u64)| sent.watch.revision == now || sent.has_ended(now);
-        Ok(self.taken.iter().zip(now).all(same))
+        let differs = |(sent, now): &(&SentKey, u64)| sent.watch.revision != *now && !sent.has_ended(*now);
+        let watches: Vec<Watch> =
+            self.taken.iter().zip(now).filter(differs).map(|(sent, _)| sent.watch.clone()).collect();
+        if watches.is_empty() {
+            return Ok(true);
+        }
+        // For a stream, `revisions` ignores the consumer groups and never equals the revision that was sent. An empty
+        // transaction compares that one.
+        let head = UnitHead { kind: UnitKind::Transaction, proto: Proto::Resp2, watches: &watches };
+        let mut out = ReplyBuf::new(Proto::Resp2);
+        let reading = self.executor.read(
+            ReadMode::Quorum,
+            &mut out,
+            |view, moment, budget, out| u32::from(view.read_transaction(moment, &watches, empty(), budget, out)),
+            || Unit::of_member(encode_unit(head, empty::<(u16, &[Bytes])>())),
+        );
+        let replies = reading.await.map_err(|error| self.kept(&error))?.replies;
+        Ok([out.bytes(), &replies.concat()].concat() == b"*0\r\n")
     }
 
     async fn revisions(&self) -> Result<Vec<u64>, CmdError> {

@@ -205,10 +205,14 @@ fn copies_of_many_keys_are_of_one_moment() {
     let keys: Vec<String> = (0..1000).map(|n| format!("key:{n}")).collect();
     let pairs: Vec<&str> = keys.iter().flat_map(|key| [key.as_str(), "value"]).collect();
     conn.call(&[&["MSET"], &pairs[..]].concat()).unwrap();
+    conn.cmd("DEL key:5").unwrap();
+    conn.cmd("XADD key:5 * f v").unwrap();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let rest = [&["", "0", "60000", "COPY", "KEYS"], &keys[..]].concat();
     let target = Target::new();
-    for (change, expected) in [("SET key:3 other", "TRYAGAIN "), ("SET another other", "")] {
+    for (change, expected) in
+        [("SET key:3 other", "TRYAGAIN "), ("XGROUP CREATE key:5 g 0", "TRYAGAIN "), ("SET another other", "")]
+    {
         begin(&mut conn, target.addr(), &rest);
         let mut peer = target.accept();
         let mut came = 0;

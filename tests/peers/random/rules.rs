@@ -34,8 +34,14 @@ pub const CHANGED: &[(&str, [u32; 2], &str)] = &[
     ("zrevrank", [7, 2], "the same"),
 ];
 
-/// Arguments that the generator never uses, because their results depend on the clock.
-pub const LEFT_OUT_ARGS: &[(&str, &str)] = &[("xadd", "auto-id")];
+/// Arguments that the generator never uses, because their results depend on the clock, or because only Valkey has them.
+pub const LEFT_OUT_ARGS: &[(&str, &str)] = &[
+    ("geosearch", "polygon"),
+    ("geosearchstore", "polygon"),
+    ("hsetex", "key-condition"),
+    ("xadd", "auto-id"),
+    ("zscan", "noscores"),
+];
 
 /// From this version on, scripts can call blocking commands.
 pub const BLOCKING_IN_SCRIPTS: [u32; 2] = [7, 2];
@@ -60,9 +66,6 @@ pub fn differs_after(earlier: &BTreeSet<String>, name: &str, words: &[Vec<u8>]) 
     match name {
         // Swapping twice restores the watched value, which is a change only in Redis.
         "swapdb" => earlier.contains("watch"),
-        // In Redis, WATCH ignores changes to a stream's groups and counters.
-        "xack" | "xautoclaim" | "xclaim" | "xreadgroup" | "xsetid" => earlier.contains("watch"),
-        _ if name.starts_with("xgroup|") => earlier.contains("watch"),
         // Redis keeps a node for the sake of a deleted entry in it.
         "xadd" | "xtrim" => earlier.contains("xdel") && has(b"MINID") && has(b"~"),
         _ => false,
@@ -267,8 +270,6 @@ const POOLS: &[Pool] = &[
     pool("x", "threshold", "0 1 2 3 5 3-1 8-0"),
     pool("x", "min-idle-time ms", "0 0 0 10000000"),
     pool("x", "max-deleted-id", "0-0 1-1 5-5"),
-    // XTRIM with ~ removes whole nodes, which here are as if all before had been full.
-    strict("xsetid", "entries-added", "0 1 2 3 5 10 -1 abc"),
     pool("x", "group", "g g g2"),
     pool("x", "consumer", "c c d"),
     // Digests of `a`, `1` and `hello`.

@@ -18,6 +18,9 @@ use crate::types::traits::{Collection, GroupState, STEP_BYTES, ValueType};
 const RECORDS: u8 = 16;
 /// Without entries and groups.
 const BARE: u8 = 17;
+/// The same two with marks.
+const MARKED_RECORDS: u8 = 18;
+const MARKED_BARE: u8 = 19;
 
 /// Weight of the counters.
 const HEAD: usize = 24;
@@ -56,7 +59,12 @@ impl ValueType for &Stream {
     }
 
     fn form(&self) -> u8 {
-        if self.elements().is_empty() { BARE } else { RECORDS }
+        match (self.has_marks(), self.elements().is_empty()) {
+            (false, false) => RECORDS,
+            (false, true) => BARE,
+            (true, false) => MARKED_RECORDS,
+            (true, true) => MARKED_BARE,
+        }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -76,16 +84,20 @@ impl Collection for Stream {
     type Ref<'a> = &'a Stream;
 
     const LEVEL: Level = level::COLLECTIONS;
-    const FORMS: &'static [u8] = &[RECORDS, BARE];
+    const FORMS: &'static [u8] = &[RECORDS, BARE, MARKED_RECORDS, MARKED_BARE];
     const PARTS: &'static [PartReader] = &[PartReader::of::<Vec<PageRef<Records>>>()];
     const RDB_TYPES: &'static [u8] = rdb::RDB_TYPES;
 
     fn read(form: u8, reader: &mut Reader<'_>, split: bool, hasher: &Hasher, at: u64) -> Result<Self, Corrupt> {
-        Stream::read(reader, form == RECORDS, split, hasher, at)
+        let has_records = matches!(form, RECORDS | MARKED_RECORDS);
+        Stream::read(reader, has_records, matches!(form, MARKED_RECORDS | MARKED_BARE), split, hasher, at)
     }
 
     fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self> {
-        rdb::restore(rdb_type, payload, &group.hasher)
+        let mut stream = rdb::restore(rdb_type, payload, &group.hasher)?;
+        stream.upgrade(group.level);
+        stream.begin_node();
+        Some(stream)
     }
 
     fn get_ref(&self) -> &Stream {

@@ -116,6 +116,44 @@ fn put_node(entries: &[Record<'_>], out: &mut Dump) {
     out.string(&listpack_of(count, &[&items]).unwrap_or_default());
 }
 
+/// The size of a node in Redis while entries are added to it.
+pub struct NodeSize<'a> {
+    master: Record<'a>,
+    entries: i64,
+    /// Without the number of entries.
+    bytes: usize,
+}
+
+fn size_of_strings(bytes: &[u8]) -> usize {
+    strings(bytes).map(|string| Text::new(string).size()).sum()
+}
+
+impl<'a> NodeSize<'a> {
+    /// A node that does not contain its first entry yet.
+    pub fn new(master: Record<'a>) -> Self {
+        /// The head and the end of a listpack, the number of deleted entries, and the zero after the names.
+        const FIXED: usize = 7 + 2 + 2;
+        let fields = Text::Int(strings(master.names).count() as i64);
+        Self { master, entries: 0, bytes: FIXED + fields.size() + size_of_strings(master.names) }
+    }
+
+    pub fn add(&mut self, entry: Record<'_>) {
+        let (same, fields) = (entry.names == self.master.names, strings(entry.names).count() as i64);
+        let (id, first) = (entry.key.id, self.master.key.id);
+        let (ms, seq) = (id.ms.wrapping_sub(first.ms).cast_signed(), id.seq.wrapping_sub(first.seq).cast_signed());
+        let numbers = [SAME_FIELDS, ms, seq, items_of(fields, same)].map(|number| Text::Int(number).size());
+        let names = if same { 0 } else { Text::Int(fields).size() + size_of_strings(entry.names) };
+        self.bytes += numbers.iter().sum::<usize>() + names + size_of_strings(entry.values);
+        self.entries += 1;
+    }
+
+    /// The size that Redis compares with `stream-node-max-bytes` before it adds an entry.
+    pub fn with(&self, entry: Record<'_>) -> usize {
+        let more: usize = strings(entry.names).chain(strings(entry.values)).map(<[u8]>::len).sum();
+        self.bytes + Text::Int(self.entries).size() + more
+    }
+}
+
 /// The number of items of an entry with this many fields, without this number itself.
 fn items_of(fields: i64, same: bool) -> i64 {
     if same { fields.saturating_add(3) } else { fields.saturating_mul(2).saturating_add(4) }

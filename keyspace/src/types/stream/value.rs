@@ -12,6 +12,7 @@ use super::id::Id;
 use super::records::{Key, Record, RecordKind, Records};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
+use crate::base::level::{self, Level};
 use crate::base::wire::{self, Reader};
 use crate::chunking::Elements;
 use crate::sequence::{self, Sequence};
@@ -27,6 +28,19 @@ struct Parts {
     /// The number of records before the entries.
     others: usize,
     head: Head,
+    /// `None` until a command changes the stream at [`level::NEWER_OPTIONS`] or later.
+    marks: Option<Marks>,
+}
+
+/// Where the first node of the stream began, and which changes WATCH ignores.
+#[derive(Clone, Copy, Debug, Default)]
+struct Marks {
+    /// See [`Stream::removed`].
+    removed: u64,
+    /// The revision of the last change that WATCH ignores.
+    ignored: u64,
+    /// What WATCH sees while the key has that revision.
+    watched: u64,
 }
 
 /// The counters that outlive the entries.
@@ -42,7 +56,7 @@ pub struct Head {
 
 impl Default for Stream {
     fn default() -> Self {
-        Self(Box::new(Parts { records: Sequence::new(0), others: 0, head: Head::default() }))
+        Self(Box::new(Parts { records: Sequence::new(0), others: 0, head: Head::default(), marks: None }))
     }
 }
 
@@ -64,6 +78,52 @@ impl Stream {
     /// The counters, to change them.
     pub fn head_mut(&mut self) -> &mut Head {
         &mut self.0.head
+    }
+
+    /// Whether the stream has [`Marks`], which earlier builds cannot read.
+    pub(super) fn has_marks(&self) -> bool {
+        self.0.marks.is_some()
+    }
+
+    /// Call this before a change: from [`level::NEWER_OPTIONS`] on, the stream gets its [`Marks`].
+    pub(super) fn upgrade(&mut self, level: Level) {
+        if level >= level::NEWER_OPTIONS && self.0.marks.is_none() {
+            let removed = if self.len() == 0 { 0 } else { self.removed() };
+            self.0.marks = Some(Marks { removed, ..Marks::default() });
+        }
+    }
+
+    /// The number of entries that were removed since the first entry was last known to begin a node of Redis.
+    pub(super) fn removed(&self) -> u64 {
+        let ever = self.0.head.entries_added.saturating_sub(self.len() as u64);
+        self.0.marks.map_or(ever, |marks| marks.removed)
+    }
+
+    /// Records that the first entry begins a node.
+    pub(super) fn begin_node(&mut self) {
+        if let Some(marks) = &mut self.0.marks {
+            marks.removed = 0;
+        }
+    }
+
+    fn count_removed(&mut self, count: usize) {
+        let is_empty = self.len() == 0;
+        if let Some(marks) = &mut self.0.marks {
+            marks.removed = if is_empty { 0 } else { marks.removed.saturating_add(count as u64) };
+        }
+    }
+
+    /// The revision of the last change that WATCH notices, if the key has this revision.
+    pub fn watched_revision(&self, revision: u64) -> u64 {
+        self.0.marks.filter(|marks| marks.ignored == revision).map_or(revision, |marks| marks.watched)
+    }
+
+    /// Makes WATCH ignore the change that takes the key from one revision to the next.
+    pub(super) fn ignore_change(&mut self, before: u64, after: u64) {
+        let watched = self.watched_revision(before);
+        if let Some(marks) = &mut self.0.marks {
+            (marks.ignored, marks.watched) = (after, watched);
+        }
     }
 
     /// The id of the first entry.
@@ -114,13 +174,15 @@ impl Stream {
         if found && *highest < id {
             *highest = id;
         }
+        self.count_removed(usize::from(found));
         found
     }
 
-    /// Removes the first entries and returns them.
-    pub fn trim(&mut self, count: usize) -> Sequence<Records> {
-        let from = self.0.others;
-        self.0.records.remove_range(from..from.saturating_add(count))
+    /// Removes the entries at these positions and returns them.
+    pub(super) fn remove_entries(&mut self, range: Range<usize>) -> Sequence<Records> {
+        let removed = self.0.records.remove_range(self.0.others + range.start..self.0.others + range.end);
+        self.count_removed(range.len());
+        removed
     }
 
     /// The position of the first record with this key or a higher one.
@@ -220,6 +282,9 @@ impl Stream {
             wire::put_u64(out, id.seq);
         }
         wire::put_u64(out, entries_added);
+        if let Some(Marks { removed, ignored, watched }) = self.0.marks {
+            [removed, ignored, watched].into_iter().for_each(|number| wire::put_u64(out, number));
+        }
         if !self.0.records.is_empty() {
             wire::put_len(out, self.0.others);
             self.0.records.put(out);
@@ -230,6 +295,7 @@ impl Stream {
     pub(super) fn read(
         reader: &mut Reader<'_>,
         has_records: bool,
+        has_marks: bool,
         split: bool,
         hasher: &Hasher,
         at: u64,
@@ -237,7 +303,10 @@ impl Stream {
         let mut id = || Ok(Id { ms: reader.u64()?, seq: reader.u64()? });
         let (last_id, max_deleted_id) = (id()?, id()?);
         let head = Head { last_id, max_deleted_id, entries_added: reader.u64()? };
-        let mut parts = Parts { records: Sequence::new(at), others: 0, head };
+        let mut parts = Parts { records: Sequence::new(at), others: 0, head, marks: None };
+        if has_marks {
+            parts.marks = Some(Marks { removed: reader.u64()?, ignored: reader.u64()?, watched: reader.u64()? });
+        }
         if has_records {
             parts.others = usize::try_from(reader.u64()?).unwrap_or(usize::MAX);
             parts.records = Sequence::read(reader, split, hasher, at)?;
@@ -248,7 +317,7 @@ impl Stream {
 
     /// Whether the records fit to the rest.
     pub(super) fn is_sound(&self) -> bool {
-        let Parts { records, others, head } = &*self.0;
+        let Parts { records, others, head, .. } = &*self.0;
         let entries = entry(Id::MIN);
         *others == records.partition_point(entries.number(), |record| record.key < entries)
             && self.top_id().is_none_or(|top| top <= head.last_id)

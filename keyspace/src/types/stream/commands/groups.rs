@@ -1,6 +1,6 @@
 //! XGROUP: creates, changes and removes consumer groups.
 
-use super::stream_at;
+use super::{edit_unwatched, stream_at};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
@@ -102,9 +102,13 @@ pub(super) fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
     if Target::find(stream, &hasher, name).is_some() {
         return Err(CmdError::fixed("BUSYGROUP Consumer Group name already exists"));
     }
-    cx.edit_or_create(key, Event::stream("xgroup-create"), |stream: &mut Stream| {
-        stream.create(&hasher, GROUPS, name, Group { last_id, entries_read });
-    })?;
+    let event = Event::stream("xgroup-create");
+    let create = |stream: &mut Stream| _ = stream.create(&hasher, GROUPS, name, Group { last_id, entries_read });
+    if stream.is_some() {
+        edit_unwatched(cx, key, event, create)?;
+    } else {
+        cx.edit_or_create(key, event, create)?;
+    }
     out.ok();
     Ok(())
 }
@@ -117,7 +121,7 @@ pub(super) fn setid(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     let group = Target::find(Some(stream), &hasher, name).ok_or(no_group_of(key, name))?.group;
     limit_words(args, 7)?;
     let last_id = group_start(id, Some(stream), Id::parse_end)?;
-    cx.edit(key, Event::stream("xgroup-setid"), |stream: &mut Stream| {
+    edit_unwatched(cx, key, Event::stream("xgroup-setid"), |stream: &mut Stream| {
         stream.update(GROUPS, group, Group { last_id, entries_read });
     })?;
     out.ok();
@@ -129,8 +133,9 @@ pub(super) fn destroy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
     let hasher = cx.group().hasher;
     let group = Target::find(Some(existing(cx, key)?), &hasher, name).map(|target| target.group);
     if let Some(group) = group
-        && let Some(removed) =
-            cx.edit(key, Event::stream("xgroup-destroy"), |stream: &mut Stream| stream.destroy_group(&hasher, group))?
+        && let Some(removed) = edit_unwatched(cx, key, Event::stream("xgroup-destroy"), |stream: &mut Stream| {
+            stream.destroy_group(&hasher, group)
+        })?
     {
         cx.discard(removed);
     }
@@ -145,7 +150,9 @@ pub(super) fn create_consumer(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &m
         Target::find(Some(existing(cx, key)?), &hasher, name).ok_or(no_group_of(key, name))?;
     let is_new = stream.find::<Consumer>(&hasher, group, consumer).is_none();
     if is_new {
-        cx.edit(key, CONSUMER_CREATED, |stream: &mut Stream| stream.call_of(&hasher, group, consumer, now_ms))?;
+        edit_unwatched(cx, key, CONSUMER_CREATED, |stream: &mut Stream| {
+            stream.call_of(&hasher, group, consumer, now_ms)
+        })?;
     }
     out.int(i64::from(is_new));
     Ok(())
@@ -157,7 +164,7 @@ pub(super) fn remove_consumer(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &m
     let Target { stream, group, .. } =
         Target::find(Some(existing(cx, key)?), &hasher, name).ok_or(no_group_of(key, name))?;
     let pending = match stream.find::<Consumer>(&hasher, group, consumer) {
-        Some((number, _)) => cx.edit(key, Event::stream("xgroup-delconsumer"), |stream: &mut Stream| {
+        Some((number, _)) => edit_unwatched(cx, key, Event::stream("xgroup-delconsumer"), |stream: &mut Stream| {
             stream.remove_consumer(&hasher, group, number)
         })?,
         None => None,

@@ -8,14 +8,17 @@ mod table;
 
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
+use crate::base::level::{self, Level};
 use crate::base::reply::ReplyBuf;
+use crate::base::settings::Settings;
 use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
+use crate::item::Item;
 use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::stream::id::Id;
 use crate::types::stream::records::{Record, put_string, strings};
-use crate::types::stream::trim::{About, Node, Threshold, Trim};
+use crate::types::stream::trim::{About, Node, References, Threshold, Trim};
 use crate::types::value::Variant;
 
 pub use self::table::COMMANDS;
@@ -23,6 +26,21 @@ pub use self::table::COMMANDS;
 /// The stream at a key, to estimate the work on it.
 fn stream_at<'a>(view: &'a View, db: u16, key: &[u8]) -> Option<&'a Stream> {
     view.value(db, key).and_then(Stream::from_ref)
+}
+
+/// Like [`WriteCx::edit`], for a change of the consumer groups or the counters. As in Redis, WATCH ignores it.
+fn edit_unwatched<R>(
+    cx: &mut WriteCx<'_>,
+    key: &[u8],
+    event: Event,
+    edit: impl FnOnce(&mut Stream) -> R,
+) -> Result<Option<R>, CmdError> {
+    let (before, after, level) = (cx.get(key).map_or(0, Item::revision), cx.group().revision, cx.group().level);
+    cx.edit(key, event, |stream: &mut Stream| {
+        stream.upgrade(level);
+        stream.ignore_change(before, after);
+        edit(stream)
+    })
 }
 
 /// Writes an id.
@@ -87,13 +105,15 @@ struct Options {
 
 impl Options {
     /// Parses the options, and for XADD the id after them.
-    fn parse(cx: &WriteCx<'_>, args: &mut Args<'_>, is_add: bool) -> Result<Self, CmdError> {
+    fn parse(settings: &Settings, level: Level, args: &mut Args<'_>, is_add: bool) -> Result<Self, CmdError> {
         const BOTH: CmdError =
             CmdError::fixed("ERR syntax error, MAXLEN and MINID options at the same time are not compatible");
         const NEGATIVE_LENGTH: CmdError = CmdError::fixed("ERR The MAXLEN argument must be >= 0.");
         const NEGATIVE_LIMIT: CmdError = CmdError::fixed("ERR The LIMIT argument must be >= 0.");
+        const REFERENCES: [(&str, References); 3] =
+            [("KEEPREF", References::Keep), ("DELREF", References::Delete), ("ACKED", References::Acknowledged)];
         let mut options = Self { id: None, no_mkstream: false, trim: None };
-        let (mut threshold, mut about, mut limit) = (None, false, None);
+        let (mut threshold, mut about, mut limit, mut references) = (None, false, None, None);
         while let Some(word) = args.optional() {
             let has_value = !args.is_empty();
             if is_add && word == b"*" {
@@ -115,6 +135,11 @@ impl Options {
                 limit = Some(args.int_in(0, i64::MAX, NEGATIVE_LIMIT)?);
             } else if is_add && args::is(word, "NOMKSTREAM") {
                 options.no_mkstream = true;
+            } else if level >= level::NEWER_OPTIONS
+                && references.is_none()
+                && let Some((_, chosen)) = REFERENCES.iter().find(|(name, _)| args::is(word, name))
+            {
+                references = Some(*chosen);
             } else if is_add {
                 let (ms, seq) = Id::parse_new(word)?;
                 options.id = Some(NewId::Given(ms, seq));
@@ -123,17 +148,18 @@ impl Options {
                 return Err(CmdError::SYNTAX);
             }
         }
-        options.trim = trim(cx, threshold, about, limit, is_add)?;
+        options.trim = trim(settings, threshold, about, limit, references.unwrap_or(References::Keep), is_add)?;
         Ok(options)
     }
 }
 
 /// Puts the options of a trim together.
 fn trim(
-    cx: &WriteCx<'_>,
+    settings: &Settings,
     threshold: Option<Threshold>,
     about: bool,
     limit: Option<i64>,
+    references: References,
     is_add: bool,
 ) -> Result<Option<Trim>, CmdError> {
     const NO_STRATEGY: CmdError =
@@ -149,19 +175,19 @@ fn trim(
         };
     };
     if !about {
-        return if limit.is_some() { Err(NOT_ABOUT) } else { Ok(Some(Trim { threshold, about: None })) };
+        return if limit.is_some() { Err(NOT_ABOUT) } else { Ok(Some(Trim { threshold, about: None, references })) };
     }
     let limit = match limit {
-        None => Node::default_limit(cx.settings()),
+        None => Node::default_limit(settings),
         Some(0) => usize::MAX,
         Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
     };
-    Ok(Some(Trim { threshold, about: Some(About { limit, node: Node::new(cx.settings()) }) }))
+    Ok(Some(Trim { threshold, about: Some(About { limit, node: Node::new(settings) }), references }))
 }
 
 fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let key = args.next()?;
-    let options = Options::parse(cx, args, true)?;
+    let (key, level) = (args.next()?, cx.group().level);
+    let options = Options::parse(cx.settings(), level, args, true)?;
     let (pairs, odd) = args.rest().as_chunks::<2>();
     let Some(id) = options.id.filter(|_| !pairs.is_empty() && odd.is_empty()) else {
         return Err(CmdError::arity("xadd"));
@@ -182,30 +208,42 @@ fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         put_string(&mut values, value);
     }
     let trimmed = cx.edit_or_create(key, Event::stream("xadd"), |stream: &mut Stream| {
+        stream.upgrade(level);
         stream.add(id, &names, &values);
-        let surplus = options.trim.map_or(0, |trim| stream.surplus(&trim));
-        (surplus > 0).then(|| stream.trim(surplus))
+        options.trim.map_or_else(Vec::new, |trim| stream.trim(&trim, &stream.surplus(&trim, level)))
     })?;
-    if let Some(trimmed) = trimmed {
+    if !trimmed.is_empty() {
         cx.notify(key, Event::stream("xtrim"));
-        cx.discard(trimmed);
     }
+    trimmed.into_iter().for_each(|records| cx.discard(records));
     put_id(out, id);
     Ok(())
 }
 
 fn xtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let key = args.next()?;
-    let trim = Options::parse(cx, args, false)?.trim;
+    let (key, level) = (args.next()?, cx.group().level);
+    let trim = Options::parse(cx.settings(), level, args, false)?.trim;
     let stream = cx.collection::<Stream>(key)?;
-    let surplus = stream.zip(trim).map_or(0, |(stream, trim)| stream.surplus(&trim));
-    if surplus > 0
-        && let Some(trimmed) = cx.edit(key, Event::stream("xtrim"), |stream: &mut Stream| stream.trim(surplus))?
-    {
-        cx.discard(trimmed);
+    let surplus = stream.zip(trim).map_or_else(Vec::new, |(stream, trim)| stream.surplus(&trim, level));
+    if let Some(trim) = trim.filter(|_| !surplus.is_empty()) {
+        let trimmed = cx.edit(key, Event::stream("xtrim"), |stream: &mut Stream| {
+            stream.upgrade(level);
+            stream.trim(&trim, &surplus)
+        })?;
+        trimmed.into_iter().flatten().for_each(|records| cx.discard(records));
     }
-    out.len(surplus);
+    out.len(surplus.iter().map(ExactSizeIterator::len).sum());
     Ok(())
+}
+
+/// The steps of XADD and XTRIM.
+fn trim_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
+    let is_add = args::is(args[0], "xadd");
+    let options = Options::parse(&view.settings, view.level(), &mut Args::new(args, 2), is_add);
+    let trim = options.ok().and_then(|options| options.trim).filter(|_| view.level() >= level::NEWER_OPTIONS);
+    // An exact trim that keeps references cuts the stream without a look at its entries.
+    let trim = trim.filter(|trim| trim.about.is_some() || trim.references != References::Keep);
+    trim.and_then(|trim| Some(stream_at(view, db, args[1])?.steps_of_trim(&trim))).unwrap_or(0)
 }
 
 fn xlen(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -225,8 +263,10 @@ fn xdel(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         return Ok(());
     };
     let ids = ids(args)?;
+    let level = cx.group().level;
     let deleted = match ids.iter().any(|id| stream.entry(*id).is_some()) {
         true => cx.edit(key, Event::stream("xdel"), |stream: &mut Stream| {
+            stream.upgrade(level);
             ids.iter().filter(|id| stream.delete(**id)).count()
         })?,
         false => None,
@@ -265,7 +305,7 @@ fn xsetid(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    cx.edit(key, Event::stream("xsetid"), |stream: &mut Stream| {
+    edit_unwatched(cx, key, Event::stream("xsetid"), |stream| {
         let head = stream.head_mut();
         head.last_id = last_id;
         head.entries_added = added.unwrap_or(head.entries_added);

@@ -1,7 +1,7 @@
 //! Commands on the entries that are pending in a consumer group.
 
 use super::groups::{CONSUMER_CREATED, Target, no_group};
-use super::{ids, put_entry, put_id, stream_at};
+use super::{edit_unwatched, ids, put_entry, put_id, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::number;
@@ -22,7 +22,7 @@ pub(super) fn xack(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     };
     let ids = ids(args)?;
     let acknowledged = match ids.iter().any(|id| stream.pending_entry(group, *id).is_some()) {
-        true => cx.edit(key, Event::NONE, |stream: &mut Stream| {
+        true => edit_unwatched(cx, key, Event::NONE, |stream| {
             ids.iter().filter(|id| stream.acknowledge(group, **id)).count()
         })?,
         false => None,
@@ -220,7 +220,7 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
     let size = |id: &Id| stream.entry(*id).map_or(0, |entry| entry.names.len() + entry.values.len());
     let bytes = if claim.just_id { 0 } else { ids.iter().map(size).sum() };
     cx.reserve_reply(bytes)?;
-    let done = cx.edit(key, Event::NONE, |stream: &mut Stream| {
+    let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         if last_id > state.last_id {
             stream.update(GROUPS, group, Group { last_id, ..state });
         }
@@ -296,7 +296,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     let next = ahead.next().map_or(Id::MIN, |next| next.id);
     drop(ahead);
     cx.reserve_reply(if claim.just_id { 0 } else { bytes })?;
-    let done = cx.edit(key, Event::NONE, |stream: &mut Stream| {
+    let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms);
         deleted.iter().for_each(|id| _ = stream.acknowledge(group, *id));
         found.iter().for_each(|pending| claim.apply(stream, group, consumer, *pending));

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::groups::{CONSUMER_CREATED, no_group};
-use super::{put_entries, put_entry, put_id, stream_at};
+use super::{edit_unwatched, put_entries, put_entry, put_id, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
+use crate::base::level::{self, Level};
 use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::cx::{ReadCx, Wait, WriteCx};
@@ -104,8 +105,11 @@ fn begin_stream(out: &mut ReplyBuf, key: &[u8]) {
 }
 
 /// The id after which XREAD starts.
-fn start(id: &[u8], stream: Option<&Stream>) -> Result<Id, CmdError> {
+fn start(id: &[u8], stream: Option<&Stream>, level: Level) -> Result<Id, CmdError> {
     match id {
+        b"+" if level >= level::NEWER_OPTIONS => {
+            Ok(stream.and_then(Stream::top_id).and_then(|top| top.previous()).unwrap_or(Id::MIN))
+        }
         b"$" => Ok(stream.map_or(Id::MIN, |stream| stream.head().last_id)),
         b">" => Err(CmdError::fixed(
             "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -120,7 +124,7 @@ pub(super) fn xread(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) ->
     let mut starts = Vec::new();
     for (key, id) in request.streams() {
         let stream = cx.collection::<Stream>(key)?;
-        let start = start(id, stream)?;
+        let start = start(id, stream, cx.group().level)?;
         starts.push(start);
         let entries = start.next().zip(stream).map(|(from, stream)| stream.entries(from, Id::MAX));
         found.extend(entries.filter(|entries| entries.len() > 0).map(|entries| (key, entries)));
@@ -128,8 +132,10 @@ pub(super) fn xread(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) ->
     if found.is_empty() {
         out.null_array();
         if let Some(timeout_ms) = request.block_ms {
-            // `$` stands for the last id at the time of the call.
-            let last_args = starts.iter().map(|start| start.with_text(<[u8]>::to_vec)).collect();
+            // `$` stands for the last id at the time of the call, `+` for the last entry at the time of the reply.
+            let text =
+                |(id, start): (&&[u8], &Id)| if *id == b"+" { id.to_vec() } else { start.with_text(<[u8]>::to_vec) };
+            let last_args = request.after.iter().zip(&starts).map(text).collect();
             cx.wait(Wait { last_args, ..Wait::until(event::STREAM, timeout_ms) });
         }
         return Ok(());
@@ -278,7 +284,7 @@ pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
         let stream = cx.collection::<Stream>(key)?;
         let Some(delivery) = stream.and_then(|stream| Delivery::of(stream, &hasher, &request, start)) else { continue };
         let record = |stream: &mut Stream| delivery.record(stream, &hasher, &request, now_ms);
-        if cx.edit(key, Event::NONE, record)? == Some(true) {
+        if edit_unwatched(cx, key, Event::NONE, record)? == Some(true) {
             cx.notify(key, CONSUMER_CREATED);
         }
         if delivery.is_history || !delivery.ids.is_empty() {
@@ -318,7 +324,7 @@ pub(super) fn read_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
         let group = request.group.and_then(|(group, _)| stream.find::<Group>(&view.hasher, GROUPS, group));
         let after = match (group, id) {
             (Some((_, group)), b">") => group.last_id,
-            _ => start(id, Some(stream)).ok()?,
+            _ => start(id, Some(stream), view.level()).ok()?,
         };
         Some(stream.steps_of_entries(stream.entries(after, Id::MAX).len().min(request.count)))
     };

@@ -1,6 +1,6 @@
 //! The table of the commands on streams.
 
-use super::{groups, info, pending, range_steps, read};
+use super::{groups, info, pending, range_steps, read, trim_steps};
 use super::{xadd, xdel, xlen, xrange, xrevrange, xsetid, xtrim};
 use crate::base::level;
 use crate::spec::{Arg, Begin, Command, Find, Group, Handler, KeySpec, Meta, ReadFn, Work, WriteFn, acl, flag, key};
@@ -23,6 +23,13 @@ const TRIM: &[Arg] = &[
     Arg::string("threshold"),
     Arg::int("count").token("LIMIT").optional().since("6.2.0"),
 ];
+const REFERENCES: Arg = Arg::one_of(
+    "condition",
+    &[Arg::word("keepref", "KEEPREF"), Arg::word("delref", "DELREF"), Arg::word("acked", "ACKED")],
+)
+.optional()
+.since("8.2.0");
+const WITH_REFERENCES: (&str, &str) = ("8.2.0", "Accepts `KEEPREF`, `DELREF` and `ACKED`.");
 const GROUP_START: Arg = Arg::one_of("id-selector", &[Arg::string("id"), Arg::word("new-id", "$")]);
 const ENTRIES_READ: Arg = Arg::int("entries-read").token("ENTRIESREAD").optional();
 
@@ -93,20 +100,25 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Appends an entry to a stream, and creates the key if it is missing.",
             since: "5.0.0",
-            complexity: "O(1); O(log N) with a trim",
-            work: Work::Arguments,
+            complexity: "O(1); with a trim, that of XTRIM",
+            work: Work::Of(trim_steps),
             flags: flag::DENYOOM | flag::FAST,
             keys: &[KeySpec::one(key::RW | key::UPDATE)
                 .notes("UPDATE instead of INSERT because of the optional trimming feature")],
             args: &[
                 KEY,
                 Arg::word("nomkstream", "NOMKSTREAM").optional().since("6.2.0"),
+                REFERENCES,
                 Arg::block("trim", TRIM).optional(),
                 Arg::one_of("id-selector", &[Arg::word("auto-id", "*"), Arg::string("id")]),
                 Arg::block("data", &[Arg::string("field"), Arg::string("value")]).multiple(),
             ],
             tips: &["nondeterministic_output"],
-            history: &[("6.2.0", "Added `NOMKSTREAM`, `MINID` and `LIMIT`."), ("7.0.0", "Accepts `<ms>-*` as ID.")],
+            history: &[
+                ("6.2.0", "Added `NOMKSTREAM`, `MINID` and `LIMIT`."),
+                ("7.0.0", "Accepts `<ms>-*` as ID."),
+                WITH_REFERENCES,
+            ],
             ..Meta::BASE
         },
     ),
@@ -308,12 +320,12 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Deletes entries from the beginning of a stream.",
             since: "5.0.0",
-            complexity: "O(log N)",
-            work: Work::Arguments,
+            complexity: "O(log N); with `~`, `DELREF` or `ACKED`, O(M) for M visited entries",
+            work: Work::Of(trim_steps),
             keys: DELETE,
-            args: &[KEY, Arg::block("trim", TRIM)],
+            args: &[KEY, Arg::block("trim", TRIM), REFERENCES],
             tips: &["nondeterministic_output"],
-            history: &[("6.2.0", "Added `MINID` and `LIMIT`.")],
+            history: &[("6.2.0", "Added `MINID` and `LIMIT`."), WITH_REFERENCES],
             ..Meta::BASE
         },
     ),
