@@ -17,6 +17,7 @@ use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
 use crate::api::{Restore, StateMachine};
+use crate::codec::rpc::Append;
 use crate::codec::snapshot::{Begin, Resume, read_end, read_piece};
 use crate::codec::wire::put_vote;
 use crate::consensus::state_machine::{RaftHandle, SnapshotData};
@@ -107,6 +108,8 @@ pub(crate) struct SnapshotReceiver {
     /// The known size of the last snapshot that was rejected because the disk was full.
     wanted_bytes: AtomicU64,
     partial: PartialStore,
+    /// Each snapshot that is arriving or being installed holds a clone.
+    receiving: Arc<()>,
 }
 
 impl SnapshotReceiver {
@@ -119,7 +122,12 @@ impl SnapshotReceiver {
         counters: Arc<Counters>,
     ) -> Self {
         let (wanted_bytes, partial) = (AtomicU64::new(0), PartialStore::default());
-        Self { group, raft, machine, log, store, counters, wanted_bytes, partial }
+        Self { group, raft, machine, log, store, counters, wanted_bytes, partial, receiving: Arc::default() }
+    }
+
+    /// Whether a snapshot is arriving or being installed.
+    pub(crate) fn is_receiving(&self) -> bool {
+        Arc::strong_count(&self.receiving) > 1
     }
 
     /// Receives one snapshot and hands it to openraft.
@@ -151,6 +159,7 @@ impl SnapshotReceiver {
         frames: &mut mpsc::Receiver<Frame>,
         answers: &Answers,
     ) -> Result<Option<Vote>, Rejected> {
+        let _receiving = self.receiving.clone();
         let mut partial = match self.partial.take(&begin.message) {
             Some(partial) => {
                 let (chunks, bytes) = (partial.chunks, partial.total);
@@ -223,7 +232,8 @@ impl SnapshotReceiver {
         Ok(installed.vote)
     }
 
-    /// Returns this member's vote if its log holds the snapshot's last entry, and so all before it.
+    /// Returns this member's vote if its log holds the snapshot's last entry, and so all before it. Returns only when
+    /// these entries are on disk, because the leader counts the answer as their acknowledgement.
     ///
     /// A new leader does not know yet how far the others are, and may send a snapshot to a member that lacks nothing.
     /// If that member installed it, openraft would reset its record of the log to the end of the snapshot.
@@ -231,9 +241,15 @@ impl SnapshotReceiver {
         let (last, vote) = (begin.last_log_id, begin.vote);
         let held = self.raft.with_raft_state(move |state| {
             let holds = last.is_some_and(|last| state.log_ids.get(last.index()) == Some(last));
-            (holds && *state.vote_ref() == vote).then_some(vote)
+            holds && *state.vote_ref() == vote
         });
-        held.await.map_err(|fatal| fatal.to_string())
+        if !held.await.map_err(|fatal| fatal.to_string())? {
+            return Ok(None);
+        }
+        // openraft answers this when all entries that have arrived are on disk.
+        let confirmation = Append { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
+        let answer = self.raft.append_entries(confirmation).await.map_err(|error| error.to_string())?;
+        Ok(answer.is_success().then_some(vote))
     }
 
     /// Checks that the disk has room for the log, and for the last snapshot that was rejected.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
+use super::Group;
 use super::replica::Replica;
 use crate::consensus::Consensus;
 use crate::consensus::followers::{SnapshotProgress, Trouble};
@@ -155,6 +156,8 @@ pub struct GroupStatus {
     pub snapshots_received: u64,
     /// Bytes of them.
     pub snapshot_bytes_received: u64,
+    /// Whether a snapshot is arriving or being installed.
+    pub receiving_snapshot: bool,
     /// Comparisons of the members' data.
     pub check: CheckStatus,
     /// Whether this member's data was found to differ from what the log says.
@@ -206,12 +209,25 @@ impl GroupStatus {
             snapshot_bytes_sent: 0,
             snapshots_received: 0,
             snapshot_bytes_received: 0,
+            receiving_snapshot: false,
             check: CheckStatus::default(),
             damaged: false,
             removed: false,
             cut_off: None,
             failed: None,
         }
+    }
+}
+
+impl Group {
+    /// Waits until this member has the entry at `index`, knows that it is committed and, with `applied`, has applied it.
+    /// Returns false after the timeout.
+    pub async fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> bool {
+        let has_reached = |metrics: &Metrics| {
+            let last = if applied { &metrics.last_applied } else { &metrics.local_committed };
+            last.as_ref().is_some_and(|last| last.index() >= index)
+        };
+        self.replica.consensus.wait_for(Instant::now() + timeout, has_reached).await.is_some()
     }
 }
 
@@ -337,6 +353,7 @@ impl Replica {
             snapshot_bytes_sent: counters.snapshot_bytes_sent.load(Relaxed),
             snapshots_received: counters.snapshots_received.load(Relaxed),
             snapshot_bytes_received: counters.snapshot_bytes_received.load(Relaxed),
+            receiving_snapshot: consensus.requests.snapshots.is_receiving(),
             check: CheckStatus {
                 runs: counters.checks.load(Relaxed),
                 differences: counters.check_differences.load(Relaxed),

@@ -11,3 +11,4 @@ mod members;
 mod power;
 mod snapshots;
 mod strangers;
+mod unsynced;
