@@ -71,6 +71,8 @@ pub trait Backend: Send + Sync + 'static {
     fn backup(&self, after: Option<u64>) -> BoxFuture<'_, Result<Source, ChangeError>>;
     /// Confirms with a majority that this member leads.
     fn barrier(&self) -> BoxFuture<'_, Result<(), ReadError>>;
+    /// See [`Group::reaches`].
+    fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> BoxFuture<'_, bool>;
     /// Sends a request to another member's admin service.
     fn call(&self, to: MemberId, body: Bytes, timeout: Duration) -> BoxFuture<'_, Result<Bytes, CallError>>;
 }
@@ -145,6 +147,14 @@ impl Backend for LiveBackend {
             match self.group() {
                 Ok(group) => group.read_index().await,
                 Err(_) => Err(ReadError::NotLeader { leader: None }),
+            }
+        })
+    }
+    fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            match self.group() {
+                Ok(group) => group.reaches(index, applied, timeout).await,
+                Err(_) => false,
             }
         })
     }

@@ -1,15 +1,20 @@
 //! Liveness and readiness in the format of etcd, and the group's metrics.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_raft::{GroupStatus, HistogramSnapshot, Role};
+use quorate_raft::{GroupStatus, HistogramSnapshot, MemberId, Role};
 
-use super::api::Request;
+use super::api::{Request, StatusView};
 use super::service::AdminService;
 use crate::metrics::text::Page;
 
 /// Timeout for the leader to confirm its leadership.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the leader to report its position.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time in which a ready member reaches that position.
+const REPLICATION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Number of committed entries that a ready member may still have to apply.
 const APPLY_LAG: u64 = 10_000;
 
@@ -67,10 +72,61 @@ impl AdminService {
         let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         let lags = (behind > APPLY_LAG).then(|| format!("{behind} committed entries are not applied yet"));
         checks.push(Check::new("applied", lags));
-        if !exclude.iter().any(|name| name == "read") {
+        let is_wanted = |check: &str| !exclude.iter().any(|name| name == check);
+        if is_wanted("read") {
             checks.push(Check::new("read", self.check_read(&status).await));
         }
+        if is_wanted("replication") {
+            checks.push(self.check_replication(&status, is_wanted("read")).await);
+        }
         report("readyz", &checks, verbose, exclude)
+    }
+
+    /// Compares this member with its group. Its own commit index says nothing: that never exceeds its own log.
+    ///
+    /// To become ready, a member must apply all that the group had committed when the check began. To stay ready, it
+    /// only has to receive as much, so that one slow entry does not make all followers unready at once.
+    ///
+    /// `needs_leader`: whether the check fails if the leader does not respond.
+    async fn check_replication(&self, status: &GroupStatus, needs_leader: bool) -> Check {
+        let kept_up = self.keeps_up.load(Relaxed);
+        let failure = match status.leader {
+            _ if status.receiving_snapshot => Some("this member is receiving a snapshot".to_owned()),
+            _ if status.role == Role::Leader => None,
+            Some(leader) if !status.removed => match self.position_of(leader).await {
+                Ok((index, purged)) => self.lag_behind(index, purged, !kept_up).await,
+                Err(why) if needs_leader && !kept_up => Some(format!("the leader's position is unknown: {why}")),
+                Err(_) => return Check::new("replication", None),
+            },
+            // The check `leader` reports this.
+            _ => return Check::new("replication", None),
+        };
+        // A member whose disk fills up falls behind, and still serves its clients through the leader.
+        let warning = kept_up && status.no_room;
+        self.keeps_up.store(failure.is_none() || warning, Relaxed);
+        Check { name: "replication", failure, warning }
+    }
+
+    /// The last entries that the leader has applied and purged. After a read barrier, it has applied all that was
+    /// committed before. Followers learn of no later commit.
+    async fn position_of(&self, leader: MemberId) -> Result<(u64, u64), String> {
+        let answer = self.ask(leader, &Request::Status, POSITION_TIMEOUT).await.map_err(|error| error.message)?;
+        let view: StatusView = serde_json::from_value(answer).map_err(|error| error.to_string())?;
+        Ok((view.applied, view.purged))
+    }
+
+    /// Why this member does not reach the entry at `index` in time, if it does not.
+    async fn lag_behind(&self, index: u64, purged: u64, must_apply: bool) -> Option<String> {
+        if self.backend().reaches(index, must_apply, REPLICATION_TIMEOUT).await {
+            return None;
+        }
+        let status = self.backend().status().await;
+        Some(if status.last_log.unwrap_or(0) < purged {
+            "this member needs a snapshot, because the leader has purged entries that it lacks".to_owned()
+        } else {
+            let applied = status.applied.unwrap_or(0);
+            format!("this member is catching up: the group has committed entry {index}, and it has applied {applied}")
+        })
     }
 
     async fn check_read(&self, status: &GroupStatus) -> Option<String> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_keyspace::level::required_version;
 use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, Trouble};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -39,6 +40,8 @@ pub struct AdminService {
     backend: Arc<dyn Backend>,
     stopping: AtomicBool,
     forming: AtomicBool,
+    /// Whether the last readiness check found that this member keeps up with its group.
+    pub(super) keeps_up: AtomicBool,
     /// Serializes additions, so that two requests cannot add the same address.
     adding: tokio::sync::Mutex<()>,
 }
@@ -58,6 +61,7 @@ impl AdminService {
             backend,
             stopping: AtomicBool::new(false),
             forming: AtomicBool::new(false),
+            keeps_up: AtomicBool::new(false),
             adding: tokio::sync::Mutex::new(()),
         })
     }
@@ -293,7 +297,9 @@ impl AdminService {
                 409,
                 "too_old",
                 format!(
-                    "the group uses feature level {level}, but the new member supports only levels up to {}",
+                    "the group uses feature level {level}, which needs quorate {}, but the new member supports only levels \
+                     up to {}",
+                    required_version(level),
                     add.level
                 ),
                 "nothing was changed: start the new member with the version of quorate that the group runs; a manual \

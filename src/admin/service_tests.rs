@@ -1,6 +1,6 @@
 //! Tests with fake members that call each other directly: which member answers, and how often a request is forwarded.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -22,6 +22,8 @@ pub(crate) struct World {
     members: Mutex<Vec<MemberStatus>>,
     calls: AtomicUsize,
     level: AtomicU8,
+    applies_slowly: AtomicBool,
+    receives_slowly: AtomicBool,
     changes: Mutex<Vec<String>>,
 }
 
@@ -223,6 +225,11 @@ impl Backend for Fake {
         Box::pin(async move { if leads { Ok(()) } else { Err(ReadError::NotLeader { leader: None }) } })
     }
 
+    fn reaches(&self, _index: u64, applied: bool, _timeout: Duration) -> BoxFuture<'_, bool> {
+        let lags = if applied { &self.world.applies_slowly } else { &self.world.receives_slowly };
+        Box::pin(async move { !lags.load(SeqCst) })
+    }
+
     fn call(&self, to: MemberId, body: Bytes, _timeout: Duration) -> BoxFuture<'_, Result<Bytes, CallError>> {
         self.world.calls.fetch_add(1, SeqCst);
         let service = self.world.services.lock().get(&to).cloned();
@@ -288,6 +295,7 @@ async fn a_member_without_the_groups_feature_level_is_rejected() {
     world.level.store(2, SeqCst);
     let error = services[1].handle(Request::Add(add(7004))).await.unwrap_err();
     assert_eq!((error.status, error.code.as_str()), (409, "too_old"));
+    assert!(error.message.contains("needs quorate 0.2.0 or later"), "{error}");
     assert!(error.message.contains("level 2") && error.message.contains("up to 1"), "{error}");
     assert!(world.changes.lock().is_empty());
     services[1].handle(Request::Add(AddMember { level: 2, ..add(7004) })).await.unwrap();
@@ -395,6 +403,21 @@ async fn readiness_follows_the_leader_and_an_orderly_stop() {
     assert!(report.text.contains("[-]leader failed: no leader is known\n"), "{}", report.text);
     let excluded = ["leader".to_owned(), "read".to_owned()];
     assert!(services[2].readyz(true, &excluded).await.healthy);
+}
+
+#[tokio::test]
+async fn a_follower_must_apply_to_become_ready_and_receive_to_stay_ready() {
+    let (world, services) = group(3);
+    let steps =
+        [(true, false, false), (false, false, true), (true, false, true), (true, true, false), (true, false, false)];
+    for (step, (applies_slowly, receives_slowly, is_ready)) in steps.into_iter().enumerate() {
+        world.applies_slowly.store(applies_slowly, SeqCst);
+        world.receives_slowly.store(receives_slowly, SeqCst);
+        let report = services[1].readyz(true, &[]).await;
+        assert_eq!(report.healthy, is_ready, "step {step}: {}", report.text);
+        assert!(services[0].readyz(true, &[]).await.healthy, "the leader never lags");
+    }
+    assert!(services[1].readyz(true, &["replication".to_owned()]).await.healthy);
 }
 
 #[tokio::test]

@@ -109,3 +109,31 @@ fn the_next_leader_sends_a_snapshot_whose_sender_was_killed() {
     cluster.wait_settled();
     cluster.wait_caught_up();
 }
+
+#[test]
+fn a_restarted_voter_is_not_ready_until_it_has_caught_up() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--keep-log-bytes 0 --snapshot-rate 1mb"));
+    for (keys, is_purged) in [(100, false), (200, true)] {
+        let away = cluster.follower();
+        cluster.members[away].kill();
+        let mut conn = cluster.members[cluster.leader()].conn();
+        for n in keys - 100..keys {
+            assert_eq!(conn.cmd(&format!("SET key:{n} {}", "x".repeat(20_000))).unwrap(), Value::ok());
+        }
+        for member in cluster.members.iter().filter(|member| is_purged && member.is_running()) {
+            wait_until("its log is purged", || {
+                let index = http::post(member.admin, "/v1/snapshot", &json!({})).ok()?.json()["index"].as_u64()?;
+                (member.status()?["purged"].as_u64()? + 10 > index).then_some(())
+            });
+        }
+        let (member, mut reasons) = (&mut cluster.members[away], String::new());
+        member.start();
+        wait_until("the member is ready", || {
+            let ready = http::get(member.admin, "/readyz").ok()?;
+            reasons += &ready.body;
+            ready.is_ok().then_some(())
+        });
+        assert_eq!(member.status().expect("its status")["keys"], keys, "it is ready without its data");
+        assert_eq!(reasons.contains("a snapshot"), is_purged, "{reasons}");
+    }
+}

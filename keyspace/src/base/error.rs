@@ -162,7 +162,8 @@ pub enum Corrupt {
     /// The group has a feature level that this build does not support.
     #[error(
         "a {what} needs feature level {needed}, but this version of quorate supports only levels up to {known}: run a \
-         newer version; nothing was changed"
+         newer version ({}); nothing was changed",
+        super::level::required_version(*needed)
     )]
     Level {
         /// What was decoded.

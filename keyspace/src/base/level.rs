@@ -14,6 +14,26 @@ pub type Level = u8;
 /// The highest level that this build supports.
 pub const LEVEL: Level = 4;
 
+/// The first version that supports a level. `None` for a level that this build does not know.
+pub const fn first_version(level: Level) -> Option<&'static str> {
+    match level {
+        0 => Some("0.1.0"),
+        1..=3 => Some("0.2.0"),
+        4 => Some("0.3.0"),
+        _ => None,
+    }
+}
+
+const _: () = assert!(first_version(LEVEL).is_some(), "name the version that introduces the new level");
+
+/// The versions that support a level, for errors.
+pub fn required_version(level: Level) -> String {
+    match first_version(level) {
+        Some(version) => format!("{version} or later"),
+        None => concat!("later than ", env!("CARGO_PKG_VERSION")).to_owned(),
+    }
+}
+
 /// From this level on, `apply` checks memory limits, and a member stops at an unknown command.
 pub(crate) const BOUNDED: Level = 1;
 
