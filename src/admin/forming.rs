@@ -28,8 +28,9 @@
 //! of the process that has created the group: not after its restart, and not for writes through members that have
 //! joined.
 //!
-//! Not covered: all listed members lose their disks at the same time while unlisted ones continue the group. Operators avoid
-//! it by listing new members, too.
+//! Empty directories cannot show that a group exists: all listed members may lose their disks while unlisted ones
+//! continue it. `expected-group` says so. A process with this setting only ever joins. It reports that it is joining
+//! from its start, so that no other listed process creates a group either.
 
 use std::time::Duration;
 
@@ -76,10 +77,17 @@ pub fn majority_votes(members: &[(MemberId, Member, bool)], listed: usize) -> bo
 
 /// Waits until this process must create the group of the initial members in `waiting`, or has joined it.
 pub async fn form(waiting: &Waiting, access: &Access, wish: &AddMember) -> Result<Formed, JoinError> {
+    waiting.set_joining(access.group.is_some());
     let mut rounds = Rounds::new(waiting.candidate());
     let targets = Target::all(&rounds.own.initial_members, access)?;
     loop {
         match rounds.decide(&join_all(targets.iter().map(|target| look(target, access))).await) {
+            Step::Create | Step::LookAgain | Step::Wait(_) if let Some(group) = &access.group => {
+                waiting.explain(&format!(
+                    "no listed member belongs to group {group}, which 'expected-group' names: start one of its \
+                     members, or add the admin address of a running one to --initial-members"
+                ));
+            }
             Step::Create => return Ok(Formed::Founder),
             Step::LookAgain => continue,
             Step::Wait(reason) => waiting.explain(&reason),
@@ -90,7 +98,7 @@ pub async fn form(waiting: &Waiting, access: &Access, wish: &AddMember) -> Resul
                         return Ok(Formed::Member(identity));
                     }
                 }
-                waiting.set_joining(false);
+                waiting.set_joining(access.group.is_some());
             }
         }
         sleep(PAUSE).await;

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-use super::api::{AddMember, AddedView, ApiError};
+use super::api::{AddMember, AddedView, ApiError, StatusView};
 use crate::config::Settings;
 use crate::tls::Tls;
 
@@ -58,7 +58,7 @@ pub enum JoinError {
     },
 }
 
-/// Credentials for requests to other members.
+/// Credentials for requests to other members, and what those must be.
 #[derive(Clone, Default)]
 pub struct Access {
     /// The admin token.
@@ -67,12 +67,24 @@ pub struct Access {
     pub tls: Option<Arc<dyn Tls>>,
     /// Whether an address without a scheme means `https://`. The token must not travel without TLS if members require it.
     pub https: bool,
+    /// `expected-group`. Invariant: this process asks no other group for a change, and accepts no identity from one.
+    pub group: Option<Arc<str>>,
 }
 
 impl Access {
     /// The access that a member with these settings has.
     pub fn new(settings: &Settings, tls: Option<Arc<dyn Tls>>) -> Self {
-        Self { token: settings.admin_token(), tls, https: settings.requires_https() }
+        Self { token: settings.admin_token(), tls, https: settings.requires_https(), group: settings.expected_group() }
+    }
+
+    /// Checks the group of the member that has answered. Another address may still lead to the expected group.
+    pub(super) fn check_group(&self, found: &str) -> Result<(), String> {
+        match &self.group {
+            Some(expected) if **expected != *found => {
+                Err(format!("it belongs to group {found}, but 'expected-group' is {expected}"))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -128,6 +140,11 @@ pub(super) enum Failure {
 
 /// Asks one member to add this one.
 pub(super) async fn ask(target: &Target, access: &Access, wish: &AddMember) -> Result<AddedView, Failure> {
+    if access.group.is_some() {
+        // First, because another group would keep the member that it has added.
+        let status: StatusView = request(target, "GET", "/v1/status", access, b"").await?;
+        access.check_group(&status.group).map_err(Failure::Later)?;
+    }
     let mut answer = ask_once(target, access, wish).await;
     let mut wish = wish.clone();
     while let Err(Failure::Refused(error)) = &answer
@@ -141,7 +158,19 @@ pub(super) async fn ask(target: &Target, access: &Access, wish: &AddMember) -> R
 
 async fn ask_once(target: &Target, access: &Access, wish: &AddMember) -> Result<AddedView, Failure> {
     let body = serde_json::to_vec(wish).unwrap_or_default();
-    let answer = tokio::time::timeout(ATTEMPT, target.request("POST", "/v1/members", access, &body));
+    let added: AddedView = request(target, "POST", "/v1/members", access, &body).await?;
+    access.check_group(&added.group).map_err(Failure::Later)?;
+    Ok(added)
+}
+
+async fn request<T: DeserializeOwned>(
+    target: &Target,
+    method: &str,
+    path: &str,
+    access: &Access,
+    body: &[u8],
+) -> Result<T, Failure> {
+    let answer = tokio::time::timeout(ATTEMPT, target.request(method, path, access, body));
     let (status, body) = match answer.await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => return Err(Failure::Later(error.to_string())),

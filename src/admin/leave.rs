@@ -143,6 +143,9 @@ async fn attempt(target: &Target, access: &Access, former: &FormerSelf) -> Resul
         },
         Err(error) => return Ok(refused(target, former.identity.as_ref().map_or(0, |(_, id)| *id), error)),
     };
+    if let Err(problem) = access.check_group(&view.group) {
+        return Ok(Attempt::Later(problem));
+    }
     if let Some((own, _)) = former.identity.as_ref().filter(|(own, _)| *own != view.group) {
         return Err(LeaveError::OtherGroup { url: target.url.clone(), group: view.group, own: own.clone() });
     }

@@ -22,6 +22,15 @@ pub(super) fn address(_: &str, wished: &str) -> Result<String, String> {
     }
 }
 
+/// A UUID, or empty.
+pub(super) fn uuid(_: &str, wished: &str) -> Result<String, String> {
+    match uuid::Uuid::parse_str(wished) {
+        Ok(uuid) => Ok(uuid.to_string()),
+        Err(_) if wished.is_empty() => Ok(String::new()),
+        Err(_) => Err("argument must be the UUID of a group, as 'quorate status' shows it".into()),
+    }
+}
+
 /// Splits `host:port`, and removes the brackets of an IPv6 host.
 pub(super) fn split_address(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;

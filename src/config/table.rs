@@ -109,6 +109,8 @@ settings! {
         "Maximum total memory for long replies in progress; reads beyond it return an error";
 
     ["Replication"]
+    ExpectedGroup "expected-group", Kind::Shaped(shapes::uuid), "", PINNED,
+        "UUID of the only group that this member may join or run in; with it, the member never creates a group";
     JoinAs "join-as", Kind::Enum(&["voter", "learner"]), "voter", PINNED,
         "Role to request with --join; a learner replicates the data but does not vote";
     FollowerMode "follower-mode", Kind::Enum(FOLLOWER_MODES), "proxy", NONE,

@@ -252,6 +252,11 @@ impl Settings {
         format!("{host}:{port}")
     }
 
+    /// `expected-group`: a UUID in its usual form.
+    pub fn expected_group(&self) -> Option<Arc<str>> {
+        self.given_text(Id::ExpectedGroup)
+    }
+
     /// `join-as`: true for a learner that never votes.
     pub fn joins_as_learner(&self) -> bool {
         self.number(Id::JoinAs) == 1

@@ -155,6 +155,14 @@ pub(super) async fn find_or_create(
     }
     if let Some(stored) = dir.identity()? {
         let found = MemberIdentity::from_stored(&stored)?;
+        if let Some(expected) = settings.expected_group().filter(|expected| **expected != found.cluster.to_string()) {
+            bail!(
+                "{} belongs to group {}, but 'expected-group' is {expected}; nothing was changed. Check 'dir'. If \
+                 'quorate restore' or 'quorate recover' has created this group, set 'expected-group' to its UUID",
+                dir.path().display(),
+                found.cluster,
+            );
+        }
         check_log(dir, &found)?;
         if start != Start::Resume {
             tracing::info!(member = found.member, group = %found.cluster, "the data directory already belongs to a member: continuing as this member");
@@ -173,6 +181,11 @@ pub(super) async fn find_or_create(
     }
     .prove(&settings.secret());
     let found = match start {
+        Start::Bootstrap | Start::Resume if let Some(expected) = &access.group => bail!(
+            "{} belongs to no member, and with 'expected-group' this process creates no group: join group {expected} \
+             with --join http://HOST:ADMIN-PORT or --initial-members",
+            dir.path().display()
+        ),
         Start::Bootstrap => founder(env),
         Start::Join(urls) | Start::Rebuild(urls) => {
             waiting.set_joining(true);

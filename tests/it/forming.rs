@@ -2,7 +2,7 @@
 
 use crate::backup::{quorate, said};
 use crate::{BINARY, three_members};
-use quorate_testkit::{Cluster, ClusterOptions, Value, http, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, http, wait_until};
 use rustix::process::Signal;
 use std::fs;
 
@@ -120,4 +120,68 @@ fn a_hangup_reopens_the_log_file() {
     assert!(fs::read_to_string(&rotated).unwrap().contains("ready"));
     assert!(cluster.members[0].stop().success());
     assert!(fs::read_to_string(&log).unwrap().contains("stopped"));
+}
+
+#[test]
+fn members_that_expect_a_group_never_create_another() {
+    let mut cluster = with_one_command_line();
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_settled();
+    let group = cluster.members[0].status().expect("a status")["group"].as_str().expect("a UUID").to_owned();
+    // The first member would create the group. It waits although it lacks the setting.
+    for member in &mut cluster.members[1..] {
+        member.command_mut().extend(["--expected-group".to_owned(), group.to_uppercase()]);
+    }
+    cluster.members[1].kill();
+    fs::remove_dir_all(&cluster.members[1].dir).expect("the disk is lost");
+    cluster.members[1].start();
+    cluster.wait_settled();
+    assert_eq!(cluster.members[1].status().expect("a status")["group"], group, "it joins the expected group");
+
+    cluster.members.iter_mut().for_each(Member::kill);
+    for member in &mut cluster.members {
+        fs::remove_dir_all(&member.dir).expect("the disk is lost");
+        member.start();
+    }
+    let [second, third] = [1, 2].map(|at| format!("{} (it is joining a group)", cluster.members[at].admin));
+    wait_reported(&cluster, 0, &format!("waiting for {second}, {third}"));
+    cluster.members[0].kill();
+    cluster.members[0].command_mut().extend(["--expected-group".to_owned(), group.clone()]);
+    cluster.members[0].start();
+    (0..3).for_each(|at| wait_reported(&cluster, at, &format!("no listed member belongs to group {group}")));
+    assert!(cluster.members.iter().all(|member| !member.dir.join("IDENTITY").exists()));
+}
+
+#[test]
+fn a_member_that_expects_a_group_stays_out_of_others() {
+    const EXPECTED: &str = "0b0e4a2c-6d0b-4c57-9d3e-5f1a7c9e2b64";
+    let expect = |member: &mut Member| member.command_mut().extend(["--expected-group", EXPECTED].map(str::to_owned));
+    let refuses = |member: &mut Member, words: &str| {
+        member.start();
+        assert!(!member.wait_end().success() && member.output().contains(words), "{}", member.output());
+    };
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let at = cluster.add_member();
+    expect(&mut cluster.members[at]);
+    // First it tries to join. With a damaged directory, it first tries to remove its former self.
+    for (is_damaged, attempt) in [(false, "cannot join the group yet"), (true, "cannot remove the old member yet")] {
+        let member = &mut cluster.members[at];
+        if is_damaged {
+            fs::write(member.dir.join("IDENTITY"), "damaged").unwrap();
+            member.command_mut().push("--rebuild".to_owned());
+        }
+        member.start();
+        let line = wait_until("the member reports the other group", || {
+            member.output().lines().find(|line| line.contains(attempt)).map(str::to_owned)
+        });
+        assert!(line.contains(&format!("but 'expected-group' is {EXPECTED}")), "{line}");
+        member.kill();
+        assert_eq!(cluster.members[0].members().expect("the members").len(), 1, "the other group has added it");
+    }
+    let founder = &mut cluster.members[0];
+    founder.kill();
+    expect(founder);
+    refuses(founder, &format!("but 'expected-group' is {EXPECTED}; nothing was changed"));
+    fs::remove_dir_all(&founder.dir).expect("the disk is lost");
+    refuses(founder, "this process creates no group");
 }
