@@ -10,10 +10,12 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::Agent;
 use ureq::http::Response;
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{Connector, TcpConnector};
 
+use super::https::Https;
 use crate::admin::api::ApiError;
-use crate::tls;
+use crate::tls::Authorities;
 
 /// Timeout of a request: a membership change may have to wait for an election.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,15 +108,11 @@ impl Client {
             return bad("the token must consist of printable ASCII characters without spaces");
         }
         let tls = match &access.cacert {
-            Some(file) if scheme == "https" => TlsConfig::builder()
-                .unversioned_rustls_crypto_provider(tls::provider())
-                .root_certs(authorities(file)?)
-                .build(),
+            Some(file) if scheme == "https" => Some(https(file)?),
             None if scheme == "https" => return bad("HTTPS needs the certificate authority: pass --cacert FILE"),
-            _ => TlsConfig::default(),
+            _ => None,
         };
         let config = Agent::config_builder()
-            .tls_config(tls)
             .timeout_global(timeout)
             .timeout_connect(Some(timeout.map_or(CONNECT, |timeout| CONNECT.min(timeout))))
             .timeout_recv_response(Some(timeout.unwrap_or(TIMEOUT)))
@@ -125,7 +123,13 @@ impl Client {
             .max_redirects(0)
             .build();
         let base = format!("{scheme}://{}", rest.trim_end_matches('/'));
-        Ok(Client { base, token: access.token.clone(), agent: config.into() })
+        let agent = match tls {
+            Some(tls) => {
+                Agent::with_parts(config, ().chain(TcpConnector::default()).chain(tls), DefaultResolver::default())
+            }
+            None => config.into(),
+        };
+        Ok(Client { base, token: access.token.clone(), agent })
     }
 
     /// The URL of another member of the same group, which has this admin address.
@@ -214,21 +218,12 @@ impl Client {
     }
 }
 
-/// Reads the certificates of authorities.
-fn authorities(file: &Path) -> Result<RootCerts, Problem> {
+/// TLS that trusts the authorities in this file.
+fn https(file: &Path) -> Result<Https, Problem> {
     let failed = |why: String| Problem::Authority { file: file.display().to_string(), why };
     let pem = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
-    let mut found = Vec::new();
-    for item in parse_pem(&pem) {
-        if let PemItem::Certificate(certificate) = item.map_err(|error| failed(error.to_string()))? {
-            found.push(certificate);
-        }
-    }
-    if found.is_empty() {
-        Err(failed("it contains no certificate".to_owned()))
-    } else {
-        Ok(RootCerts::new_with_certs(&found))
-    }
+    let authorities = Authorities::new(&pem).map_err(|why| failed(format!("it {why}")))?;
+    authorities.https_client().map(Https).map_err(|error| failed(error.to_string()))
 }
 
 /// Decodes a response.

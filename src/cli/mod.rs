@@ -10,6 +10,7 @@ mod backup;
 mod dev;
 mod flags;
 mod http;
+mod https;
 mod log;
 mod logging;
 mod member;

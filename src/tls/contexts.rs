@@ -1,32 +1,23 @@
 //! What TLS sessions of this member need, made from the files that the settings name.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::client::Resumption;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{
-    ALL_VERSIONS, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
-    SignatureScheme, SupportedProtocolVersion,
-};
+use rustls::{ALL_VERSIONS, CertificateError, ClientConfig, Error, ServerConfig, SupportedProtocolVersion};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::trust::{Authorities, any_name, certificates, provider};
+use super::x509::unsupported_algorithm;
 use crate::config::{Settings, TlsMode};
 
 /// See [`Validity::left_if_short`].
 const SHORT: Duration = Duration::from_secs(14 * 24 * 3600);
-
-/// The cryptography for all TLS sessions of this process.
-#[expect(deprecated, reason = "it lacks post-quantum algorithms, but the one that has them takes minutes to build")]
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
 
 /// The content of the files; `None` if a setting names none.
 #[derive(Clone, PartialEq, Eq)]
@@ -68,40 +59,30 @@ struct Identity {
     key: PrivateKeyDer<'static>,
 }
 
-fn certificates(pem: &[u8], path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err(format!("{path} contains no certificate in PEM format")),
-        found => found.map_err(|error| format!("{path} is invalid: {error}")),
-    }
-}
-
 impl Contexts {
     pub(super) fn new(settings: &Settings, files: &Files) -> Result<Self, String> {
         let [cert_file, key_file, ca_file] =
             [settings.tls_cert_file(), settings.tls_key_file(), settings.tls_ca_cert_file()]
                 .map(Option::unwrap_or_default);
+        let roots = files.authorities.as_ref().map(|pem| Authorities::new(pem));
+        let roots = roots.transpose().map_err(|why| format!("{ca_file} {why}"))?;
         let identity = match (&files.certificate, &files.key) {
-            (Some(certificate), Some(key)) => Some(Identity {
-                chain: certificates(certificate, &cert_file)?,
-                key: PrivateKeyDer::from_pem_slice(key)
-                    .map_err(|error| format!("{key_file} contains no unencrypted private key: {error}"))?,
-            }),
+            (Some(certificate), Some(key)) => {
+                let mut chain = certificates(certificate).map_err(|why| format!("{cert_file} {why}"))?;
+                if let Some(roots) = &roots {
+                    roots.complete(&mut chain);
+                }
+                let key = PrivateKeyDer::from_pem_slice(key)
+                    .map_err(|error| format!("{key_file} contains no unencrypted private key: {error}"))?;
+                Some(Identity { chain, key })
+            }
             _ => None,
         };
-        let roots = match &files.authorities {
-            Some(pem) => {
-                let mut roots = RootCertStore::empty();
-                for certificate in certificates(pem, &ca_file)? {
-                    roots.add(certificate).map_err(|error| format!("{ca_file} is invalid: {error}"))?;
-                }
-                Some(Arc::new(roots))
-            }
-            None => None,
-        };
         let server = |identity: &Identity, mode: TlsMode, versions| {
-            accept(identity, mode, roots.as_ref(), versions)
-                .map_err(|error| format!("cannot use {cert_file} with {key_file}: {error}"))
+            accept(identity, mode, roots.as_ref(), versions).map_err(|error| {
+                let why = unsupported_algorithm(&identity.chain[..1]).unwrap_or_else(|| error.to_string());
+                format!("cannot use {cert_file} with {key_file}: {why}")
+            })
         };
         let (mut clients, mut admin, mut peers, mut targets) = (None, None, None, None);
         if let Some(identity) = &identity {
@@ -121,11 +102,8 @@ impl Contexts {
                 targets = Some(client(ALL_VERSIONS)?);
             }
         }
-        let https = roots.map(|roots| {
-            let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS);
-            config.map(|config| config.with_root_certificates(roots).with_no_client_auth())
-        });
-        let https = https.transpose().map_err(|error| error.to_string())?.map(|config| Arc::new(config).into());
+        let https = roots.map(|roots| roots.https_client()).transpose();
+        let https = https.map_err(|error| error.to_string())?.map(TlsConnector::from);
         let validity = identity.and_then(|identity| Validity::of(identity.chain.first()?));
         Ok(Self { clients, admin, peers, targets, https, validity })
     }
@@ -138,47 +116,41 @@ const PEER_VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 fn accept(
     identity: &Identity,
     mode: TlsMode,
-    roots: Option<&Arc<RootCertStore>>,
+    roots: Option<&Authorities>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<TlsAcceptor, Error> {
+    let verifier: Arc<dyn ClientCertVerifier> = match (mode, roots) {
+        (TlsMode::No, _) | (_, None) => WebPkiClientVerifier::no_client_auth(),
+        (_, Some(roots)) => Arc::new(roots.for_clients(mode == TlsMode::Yes)),
+    };
     let config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)?
-        .with_client_cert_verifier(client_verifier(mode, roots)?)
+        .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
     Ok(Arc::new(config).into())
-}
-
-fn client_verifier(mode: TlsMode, roots: Option<&Arc<RootCertStore>>) -> Result<Arc<dyn ClientCertVerifier>, Error> {
-    let roots = match (mode, roots) {
-        (TlsMode::No, _) | (_, None) => return Ok(WebPkiClientVerifier::no_client_auth()),
-        (_, Some(roots)) => roots.clone(),
-    };
-    let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
-    let builder = if mode == TlsMode::Optional { builder.allow_unauthenticated() } else { builder };
-    builder.build().map_err(|error| Error::General(error.to_string()))
 }
 
 /// Begins sessions with the certificate of this member. Accepts any name in that of the other side.
 fn connect(
     identity: &Identity,
-    roots: &Arc<RootCertStore>,
+    roots: &Authorities,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<TlsConnector, Error> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyName::new(roots.clone())?))
+        .with_custom_certificate_verifier(Arc::new(roots.for_any_name()))
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())?;
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config).into())
 }
 
 /// Verifies the certificate of this member as other members do, for connections in both directions.
-fn verify_as_peer(identity: &Identity, roots: &Arc<RootCertStore>) -> Result<(), Error> {
+fn verify_as_peer(identity: &Identity, roots: &Authorities) -> Result<(), Error> {
     let (own, intermediates) = identity.chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let now = UnixTime::now();
-    AnyName::new(roots.clone())?.verify_server_cert(own, intermediates, &any_name(), &[], now)?;
-    client_verifier(TlsMode::Yes, Some(roots))?.verify_client_cert(own, intermediates, now)?;
+    roots.for_any_name().verify_server_cert(own, intermediates, &any_name(), &[], now)?;
+    roots.for_clients(true).verify_client_cert(own, intermediates, now)?;
     Ok(())
 }
 
@@ -189,67 +161,9 @@ fn reason(error: &Error, ca_file: &str) -> String {
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             format!("no authority in {ca_file} has signed it")
         }
+        Error::InvalidCertificate(CertificateError::Other(why)) => why.to_string(),
         Error::InvalidCertificate(why) => why.to_string(),
         error => error.to_string(),
-    }
-}
-
-/// For verifiers that must be given a name, and whose opinion about it does not matter.
-fn any_name() -> ServerName<'static> {
-    ServerName::IpAddress(IpAddr::from([127, 0, 0, 1]).into())
-}
-
-/// Verifies that an authority has signed the certificate of a peer, but not the name in it. Members often have addresses
-/// that are in no certificate. That the other side is the right member follows from the shared secret and the
-/// [`Binding`](quorate_raft::Binding). For the targets of MIGRATE, Redis does not verify the name either.
-#[derive(Debug)]
-struct AnyName(Arc<WebPkiServerVerifier>);
-
-impl AnyName {
-    fn new(roots: Arc<RootCertStore>) -> Result<Self, Error> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
-        verifier.map(Self).map_err(|error| Error::General(error.to_string()))
-    }
-}
-
-impl ServerCertVerifier for AnyName {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        // The name is checked last.
-        match self.0.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            Err(Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Ok(ServerCertVerified::assertion()),
-            verified => verified,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
     }
 }
 
@@ -264,9 +178,7 @@ impl Validity {
     /// Reads it from a certificate. rustls returns these times only in errors, so this lets it verify the certificate long
     /// before and long after them. It checks the time first, so the authority does not matter.
     fn of(certificate: &CertificateDer<'static>) -> Option<Self> {
-        let mut roots = RootCertStore::empty();
-        roots.add(certificate.clone()).ok()?;
-        let verifier = AnyName::new(Arc::new(roots)).ok()?;
+        let verifier = Authorities::of(vec![certificate.clone()]).ok()?.for_any_name();
         let error_at = |seconds| {
             let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
             verifier.verify_server_cert(certificate, &[], &any_name(), &[], time).err()

@@ -1,12 +1,17 @@
 //! TLS for clients, admin HTTP and other members.
 //!
 //! The rest of the server sees only streams and the trait [`Tls`]. `certificates` implements it with what `contexts` makes of
-//! the files. Only these two name rustls. The simulator has no TLS.
+//! the files. `trust` verifies the other side, and `x509` reads the fields of a certificate that rustls does not return. The
+//! simulator has no TLS.
 
 #[cfg(not(madsim))]
 mod certificates;
 #[cfg(not(madsim))]
 mod contexts;
+#[cfg(not(madsim))]
+mod trust;
+#[cfg(not(madsim))]
+mod x509;
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +22,7 @@ use tokio::net::TcpStream;
 #[cfg(not(madsim))]
 pub use certificates::{check, open};
 #[cfg(not(madsim))]
-pub use contexts::provider;
+pub use trust::{Authorities, provider};
 
 /// Performs the TLS handshakes of this member's connections, and logs those that fail because of the peer.
 pub trait Tls: PeerTls {

@@ -15,6 +15,7 @@ use rcgen::{
 use rustix::process::Signal;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use std::fs;
 use std::io::{self, Read, Write};
@@ -46,12 +47,24 @@ fn named(name: &str) -> CertificateParams {
 
 impl Authority {
     fn new(dir: &Path, name: &str) -> Authority {
-        let mut params = named(name);
+        Authority::with(dir, name, named(name), None)
+    }
+
+    fn with(dir: &Path, name: &str, mut params: CertificateParams, parent: Option<&Authority>) -> Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let file = dir.join(format!("{name}.crt"));
+        let (key, file) = (KeyPair::generate().unwrap(), dir.join(format!("{name}.crt")));
+        fs::write(file.with_extension("key"), key.serialize_pem()).unwrap();
+        let issuer = match parent {
+            None => CertifiedIssuer::self_signed(params, key).unwrap(),
+            Some(parent) => CertifiedIssuer::signed_by(params, key, &parent.issuer).unwrap(),
+        };
         fs::write(&file, issuer.pem()).unwrap();
         Authority { issuer, file }
+    }
+
+    /// The authority's own certificate.
+    fn itself(&self) -> Certificate {
+        Certificate { file: self.file.clone(), key: self.file.with_extension("key") }
     }
 
     fn certificate(&self, name: &str) -> Certificate {
@@ -102,14 +115,17 @@ impl Secure {
         let config = ClientConfig::builder_with_provider(quorate::tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap();
-        let config = config.with_root_certificates(roots);
-        let config = match own {
-            None => config.with_no_client_auth(),
-            Some(own) => {
-                let chain = CertificateDer::pem_file_iter(&own.file).unwrap().map(Result::unwrap).collect();
-                config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&own.key).unwrap()).unwrap()
-            }
-        };
+        Secure::with(addr, config.with_root_certificates(roots).with_no_client_auth(), own)
+    }
+
+    fn with(addr: SocketAddr, mut config: ClientConfig, own: Option<&Certificate>) -> io::Result<Secure> {
+        if let Some(own) = own {
+            let chain = CertificateDer::pem_file_iter(&own.file).unwrap().map(Result::unwrap).collect();
+            let key = PrivateKeyDer::from_pem_file(&own.key).unwrap();
+            let key = quorate::tls::provider().key_provider.load_private_key(key).unwrap();
+            // Unlike rustls' builder, this accepts a key that does not fit the certificate.
+            config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
+        }
         let mut session = ClientConnection::new(Arc::new(config), ServerName::try_from("localhost").unwrap()).unwrap();
         let mut stream = TcpStream::connect(addr)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -434,4 +450,106 @@ fn dev_starts_a_group_with_tls_on_all_ports() {
     assert!(!done && said.contains("UnknownIssuer"), "{said}");
     dev.signal(Signal::INT);
     assert!(dev.wait_end(TIMEOUT).is_some_and(|status| status.success()), "{}", dev.output());
+}
+
+/// Appends the certificates of other authorities to the file of this one.
+fn trust_also(authority: &Authority, others: &[&Authority]) {
+    let all: String = [authority].iter().chain(others).map(|authority| authority.issuer.pem()).collect();
+    fs::write(&authority.file, all).unwrap();
+}
+
+#[test]
+fn one_self_signed_certificate_serves_all_ports_and_the_command_line() {
+    let dir = tempfile::tempdir().unwrap();
+    // As from `openssl req -x509`: an authority, without host names.
+    let mut params = named("one");
+    params.subject_alt_names.clear();
+    let one = Authority::with(dir.path(), "one", params.clone(), None);
+    let namesake = Authority::with(dir.path(), "namesake", params, None);
+    let mut cluster = with_one_command_line();
+    let addr = SocketAddr::from(([127, 0, 0, 1], cluster.ports.next_port()));
+    cluster.members[1].command_mut().extend(["--tls-port".to_owned(), addr.port().to_string()]);
+    for member in &mut cluster.members {
+        with_tls(member, &one.itself(), &one, "yes");
+        member.command_mut().extend(["--tls-admin", "yes"].map(str::to_owned));
+        member.start();
+    }
+    let admin = cluster.members[1].admin.to_string();
+    let list = |trusted: &Authority| {
+        quorate(&["member", "list", "--json", "--admin", &admin, "--cacert", &trusted.file.display().to_string()])
+    };
+    wait_until("all members vote", || {
+        let view: serde_json::Value = serde_json::from_slice(&list(&one).stdout).ok()?;
+        (view["members"].as_array()?.iter().filter(|member| member["voter"] == true).count() == 3).then_some(())
+    });
+    assert!(said(&list(&namesake)).contains("not in the file of the authorities"), "{}", said(&list(&namesake)));
+
+    // rustls' own verifier would refuse the server.
+    let config = quorate::tls::Authorities::new(&fs::read(&one.file).unwrap()).unwrap().https_client().unwrap();
+    let echo = |own: Certificate| Secure::with(addr, (*config).clone(), Some(&own))?.cmd("ECHO hello");
+    assert_eq!(echo(one.itself()).unwrap(), Value::bulk("hello"));
+    assert!(echo(namesake.itself()).is_err());
+    assert!(echo(Certificate { key: namesake.itself().key, ..one.itself() }).is_err(), "a copy without the key");
+}
+
+#[test]
+fn the_limits_in_the_certificate_of_an_authority_apply_when_it_is_presented() {
+    let dir = tempfile::tempdir().unwrap();
+    let limited = |name: &str, limit: fn(&mut CertificateParams)| {
+        let mut params = named(name);
+        limit(&mut params);
+        Authority::with(dir.path(), name, params, None)
+    };
+    let old = limited("old", |params| params.not_after = date_time_ymd(2002, 1, 1));
+    let server = limited("server", |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+    let client = limited("client", |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
+    let elsewhere = limited("elsewhere", |params| params.subject_alt_names.truncate(1));
+    let ours = Authority::new(dir.path(), "ours");
+    trust_also(&ours, &[&old, &server, &client, &elsewhere]);
+    let (mut cluster, addr) = secure_member(&ours.certificate("member"), &ours);
+    let ping = |own: &Authority| Secure::open(addr, &ours.file, Some(&own.itself()))?.cmd("PING");
+    assert!(ping(&client).is_ok() && ping(&old).is_err() && ping(&server).is_err());
+
+    let member = &mut cluster.members[0];
+    member.kill();
+    member.command_mut().extend(["--tls-admin", "optional"].map(str::to_owned));
+    member.start();
+    member.wait_ready();
+    let (admin, cacert) = (member.admin.to_string(), ours.file.display().to_string());
+    for (own, words) in
+        [(&server, "leader"), (&old, "expired"), (&client, "InvalidPurpose"), (&elsewhere, "not valid for name")]
+    {
+        let Certificate { file, key } = own.itself();
+        let change = format!("CONFIG SET tls-cert-file {} tls-key-file {}", file.display(), key.display());
+        assert_eq!(member.conn().cmd(&change).unwrap(), Value::ok());
+        let status = said(&quorate(&["status", "--admin", &admin, "--cacert", &cacert]));
+        assert!(status.contains(words), "{words}: {status}");
+    }
+}
+
+#[test]
+fn intermediates_in_the_file_of_the_authorities_complete_a_chain() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Authority::new(dir.path(), "root");
+    let upper = Authority::with(dir.path(), "upper", named("upper"), Some(&root));
+    let lower = Authority::with(dir.path(), "lower", named("lower"), Some(&upper));
+    trust_also(&upper, &[&root, &lower]);
+    let (_cluster, addr) = secure_member(&lower.certificate("server"), &upper);
+    // The client knows only the root, and sends no intermediate either.
+    let mut conn = Secure::open(addr, &root.file, Some(&lower.certificate("client"))).unwrap();
+    assert_eq!(conn.cmd("SET k v").unwrap(), Value::ok());
+    assert_eq!(conn.0.conn.peer_certificates().unwrap().len(), 3, "the root is not sent");
+}
+
+#[test]
+fn an_unsupported_algorithm_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().display().to_string();
+    let file = |name: &str| format!("{}/tests/it/certificates/{name}.pem", env!("CARGO_MANIFEST_DIR"));
+    for own in [file("p521"), file("signed-by-p521")] {
+        let tls = ["--tls-cert-file", &own, "--tls-key-file", &own, "--tls-ca-cert-file", &file("p521")];
+        let output =
+            quorate(&[&["serve", "--check-config", "--dir", &data, "--tls-replication", "yes"], &tls[..]].concat());
+        assert!(!output.status.success() && said(&output).contains("uses the curve P-521"), "{}", said(&output));
+    }
 }
