@@ -40,7 +40,7 @@ enum Action {
         /// Backup to verify
         file: PathBuf,
         /// Run at the lowest priority, as the first process that the system kills if memory runs out
-        #[arg(long)]
+        #[arg(long, alias = "give-way")]
         low_priority: bool,
     },
 }

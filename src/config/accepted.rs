@@ -1,9 +1,10 @@
 //! Redis settings without effect here. Tools and test suites set them, so Quorate validates and stores them like Redis,
 //! and CONFIG GET shows them. A setting is a [`FACT`], readable but not changeable, if another value would promise
-//! behaviour that Quorate does not have, and a user could lose data, memory or availability by relying on it.
+//! behaviour that Quorate does not have, and a user could lose data, memory or availability by relying on it. Values
+//! that a release has accepted stay accepted (`tests/releases`), apart from the eviction policies.
 
 use super::shapes;
-use super::spec::{FACT, FIXED, HIDDEN, INERT, Kind, PINNED, PROTECTED, SENSITIVE, Spec, WORDS};
+use super::spec::{FACT, FIXED, HIDDEN, INERT, Kind, PROTECTED, SENSITIVE, Spec, WORDS};
 
 const INT_MAX: i64 = i32::MAX as i64;
 const ANY: i64 = i64::MAX;
@@ -41,10 +42,7 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     fact("it never deletes keys to free memory", inert("maxmemory-policy", Kind::Enum(POLICIES), "noeviction")),
     inert("maxmemory-samples", Kind::Int(1, INT_MAX), "5"),
     inert("maxmemory-eviction-tenacity", Kind::Int(0, 100), "10"),
-    fact(
-        "client-output-buffer-limit and client-query-buffer-limit limit each client",
-        inert("maxmemory-clients", Kind::MemoryOrPercent(100), "0"),
-    ),
+    inert("maxmemory-clients", Kind::MemoryOrPercent(100), "0"),
     inert("lfu-log-factor", Kind::Int(0, INT_MAX), "10"),
     inert("lfu-decay-time", Kind::Int(0, INT_MAX), "1"),
     inert("lazyfree-lazy-eviction", Kind::Bool, "no"),
@@ -53,7 +51,7 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     inert("lazyfree-lazy-user-del", Kind::Bool, "no"),
     inert("lazyfree-lazy-user-flush", Kind::Bool, "no"),
     inert("activerehashing", Kind::Bool, "yes"),
-    fact("it has no defragmentation", inert("activedefrag", Kind::Bool, "no")),
+    inert("activedefrag", Kind::Bool, "no"),
     inert("active-defrag-cycle-min", Kind::Int(1, 99), "1"),
     inert("active-defrag-cycle-max", Kind::Int(1, 99), "25"),
     inert("active-defrag-threshold-lower", Kind::Int(0, 1000), "10"),
@@ -92,29 +90,15 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
             alias("replicaof", "slaveof", Kind::Shaped(shapes::replica_of), ""),
         ),
     ),
-    fact(
-        "clients get stale data only if they ask for it with READONLY",
-        alias("replica-serve-stale-data", "slave-serve-stale-data", Kind::Bool, "yes"),
-    ),
-    with(
-        PINNED,
-        fact(
-            "followers forward writes to the leader; see follower-mode",
-            alias("replica-read-only", "slave-read-only", Kind::Bool, "no"),
-        ),
-    ),
-    fact(
-        "any voter can become the leader; a member that joins with join-as learner never does",
-        alias("replica-priority", "slave-priority", Kind::Int(0, INT_MAX), "100"),
-    ),
+    alias("replica-serve-stale-data", "slave-serve-stale-data", Kind::Bool, "yes"),
+    // Either value is safe: no follower ever changes its data by itself.
+    alias("replica-read-only", "slave-read-only", Kind::Bool, "no"),
+    alias("replica-priority", "slave-priority", Kind::Int(0, INT_MAX), "100"),
     alias("replica-lazy-flush", "slave-lazy-flush", Kind::Bool, "no"),
     alias("replica-ignore-maxmemory", "slave-ignore-maxmemory", Kind::Bool, "yes"),
-    fact("set advertise-client instead", alias("replica-announce-ip", "slave-announce-ip", Kind::Text, "")),
-    fact(
-        "set advertise-client instead",
-        alias("replica-announce-port", "slave-announce-port", Kind::Int(0, 65535), "0"),
-    ),
-    fact("the leader reports all members", inert("replica-announced", Kind::Bool, "yes")),
+    alias("replica-announce-ip", "slave-announce-ip", Kind::Text, ""),
+    alias("replica-announce-port", "slave-announce-port", Kind::Int(0, 65535), "0"),
+    inert("replica-announced", Kind::Bool, "yes"),
     fact(
         "every write needs a majority of the voters",
         alias("min-replicas-to-write", "min-slaves-to-write", Kind::Int(0, INT_MAX), "0"),
@@ -161,10 +145,7 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     inert("hz", Kind::Int(0, INT_MAX), "10"),
     inert("dynamic-hz", Kind::Bool, "yes"),
     with(HIDDEN, inert("watchdog-period", Kind::Int(0, INT_MAX), "0")),
-    fact(
-        "the service manager can set the score",
-        inert("oom-score-adj", Kind::Enum(&["no", "yes", "relative", "absolute"]), "no"),
-    ),
+    inert("oom-score-adj", Kind::Enum(&["no", "yes", "relative", "absolute"]), "no"),
     with(WORDS, inert("oom-score-adj-values", Kind::Shaped(shapes::oom_values), "0 200 800")),
     with(WORDS, inert("shutdown-on-sigint", Kind::Shaped(shapes::shutdown_words), "default")),
     with(WORDS, inert("shutdown-on-sigterm", Kind::Shaped(shapes::shutdown_words), "default")),

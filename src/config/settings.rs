@@ -390,9 +390,10 @@ impl Settings {
 
     /// The value for CONFIG GET. Settings that derive from others show their effective value.
     pub(super) fn shown(&self, index: usize) -> String {
+        let name = self.spec_at(index).name;
         match index {
             // Followers that redirect clients are what Redis calls the replicas of a cluster.
-            index if matches!(self.spec_at(index).name, "cluster-enabled" | "replica-read-only") => {
+            index if name == "cluster-enabled" || name == "replica-read-only" && !self.is_given(index) => {
                 let redirects = *self.text(Id::FollowerMode) == *"redirect";
                 if redirects { "yes" } else { "no" }.to_owned()
             }

@@ -101,12 +101,7 @@ fn a_setting_that_would_promise_what_quorate_does_not_do_is_refused() {
     for (name, kept, refused) in [
         ("appendonly", "yes", "no"),
         ("maxmemory-policy", "noeviction", "allkeys-lru"),
-        ("maxmemory-clients", "0", "50%"),
         ("min-replicas-to-write", "0", "1"),
-        ("slave-read-only", "no", "yes"),
-        ("replica-priority", "100", "0"),
-        ("replica-announce-ip", "", "10.0.0.1"),
-        ("oom-score-adj", "no", "yes"),
     ] {
         assert_eq!(set(&settings, &[(name, kept)]), Ok(()), "{name}");
         let error = set(&settings, &[(name, refused)]).unwrap_err();
@@ -123,7 +118,7 @@ fn a_setting_that_would_promise_what_quorate_does_not_do_is_refused() {
         assert_eq!(Settings::of(&[(name, kept)]).unwrap().ignored(), Vec::<String>::new());
     }
     Settings::of(&[("maxmemory-policy", "never")]).unwrap_err();
-    let redirecting = Settings::of(&[("replica-read-only", "yes"), ("follower-mode", "redirect")]).unwrap();
+    let redirecting = Settings::of(&[("cluster-enabled", "yes"), ("follower-mode", "redirect")]).unwrap();
     assert_eq!(redirecting.ignored(), Vec::<String>::new(), "it is true");
 }
 
@@ -134,8 +129,10 @@ fn settings_that_follow_from_the_follower_mode_agree_with_it() {
     assert_eq!(shown(), ["no"; 3]);
     set(&settings, &[("follower-mode", "redirect")]).unwrap();
     assert_eq!(shown(), ["yes"; 3]);
-    set(&settings, &[("replica-read-only", "yes")]).unwrap();
-    set(&settings, &[("replica-read-only", "no")]).unwrap_err();
+    for (name, value) in [("replica-read-only", "no"), ("slave-read-only", "yes")] {
+        set(&settings, &[(name, value)]).unwrap();
+        assert_eq!(shown(), ["yes", value, value], "a value that was set is shown");
+    }
 }
 
 #[test]

@@ -35,6 +35,8 @@ mod pubsub;
 mod rebuild;
 mod recovery;
 mod relay;
+#[path = "../releases/mod.rs"]
+mod releases;
 mod scripts;
 mod slow_commands;
 mod snapshots;

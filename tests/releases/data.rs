@@ -1,0 +1,188 @@
+//! The data of a release: a directory and a backup that it wrote, and its own replies to reads of all their contents.
+
+use super::{home, succeed, two_members};
+use crate::BINARY;
+use quorate_testkit::resp::{decode, encode, reply_length, split_line};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
+use std::fs;
+use std::path::Path;
+
+const ARCHIVE: &str = "data.tar.gz";
+/// The parts of the archive. The contents are requests and their replies in turn, in RESP.
+const PARTS: [&str; 3] = ["m1", "backup", "contents"];
+
+/// Lets a release run `workload.txt`, and keeps what it wrote.
+pub fn record(binary: &Path, release: &Path) {
+    let mut cluster = two_members(binary);
+    let (leader, root) = (&cluster.members[0], cluster.root().to_owned());
+    let (mut conn, mut blocked, mut reads) = (leader.conn(), Vec::new(), Vec::new());
+    let workload = fs::read_to_string(home().join("workload.txt")).unwrap();
+    for line in workload.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
+        let reply = match first {
+            "checkpoint" => {
+                assert!(http::post(leader.admin, "/v1/snapshot", &serde_json::json!({})).unwrap().is_ok());
+                continue;
+            }
+            "read" => {
+                reads.push(split_line(rest));
+                continue;
+            }
+            "forwarded" => cluster.members[1].conn().cmd(rest).unwrap(),
+            "repeat" => repeat(&mut conn, rest),
+            "limit" => find_limit(&mut conn, rest),
+            "blocked" => {
+                // An unknown command would not block.
+                if conn.cmd(&format!("COMMAND INFO {}", rest.split(' ').next().unwrap())).unwrap().items()
+                    != [Value::Null]
+                {
+                    let applied = || leader.status().and_then(|status| status["applied"].as_u64());
+                    let (before, mut other) = (applied(), leader.conn());
+                    other.send(&split_line(rest)).unwrap();
+                    wait_until("the call waits", || (applied() > before).then_some(()));
+                    blocked.push(other);
+                }
+                continue;
+            }
+            _ => conn.cmd(line).unwrap(),
+        };
+        if reply.error().is_some() || first == "limit" {
+            println!("{line:.70}: {:.90}", format!("{reply:?}"));
+        }
+    }
+    assert!(http::delete(leader.admin, "/v1/members/2").unwrap().is_ok());
+    fs::write(root.join("contents"), contents(&mut conn, reads)).unwrap();
+    succeed(binary, &["backup", "--admin", &leader.admin_url(), &root.join("backup").display().to_string()]);
+    // A clean stop would take another checkpoint.
+    cluster.members[0].kill();
+    let [archive, root] = [release.join(ARCHIVE), root].map(|path| path.display().to_string());
+    succeed(Path::new("tar"), &[&["-czf", &archive, "--owner=0", "--group=0", "-C", &root], &PARTS[..]].concat());
+}
+
+/// `COUNT COMMAND`: sends a pipeline, with a number for each `{n}`. Returns the last reply.
+fn repeat(conn: &mut Conn, line: &str) -> Value {
+    let (count, command) = line.split_once(' ').unwrap();
+    let numbers = 0..count.parse::<u32>().unwrap();
+    let requests = numbers.clone().flat_map(|n| encode(&split_line(&command.replace("{n}", &n.to_string()))));
+    conn.send_bytes(&requests.collect::<Vec<u8>>()).unwrap();
+    numbers.fold(Value::Null, |_, _| conn.read().unwrap())
+}
+
+/// `KEY LUA`: finds the greatest `n` with which the code succeeds, by bisection. Each script that succeeds leaves its
+/// `n` in the key. So a replay gives the same value only if the limit is still between this `n` and the next.
+fn find_limit(conn: &mut Conn, line: &str) -> Value {
+    let (key, code) = line.split_once(' ').unwrap();
+    let script = format!("local n = tonumber(ARGV[1]) redis.call('append', KEYS[1], n .. ' ') {code}");
+    let mut run = |n: i64| conn.call(&["EVAL", &script, "1", key, &n.to_string()]).unwrap();
+    let (mut good, mut bad) = (0, 1 << 22);
+    while bad - good > 1 {
+        let n = (good + bad) / 2;
+        *(if run(n).error().is_some() { &mut bad } else { &mut good }) = n;
+    }
+    Value::Array(vec![Value::Int(good), run(bad)])
+}
+
+/// Reads all keys of all databases, and runs those `reads` that the release knows.
+fn contents(conn: &mut Conn, reads: Vec<Vec<Vec<u8>>>) -> Vec<u8> {
+    let mut recorded = Vec::new();
+    let mut read = |words: &[Vec<u8>]| {
+        conn.send(words).unwrap();
+        let bytes = conn.read_raw().unwrap();
+        let reply = decode(&bytes).unwrap();
+        // A later version may know a command or a setting that this release lacks.
+        if reply.error().is_none() && (words[0] != b"CONFIG" || !reply.items().is_empty()) {
+            recorded.extend([encode(words), bytes].concat());
+        }
+        reply
+    };
+    for db in (0..16).rev() {
+        read(&split_line(&format!("SELECT {db}")));
+        for key in read(&split_line("KEYS *")).items() {
+            let Value::Bulk(key) = key else { panic!("{key:?}") };
+            let mut of_key = |line: &str| {
+                let words = split_line(line).into_iter().map(|word| if word == b"key" { key.clone() } else { word });
+                read(&words.collect::<Vec<_>>())
+            };
+            let lines: &[&str] = match of_key("TYPE key").as_text().unwrap().as_str() {
+                "string" => &["GET key"],
+                "hash" => &["HGETALL key"],
+                "list" => &["LRANGE key 0 -1"],
+                "set" => &["SMEMBERS key"],
+                "zset" => &["ZRANGE key 0 -1 WITHSCORES"],
+                "stream" => &["XINFO STREAM key FULL COUNT 0"],
+                other => panic!("add a command that reads a {other}"),
+            };
+            for line in lines.iter().chain(&["PEXPIRETIME key", "OBJECT ENCODING key"]) {
+                assert_eq!(of_key(line).error(), None, "{line}");
+            }
+        }
+    }
+    for words in reads {
+        read(&words);
+    }
+    recorded
+}
+
+/// A member that is not started, with the archive of a release unpacked around it.
+fn unpack(release: &Path) -> Cluster {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
+    cluster.members[0].command_mut().retain(|word| word != "--bootstrap");
+    let [archive, root] = [&release.join(ARCHIVE), cluster.root()].map(|path| path.display().to_string());
+    succeed(Path::new("tar"), &["-xzf", &archive, "-C", &root]);
+    cluster
+}
+
+pub fn check_directory(release: &Path) {
+    let mut cluster = unpack(release);
+    succeed(Path::new(BINARY), &["log", "verify", "--dir", &cluster.members[0].dir.display().to_string()]);
+    compare(&mut cluster, release);
+    let output = cluster.members[0].output();
+    assert!(output.contains("checkpoint loaded") && output.contains("replayed the log after"), "{output}");
+    // Once more, from a checkpoint that this build has written on top of the old one.
+    assert!(cluster.members[0].stop().success());
+    compare(&mut cluster, release);
+}
+
+pub fn check_backup(release: &Path) {
+    let mut cluster = unpack(release);
+    fs::remove_dir_all(&cluster.members[0].dir).unwrap();
+    let [backup, dir] =
+        [&cluster.root().join("backup"), &cluster.members[0].dir].map(|path| path.display().to_string());
+    succeed(Path::new(BINARY), &["restore", &backup, "--dir", &dir]);
+    compare(&mut cluster, release);
+}
+
+/// Starts the member, and compares its replies with those of the release.
+fn compare(cluster: &mut Cluster, release: &Path) {
+    let contents = fs::read(cluster.root().join("contents")).unwrap();
+    let member = &mut cluster.members[0];
+    member.start();
+    member.wait_ready();
+    wait_until("the group has the newest level", || {
+        (member.status()?["feature_level"] == quorate_keyspace::LEVEL).then_some(())
+    });
+    let (mut conn, mut rest, mut differences) = (member.conn(), &contents[..], Vec::new());
+    let mut next = || rest.split_off(..reply_length(rest).unwrap()?);
+    while let Some(request) = next() {
+        conn.send_bytes(request).unwrap();
+        let (expected, found) = (decode(next().unwrap()).unwrap(), conn.read().unwrap());
+        let request = decode(request).unwrap();
+        // Later versions may add fields to this reply.
+        let is_extended = request.items()[0] == Value::bulk("XINFO") && {
+            let mut found = leaves(&found).into_iter();
+            leaves(&expected).into_iter().all(|leaf| found.any(|other| other == leaf))
+        };
+        if found != expected && !is_extended {
+            let [request, expected, found] = [request, expected, found].map(|value| format!("{value:?}"));
+            differences.push(format!("{request}\n  was {expected:.400}\n  is  {found:.400}"));
+        }
+    }
+    assert!(rest.is_empty() && differences.is_empty(), "{}:\n{}", release.display(), differences.join("\n"));
+}
+
+fn leaves(value: &Value) -> Vec<Value> {
+    match value {
+        Value::Array(items) => items.iter().flat_map(leaves).collect(),
+        leaf => vec![leaf.clone()],
+    }
+}
