@@ -4,6 +4,47 @@ use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 
 use crate::dispatch::{ServerHandler, SessionOp};
 
+const TYPES: &[Arg] = &[
+    Arg::word("normal", "normal"),
+    Arg::word("master", "master").since("3.2.0"),
+    Arg::word("primary", "primary").since("8.0.0"),
+    Arg::word("slave", "slave"),
+    Arg::word("replica", "replica").since("5.0.0"),
+    Arg::word("pubsub", "pubsub"),
+];
+
+/// The filters of KILL and LIST. Versions from 8.0 on are those of Valkey.
+const FILTERS: &[Arg] = &[
+    Arg::int("client-id").token("ID").multiple().since("2.8.12"),
+    Arg::one_of("client-type", TYPES).token("TYPE").since("2.8.12"),
+    Arg::string("username").token("USER"),
+    Arg::string("addr").token("ADDR").display("ip:port"),
+    Arg::string("laddr").token("LADDR").display("ip:port").since("6.2.0"),
+    Arg::one_of("skipme", &[Arg::word("yes", "YES"), Arg::word("no", "NO")]).token("SKIPME"),
+    Arg::int("maxage").token("MAXAGE").since("7.4.0"),
+    Arg::int("idle").token("IDLE").since("9.0.0"),
+    Arg::int("db").token("DB").since("9.0.0"),
+    Arg::string("ip").token("IP").since("9.0.0"),
+    Arg::string("name").token("NAME").since("9.0.0"),
+    Arg::string("lib-name").token("LIB-NAME").since("9.0.0"),
+    Arg::string("lib-ver").token("LIB-VER").since("9.0.0"),
+    Arg::string("flags").token("FLAGS").since("9.0.0"),
+    Arg::string("capa").token("CAPA").since("9.0.0"),
+    Arg::int("not-client-id").token("NOT-ID").multiple().since("9.0.0"),
+    Arg::one_of("not-client-type", TYPES).token("NOT-TYPE").since("9.0.0"),
+    Arg::int("not-db").token("NOT-DB").since("9.0.0"),
+    Arg::string("not-username").token("NOT-USER").since("9.0.0"),
+    Arg::string("not-addr").token("NOT-ADDR").since("9.0.0"),
+    Arg::string("not-laddr").token("NOT-LADDR").since("9.0.0"),
+    Arg::string("not-ip").token("NOT-IP").since("9.0.0"),
+    Arg::string("not-name").token("NOT-NAME").since("9.0.0"),
+    Arg::string("not-lib-name").token("NOT-LIB-NAME").since("9.0.0"),
+    Arg::string("not-lib-ver").token("NOT-LIB-VER").since("9.0.0"),
+    Arg::string("not-flags").token("NOT-FLAGS").since("9.0.0"),
+    Arg::string("not-capa").token("NOT-CAPA").since("9.0.0"),
+];
+const MORE_FILTERS: (&str, &str) = ("9.0.0", "Accepts the filters of Valkey, most of them also with `NOT-`.");
+
 pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
     meta: Meta {
         name: "client",
@@ -114,41 +155,15 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of(
                     "filter",
-                    &[
-                        Arg::string("old-format").display("ip:port"),
-                        Arg::one_of(
-                            "new-format",
-                            &[
-                                Arg::int("client-id").token("ID").optional().since("2.8.12"),
-                                Arg::one_of(
-                                    "client-type",
-                                    &[
-                                        Arg::word("normal", "normal"),
-                                        Arg::word("master", "master").since("3.2.0"),
-                                        Arg::word("slave", "slave"),
-                                        Arg::word("replica", "replica").since("5.0.0"),
-                                        Arg::word("pubsub", "pubsub"),
-                                    ],
-                                )
-                                .token("TYPE")
-                                .optional()
-                                .since("2.8.12"),
-                                Arg::string("username").token("USER").optional(),
-                                Arg::string("addr").token("ADDR").display("ip:port").optional(),
-                                Arg::string("laddr").token("LADDR").display("ip:port").optional().since("6.2.0"),
-                                Arg::one_of("skipme", &[Arg::word("yes", "YES"), Arg::word("no", "NO")])
-                                    .token("SKIPME")
-                                    .optional(),
-                            ],
-                        )
-                        .multiple(),
-                    ],
+                    &[Arg::string("old-format").display("ip:port"), Arg::one_of("new-format", FILTERS).multiple()],
                 )],
                 history: &[
                     ("2.8.12", "Accepts filters, among them `ID`."),
                     ("3.2.0", "`TYPE` accepts `master`."),
                     ("5.0.0", "`TYPE` accepts `replica` as another name for `slave`."),
                     ("6.2.0", "Accepts the filter `LADDR`."),
+                    ("7.4.0", "Accepts the filter `MAXAGE`."),
+                    MORE_FILTERS,
                 ],
                 ..Meta::BASE
             },
@@ -165,21 +180,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 arity: -2,
                 flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
                 acl: acl::CONNECTION,
-                args: &[
-                    Arg::one_of(
-                        "client-type",
-                        &[
-                            Arg::word("normal", "normal"),
-                            Arg::word("master", "master"),
-                            Arg::word("replica", "replica"),
-                            Arg::word("pubsub", "pubsub"),
-                        ],
-                    )
-                    .token("TYPE")
-                    .optional()
-                    .since("5.0.0"),
-                    Arg::int("client-id").token("ID").optional().multiple().since("6.2.0"),
-                ],
+                args: &[Arg::one_of("filter", FILTERS).optional().multiple()],
                 tips: &["nondeterministic_output"],
                 history: &[
                     ("2.8.12", "Returns the field `id`."),
@@ -188,6 +189,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                     ("6.2.0", "Returns `argv-mem`, `tot-mem`, `laddr` and `redir`; accepts the filter `ID`."),
                     ("7.0.0", "Returns the fields `resp`, `multi-mem`, `rbs` and `rbp`."),
                     ("7.0.3", "Returns the field `ssub`."),
+                    MORE_FILTERS,
                 ],
                 ..Meta::BASE
             },

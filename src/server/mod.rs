@@ -22,6 +22,7 @@ mod info;
 mod lolwut;
 mod memory;
 mod migrate;
+mod module;
 mod process;
 mod pubsub;
 mod scripts;
@@ -50,6 +51,7 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
     lolwut::TABLE,
     memory::TABLE,
     migrate::TABLE,
+    module::TABLE,
     process::TABLE,
     pubsub::TABLE,
     scripts::TABLE,

@@ -23,7 +23,7 @@ fn shutdown<'a>(
 ) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let mut options = ShutdownOptions::default();
-        let mut abort = false;
+        let (mut abort, mut failover) = (false, false);
         for word in &args[1..] {
             match word {
                 w if is(w, "nosave") && options.save != Some(true) => options.save = Some(false),
@@ -31,13 +31,16 @@ fn shutdown<'a>(
                 w if is(w, "now") => options.now = true,
                 w if is(w, "force") => options.force = true,
                 w if is(w, "abort") => abort = true,
+                w if is(w, "failover") => failover = true,
                 _ => return Err(CmdError::SYNTAX),
             }
         }
         if !abort {
+            // A leader always transfers its leadership first, unless it is to stop now.
+            options.now &= !failover;
             return cx.shutdown(options).await;
         }
-        if options != ShutdownOptions::default() {
+        if failover || options != ShutdownOptions::default() {
             return Err(CmdError::SYNTAX);
         }
         if !cx.abort_shutdown() {
@@ -74,8 +77,12 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
                 Arg::word("now", "NOW").optional().since("7.0.0"),
                 Arg::word("force", "FORCE").optional().since("7.0.0"),
                 Arg::word("abort", "ABORT").optional().since("7.0.0"),
+                Arg::word("failover", "FAILOVER").optional().since("9.0.0"),
             ],
-            history: &[("7.0.0", "Accepts `NOW`, `FORCE` and `ABORT`.")],
+            history: &[
+                ("7.0.0", "Accepts `NOW`, `FORCE` and `ABORT`."),
+                ("9.0.0", "Accepts `FAILOVER`, as Valkey does."),
+            ],
             ..Meta::BASE
         },
         handler: ServerHandler::Later(Place::Here, shutdown),

@@ -1,7 +1,7 @@
 //! CLIENT and its subcommands.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+mod filter;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,10 +11,10 @@ use quorate_keyspace::number::parse_int;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use self::filter::{Filter, Purpose};
 use super::Session;
-use super::registry::{Client, Clients, PauseKind};
+use super::registry::PauseKind;
 use super::state::ReplyMode;
-use crate::acl::Users;
 use crate::dispatch::SessionOp;
 
 /// Rejects names that would break the format of CLIENT LIST.
@@ -29,11 +29,6 @@ fn check_printable(text: &[u8], refusal: &str) -> Result<(), CmdError> {
     Err(CmdError::new(format!("ERR {refusal}")))
 }
 
-/// Accepts any number, although no client has the id 0 or a negative one.
-fn parse_id(arg: &[u8]) -> Result<i64, CmdError> {
-    parse_int(arg).ok_or(CmdError::fixed("ERR Invalid client ID"))
-}
-
 fn parse_yes_no(arg: &[u8], yes: &str, no: &str) -> Result<bool, CmdError> {
     if is(arg, yes) {
         Ok(true)
@@ -41,105 +36,6 @@ fn parse_yes_no(arg: &[u8], yes: &str, no: &str) -> Result<bool, CmdError> {
         Ok(false)
     } else {
         Err(CmdError::SYNTAX)
-    }
-}
-
-/// Selects connections for CLIENT KILL and CLIENT LIST.
-#[derive(Default)]
-struct Filter {
-    id: Option<i64>,
-    addr: Option<Bytes>,
-    local: Option<Bytes>,
-    user: Option<Bytes>,
-    kind: Option<Kind>,
-    skip_me: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Normal,
-    /// Clients with subscriptions.
-    Pubsub,
-    /// Replicas and masters: there are no such connections on the client port.
-    Other,
-}
-
-impl Kind {
-    fn of(client: &Client) -> Self {
-        if client.view().subscriptions == [0; 3] { Self::Normal } else { Self::Pubsub }
-    }
-}
-
-fn parse_kind(arg: &[u8]) -> Result<Kind, CmdError> {
-    if is(arg, "normal") {
-        return Ok(Kind::Normal);
-    }
-    if is(arg, "pubsub") {
-        return Ok(Kind::Pubsub);
-    }
-    if ["master", "replica", "slave"].iter().any(|word| is(arg, word)) {
-        return Ok(Kind::Other);
-    }
-    let word = String::from_utf8_lossy(arg);
-    Err(CmdError::new(format!("ERR Unknown client type '{word}'")))
-}
-
-impl Filter {
-    fn matches(&self, client: &Client, me: u64) -> bool {
-        self.id.is_none_or(|id| client.id as i64 == id)
-            && self.addr.as_ref().is_none_or(|addr| client.addr.to_string().as_bytes() == &addr[..])
-            && self.local.as_ref().is_none_or(|local| client.local.to_string().as_bytes() == &local[..])
-            && self.user.as_ref().is_none_or(|user| client.view().user.as_bytes() == &user[..])
-            && self.kind.is_none_or(|kind| kind == Kind::of(client))
-            && !(self.skip_me && client.id == me)
-    }
-
-    /// Parses the options of the new form of CLIENT KILL.
-    fn parse_kill(args: &[Bytes], users: &Users) -> Result<Self, CmdError> {
-        let mut filter = Filter { skip_me: true, ..Filter::default() };
-        let mut rest = args;
-        while let [name, value, more @ ..] = rest {
-            if is(name, "id") {
-                let refusal = CmdError::fixed("ERR client-id should be greater than 0");
-                filter.id = Some(parse_int(value).filter(|id| *id > 0).ok_or(refusal)?);
-            } else if is(name, "addr") {
-                filter.addr = Some(value.clone());
-            } else if is(name, "laddr") {
-                filter.local = Some(value.clone());
-            } else if is(name, "type") {
-                filter.kind = Some(parse_kind(value)?);
-            } else if is(name, "user") {
-                if users.get(value).is_none() {
-                    let user = String::from_utf8_lossy(value);
-                    return Err(CmdError::new(format!("ERR No such user '{user}'")));
-                }
-                filter.user = Some(value.clone());
-            } else if is(name, "skipme") {
-                filter.skip_me = parse_yes_no(value, "yes", "no")?;
-            } else {
-                return Err(CmdError::SYNTAX);
-            }
-            rest = more;
-        }
-        if rest.is_empty() { Ok(filter) } else { Err(CmdError::SYNTAX) }
-    }
-}
-
-/// Finds the connections that CLIENT LIST shows.
-fn listed(clients: &Clients, args: &[Bytes]) -> Result<Vec<Arc<Client>>, CmdError> {
-    match args {
-        [] => Ok(clients.list()),
-        [word, kind] if is(word, "type") => {
-            let kind = parse_kind(kind)?;
-            Ok(clients.list().into_iter().filter(|client| kind == Kind::of(client)).collect())
-        }
-        [word, ids @ ..] if is(word, "id") && !ids.is_empty() => {
-            let ids = ids.iter().map(|id| parse_id(id)).collect::<Result<Vec<_>, _>>()?;
-            // Unlike in Redis, a repeated id has no effect: a short request must not need an endless reply.
-            let mut seen = BTreeSet::new();
-            Ok(ids.into_iter().filter(|id| seen.insert(*id)).filter_map(|id| clients.get(id)).collect())
-        }
-        _ => Err(CmdError::SYNTAX),
     }
 }
 
@@ -197,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Some(reason) if is(reason, "error") => true,
             Some(_) => return Err(CmdError::fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
         };
-        let id = parse_id(&args[0]).map_err(|_| CmdError::NOT_INTEGER)?;
+        let id = parse_int(&args[0]).ok_or(CmdError::NOT_INTEGER)?;
         let unblocked = match self.shared.clients.get(id) {
             Some(client) => client.blocking.unblock(with_error).await,
             None => false,
@@ -229,10 +125,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     fn list(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
-        let clients = listed(&self.shared.clients, args)?;
+        let filter = Filter::parse(args, Purpose::List, &self.shared.users, self.shared.databases())?;
         let now = Instant::now();
         let mut text = String::new();
-        for client in clients {
+        for client in filter.select(&self.shared.clients, self.client.id, now) {
             text.push_str(&client.line(now));
             text.push('\n');
         }
@@ -243,11 +139,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     fn kill(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
         let old_form = args.len() == 1;
         let filter = match args {
-            [addr] => Filter { addr: Some(addr.clone()), ..Filter::default() },
-            more => Filter::parse_kill(more, &self.shared.users)?,
+            [addr] => Filter::of_addr(addr),
+            more => Filter::parse(more, Purpose::Kill, &self.shared.users, self.shared.databases())?,
         };
-        let doomed: Vec<Arc<Client>> =
-            self.shared.clients.list().into_iter().filter(|c| filter.matches(c, self.client.id)).collect();
+        let doomed = filter.select(&self.shared.clients, self.client.id, Instant::now());
         for client in &doomed {
             if client.id == self.client.id {
                 // The reply is still sent.
@@ -326,10 +221,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 "    Return the id of this connection.",
                 "INFO",
                 "    Return this connection's line of CLIENT LIST.",
-                "KILL <option> <value> ...",
-                "    Close the connections that match: ADDR, LADDR, TYPE, USER, ID, SKIPME, or one ip:port.",
-                "LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID id [id ...]]",
-                "    List the open client connections, one per line.",
+                "KILL (<ip:port> | <filter> <value> ...)",
+                "    Close the connections that match all filters: ID, TYPE, USER, ADDR, LADDR, IP, NAME, LIB-NAME,",
+                "    LIB-VER, DB, FLAGS and CAPA, each also with the prefix NOT-, and MAXAGE, IDLE and SKIPME.",
+                "LIST [<filter> <value> ...]",
+                "    List the open client connections, one per line. The filters are those of KILL.",
                 "NO-EVICT (ON|OFF)",
                 "    Exempt this connection from client eviction.",
                 "NO-TOUCH (ON|OFF)",

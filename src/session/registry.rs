@@ -204,11 +204,8 @@ impl Client {
         ClientFacts { id: self.id, db, name: view.name, user: view.user, addr: Some(self.addr) }
     }
 
-    /// The connection's line in CLIENT LIST, without the newline.
-    pub fn line(&self, now: Instant) -> String {
-        let view = self.view();
-        let (notices, notice_bytes) = self.mailbox.size();
-        let output_bytes = view.output_bytes + notice_bytes;
+    /// The field `flags` in CLIENT LIST.
+    pub(super) fn flags(&self, view: &ClientView) -> String {
         let mut flags = String::new();
         if view.monitor {
             flags.push('O');
@@ -243,6 +240,15 @@ impl Client {
         if flags.is_empty() {
             flags.push('N');
         }
+        flags
+    }
+
+    /// The connection's line in CLIENT LIST, without the newline.
+    pub fn line(&self, now: Instant) -> String {
+        let view = self.view();
+        let (notices, notice_bytes) = self.mailbox.size();
+        let output_bytes = view.output_bytes + notice_bytes;
+        let flags = self.flags(&view);
         let proto = match view.proto {
             Proto::Resp2 => 2,
             Proto::Resp3 => 3,

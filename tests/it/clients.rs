@@ -1,9 +1,9 @@
 //! Clients of different kinds get the same results on every member: the `redis` crate and a raw socket here, redis-cli
 //! in `tests/peers`.
 
-use crate::three_members;
-use quorate_testkit::Value;
+use crate::{BINARY, three_members};
 use quorate_testkit::resp::encode_into;
+use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
 use redis::Commands;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -174,4 +174,52 @@ fn a_pipeline_that_changes_between_writes_and_reads_is_not_one_entry_a_command()
     }
     let entries = applied() - before;
     assert!(entries < 1000, "{entries} entries for 10000 writes, each with a read behind it");
+}
+
+#[test]
+fn filters_select_the_clients_to_list_and_to_kill() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let [mut me, mut worker, mut other] = ["me", "worker", "other"].map(|name| {
+        let mut conn = cluster.members[0].conn();
+        conn.cmd(&format!("CLIENT SETNAME {name}")).unwrap();
+        conn
+    });
+    for line in ["CLIENT SETINFO LIB-NAME jobs", "CLIENT SETINFO LIB-VER 2", "SELECT 3", "CLIENT NO-TOUCH ON", "PING"] {
+        worker.cmd(line).unwrap();
+    }
+    other.cmd("SUBSCRIBE news").unwrap();
+    let [my_id, worker_id] = [&mut me, &mut worker].map(|conn| conn.cmd("CLIENT ID").unwrap().as_int().unwrap());
+    let mut names = |filter: &str| {
+        let text = me.cmd(&format!("CLIENT LIST {filter}")).unwrap().as_text().unwrap();
+        let names = text.split(' ').filter_map(|field| field.strip_prefix("name=")).filter(|name| !name.is_empty());
+        names.collect::<Vec<_>>().join(" ")
+    };
+    for (filter, expected) in [
+        ("NAME worker", "worker"),
+        ("NOT-NAME worker SKIPME yes", "other"),
+        ("LIB-NAME jobs LIB-VER 2 DB 3 FLAGS T", "worker"),
+        ("LIB-NAME jobs NOT-LIB-VER 2", ""),
+        ("NOT-DB 3 NOT-TYPE pubsub USER default", "me"),
+        ("NOT-FLAGS PT NOT-CAPA r NOT-IP 192.0.2.1", "me worker other"),
+        ("TYPE primary", ""),
+        ("MAXAGE 100000", ""),
+        (&format!("ID {worker_id} {my_id} {worker_id} TYPE normal"), "worker me"),
+        (&format!("NOT-ID {worker_id} {my_id}"), "other"),
+    ] {
+        assert_eq!(names(filter), expected, "{filter}");
+    }
+    wait_until("the worker is idle", || (names("IDLE 1 NAME worker") == "worker").then_some(()));
+    for (filter, error) in [
+        ("MAXAGE 0", "ERR maxage should be greater than 0"),
+        ("IDLE x", "ERR idle is not an integer or out of range"),
+        ("NOT-DB 16", "ERR NOT-DB number should be between 0 and 15"),
+        ("FLAGS Z", "ERR Unknown flags found in the provided filter: Z"),
+        ("NOT-MAXAGE 1", "ERR syntax error"),
+        ("NAME worker NAME", "ERR syntax error"),
+    ] {
+        assert_eq!(me.cmd_raw(&format!("CLIENT KILL {filter}")).unwrap(), format!("-{error}\r\n").as_bytes());
+    }
+    assert_eq!(me.cmd("CLIENT KILL MAXAGE 100000").unwrap(), Value::Int(0));
+    assert_eq!(me.cmd("CLIENT KILL MAXAGE 1 DB 3").unwrap(), Value::Int(1));
+    assert!(worker.read().is_err());
 }
