@@ -4,6 +4,8 @@
 //! earlier or later than the leader that answers the read. So each cached value has a revision of the keyspace: only
 //! changes with a later one invalidate it. The session registers keys before it reads them (`Caches::begin`), and
 //! compares the revision of the reply with the changes that its member has seen meanwhile (`Caches::end`).
+//! Reads within a log entry, among them those of scripts, need neither step: the member learns of them when it applies the
+//! entry, in their order among the changes (`Caches::read`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,6 +26,9 @@ const NAME_BYTES_PER_KEY: usize = 256;
 pub(super) const STEP_KEYS: usize = 256;
 /// The revision of a value that the client does not have.
 const NO_VALUE: u64 = u64::MAX;
+
+/// Added to a client's id in the log if it does not cache what its unit reads. The log then names it only for NOLOOP.
+pub const NOT_CACHING: u64 = 1 << 63;
 
 /// A database and a key in it.
 pub type Key = (u16, Bytes);
@@ -105,8 +110,7 @@ struct Holder {
 /// A read in progress by a client that uses CLIENT TRACKING.
 #[must_use]
 pub struct Reading {
-    /// The keys, and whether the client's own transaction changes them after it has read them.
-    pub(super) keys: BTreeMap<Key, bool>,
+    pub(super) keys: BTreeSet<Key>,
     /// The revision of this member's state when the read began.
     pub(super) began_at: u64,
 }
@@ -218,25 +222,37 @@ impl Caches {
         }
     }
 
+    /// The client's holder of a key; a new one has no value. `None` if the client does not track single keys.
+    fn holder(&mut self, client: u64, key: &Key) -> Option<&mut Holder> {
+        let tracker = self.trackers.get_mut(&client).filter(|tracker| tracker.options.prefixes.is_none())?;
+        // All clients share the name.
+        let known = self.keys.get_key_value(key).map(|(name, _)| name.clone());
+        self.name_bytes += if known.is_none() { key.1.len() } else { 0 };
+        let name = known.unwrap_or_else(|| key.clone());
+        let holders = self.keys.entry(name.clone()).or_default();
+        let at = holders.binary_search_by_key(&client, |holder| holder.client).unwrap_or_else(|at| {
+            holders.insert(at, Holder { client, revision: NO_VALUE, is_reading: false, changed: 0 });
+            self.values += 1;
+            tracker.keys.insert(name);
+            at
+        });
+        Some(&mut holders[at])
+    }
+
     /// A client begins to read keys. Always call [`Caches::end`] with them.
     pub(super) fn begin(&mut self, client: u64, keys: &[&Key]) {
-        let Some(tracker) = self.trackers.get_mut(&client).filter(|tracker| tracker.options.prefixes.is_none()) else {
-            return;
-        };
-        for &key in keys {
-            // All clients share the name.
-            let known = self.keys.get_key_value(key).map(|(name, _)| name.clone());
-            self.name_bytes += if known.is_none() { key.1.len() } else { 0 };
-            let name = known.unwrap_or_else(|| key.clone());
-            let holders = self.keys.entry(name.clone()).or_default();
-            match holders.binary_search_by_key(&client, |holder| holder.client) {
-                Ok(at) => (holders[at].is_reading, holders[at].changed) = (true, 0),
-                Err(at) => {
-                    holders.insert(at, Holder { client, revision: NO_VALUE, is_reading: true, changed: 0 });
-                    self.values += 1;
-                    tracker.keys.insert(name);
-                }
+        for key in keys {
+            if let Some(holder) = self.holder(client, key) {
+                (holder.is_reading, holder.changed) = (true, 0);
             }
+        }
+    }
+
+    /// The entry that is being applied has read a key for a client: every change from now on invalidates the value.
+    pub(super) fn read(&mut self, client: u64, key: &Key, post: Post<'_>) {
+        if let Some(holder) = self.holder(client, key) {
+            holder.revision = 0;
+            self.evict(post);
         }
     }
 
@@ -248,19 +264,19 @@ impl Caches {
     pub(super) fn end(
         &mut self,
         client: u64,
-        keys: Vec<(Key, bool)>,
+        keys: Vec<Key>,
         began_at: u64,
         seen: Option<Option<u64>>,
         post: Post<'_>,
     ) {
         let seen = seen.map(|seen| seen.unwrap_or(began_at));
         let Some(tracker) = self.trackers.get(&client) else { return };
-        let (by_prefix, no_loop) = (tracker.options.prefixes.is_some(), tracker.options.no_loop);
+        let by_prefix = tracker.options.prefixes.is_some();
         let mut outdated = BTreeSet::new();
-        for (key, rewritten) in keys {
+        for key in keys {
             // Unless it was evicted, or all keys have changed.
             let mut is_tracked = by_prefix;
-            let mut is_current = seen.is_none_or(|seen| began_at <= seen && (by_prefix || no_loop || !rewritten));
+            let mut is_current = seen.is_none_or(|seen| began_at <= seen);
             self.update_holder(&key, client, |holder| {
                 holder.is_reading = false;
                 if let Some(seen) = seen {
@@ -294,13 +310,10 @@ impl Caches {
         let Self { keys, trackers, values, name_bytes, .. } = self;
         let Some(holders) = keys.get_mut(key) else { return };
         holders.retain(|holder| {
-            if by == Some(holder.client) {
-                let no_loop = trackers.get(&holder.client).is_some_and(|tracker| tracker.options.no_loop);
-                // With NOLOOP, the client may have replaced the value that it has read, so others' changes still matter.
-                // Otherwise the change belongs to the transaction that reads the key, and `end` knows their order.
-                if no_loop || holder.is_reading && holder.revision == NO_VALUE {
-                    return true;
-                }
+            // With NOLOOP, the client may have replaced the value that it has read, so others' changes still matter.
+            if by == Some(holder.client) && trackers.get(&holder.client).is_some_and(|tracker| tracker.options.no_loop)
+            {
+                return true;
             }
             if holder.revision < revision
                 && let Some(tracker) = trackers.get(&holder.client)
@@ -308,9 +321,7 @@ impl Caches {
                 tracker.invalidate(Some([key.1.clone()].into()), post);
                 holder.revision = NO_VALUE;
             }
-            if by != Some(holder.client) {
-                holder.changed = revision;
-            }
+            holder.changed = revision;
             let keep = holder.is_reading || holder.revision != NO_VALUE;
             if !keep {
                 *values -= 1;

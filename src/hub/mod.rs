@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use bytes::Bytes;
-use caches::{Broadcast, CacheFacts, Caches, Key, Post, Reading, STEP_KEYS, Tracking};
+use caches::{Broadcast, CacheFacts, Caches, Key, NOT_CACHING, Post, Reading, STEP_KEYS, Tracking};
 use deliveries::Deliveries;
 use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
@@ -394,8 +394,8 @@ impl Hub {
     }
 
     /// See `Caches::begin`.
-    pub fn begin_read(&self, client: u64, keys: BTreeMap<Key, bool>, revision: impl FnOnce() -> u64) -> Reading {
-        let mut rest = keys.keys();
+    pub fn begin_read(&self, client: u64, keys: BTreeSet<Key>, revision: impl FnOnce() -> u64) -> Reading {
+        let mut rest = keys.iter();
         while rest.len() > 0 {
             let step: Vec<&Key> = rest.by_ref().take(STEP_KEYS).collect();
             self.caches.lock().begin(client, &step);
@@ -600,8 +600,15 @@ impl Hub {
         self.with_caches(|caches, post| {
             let mut broadcast = Broadcast::default();
             for effect in effects {
-                if let Effect::Changed { db, key, by } = effect {
-                    caches.changed(&(*db, key.clone()), *by, revision, &mut broadcast, post);
+                match effect {
+                    Effect::Changed { db, key, by } => {
+                        let by = by.map(|client| client & !NOT_CACHING);
+                        caches.changed(&(*db, key.clone()), by, revision, &mut broadcast, post);
+                    }
+                    // With `NOT_CACHING`, the id is that of no client.
+                    Effect::Read { db, key: Some(key), by } => caches.read(*by, &(*db, key.clone()), post),
+                    Effect::Read { key: None, by, .. } => caches.flush_client(*by, post),
+                    _ => {}
                 }
             }
             caches.broadcast(broadcast, post);

@@ -41,7 +41,7 @@ fn changed(key: &'static str) -> Effect {
 
 /// The client caches these keys now. It has read them here at this revision.
 fn read_keys(hub: &Hub, client: u64, keys: &[&'static str], revision: u64) {
-    let keys = keys.iter().map(|key| ((0, Bytes::from_static(key.as_bytes())), false)).collect();
+    let keys = keys.iter().map(|key| (0, Bytes::from_static(key.as_bytes()))).collect();
     let reading = hub.begin_read(client, keys, || revision);
     hub.end_read(client, reading, Some(None));
 }
@@ -129,7 +129,7 @@ fn a_reply_that_may_lack_a_change_is_invalidated_behind_it() {
         for prefixes in [None, Some(BTreeSet::from([Bytes::from_static(b"x")]))] {
             let by_prefix = prefixes.is_some();
             let (hub, mailbox) = caching(Tracking { prefixes, ..Tracking::default() });
-            let reading = hub.begin_read(1, BTreeMap::from([((0, "a".into()), false)]), || began_at);
+            let reading = hub.begin_read(1, BTreeSet::from([(0, "a".into())]), || began_at);
             if change > 0 {
                 publish(&hub, &[changed("a")], change);
             }
@@ -144,11 +144,11 @@ fn a_reply_that_may_lack_a_change_is_invalidated_behind_it() {
     }
     // All keys have changed while the client was reading, or the key was evicted.
     let (hub, mailbox) = caching(Tracking::default());
-    let reading = hub.begin_read(1, BTreeMap::from([((0, "a".into()), false)]), || 5);
+    let reading = hub.begin_read(1, BTreeSet::from([(0, "a".into())]), || 5);
     hub.everything_changed();
     hub.end_read(1, reading, Some(Some(5)));
     assert_eq!(read(&mailbox), ">2 invalidate _ >2 invalidate *1 a");
-    let reading = hub.begin_read(1, BTreeMap::from([((0, "a".into()), false)]), || 5);
+    let reading = hub.begin_read(1, BTreeSet::from([(0, "a".into())]), || 5);
     hub.end_read(1, reading, None);
     assert_eq!((read(&mailbox).as_str(), hub.cache_facts().values), ("", 0));
 }
@@ -181,14 +181,14 @@ fn a_client_does_not_hear_of_its_own_changes_but_still_of_others() {
 #[test]
 fn a_transaction_outdates_what_it_has_read_before() {
     let (hub, mailbox) = caching(Tracking::default());
-    let keys = [("a", false), ("b", true)].map(|(key, rewritten)| ((0u16, Bytes::from(key)), rewritten));
-    let reading = hub.begin_read(1, keys.into(), || 5);
-    let own = ["a", "b"].map(|key| Effect::Changed { db: 0, key: key.into(), by: Some(1) });
-    publish(&hub, &own, 6);
-    hub.end_read(1, reading, Some(None));
+    let change = |key: &'static str| Effect::Changed { db: 0, key: key.into(), by: Some(1) };
+    let look = |key: &'static str, by| Effect::Read { db: 0, key: Some(key.into()), by };
+    publish(&hub, &[change("a"), look("a", 1), look("b", 1), look("c", 1 | NOT_CACHING), change("b")], 6);
     assert_eq!(read(&mailbox), ">2 invalidate *1 b");
-    publish(&hub, &[changed("a"), changed("b")], 7);
+    publish(&hub, &[changed("a"), changed("b"), changed("c")], 7);
     assert_eq!(read(&mailbox), ">2 invalidate *1 a");
+    publish(&hub, &[Effect::Read { db: 0, key: None, by: 1 }], 8);
+    assert_eq!(read(&mailbox), ">2 invalidate _");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn long_names_count_against_the_limit_and_clients_share_them() {
     hub.settings.apply(&hub.settings.plan(&[(&b"tracking-table-max-keys"[..], &b"1000"[..])]).unwrap()).unwrap();
     hub.interests();
     let read = |client, nth: usize| {
-        let keys = BTreeMap::from([((0, format!("{}{nth}", "x".repeat(100_000)).into()), false)]);
+        let keys = BTreeSet::from([(0, format!("{}{nth}", "x".repeat(100_000)).into())]);
         let reading = hub.begin_read(client, keys, || 1);
         hub.end_read(client, reading, Some(None));
     };
@@ -257,7 +257,7 @@ fn long_names_count_against_the_limit_and_clients_share_them() {
 #[test]
 fn a_read_of_many_keys_is_tracked_completely() {
     let (hub, mailbox) = caching(Tracking::default());
-    let keys = || (0..1000).map(|nth| ((0u16, Bytes::from(format!("{nth:03}"))), false)).collect();
+    let keys = || (0..1000).map(|nth| (0u16, Bytes::from(format!("{nth:03}")))).collect();
     let reading = hub.begin_read(1, keys(), || 5);
     hub.end_read(1, reading, Some(None));
     assert_eq!(hub.cache_facts().values, 1000);

@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use super::blocking::may_block;
 use super::{Session, split_replies};
 use crate::config::Settings;
 use crate::dispatch::{Admitted, Call, Permit};
@@ -26,7 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             metrics.latency.record("command", took.as_millis() as u64, self.shared.env.wall_ms() / 1000);
         }
         self.note_slow(run.iter(), took);
-        let others = run.iter().filter(|permit| !permit.entry.runs_script);
+        let others = run.iter().filter(|permit| !permit.entry.runs_script && !may_block(permit));
         self.show_to_monitors(others.map(|permit| (self.state.db, permit)));
         let mut at = 0;
         let indexes: SmallVec<[usize; 16]> = run.iter().map(|permit| permit.entry.index).collect();

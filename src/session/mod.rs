@@ -409,8 +409,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !self.unpaused(self.may_change(run)).await {
             return;
         }
-        if run.first().entry.runs_script {
-            // Monitors must see the script before the commands that it calls.
+        if run.first().entry.runs_script || may_block(&run.first()) {
+            // Monitors must see a script before the commands that it calls, and a blocking command before it waits.
             self.show_to_monitors(run.iter().map(|permit| (self.state.db, permit)));
         }
         let mut began = Instant::now();
@@ -429,7 +429,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.state.has_published |= publishes;
             let group = self.shared.router().of_call(&run.first());
             let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
-            let cached = self.begin_read(group, run.iter().map(|permit| (self.state.db, permit)));
             // Messages that a script publishes come after its reply.
             let notices = self.may_notify(Take::BeforeInvalidation).filter(|_| !publishes);
             let replies = self.socket.meanwhile(notices, group.write(unit)).await;
@@ -437,12 +436,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
                 self.state.see_writes(group).await;
             }
-            let seen = replies.is_ok().then_some(None);
             match replies {
                 Ok(replies) => self.answer(replies).await,
                 Err(error) => run.iter().for_each(|_| self.out.error(&error.to_string())),
             }
-            self.end_read(cached, seen);
         } else {
             self.reads_in_pieces(run).await;
         }

@@ -60,6 +60,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Runs a script as a read. Returns false, without a reply, if it has to run through the log.
     pub(super) async fn script_as_read(&mut self, call: Admitted<'_>) -> bool {
+        if self.tracks_scripts() {
+            return false;
+        }
         let (mark, start) = (self.out.mark(), self.out.bytes().len());
         if let Err(error) = self.reads(call).await {
             self.out.error(&error.to_string());

@@ -1,6 +1,6 @@
 //! Client-side caching: CLIENT TRACKING and CLIENT CACHING, and the keys that such clients read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,10 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use super::registry::Clients;
+use crate::config::ReadMode;
 use crate::dispatch::{Class, Permit, slices};
 use crate::executor::Executor;
 use crate::hub::Take;
-use crate::hub::caches::{Reading, Redirect, Tracking};
+use crate::hub::caches::{NOT_CACHING, Reading, Redirect, Tracking};
 
 /// An error of CLIENT TRACKING.
 const fn refused(text: &'static str) -> CmdError {
@@ -236,29 +237,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
     }
 
-    /// Call this before a client runs commands, each with its database. The result is for [`Session::end_read`]. `None` if
-    /// the client does not cache what they read.
+    /// The client's options, if it caches what its next command reads.
+    fn caching(&self) -> Option<&Tracking> {
+        let asked = self.state.caching;
+        self.state.tracking.as_deref().filter(|tracking| !(tracking.opt_in && !asked || tracking.opt_out && asked))
+    }
+
+    /// Whether a script that only reads has to run through the log too, because this member must learn which keys it reads.
+    /// Where the log is no option, the client tracks all keys that the call names.
+    pub(super) fn tracks_scripts(&self) -> bool {
+        self.caching().is_some_and(|tracking| tracking.prefixes.is_none())
+            && self.read_mode() != ReadMode::Local
+            && !self.memory_is_used_up()
+    }
+
+    /// Call this before a client runs reads without the log, each with its database. The result is for
+    /// [`Session::end_read`]. `None` if the client does not cache what they read.
     pub(super) fn begin_read<'c>(
         &self,
         group: &Executor,
         calls: impl Iterator<Item = (u16, Permit<'c>)>,
     ) -> Option<Reading> {
-        let tracking = self.state.tracking.as_ref()?;
-        if tracking.opt_in && !self.state.caching || tracking.opt_out && self.state.caching {
-            return None;
-        }
-        let mut keys = BTreeMap::new();
-        for (db, permit) in calls {
+        self.caching()?;
+        let mut keys = BTreeSet::new();
+        for (db, permit) in calls.filter(|(_, permit)| may_read(permit)) {
             let args = slices(permit.request);
-            for (at, _) in keys_of(permit.entry.meta, &args).unwrap_or_default() {
-                let key = (db, Bytes::copy_from_slice(args[at]));
-                // A script may read only some of its keys.
-                if permit.entry.class == Class::Read || permit.entry.runs_script {
-                    keys.entry(key).or_insert(false);
-                } else if let Some(rewritten) = keys.get_mut(&key) {
-                    *rewritten = true;
-                }
-            }
+            let found = keys_of(permit.entry.meta, &args).unwrap_or_default();
+            keys.extend(found.iter().map(|(at, _)| (db, Bytes::copy_from_slice(args[*at]))));
         }
         (!keys.is_empty()).then(|| self.shared.hub.begin_read(self.client.id, keys, || group.revision()))
     }
@@ -271,15 +276,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
     }
 
-    /// The client for a unit with writes, if its cache needs to know which changes are its own.
-    pub(super) fn sender<'c>(&self, calls: impl Iterator<Item = Permit<'c>>) -> Option<u64> {
+    /// The client for a unit in the log, if its cache needs to know what the unit reads, or which changes are its own.
+    pub(super) fn sender<'c>(&self, mut calls: impl Iterator<Item = Permit<'c>>) -> Option<u64> {
         let tracking = self.state.tracking.as_ref()?;
-        let (mut reads, mut scripts) = (false, false);
-        for permit in calls {
-            reads |= permit.entry.class == Class::Read;
-            scripts |= permit.entry.runs_script;
+        if tracking.prefixes.is_none() && self.caching().is_some() && calls.any(|permit| may_read(&permit)) {
+            return Some(self.client.id);
         }
-        // `begin_read` notes which keys the unit changes after it has read them, but does not know that of scripts.
-        (tracking.no_loop || reads && !scripts).then_some(self.client.id)
+        tracking.no_loop.then_some(self.client.id | NOT_CACHING)
     }
+}
+
+/// Whether the reply to a call can be a value to cache.
+fn may_read(permit: &Permit<'_>) -> bool {
+    permit.entry.class == Class::Read || permit.entry.runs_script
 }

@@ -190,15 +190,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Some((_, permit)) => self.shared.router().of_call(&permit),
             None => self.shared.router().main(),
         };
-        let cached = self.begin_read(group, plan.keyspace());
-        if plan.keyspace().any(|(_, permit)| permit.entry.class != Class::Read) {
+        let needs_log = plan
+            .keyspace()
+            .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
+        if needs_log {
             self.state.has_published |= plan.keyspace().any(|(_, permit)| permit.entry.has(flag::MAY_REPLICATE));
             let unit = unit().sent_by(self.sender(plan.keyspace().map(|(_, permit)| permit)));
             let replies = self.socket.meanwhile(plan.notices, group.write(unit)).await;
             self.state.written = group.acknowledged();
-            self.end_read(cached, replies.as_ref().ok().map(|_| None));
             return replies;
         }
+        let cached = self.begin_read(group, plan.keyspace());
         let mode = self.read_mode();
         if mode == ReadMode::Local {
             self.state.see_writes(group).await;

@@ -84,6 +84,24 @@ fn a_monitor_sees_scripts_before_the_commands_that_they_call() {
 }
 
 #[test]
+fn a_monitor_sees_a_blocking_command_once_when_it_begins() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let [mut monitor, mut waiter, mut conn] = [(); 3].map(|()| cluster.members[0].conn());
+    assert_eq!(monitor.cmd("MONITOR").unwrap(), Value::ok());
+    let mut sees = |name: &str| {
+        let line = monitor.read().unwrap().as_text().expect("a line");
+        assert!(line.contains(name), "{line}");
+    };
+    waiter.send(&["BLPOP", "q", "0"]).unwrap();
+    sees("BLPOP");
+    conn.cmd("RPUSH q 1").unwrap();
+    sees("RPUSH");
+    waiter.read().unwrap();
+    waiter.cmd("ECHO end").unwrap();
+    sees("ECHO");
+}
+
+#[test]
 fn a_monitor_on_a_follower_sees_the_calls_of_scripts_that_write() {
     let cluster = three_members();
     let mut monitor = cluster.members[cluster.follower()].conn();

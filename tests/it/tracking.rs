@@ -228,6 +228,27 @@ fn a_value_is_tracked_however_it_was_read() {
 }
 
 #[test]
+fn a_script_tracks_the_keys_that_it_reads_and_no_others() {
+    let cluster = three_members();
+    let mut writer = cluster.members[0].conn();
+    for member in &cluster.members {
+        let mut cache = Cache::new(member.conn(), "");
+        let reads = "EVAL_RO return(redis.call('get','read')) 1 named";
+        for lines in [
+            &["EVAL redis.call('set','written',1)return(redis.call('get','read')) 2 written named"][..],
+            &[reads],
+            &["MULTI", reads, "EXEC"],
+        ] {
+            lines.iter().for_each(|line| _ = cache.cmd(line));
+            ["written", "named", "read"].iter().for_each(|key| cache.put(key, &Value::Null));
+            writer.cmd("MSET written 2 named 2 read 2").unwrap();
+            cache.wait_until_gone("read");
+            assert!(cache.values.keys().eq(["named", "written"]), "{lines:?}");
+        }
+    }
+}
+
+#[test]
 fn a_client_learns_that_the_target_of_its_invalidations_has_disconnected() {
     let cluster = three_members();
     let member = &cluster.members[cluster.follower()];
