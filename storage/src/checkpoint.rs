@@ -558,16 +558,27 @@ impl CheckpointStore {
         Ok(writer)
     }
 
-    /// Whether the next checkpoint of a group should be full, given that `news` of its `chunks` chunks are new or
-    /// removed: most are, or the store takes much more disk space than its data.
+    /// [`CheckpointStore::should_be_full_without`] for a checkpoint that removes no chunk.
     #[must_use]
     pub fn should_be_full(&self, group: u64, news: usize, chunks: usize) -> bool {
+        self.should_be_full_without(group, news, chunks, &[])
+    }
+
+    /// Whether the next checkpoint of a group should be full, given that `news` of its `chunks` chunks are new and that
+    /// it removes others: most chunks change, or the store takes much more disk space than the data that remains.
+    #[must_use]
+    pub fn should_be_full_without(&self, group: u64, news: usize, chunks: usize, removed: &[u128]) -> bool {
         let groups: Vec<_> = self.groups.lock().values().cloned().collect();
         let held = |group: &Arc<Group>| group.state.lock().directory.as_ref().map_or(0, |directory| directory.bytes);
+        let own = self.group(group);
+        let freed: u64 = own.state.lock().directory.as_ref().map_or(0, |directory| {
+            removed.iter().filter_map(|chunk| directory.chunks.get(chunk)).map(|chunk| chunk.bytes).sum()
+        });
         // An incremental checkpoint writes each new row three times, and must remove each old one.
-        let mostly_new = news > 0 && news * 2 >= chunks;
-        (mostly_new || self.rows.has_outgrown(groups.iter().map(held).sum()))
-            && self.check_room(held(&self.group(group))).is_ok()
+        let changed = news + removed.len();
+        let mostly_changed = changed > 0 && changed * 2 >= chunks;
+        (mostly_changed || self.rows.has_outgrown(groups.iter().map(held).sum::<u64>().saturating_sub(freed)))
+            && self.check_room(held(&own).saturating_sub(freed)).is_ok()
     }
 
     /// Reads the last checkpoint to build its index.

@@ -343,7 +343,7 @@ impl Job {
         let (store, group) = (&self.checkpoints.store, self.checkpoints.group);
         let mut changes = Changes::of(&*self.view, &self.contents, full);
         let chunks = self.contents.chunks.len().max(changes.puts.len());
-        let full = full || store.should_be_full(group, changes.puts.len() + changes.removals.len(), chunks);
+        let full = full || store.should_be_full_without(group, changes.puts.len(), chunks, &changes.removals);
         let writer = if full { store.begin_full(group)? } else { store.begin(group)? };
         if writer.is_full_checkpoint() && !changes.full {
             changes = Changes::of(&*self.view, &self.contents, true);

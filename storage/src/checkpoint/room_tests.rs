@@ -141,3 +141,17 @@ fn after_a_failure_the_next_checkpoint_is_full() {
     // A new process finds the same.
     assert_eq!(chunks(&CheckpointStore::over(Arc::new(rows))), [(7, b"seven".to_vec())]);
 }
+
+#[test]
+fn a_full_checkpoint_needs_no_room_for_the_chunks_that_it_removes() {
+    let rows = Tight::new(64 << 20);
+    let store = CheckpointStore::over(Arc::new(rows.clone()));
+    let chunks: Vec<u128> = (0..100).collect();
+    let mut writer = store.begin(7).unwrap();
+    chunks.iter().for_each(|chunk| writer.put(*chunk, &[1; 10_000]).unwrap());
+    writer.commit(b"all").unwrap();
+    rows.free.store(RESERVED_BYTES + 100_000, SeqCst);
+    assert!(!store.should_be_full(7, 100, 100), "there is no room for a second copy");
+    assert!(!store.should_be_full_without(7, 1, 100, &chunks[..10]), "most chunks stay");
+    assert!(store.should_be_full_without(7, 1, 100, &chunks[..98]));
+}
