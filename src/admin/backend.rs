@@ -41,6 +41,10 @@ pub trait Local: Send + Sync + 'static {
     fn level(&self) -> Level;
     /// Why the disk is no longer writable, if it failed.
     fn disk_failure(&self) -> Option<String>;
+    /// A warning, if this member is at or near `maxmemory`.
+    fn memory_warning(&self) -> Option<String> {
+        None
+    }
     /// Adds the metrics that are counted outside the group.
     fn metrics(&self, page: &mut Page);
 }

@@ -63,6 +63,8 @@ impl AdminService {
     pub async fn readyz(&self, verbose: bool, exclude: &[String]) -> Report {
         let status = self.backend().status().await;
         let mut checks = live(&status, self.backend().local().disk_failure());
+        // Only a warning: all members fill up together, and clients must still reach them to delete keys.
+        checks.push(Check { name: "memory", failure: self.backend().local().memory_warning(), warning: true });
         checks.push(Check::new("running", self.stopping().then(|| "this member is shutting down".into())));
         let loading = self.backend().loading().then(|| "this member is still loading its data".to_owned());
         let forming = || "waiting until a majority of the initial members are voters".to_owned();

@@ -100,7 +100,7 @@ settings! {
 
     ["Memory"]
     Maxmemory "maxmemory", Kind::Memory(0, ANY), "0", NONE,
-        "Reject commands that need more memory while the process uses more than this; 0: no limit";
+        "Reject commands that need more memory while more than this is allocated; 0: no limit";
     WriteMemoryLimit "write-memory-limit", Kind::Memory(1 << 20, 4 << 30), "512mb", REPLICATED,
         "Maximum memory that one command or transaction may allocate, and maximum length of a string";
     ScriptWorkLimit "script-work-limit", Kind::Int(1, 600_000), "2000", REPLICATED,

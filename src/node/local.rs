@@ -106,6 +106,10 @@ impl Local for LocalProcess {
         (self.node.get()?.wal_stats().sync_failures > 0).then(|| "a sync of the log failed".to_owned())
     }
 
+    fn memory_warning(&self) -> Option<String> {
+        self.metrics.memory_warning()
+    }
+
     fn metrics(&self, page: &mut Page) {
         self.metrics.clients.set(self.clients.count() as u64);
         self.metrics.write(page);

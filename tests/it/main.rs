@@ -26,6 +26,7 @@ mod log_lines;
 mod log_tools;
 mod malformed;
 mod membership;
+mod memory;
 mod migrate;
 mod notifications;
 mod panics;

@@ -429,11 +429,12 @@ mod tests {
         put(db, b"c", 60);
         assert_eq!(due(db, 50), [b"a", b"b"]);
         assert_eq!(db.slots.expires(), 3);
+        assert_eq!(db.slots.footprint(), db.slots.iter().map(Item::footprint).sum::<u64>());
         db.remove(place(b"a"), 1);
         assert_eq!(due(db, 50), [b"b"], "the other one stays in the index");
         put(db, b"b", NEVER);
         assert_eq!(due(db, 60), [b"c"]);
         db.remove(place(b"c"), 1);
-        assert_eq!((db.slots.expires, db.slots.ends_sum, db.due.0.len()), (0, 0, 0));
+        assert_eq!((db.slots.expires, db.slots.ends_sum, db.due.0.len(), db.slots.footprint), (0, 0, 0, 0));
     }
 }
