@@ -33,10 +33,8 @@ extern unsigned long quorate_digits(const char *text, char **end, int base);
 extern double quorate_frexp(double number, int *exponent);
 extern int quorate_pointer(char *text, unsigned int address);
 
-#undef luai_numpow
-#define luai_numpow(a, b) (quorate_pow(a, b))
 #undef lua_number2str
-#define lua_number2str(text, number) (quorate_left(L) -= 100, quorate_format((text), (number)))
+#define lua_number2str(text, number) quorate_write(L, (text), (number))
 #undef lua_str2number
 #define lua_str2number(text, end) quorate_read((text), (end))
 
@@ -65,20 +63,37 @@ static inline int quorate_print(char *text, const char *format, ...) {
 }
 #define sprintf quorate_print
 
-/* Each arena starts with what is left of the budget, in nanoseconds, the place after the last key that `next` returned, and
- * whether a native function runs. */
+/* Each arena starts with what is left of the budget, in nanoseconds, the place after the last key that `next` returned, whether
+ * a native function runs, and whether the script runs under `Rules::Measured`. */
 
 #define quorate_arena(inside) ((uintptr_t)(inside) & ~(uintptr_t)0xffffffff)
 #define quorate_left(inside) (*(int64_t *)quorate_arena(inside))
 #define quorate_last(inside) (*(int32_t *)(quorate_arena(inside) + 8))
 #define quorate_native(inside) (*(uint8_t *)(quorate_arena(inside) + 12))
+#define quorate_measured(inside) (*(uint8_t *)(quorate_arena(inside) + 14))
+
+/* Charges work that `Rules::Estimated` does not count. */
+static inline void quorate_measure(const void *inside, int64_t nanoseconds) {
+  if (quorate_measured(inside)) quorate_left(inside) -= nanoseconds;
+}
+
+/* Returns a charge for work that was not done. A script that has run out of budget may have seen that, so it must still end. */
+static inline void quorate_refund(const void *inside, int64_t nanoseconds) {
+  if (quorate_left(inside) >= 0) quorate_measure(inside, -nanoseconds);
+}
 
 static inline int quorate_compare(const char *a, const char *b) {
+  int order;
   if (*a != *b) return (int)(unsigned char)*a - (int)(unsigned char)*b;
   /* A script without a budget left ends soon, whatever this returns. */
   if (quorate_left(a) < 0) return 1;
-  quorate_left(a) -= 10 + (int64_t)(strlen(a) / 8);
-  return strcmp(a, b);
+  if (!quorate_measured(a)) {
+    quorate_left(a) -= 10 + (int64_t)(strlen(a) / 8);
+    return strcmp(a, b);
+  }
+  quorate_left(a) -= 10;
+  for (; (order = strncmp(a, b, 256)) == 0 && strnlen(a, 256) == 256; a += 256, b += 256) quorate_left(a) -= 32;
+  return order;
 }
 #define strcoll quorate_compare
 
@@ -102,14 +117,35 @@ static inline int quorate_compare(const char *a, const char *b) {
 static inline int quorate_can_read(const char *text, char **end) {
   *end = (char *)text;
   if (quorate_left(text) < 0) return 0;
-  quorate_left(text) -= 3 * (int64_t)strlen(text);
+  quorate_left(text) -= quorate_measured(text) ? 20 + (int64_t)strlen(text) / 16 : 3 * (int64_t)strlen(text);
   return 1;
 }
+/* Charges the number, the blanks after it, and the search for the end of `nan(`. */
+static inline void quorate_has_read(const char *text, const char *end) {
+  if (!quorate_measured(text)) return;
+  quorate_left(text) -= 3 * (end - text + (int64_t)(*end == '(' ? strlen(end) : strspn(end, " \t\n\v\f\r")));
+  /* Many digits may need arithmetic with long numbers. */
+  if (end - text > 20) quorate_left(text) -= 300;
+}
 static inline double quorate_read(const char *text, char **end) {
-  return quorate_can_read(text, end) ? quorate_parse(text, end) : 0;
+  double number;
+  if (!quorate_can_read(text, end)) return 0;
+  number = quorate_parse(text, end);
+  quorate_has_read(text, *end);
+  return number;
 }
 static inline unsigned long quorate_read_digits(const char *text, char **end, int base) {
-  return quorate_can_read(text, end) ? quorate_digits(text, end, base) : 0;
+  unsigned long number;
+  if (!quorate_can_read(text, end)) return 0;
+  number = quorate_digits(text, end, base);
+  quorate_has_read(text, *end);
+  return number;
+}
+/* Integers have a fast path. */
+static inline int quorate_write(lua_State *L, char *text, double number) {
+  quorate_left(L) -= 100;
+  if (number != (double)quorate_integer(number) || fabs(number) >= 1e14) quorate_measure(L, 400);
+  return quorate_format(text, number);
 }
 
 /* Ends a script without a budget left, where errors may pass. */
@@ -170,11 +206,18 @@ static inline const TValue *quorate_getnum(Table *table, int key) {
   quorate_left(table) -= 20;
   return luaH_getnum(table, key);
 }
-/* Searches for the end of the array. That can take a look at each element if some follow the part that is stored as an array. */
+/* Searches for the end of the array. If elements follow the part that is stored as an array, Lua doubles the index until it
+ * finds none. If the index overflows first, Lua looks at each element. */
 static inline int quorate_getn(Table *table) {
   int length = luaH_getn(table);
+  int64_t index = table->sizearray + 1;
   quorate_left(table) -= 20;
-  if (!ttisnil(luaH_getnum(table, table->sizearray + 1))) quorate_left(table) -= 2 * (int64_t)length;
+  if (!quorate_measured(table)) {
+    if (!ttisnil(luaH_getnum(table, (int)index))) quorate_left(table) -= 2 * (int64_t)length;
+    return length;
+  }
+  for (; index <= MAX_INT && !ttisnil(luaH_getnum(table, (int)index)); index *= 2) quorate_left(table) -= 30;
+  if (index > MAX_INT) quorate_left(table) -= 2 * (int64_t)length;
   return length;
 }
 static inline int quorate_lessthan(lua_State *L, const TValue *a, const TValue *b) {
@@ -296,6 +339,22 @@ static inline int quorate_lookahead(ZIO *from) {
   return first;
 }
 
+/* Returns what was charged for the part of a source that follows a syntax error. */
+static inline int quorate_compile(lua_State *L, ZIO *from, const char *name) {
+  int status = luaD_protectedparser(L, from, name);
+  if (status == LUA_ERRSYNTAX && (ptrdiff_t)from->n > 0) quorate_refund(L, 20 * (int64_t)from->n);
+  return status;
+}
+/* Nothing refers to the name of a chunk while its first piece is read, so the reader can make the collector free the name
+ * (CVE-2025-49844). Looking it up again finds or recreates it. Unlike an anchor on the stack, this moves no other value. */
+static inline void quorate_setinput(lua_State *L, LexState *lexer, ZIO *from, TString *source, const char *name) {
+  int64_t left;
+  luaX_setinput(L, lexer, from, source);
+  left = quorate_left(L);
+  lexer->source = quorate_newlstr(L, name, strlen(name));
+  quorate_left(L) = left;
+}
+
 /* The compiler looks for each name among the local variables of all functions around it, and follows the list of jumps to the
  * end of a statement for each new one. */
 static inline void quorate_token(LexState *from) {
@@ -321,6 +380,59 @@ static inline const char *quorate_getlocalname(const Proto *function, int number
   quorate_left(function) -= 2 * function->sizelocvars;
   return luaF_getlocalname(function, number, at);
 }
+
+/* Errors show one end of their chunk's name, but Lua searches all of it. Only a name that starts with `=` is no `TString`. */
+static inline void quorate_chunkid(char *to, const char *name, size_t size) {
+  char part[256];
+  size_t length = *name == '=' ? 0 : ((const TString *)name - 1)->tsv.len;
+  if (length >= sizeof part) {
+    memcpy(part, *name == '@' ? name + length - (sizeof part - 1) : name, sizeof part - 1);
+    part[0] = *name;
+    part[sizeof part - 1] = '\0';
+    name = part;
+  }
+  luaO_chunkid(to, name, size);
+}
+
+/* The budget's hook charges whole steps of a coroutine's instructions. The incomplete step is charged while it does not run. */
+static inline int quorate_resume(lua_State *L, int arguments) {
+  int status;
+  quorate_refund(L, 8 * (L->basehookcount - L->hookcount));
+  status = lua_resume(L, arguments);
+  quorate_measure(L, 100 + 8 * (L->basehookcount - L->hookcount));
+  return status;
+}
+
+/* The collector pays for each object that it marks, and for each that it keeps or that is new. */
+static inline void quorate_blacken(GCObject *object) {
+  int64_t values = 0;
+  if (object->gch.tt == LUA_TTABLE) values = object->h.sizearray + 2 * sizenode(&object->h);
+  if (object->gch.tt == LUA_TTHREAD) values = object->th.stacksize;
+  if (object->gch.tt == LUA_TPROTO) values = object->p.sizek + object->p.sizep + object->p.sizelocvars;
+  quorate_measure(object, 20 + 2 * values);
+  gray2black(object);
+}
+#undef gray2black
+#define gray2black(object) quorate_blacken(object)
+#undef luaC_white
+#define luaC_white(g) (quorate_measure(g, 10), cast(lu_byte, (g)->currentwhite & WHITEBITS))
+
+/* The collector searches `__mode` for `k` and `v` at each visit of a weak table. The string may be long, so its mark keeps the
+ * answers, in bits that Lua uses only for tables. */
+#define QUORATE_SEARCHED 0x80
+static inline const char *quorate_weakness(const char *mode, int letter) {
+  lu_byte *mark = &((TString *)mode - 1)->tsv.marked;
+  if (!(*mark & QUORATE_SEARCHED)) {
+    *mark |= QUORATE_SEARCHED | (strchr(mode, 'k') != NULL) << KEYWEAKBIT | (strchr(mode, 'v') != NULL) << VALUEWEAKBIT;
+  }
+  return testbit(*mark, letter == 'k' ? KEYWEAKBIT : VALUEWEAKBIT) ? mode : NULL;
+}
+
+/* A new closure searches the list of open upvalues. An error searches its function's instructions for a variable's name. */
+#undef ngcotouv
+#define ngcotouv(object) (quorate_measure(L, 2), &(object)->uv)
+#undef testAMode
+#define testAMode(operation) (quorate_measure(pt, 8), luaP_opmodes[operation] & (1 << 6))
 
 /* Compiled code could break the interpreter's memory: only sources are loaded. */
 #define quorate_undump luaY_parser
@@ -376,6 +488,35 @@ static inline const char *quorate_getlocalname(const Proto *function, int number
 #define QUORATE_JUMP_lcode_c(jump) (GETARG_Bx(jump) - MAXARG_sBx)
 #undef GETARG_sBx
 #define GETARG_sBx(jump) QUORATE_JOIN(QUORATE_JUMP, lcode_c)(jump)
+#define QUORATE_COMPILE_ luaD_protectedparser
+#define QUORATE_COMPILE_ldo_c quorate_compile
+#define luaD_protectedparser QUORATE_JOIN(QUORATE_COMPILE, ldo_c)
+#define QUORATE_SETINPUT_ luaX_setinput
+#define QUORATE_SETINPUT_llex_c(L, lexer, from, source) quorate_setinput(L, lexer, from, source, name)
+#define luaX_setinput QUORATE_JOIN(QUORATE_SETINPUT, llex_c)
+#define QUORATE_CHUNKID_ luaO_chunkid
+#define QUORATE_CHUNKID_lobject_c quorate_chunkid
+#define luaO_chunkid QUORATE_JOIN(QUORATE_CHUNKID, lobject_c)
+#define QUORATE_RESUME_ lua_resume
+#define QUORATE_RESUME_ldo_c quorate_resume
+#define lua_resume QUORATE_JOIN(QUORATE_RESUME, ldo_c)
+#define QUORATE_STRCHR_ quorate_weakness
+#define QUORATE_STRCHR_lgc_c strchr
+#undef strchr
+#define strchr QUORATE_JOIN(QUORATE_STRCHR, lgc_c)
+#define QUORATE_POW_(a, b) (quorate_measure(L, 60), quorate_pow(a, b))
+#define QUORATE_POW_lvm_c(a, b) quorate_pow(a, b)
+#undef luai_numpow
+#define luai_numpow(a, b) QUORATE_JOIN(QUORATE_POW, lvm_c)(a, b)
+/* Outside the main loop, Lua moves any number of arguments and results. */
+#define QUORATE_MOVE_(L, to, from) setobj(L, to, from)
+#define QUORATE_MOVE_lvm_c(L, to, from) \
+  do { \
+    quorate_measure(L, 1); \
+    setobj(L, to, from); \
+  } while (0)
+#undef setobjs2s
+#define setobjs2s(L, to, from) QUORATE_JOIN(QUORATE_MOVE, lvm_c)(L, to, from)
 #define QUORATE_UNDUMP_ luaU_undump
 #define QUORATE_UNDUMP_lundump_c quorate_undump
 #define luaU_undump QUORATE_JOIN(QUORATE_UNDUMP, lundump_c)
@@ -398,6 +539,11 @@ __attribute__((weak)) int quorate_pair(lua_State *L, int index, int place) {
   place = quorate_scan(L, (Table *)lua_topointer(L, index), place, L->top);
   if (place) L->top += 2;
   return place;
+}
+
+/* Makes the C function at an index run other code. Needs no memory. */
+__attribute__((weak)) void quorate_redirect(lua_State *L, int index, lua_CFunction code) {
+  ((Closure *)lua_topointer(L, index))->c.f = code;
 }
 
 /* Lua makes this message where nothing may fail. */

@@ -59,7 +59,7 @@ pub use entry::{
 };
 pub use keyspace::{Applied, ApplyOptions, Keyspace};
 pub use portable::Portable;
-pub use quorate_lua::LocalFailure;
+pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::SERVER_COMMANDS;
 pub use snapshot::Restore;

@@ -30,7 +30,17 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_lua",
         root: "keyspace/lua/src/lib.rs",
         crates: &[],
-        layers: &["api arena numbers", "frame", "base convert libs", "redis", "functions", "shebang state", "program"],
+        layers: &[
+            "api numbers sanitizer",
+            "arena",
+            "frame",
+            "base convert libs",
+            "redis",
+            "functions",
+            "shebang state",
+            "program",
+            "fuzz",
+        ],
         circles: false,
     },
     Crate {

@@ -4,24 +4,37 @@
 //! the interpreter as it was ([`Arena::restore`]), and each script starts from the same bytes. The region starts at a
 //! multiple of 4 GiB: Lua hashes and prints only the lower half of addresses, which then is the place in the region. So
 //! scripts observe the same memory on every machine.
+//!
+//! Only the used part of a region is mapped, because limits of the process count even inaccessible address space. The rest
+//! stays free: regions lie at low addresses, and Linux places other mappings from the top down.
 
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
+use std::ops::Range;
 use std::ptr::{self, NonNull};
 
-use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags, madvise, mmap_anonymous, mprotect, munmap};
+use rustix::io::Errno;
+use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+
+use crate::api::LocalFailure;
+use crate::sanitizer::{self, GAP, Poisoned};
 
 /// The region's start is a multiple of this.
 const ALIGN: usize = 1 << 32;
-/// Address space of a region. Only pages that were written take memory.
+/// The multiples of [`ALIGN`] at which a region may start.
+const STARTS: Range<usize> = 8..1 << 14;
+/// Maximum size of a region.
 const REGION: usize = 1 << 31;
 /// Bytes that a script may hold at a time.
-const MEMORY: usize = 256 << 20;
+pub const MEMORY: usize = 256 << 20;
+// Lua's lexer counts the `=` of a long bracket in an `int`, and doubles the count (CVE-2025-46819). It also keeps them in
+// memory, so this limit ends the script first.
+const _: () = assert!(MEMORY < 1 << 29);
 /// Beyond this place in the region, a script ends. The rest is for native functions, which must not fail in the middle: one
 /// step of theirs takes at most twice [`MEMORY`].
 const LAST: usize = REGION / 2;
-/// Memory that an idle interpreter may keep. A multiple of every page size.
+/// Memory that an idle interpreter keeps, and the step in which a region grows. A multiple of every page size.
 const IDLE: usize = 1 << 20;
 
 /// Blocks are multiples of this, and aligned to it.
@@ -36,19 +49,22 @@ pub enum Ending {
     Budget,
     Memory,
     Host,
-    Panic,
 }
 
 /// The start of the region.
+///
+/// Invariant: it takes 656 bytes. Its size decides the addresses that scripts observe.
 #[repr(C)]
 pub struct Header {
-    /// What is left of the budget, in nanoseconds. `shim.h` knows this field and the next two.
+    /// What is left of the budget, in nanoseconds. `shim.h` knows this field, `_last`, `native` and `measured`.
     pub left: i64,
     /// The place after the last key that `next` returned.
     _last: i32,
     /// Whether a native function runs. Its allocations succeed even beyond the limits, and the script ends after it.
     pub native: bool,
     pub ending: Option<Ending>,
+    /// Whether the script runs under [`Rules::Measured`](crate::Rules::Measured).
+    pub measured: bool,
     /// Where the run's [`Context`](crate::frame::Context) is.
     pub context: *mut c_void,
     /// Bytes in use.
@@ -59,15 +75,26 @@ pub struct Header {
     top: usize,
     /// The first free block of each size, as its place in units, or 0.
     free: [u32; LISTS],
+    /// Bytes of the region that are mapped.
+    mapped: u32,
     /// A digest of all places that were given out.
     #[cfg(test)]
     pub trace: u64,
 }
 
+const _: () =
+    assert!(size_of::<Header>().next_multiple_of(UNIT) == 656 && std::mem::offset_of!(Header, measured) == 14);
+
 impl Header {
     /// Whether the script must end.
     pub fn has_ended(&self) -> bool {
         self.left < 0 || self.ending.is_some()
+    }
+
+    /// Ends the script because the host says so. `load` catches errors, but no function can be called without a budget.
+    pub fn kill(&mut self) {
+        self.ending = Some(Ending::Host);
+        self.left = -1;
     }
 
     /// Whether garbage should be collected, because the script nears the limit of its memory.
@@ -113,16 +140,48 @@ pub unsafe fn header<T>(inside: *mut T) -> *mut Header {
     inside.map_addr(|address| address & !(ALIGN - 1)).cast()
 }
 
+/// Maps memory at an address, unless something else is there.
+fn map(at: *mut u8, bytes: usize) -> Result<*mut u8, Errno> {
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED_NOREPLACE;
+    // Safety: new, private memory, which replaces none.
+    let start = unsafe { mmap_anonymous(at.cast(), bytes, ProtFlags::READ | ProtFlags::WRITE, flags)? };
+    if start.addr() != at.addr() {
+        // Safety: nothing refers to the memory. Before Linux 4.17, the address is only a hint.
+        let _ = unsafe { munmap(start, bytes) };
+        return Err(Errno::EXIST);
+    }
+    sanitizer::poison(at, bytes);
+    Ok(start.cast())
+}
+
+fn refused(bytes: usize, error: Errno) -> LocalFailure {
+    LocalFailure(format!(
+        "cannot map {} MiB for a Lua script: {error}. Free memory, or raise the limits of the process (ulimit -v, ulimit -d)",
+        bytes >> 20
+    ))
+}
+
+/// Maps a region up to a place, and updates its header's count of mapped bytes.
+#[cold]
+fn grow(region: *mut u8, mapped: &mut u32, end: usize) -> Result<(), LocalFailure> {
+    let (from, to) = (*mapped as usize, end.next_multiple_of(IDLE));
+    map(region.wrapping_add(from), to - from).map_err(|error| refused(to, error))?;
+    *mapped = to as u32;
+    Ok(())
+}
+
 /// The allocation function of Lua. `data` is the region's start.
+///
+/// If the machine refuses memory, a [`LocalFailure`] unwinds through Lua, whose error handlers see only `longjmp`.
 ///
 /// # Safety
 /// Lua's contract: `block` is null or came from here with `old` bytes.
-pub unsafe extern "C" fn allocate(data: *mut c_void, block: *mut c_void, old: usize, new: usize) -> *mut c_void {
+pub unsafe extern "C-unwind" fn allocate(data: *mut c_void, block: *mut c_void, old: usize, new: usize) -> *mut c_void {
     // Safety: the arena outlives its interpreter, which is the only user of the header now.
     let header = unsafe { &mut *data.cast::<Header>() };
-    let (old_list, old_size) = if block.is_null() { (0, 0) } else { list(old) };
-    let (new_list, new_size) = if new == 0 { (0, 0) } else { list(new.min(REGION)) };
-    if !block.is_null() && old_list == new_list {
+    let (old_list, old_size) = if block.is_null() { (0, 0) } else { list(old + GAP) };
+    let (new_list, new_size) = if new == 0 { (0, 0) } else { list(new.min(REGION - GAP) + GAP) };
+    if !block.is_null() && old_list == new_list && sanitizer::REUSES_BLOCKS {
         return block;
     }
     let mut moved = ptr::null_mut();
@@ -144,13 +203,14 @@ pub unsafe extern "C" fn allocate(data: *mut c_void, block: *mut c_void, old: us
                 return ptr::null_mut();
             }
         }
-        if end > REGION {
-            // `Frame` keeps room for every step of a native function.
-            std::process::abort();
+        if end > header.mapped as usize {
+            assert!(end <= REGION, "`Frame` keeps room for every step of a native function");
+            grow(data.cast(), &mut header.mapped, end).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         }
         let place = if first == 0 { header.top } else { first };
         // Safety: the place was free and lies in the region.
         moved = unsafe { data.cast::<u8>().add(place) };
+        sanitizer::unpoison(moved, new);
         if first != 0 {
             // Safety: a free block starts with the next one of its list.
             header.free[new_list] = unsafe { moved.cast::<u32>().read() };
@@ -166,15 +226,18 @@ pub unsafe extern "C" fn allocate(data: *mut c_void, block: *mut c_void, old: us
         // Safety: both blocks are at least this long, and different.
         unsafe { moved.cast::<u8>().copy_from_nonoverlapping(block.cast(), old.min(new)) };
         header.used -= old_size;
-        // Safety: the block is no longer in use, and as long as a unit at least.
-        unsafe { block.cast::<u32>().write(header.free[old_list]) };
-        header.free[old_list] = ((block.addr() & (ALIGN - 1)) / UNIT) as u32;
+        if sanitizer::REUSES_BLOCKS {
+            // Safety: the block is no longer in use, and as long as a unit at least.
+            unsafe { block.cast::<u32>().write(header.free[old_list]) };
+            header.free[old_list] = ((block.addr() & (ALIGN - 1)) / UNIT) as u32;
+        }
+        sanitizer::poison(block.cast(), old_size);
     }
     moved.cast()
 }
 
 /// The used part of a region, to restore it.
-pub struct Image(Box<[u8]>);
+pub struct Image(Box<[u8]>, Poisoned);
 
 impl Image {
     /// Bytes that it takes.
@@ -187,48 +250,38 @@ impl Image {
 pub struct Arena(NonNull<Header>);
 
 impl Arena {
-    /// Reserves a region.
-    ///
-    /// # Panics
-    /// If the process cannot get the address space.
-    pub fn new() -> Arena {
-        let length = ALIGN + REGION;
-        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
-        // Safety: new, private memory. It is given back below and in `drop`.
-        let start = unsafe { mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) };
-        let start = start.expect("no address space for a Lua interpreter").cast::<u8>();
-        let before = start.addr().next_multiple_of(ALIGN) - start.addr();
-        let after = length - before - REGION;
-        // Safety: both ends belong to the memory above, and nothing refers to them.
-        let region = unsafe {
-            if before > 0 {
-                let _ = munmap(start.cast(), before);
-            }
-            if after > 0 {
-                let _ = munmap(start.add(before + REGION).cast(), after);
-            }
-            let region = start.add(before);
-            // Only now: systems that do not overcommit count writable memory.
-            mprotect(region.cast(), REGION, MprotectFlags::READ | MprotectFlags::WRITE)
-                .expect("no memory for a Lua interpreter");
-            region.cast::<Header>()
-        };
+    /// Maps the start of the first free region.
+    pub fn new() -> Result<Arena, LocalFailure> {
+        let mut attempts = STARTS.map(|start| map(ptr::without_provenance_mut(start * ALIGN), IDLE));
+        let start = attempts.find(|attempt| *attempt != Err(Errno::EXIST)).unwrap_or(Err(Errno::NOMEM));
+        let start = start.map_err(|error| refused(IDLE, error))?;
+        sanitizer::unpoison(start, size_of::<Header>());
+        let region = start.cast::<Header>();
         let header = Header {
             left: 0,
             _last: 0,
             ending: None,
             native: false,
+            measured: false,
             context: ptr::null_mut(),
             used: 0,
             collect: MEMORY / 2,
             top: size_of::<Header>().next_multiple_of(UNIT),
             free: [0; LISTS],
+            mapped: IDLE as u32,
             #[cfg(test)]
             trace: 0,
         };
         // Safety: the region is large enough, aligned and writable.
         unsafe { region.write(header) };
-        Arena(NonNull::new(region).expect("no region starts at 0"))
+        Ok(Arena(NonNull::new(region).expect("no region starts at 0")))
+    }
+
+    /// Maps the region up to a place.
+    pub fn reserve(&mut self, end: usize) -> Result<(), LocalFailure> {
+        // Safety: the interpreter does not run.
+        let mapped = unsafe { &mut (*self.header()).mapped };
+        if end > *mapped as usize { grow(self.header().cast(), mapped, end) } else { Ok(()) }
     }
 
     /// The region's start, which is also the `data` of [`allocate`].
@@ -244,34 +297,60 @@ impl Arena {
 
     /// Copies what is in use.
     pub fn image(&self) -> Image {
+        let start = self.header().cast::<u8>();
+        let poisoned = Poisoned::take(start, self.len());
         // Safety: everything before `top` was written, or is zero.
-        let used = unsafe { std::slice::from_raw_parts(self.header().cast::<u8>(), (*self.header()).top) };
-        Image(used.into())
+        let used = unsafe { std::slice::from_raw_parts(start, self.len()) }.into();
+        poisoned.apply(start);
+        Image(used, poisoned)
     }
 
     /// Restores the memory to its state when this arena created the image.
     pub fn restore(&mut self, image: &Image) {
+        self.reserve(image.len()).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
+        let start = self.header().cast::<u8>();
         // Safety: the interpreter does not run. The image has the same addresses, because it is of this arena.
-        unsafe { self.header().cast::<u8>().copy_from_nonoverlapping(image.0.as_ptr(), image.len()) };
+        unsafe {
+            let mapped = (*self.header()).mapped;
+            sanitizer::poison(start, mapped as usize);
+            sanitizer::unpoison(start, image.len());
+            start.copy_from_nonoverlapping(image.0.as_ptr(), image.len());
+            (*self.header()).mapped = mapped;
+        }
+        image.1.apply(start);
     }
 
-    /// Releases the memory that an idle interpreter should not keep. Only [`restore`](Arena::restore) may follow.
+    /// Unmaps the memory that an idle interpreter should not keep. Only [`restore`](Arena::restore) may follow.
     pub fn release(&mut self) {
-        // Safety: the interpreter does not run again before its memory is restored, and pages given back are zero.
+        // Safety: the interpreter does not run again before its memory is restored.
         unsafe {
-            let top = (*self.header()).top;
-            if top > IDLE {
-                // If this fails, the memory only stays with the interpreter.
-                let _ = madvise(self.header().byte_add(IDLE).cast(), top - IDLE, Advice::LinuxDontNeed);
+            let extra = (*self.header()).mapped as usize - IDLE;
+            // If this fails, the memory only stays with the interpreter.
+            if extra > 0 && munmap(self.header().byte_add(IDLE).cast(), extra).is_ok() {
+                (*self.header()).mapped = IDLE as u32;
             }
         }
+    }
+
+    /// Takes the address space after the mapped part, so that the region cannot grow until the result is dropped.
+    #[cfg(test)]
+    pub fn obstruct(&self) -> impl Drop + use<> {
+        struct Obstacle(*mut u8);
+        impl Drop for Obstacle {
+            fn drop(&mut self) {
+                // Safety: nothing refers to the memory.
+                unsafe { munmap(self.0.cast(), IDLE).unwrap() };
+            }
+        }
+        // Safety: the interpreter does not run.
+        Obstacle(map(unsafe { self.header().cast::<u8>().add((*self.header()).mapped as usize) }, IDLE).unwrap())
     }
 }
 
 impl Drop for Arena {
     fn drop(&mut self) {
         // Safety: the interpreter lives in the region and ends with it.
-        let _ = unsafe { munmap(self.header().cast(), REGION) };
+        let _ = unsafe { munmap(self.header().cast(), (*self.header()).mapped as usize) };
     }
 }
 
@@ -302,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_restored_arena_gives_out_the_same_places() {
-        let mut arena = Arena::new();
+        let mut arena = Arena::new().unwrap();
         let data = arena.header().cast();
         let run = |seed: usize| {
             let mut blocks: Vec<(*mut c_void, usize)> = Vec::new();

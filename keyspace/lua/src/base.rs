@@ -10,6 +10,7 @@ use std::ffi::{CStr, c_int};
 use mlua_sys::*;
 
 use crate::arena;
+use crate::libs::gfind::gfind;
 
 unsafe extern "C-unwind" {
     fn quorate_readonly(state: *mut lua_State, index: c_int) -> c_int;
@@ -17,6 +18,7 @@ unsafe extern "C-unwind" {
     fn quorate_mark_finalized(state: *mut lua_State, index: c_int);
     fn quorate_memory(state: *mut lua_State) -> usize;
     fn quorate_prepare(state: *mut lua_State);
+    fn quorate_redirect(state: *mut lua_State, index: c_int, code: lua_CFunction);
 }
 
 /// Instructions between looks at the budget, and the nanoseconds that they take.
@@ -80,10 +82,13 @@ unsafe extern "C-unwind" fn setmetatable(state: *mut lua_State) -> c_int {
 }
 
 /// `coroutine.create` and `coroutine.wrap`. A coroutine may run some time before the budget's hook counts its instructions.
+/// `shim.h` measures that time.
 unsafe extern "C-unwind" fn new_coroutine(state: *mut lua_State) -> c_int {
     // Safety: as in `guard`.
     unsafe {
-        (*arena::header(state)).left -= STEP_TIME;
+        if !(*arena::header(state)).measured {
+            (*arena::header(state)).left -= STEP_TIME;
+        }
         guard(state)
     }
 }
@@ -97,7 +102,7 @@ unsafe extern "C-unwind" fn newproxy(state: *mut lua_State) -> c_int {
     }
 }
 
-/// Charges a collection. The collector's pace stays as it is: one that never rests would cost more than the allocator charges.
+/// Estimates a collection, unless `shim.h` measures it. The collector's pace stays as it is: one that never rests would cost more than the allocator charges.
 unsafe extern "C-unwind" fn collectgarbage(state: *mut lua_State) -> c_int {
     // Safety: an option is a text, or not one of these.
     unsafe {
@@ -107,7 +112,7 @@ unsafe extern "C-unwind" fn collectgarbage(state: *mut lua_State) -> c_int {
             lua_pushnumber(state, 200.0);
             return 1;
         }
-        if option != c"count" {
+        if option != c"count" && !(*arena::header(state)).measured {
             (*arena::header(state)).left -= quorate_memory(state) as i64 / 2;
         }
         guard(state)
@@ -164,6 +169,13 @@ pub unsafe fn open(state: *mut lua_State) {
         install(state, c"resume", guard);
         install(state, c"create", new_coroutine);
         install(state, c"wrap", new_coroutine);
-        lua_pop(state, 2);
+        lua_getfield_(state, -2, c"string".as_ptr());
+        lua_getfield_(state, -1, c"gfind".as_ptr());
+        quorate_redirect(state, -1, gfind);
+        lua_pop(state, 4);
     }
 }
+
+/// The functions that [`install`] uses. Each has one of Lua's own as its second upvalue.
+#[cfg(test)]
+pub const WRAPPERS: [lua_CFunction; 6] = [guard, pcall, setmetatable, new_coroutine, newproxy, collectgarbage];

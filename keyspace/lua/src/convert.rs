@@ -222,6 +222,7 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
     match name {
         "double" => {
             let number = frame.to_number(-1).unwrap_or(0.0);
+            frame.measure(300)?;
             let text = frame.context().host.format_double(number);
             if resp3 { write_line(out, b',', text.as_bytes()) } else { write_bulk(out, text.as_bytes()) }
         }
@@ -230,7 +231,7 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
             frame.get_field(-2, "string")?;
             let complete = frame.kind(-2) == Kind::String && frame.kind(-1) == Kind::String;
             if complete {
-                let mut format = frame.text(-2)?.unwrap_or_default().to_vec();
+                let mut format: Vec<u8> = frame.text(-2)?.unwrap_or_default().iter().take(3).copied().collect();
                 format.resize(3, b' ');
                 let text = frame.text(-1)?.unwrap_or_default();
                 if resp3 {
@@ -271,6 +272,7 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
             }
         }
         _ => {
+            frame.measure(frame.len(-1))?;
             let text = frame.text(-1)?.unwrap_or_default();
             match name {
                 "err" => write_error(out, text),

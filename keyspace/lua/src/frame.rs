@@ -1,16 +1,14 @@
 //! Native functions: safe Rust that scripts call.
 //!
 //! Lua raises errors with `longjmp`, which must not pass Rust values that need to be dropped. So a [`Native`] returns its errors,
-//! and [`enter`] raises them once everything is dropped. A [`Frame`] offers only what cannot raise. Panics pass through Lua
-//! the same way and continue beyond it.
+//! and [`enter`] raises them once everything is dropped. A [`Frame`] offers only what cannot raise. Panics unwind through
+//! Lua, which cannot catch them, and the interpreter is discarded.
 
 #![allow(unsafe_code)]
 
-use std::any::Any;
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut, Range};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 
 use mlua_sys::*;
@@ -90,8 +88,6 @@ pub struct Context<'a> {
     pub random: u64,
     /// A buffer for replies of commands.
     pub reply: Vec<u8>,
-    /// The payload of a native function's panic.
-    pub panic: Option<Box<dyn Any + Send>>,
     /// The functions that a library has registered, while it loads.
     pub functions: Option<Vec<Function>>,
 }
@@ -137,6 +133,23 @@ impl<'a> Frame<'a> {
             header.ending.get_or_insert(Ending::Budget);
         }
         if header.ending.is_some() { Err(Error::Stop) } else { Ok(()) }
+    }
+
+    /// Whether the script runs under [`Rules::Measured`](crate::Rules::Measured).
+    pub fn is_measured(&self) -> bool {
+        // Safety: as in `charge`.
+        unsafe { (*self.header()).measured }
+    }
+
+    /// Charges work that [`Rules::Estimated`](crate::Rules::Estimated) does not count.
+    pub fn measure(&mut self, nanoseconds: usize) -> Result<(), Error> {
+        if self.is_measured() { self.charge(nanoseconds) } else { Ok(()) }
+    }
+
+    /// The interpreter's state.
+    #[cfg(test)]
+    pub fn state(&self) -> *mut lua_State {
+        self.state
     }
 
     /// The remaining budget, in nanoseconds.
@@ -785,51 +798,54 @@ enum Outcome {
     Stop,
 }
 
-/// Runs a native function. Keeps a panic for the end of the run.
+/// Runs a native function.
 ///
 /// # Safety
-/// Only for [`enter`].
+/// Only for [`enter_with`].
 unsafe fn run(state: *mut lua_State, native: Native) -> Outcome {
     // Safety: the header says that native code runs.
     let mut frame = unsafe { Frame::new(state) };
-    let result = catch_unwind(AssertUnwindSafe(|| {
-        let mut result = native(&mut frame);
-        if let Err(Error::Type(number, expected)) = result {
-            let message = format!("{expected} expected, got {}", frame.type_name(number));
-            result = Err(Error::Argument(number, message.into()));
+    let mut result = native(&mut frame);
+    if let Err(Error::Type(number, expected)) = result {
+        let message = format!("{expected} expected, got {}", frame.type_name(number));
+        result = Err(Error::Argument(number, message.into()));
+    }
+    let (message, outcome): (&[u8], _) = match &result {
+        Ok(count) => {
+            assert!(*count as i32 <= frame.top(), "more results than values");
+            return Outcome::Return(*count as c_int);
         }
-        let (message, outcome): (&[u8], _) = match &result {
-            Ok(count) => {
-                assert!(*count as i32 <= frame.top(), "more results than values");
-                return Outcome::Return(*count as c_int);
-            }
-            Err(Error::Value) => return Outcome::Value,
-            Err(Error::Caught) => return Outcome::Caught,
-            Err(Error::Stop | Error::Type(..)) => return Outcome::Stop,
-            Err(Error::Message(message)) => (message, Outcome::Message),
-            Err(Error::Argument(number, message)) => (message, Outcome::Argument(*number)),
-        };
-        // Room for the message, even if the stack is full.
-        frame.pop((frame.top() - frame.arguments).max(0));
-        if frame.push_string(message).is_ok() { outcome } else { Outcome::Stop }
-    }));
-    result.unwrap_or_else(|panic| {
-        frame.context().panic = Some(panic);
-        frame.end(Ending::Panic);
-        Outcome::Stop
-    })
+        Err(Error::Value) => return Outcome::Value,
+        Err(Error::Caught) => return Outcome::Caught,
+        Err(Error::Stop | Error::Type(..)) => return Outcome::Stop,
+        Err(Error::Message(message)) => (message, Outcome::Message),
+        Err(Error::Argument(number, message)) => (message, Outcome::Argument(*number)),
+    };
+    // Room for the message, even if the stack is full.
+    frame.pop((frame.top() - frame.arguments).max(0));
+    if frame.push_string(message).is_ok() { outcome } else { Outcome::Stop }
 }
 
-/// What Lua calls for a native function, whose address is the first upvalue. Has nothing to drop when it raises.
+/// What Lua calls for a native function, whose address is the first upvalue.
 pub unsafe extern "C-unwind" fn enter(state: *mut lua_State) -> c_int {
-    // Safety: the state lives in an arena. Only `push_function` makes functions that lead here.
+    // Safety: only `push_function` makes functions that lead here.
+    unsafe {
+        enter_with(state, std::mem::transmute::<*mut c_void, Native>(lua_touserdata(state, LUA_GLOBALSINDEX - 1)))
+    }
+}
+
+/// Runs a native function in place of the C function that Lua has called. Has nothing to drop when it raises.
+///
+/// # Safety
+/// The caller must be that C function, and have nothing to drop either.
+pub unsafe fn enter_with(state: *mut lua_State, native: Native) -> c_int {
+    // Safety: the state lives in an arena.
     unsafe {
         let header = arena::header(state);
         (*header).left -= 50;
         if (*header).has_ended() {
             quorate_stop(state);
         }
-        let native: Native = std::mem::transmute(lua_touserdata(state, LUA_GLOBALSINDEX - 1));
         (*header).native = true;
         let outcome = run(state, native);
         (*header).native = false;

@@ -1,6 +1,7 @@
 //! Libraries of functions: `redis.register_function`, and the globals that are visible to a library while it loads.
 
 use crate::api::{Flags, Function};
+use crate::arena::{Ending, MEMORY};
 use crate::convert::push_error;
 use crate::frame::{Error, Frame, Kind};
 use crate::redis;
@@ -13,6 +14,9 @@ const METATABLE: i32 = 4;
 pub const CODE: i32 = 10;
 /// Functions of a library. More would not have numbers of their own.
 const MOST: usize = 1 << 20;
+/// Maximum total size of a library's descriptions, each of which is a copy outside the arena. It is so high because
+/// [`Rules::Estimated`](crate::Rules::Estimated) had no limit; otherwise it is [`MEMORY`].
+const DESCRIPTIONS: usize = 1 << 30;
 
 /// The error for an invalid name of a library or function.
 pub const NAME_ERROR: &str =
@@ -140,6 +144,15 @@ fn register_function(frame: &mut Frame) -> Result<usize, Error> {
     if !is_name(&function.name) {
         return raise(frame, NAME_ERROR);
     }
+    let bytes = |function: &Function| function.description.as_ref().map_or(0, Vec::len);
+    let known = frame.context().functions.as_deref().unwrap_or_default();
+    let compared = known.iter().filter(|other| other.name.len() == function.name.len()).count();
+    let described = known.iter().map(bytes).sum::<usize>() + bytes(&function);
+    frame.measure(function.name.len() * (32 + compared) / 16)?;
+    if described > if frame.is_measured() { MEMORY } else { DESCRIPTIONS } {
+        return Err(frame.end(Ending::Memory));
+    }
+    frame.measure(bytes(&function) / 2)?;
     let functions = frame.context().functions.get_or_insert_default();
     if functions.iter().any(|other| other.name == function.name) {
         return raise(frame, "Function already exists in the library");

@@ -5,20 +5,29 @@
 mod api;
 mod arena;
 mod base;
+#[cfg(test)]
+mod charges;
 mod convert;
 #[allow(dead_code, reason = "libraries use it")]
 mod frame;
 mod functions;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod libs;
 #[cfg(test)]
 mod limits;
 mod numbers;
 mod program;
 mod redis;
+mod sanitizer;
 mod shebang;
 mod state;
+#[cfg(test)]
+mod stock;
+#[cfg(test)]
+mod vulnerabilities;
 
 pub use api::{Call, Error, Flags, Function, Halt, Host, LocalFailure, Rules, Stop};
-pub use program::{Library, Program, run, run_function};
+pub use program::{Library, Program, check_memory, run, run_function};
 pub use redis::sha1;
 pub use shebang::declared_flags;

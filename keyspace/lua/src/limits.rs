@@ -1,7 +1,8 @@
 //! Scripts that try to take more time or memory than they may.
 
+use crate::api::Rules;
 use crate::program::{Library, Program};
-use crate::state::tests::run;
+use crate::state::tests::{run, run_under};
 
 /// Tables within tables: 100^9 paths lead to the innermost.
 const NESTED: &str = "local t = {} for i = 1, 9 do local n = {} for j = 1, 100 do n[j] = t end t = n end ";
@@ -11,7 +12,9 @@ const COLLIDING: &str = "local n = {} for i = 1, 16400 do n[i] = 1 + (32767 * (i
 #[track_caller]
 fn check(budget: u64, scripts: &[(&str, &str)]) {
     for (source, reply) in scripts {
-        assert_eq!(run(source, &[], budget).0, *reply, "{source}");
+        for rules in [Rules::Estimated, Rules::Measured] {
+            assert_eq!(run_under(rules, source, &[], budget).0, *reply, "{rules:?}: {source}");
+        }
     }
 }
 
@@ -125,8 +128,17 @@ fn garbage_is_collected_before_memory_runs_out() {
 fn a_library_is_small_when_it_has_loaded() {
     let source =
         b"#!lua name=l\nlocal s = '' for i = 1, 2e5 do s = {s, i} end redis.register_function('f', function() end)";
-    let error = String::from_utf8(Library::load(source, 10_000_000, crate::Rules::Measured).unwrap_err().0.0).unwrap();
+    let error = String::from_utf8(Library::load(source, 10_000_000, Rules::Measured).unwrap_err().0.0).unwrap();
     assert!(error.ends_with("the library needs too much memory"), "{error}");
+}
+
+#[test]
+fn the_descriptions_of_a_library_are_limited() {
+    let source = b"#!lua name=l\nlocal s = ('x'):rep(1e7) for i = 1, 9000 do
+        redis.register_function{function_name = 'f' .. i, callback = function() end, description = s} end";
+    for rules in [Rules::Estimated, Rules::Measured] {
+        assert_eq!(Library::load(source, 500_000, rules).unwrap_err().0.0, b"ERR not enough memory");
+    }
 }
 
 /// Wherever the budget ends, errors must find their handler.
@@ -137,8 +149,10 @@ fn scripts_end_anywhere() {
             "while true do ('a'):gsub('a', function() xpcall(error, function(e) error(e .. 'x') end) end) end",
             "local t = {} for i = 1, 100 do t[i] = i end while true do coroutine.wrap(function(...) end)(unpack(t)) end",
             "while true do local c = coroutine.create(function() error({}) end) coroutine.resume(c) coroutine.resume(c, {}) end",
+            "local c = coroutine.wrap(function() while true do coroutine.yield() end end) while true do c() end",
+            "while true do assert(select(2, loadstring('x = 1 + 2 = --' .. (' '):rep(300))):find('unexpected')) end",
         ] {
-            assert_eq!(run(source, &[], budget).0, "Budget", "{source}");
+            check(budget, &[(source, "Budget")]);
         }
     }
 }

@@ -263,16 +263,29 @@ fn general(magnitude: f64, precision: usize, keeps_zeros: bool) -> String {
     text
 }
 
+/// Nanoseconds that [`Layout::float`] takes. Beyond 17 digits, each needs arithmetic with as many bits as the exponent says.
+pub fn writing_time(value: f64, conversion: u8, precision: usize) -> usize {
+    let exponent = if value.is_finite() { libm::frexp(value).1 } else { 0 };
+    let digits = precision.saturating_add_signed(if conversion == b'f' { exponent as isize * 3 / 10 } else { 0 });
+    300 + if digits > 17 { digits * (20 + exponent.unsigned_abs() as usize / 16) } else { 0 }
+}
+
 /// Appends a number as Lua's `tostring` shows it: C's `%.14g`.
 pub fn write(out: &mut Vec<u8>, value: f64) {
     write_digits(out, value, 14);
 }
 
-/// Appends a number with this many significant digits, like C's `%.*g`.
-pub fn write_digits(out: &mut Vec<u8>, value: f64, digits: usize) {
+/// Whether [`write_digits`] takes its fast path.
+pub fn is_short_integer(value: f64, digits: usize) -> bool {
     const EXACT: f64 = 1e14;
     let integer = value as i64;
-    if digits == 14 && value.abs() < EXACT && integer as f64 == value && (integer != 0 || value.is_sign_positive()) {
+    digits == 14 && value.abs() < EXACT && integer as f64 == value && (integer != 0 || value.is_sign_positive())
+}
+
+/// Appends a number with this many significant digits, like C's `%.*g`.
+pub fn write_digits(out: &mut Vec<u8>, value: f64, digits: usize) {
+    if is_short_integer(value, digits) {
+        let integer = value as i64;
         // Most numbers of scripts: ten times as fast.
         let mut text = [0; 20];
         let mut at = text.len();

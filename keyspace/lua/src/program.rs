@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::api::{Call, Error, Flags, Function, Halt, Host, Rules};
+use crate::api::{Call, Error, Flags, Function, Halt, Host, LocalFailure, Rules};
+use crate::arena::{Arena, MEMORY};
 use crate::redis::sha1;
 use crate::shebang;
 use crate::state::{Code, with_interpreter};
@@ -74,7 +75,7 @@ impl Library {
         let (start, name) = shebang::of_library(source).map_err(|message| (Error::new(&message), 0))?;
         let budget = i64::try_from(budget.saturating_mul(1000)).unwrap_or(i64::MAX);
         let (functions, left) = with_interpreter(|interpreter| {
-            (interpreter.load(Code::Library(&source[start..]), budget), interpreter.budget_left())
+            (interpreter.load(Code::Library(&source[start..], rules), budget), interpreter.budget_left())
         });
         let work = (budget - left).cast_unsigned().div_ceil(1000);
         let functions = functions.map_err(|message| (Error::new(&message), work))?;
@@ -110,6 +111,14 @@ impl Library {
     }
 }
 
+/// Checks that this process can map as much memory as one script may hold.
+///
+/// # Errors
+/// The failure that such a script would raise.
+pub fn check_memory() -> Result<(), LocalFailure> {
+    Arena::new()?.reserve(MEMORY)
+}
+
 /// Runs a script and appends its result to `out` as one RESP reply. An error that the script raises or returns is an error
 /// reply.
 ///
@@ -140,7 +149,7 @@ pub fn run_function(
         out.extend_from_slice(b"-ERR Function not found\r\n");
         return Ok(0);
     };
-    let code = Code::Library(&library.source[library.start..]);
+    let code = Code::Library(&library.source[library.start..], library.rules);
     with_interpreter(|interpreter| interpreter.run(code, (function, number as i32), call, host, out))
 }
 

@@ -74,6 +74,7 @@ fn with_command<'a, T>(
                 let number = frame.number(index)?;
                 let whole =
                     number.fract() == 0.0 && number.abs() < 1e15 && (number != 0.0 || number.is_sign_positive());
+                frame.measure(if whole { 60 } else { 300 })?;
                 numbers.push(if whole {
                     (number as i64).to_string()
                 } else {
@@ -187,6 +188,7 @@ fn reply_text<'a>(frame: &mut Frame<'a>) -> Result<Option<&'a [u8]>, Error> {
 
 fn error_reply(frame: &mut Frame) -> Result<usize, Error> {
     if let Some(text) = reply_text(frame)? {
+        frame.measure(text.len())?;
         let dash: &[u8] = if text.starts_with(b"-") { b"" } else { b"-" };
         push_error_bytes(frame, &[dash, text].concat())?;
     }

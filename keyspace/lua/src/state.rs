@@ -6,12 +6,11 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::panic::resume_unwind;
 use std::ptr;
 
 use mlua_sys::*;
 
-use crate::api::{Call, Function, Halt, Host, Stop};
+use crate::api::{Call, Function, Halt, Host, LocalFailure, Rules, Stop};
 use crate::arena::{self, Arena, Ending, Header, Image};
 use crate::base::{self, STEP, STEP_TIME};
 use crate::convert::{write_error, write_value};
@@ -42,16 +41,16 @@ const HANDLER: i32 = 1;
 pub enum Code<'a> {
     /// A script without its shebang.
     Script(&'a [u8]),
-    /// A library without its shebang. It has registered functions.
-    Library(&'a [u8]),
+    /// A library without its shebang. It has registered functions under these rules.
+    Library(&'a [u8], Rules),
 }
 
 impl<'a> Code<'a> {
-    /// The source, and whether it is a library's.
-    fn parts(self) -> (&'a [u8], bool) {
+    /// The source, and the rules if it is a library's.
+    fn parts(self) -> (&'a [u8], Option<Rules>) {
         match self {
-            Code::Script(source) => (source, false),
-            Code::Library(source) => (source, true),
+            Code::Script(source) => (source, None),
+            Code::Library(source, rules) => (source, Some(rules)),
         }
     }
 }
@@ -63,7 +62,7 @@ pub struct Interpreter {
     /// The memory after the set-up, for scripts and for libraries.
     fresh: [Image; 2],
     /// Images with code in them, and its source. The last one was used last.
-    compiled: Vec<(Box<[u8]>, bool, Image)>,
+    compiled: Vec<(Box<[u8]>, Option<Rules>, Image)>,
 }
 
 /// Takes the instructions since the last call from the budget.
@@ -74,14 +73,16 @@ unsafe extern "C-unwind" fn count(state: *mut lua_State, _: *mut lua_Debug) {
         (*header).left -= STEP_TIME;
         if (*header).is_filling() {
             // Lua's collector waits until the memory in use has doubled.
-            (*header).left -= quorate_memory(state) as i64;
+            if !(*header).measured {
+                (*header).left -= quorate_memory(state) as i64;
+            }
             lua_gc(state, LUA_GCCOLLECT, 0);
             (*header).collected();
         }
         let context = (*header).context.cast::<Context<'_>>();
         // No native function runs that could use the context.
         if !context.is_null() && (*context).host.is_killed() {
-            (*header).ending = Some(Ending::Host);
+            (*header).kill();
         }
         if (*header).has_ended() {
             quorate_stop(state);
@@ -105,7 +106,7 @@ impl Host for Nobody {
     }
 }
 
-/// Calls `run` with this thread's interpreter.
+/// Calls `run` with this thread's interpreter. If `run` unwinds, the interpreter is discarded.
 pub fn with_interpreter<T>(run: impl FnOnce(&mut Interpreter) -> T) -> T {
     thread_local! {
         static IDLE: Cell<Option<Box<Interpreter>>> = const { Cell::new(None) };
@@ -120,7 +121,7 @@ pub fn with_interpreter<T>(run: impl FnOnce(&mut Interpreter) -> T) -> T {
 
 impl Interpreter {
     fn new() -> Interpreter {
-        let mut arena = Arena::new();
+        let mut arena = Arena::new().unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         let empty = arena.image();
         let mut state = ptr::null_mut();
         let fresh = [false, true].map(|for_libraries| {
@@ -130,7 +131,9 @@ impl Interpreter {
                 let header = arena.header();
                 (*header).native = true;
                 (*header).left = i64::MAX;
-                state = lua_newstate(arena::allocate, header.cast());
+                // Only C calls it, and for C both kinds of function are the same.
+                let allocate = std::mem::transmute::<*const (), lua_Alloc>(arena::allocate as *const ());
+                state = lua_newstate(allocate, header.cast());
                 lua_sethook(state, Some(count), LUA_MASKCOUNT, STEP);
                 base::open(state);
                 Frame::new(state)
@@ -151,6 +154,7 @@ impl Interpreter {
     fn work<T>(
         &mut self,
         budget: i64,
+        rules: Rules,
         context: &mut Context,
         work: impl FnOnce(&mut Frame) -> Result<T, Error>,
     ) -> Result<(T, i64), Ending> {
@@ -158,6 +162,7 @@ impl Interpreter {
         header.left = budget;
         header.ending = None;
         header.native = true;
+        header.measured = rules == Rules::Measured;
         context.budget = budget;
         header.context = ptr::from_mut(context).cast();
         // Safety: the state is live, and native code runs.
@@ -166,9 +171,6 @@ impl Interpreter {
         header.context = ptr::null_mut();
         let ending = header.ending.or((header.left < 0).then_some(Ending::Budget));
         let left = header.left;
-        if let Some(panic) = context.panic.take() {
-            resume_unwind(panic);
-        }
         match (result, ending) {
             (Ok(result), None) => Ok((result, left)),
             (_, Some(ending)) => Err(ending),
@@ -182,11 +184,13 @@ impl Interpreter {
     /// # Errors
     /// The message, if it does not compile or load within the budget, which is in nanoseconds.
     pub fn load(&mut self, code: Code, budget: i64) -> Result<Vec<Function>, Vec<u8>> {
-        let (source, is_library) = code.parts();
+        let (source, rules) = code.parts();
+        let is_library = rules.is_some();
         self.arena.restore(&self.fresh[usize::from(is_library)]);
         let mut nobody = Nobody;
         let mut context = context(&mut nobody);
-        let loaded = self.work(budget, &mut context, |frame| {
+        // A script compiles in the same way under all rules.
+        let loaded = self.work(budget, rules.unwrap_or(Rules::Estimated), &mut context, |frame| {
             let loaded = match code {
                 Code::Script(source) => {
                     let compiled = frame.compile(source, c"@user_script")?;
@@ -195,7 +199,7 @@ impl Interpreter {
                     }
                     compiled
                 }
-                Code::Library(source) => functions::load(frame, source)?,
+                Code::Library(source, _) => functions::load(frame, source)?,
             };
             let message = if loaded { None } else { Some(frame.text(-1)?.unwrap_or_default().to_vec()) };
             frame.pop(frame.top());
@@ -216,7 +220,7 @@ impl Interpreter {
         }
         let image = self.arena.image();
         let mut bytes = image.len();
-        self.compiled.push((source.into(), is_library, image));
+        self.compiled.push((source.into(), rules, image));
         // The oldest go first.
         let keep = self.compiled.iter().rev().skip(1).take_while(|(source, _, image)| {
             bytes += source.len() + image.len();
@@ -234,7 +238,7 @@ impl Interpreter {
 
     /// The place of this code's image.
     fn find(&self, code: Code) -> Option<usize> {
-        self.compiled.iter().rposition(|(source, is_library, _)| (&**source, *is_library) == code.parts())
+        self.compiled.iter().rposition(|(source, rules, _)| (&**source, *rules) == code.parts())
     }
 
     /// Compiles a script, unless there is an image of it.
@@ -274,7 +278,7 @@ impl Interpreter {
         context.random = seeded(call.seed as u32);
         let start = out.len();
         let copied = self.arena.len();
-        let result = self.work(budget, &mut context, |frame| {
+        let result = self.work(budget, call.rules, &mut context, |frame| {
             frame.charge(copied / 8)?;
             frame.push_kept(HANDLER)?;
             frame.push_kept(CODE + number)?;
@@ -290,7 +294,7 @@ impl Interpreter {
                     frame.pop(1);
                     0
                 }
-                Code::Library(_) => {
+                Code::Library(..) => {
                     push_array(frame, call.keys)?;
                     push_array(frame, call.argv)?;
                     2
@@ -309,7 +313,7 @@ impl Interpreter {
                 Err(match ending {
                     Ending::Budget => Halt::Budget,
                     Ending::Memory => Halt::Memory,
-                    Ending::Host | Ending::Panic => Halt::Host,
+                    Ending::Host => Halt::Host,
                 })
             }
         }
@@ -317,7 +321,7 @@ impl Interpreter {
 }
 
 fn context(host: &mut dyn Host) -> Context<'_> {
-    Context { host, resp3: false, budget: 0, random: 0, reply: Vec::new(), panic: None, functions: None }
+    Context { host, resp3: false, budget: 0, random: 0, reply: Vec::new(), functions: None }
 }
 
 fn push_array(frame: &mut Frame, values: &[&[u8]]) -> Result<(), Error> {
@@ -431,10 +435,17 @@ fn set_up(frame: &mut Frame, for_libraries: bool) -> Result<(), Error> {
 /// Runs a piece of Lua and returns its result as text, or the error in brackets. For tests of libraries.
 #[cfg(test)]
 pub fn evaluate(source: &str) -> String {
+    evaluate_with(source, Rules::Measured, false, |_| Ok(0))
+}
+
+/// Like [`evaluate`], with the globals of scripts or of libraries. The piece gets `native` as its argument.
+#[cfg(test)]
+pub fn evaluate_with(source: &str, rules: Rules, for_libraries: bool, native: Native) -> String {
     with_interpreter(|interpreter| {
-        interpreter.arena.restore(&interpreter.fresh[0]);
-        let result = interpreter.work(1_000_000_000, &mut context(&mut Nobody), |frame| {
-            let succeeded = frame.compile(source.as_bytes(), c"@user_script")? && frame.try_call(0, 0)?;
+        interpreter.arena.restore(&interpreter.fresh[usize::from(for_libraries)]);
+        let result = interpreter.work(1_000_000_000, rules, &mut context(&mut Nobody), |frame| {
+            let succeeded = frame.compile(source.as_bytes(), c"@user_script")?
+                && frame.push_function(native, 0).and_then(|()| frame.try_call(1, 0))?;
             let text = frame.text(-1)?.map(|text| String::from_utf8_lossy(text).into_owned());
             let text = text.unwrap_or_else(|| frame.type_name(-1).to_owned());
             Ok(if succeeded { text } else { format!("[{text}]") })
@@ -455,6 +466,7 @@ pub mod tests {
             match args {
                 [b"stop", ..] => return Err(Stop),
                 [b"panic", ..] => panic!("a defect"),
+                [b"fail", ..] => LocalFailure::raise("no thread"),
                 [b"raw", text] => reply.extend_from_slice(text),
                 [b"echo", rest @ ..] => {
                     reply.extend_from_slice(format!("*{}\r\n", rest.len()).as_bytes());
@@ -477,7 +489,12 @@ pub mod tests {
 
     /// Runs a script. Returns its reply, or why it ended, and a digest of where its values were in memory and of its work.
     pub fn run(source: &str, argv: &[&[u8]], budget: u64) -> (String, u64) {
-        let call = Call { keys: &[b"key"], argv, seed: 1, budget, resp3: false, rules: crate::Rules::Estimated };
+        run_under(Rules::Estimated, source, argv, budget)
+    }
+
+    /// Like [`run`], under any rules.
+    pub fn run_under(rules: Rules, source: &str, argv: &[&[u8]], budget: u64) -> (String, u64) {
+        let call = Call { keys: &[b"key"], argv, seed: 1, budget, resp3: false, rules };
         let digest = redis::sha1(source.as_bytes());
         let mut out = Vec::new();
         with_interpreter(|interpreter| {
@@ -622,10 +639,69 @@ pub mod tests {
     }
 
     #[test]
+    fn a_killed_script_ends_wherever_it_is() {
+        struct Killer;
+        impl Host for Killer {
+            fn call(&mut self, _: &[&[u8]], _: bool, _: &mut Vec<u8>) -> Result<u64, Stop> {
+                Err(Stop)
+            }
+            fn is_killed(&self) -> bool {
+                true
+            }
+            fn may_run(&mut self, _: &[&[u8]]) -> Option<bool> {
+                None
+            }
+            fn log(&mut self, _: u8, _: &[u8]) {}
+            fn format_double(&self, _: f64) -> String {
+                String::new()
+            }
+        }
+        let call = Call { keys: &[], argv: &[], seed: 1, budget: u64::MAX, resp3: false, rules: Rules::Estimated };
+        for source in [
+            "while true do load(function() while true do end end) end",
+            "pcall(string.gfind(('a'):rep(60), '(a)' .. ('a*'):rep(20) .. '%1b'))",
+        ] {
+            let code = Code::Script(source.as_bytes());
+            let result = with_interpreter(|lua| lua.run(code, (b"", 0), &call, &mut Killer, &mut Vec::new()));
+            assert_eq!(result, Err(Halt::Host), "{source}");
+        }
+    }
+
+    #[test]
     fn panics_of_the_host_pass_through_lua() {
         let result = std::panic::catch_unwind(|| run("pcall(redis.call, 'panic') return 1", &[], 1000));
         assert_eq!(result.unwrap_err().downcast_ref(), Some(&"a defect"));
         assert_eq!(run("return 1", &[], 1000).0, ":1");
+    }
+
+    #[test]
+    fn nothing_catches_a_local_failure() {
+        let failure = |source: &str| {
+            let payload = std::panic::catch_unwind(|| run(source, &[], 1_000_000)).expect_err(source);
+            assert_eq!(run("return #('x'):rep(3e6)", &[], 1_000_000).0, ":3000000");
+            payload.downcast::<LocalFailure>().expect(source).0
+        };
+        assert_eq!(failure("pcall(string.gsub, 'a', 'a', function() redis.pcall('fail') end) return 1"), "no thread");
+        for work in ["local s = 'x' for i = 1, 22 do s = s .. s end", "string.rep('x', 3e6)"] {
+            for catcher in [
+                "f()",
+                "pcall(f)",
+                "xpcall(f, f)",
+                "xpcall(error, f)",
+                "load(f)",
+                "coroutine.resume(coroutine.create(f))",
+                "pcall(coroutine.wrap(f))",
+                "pcall(string.gsub, 'a', 'a', f)",
+                "pcall(table.sort, {1, 2}, f)",
+            ] {
+                let obstacle = with_interpreter(|interpreter| interpreter.arena.obstruct());
+                let source = format!("local function f() {work} end {catcher} return 1");
+                let payload = std::panic::catch_unwind(|| run(&source, &[], 1_000_000)).expect_err(&source);
+                drop(obstacle);
+                assert!(payload.downcast::<LocalFailure>().unwrap().0.starts_with("cannot map "), "{source}");
+                assert_eq!(run(&source, &[], 1_000_000).0, ":1");
+            }
+        }
     }
 
     /// The digests hold on every machine, in builds with and without optimisation, and whatever ran before.

@@ -235,7 +235,7 @@ impl Encoder<'_> {
         self.out.reserve(frame, 0)?;
         match frame.kind(-1) {
             Kind::String => self.string(frame, -1)?,
-            Kind::Number => self.number(frame.to_number(-1).unwrap_or(0.0))?,
+            Kind::Number => self.number(frame, -1)?,
             Kind::Boolean if frame.truth(-1) => self.out.extend_from_slice(b"true"),
             Kind::Boolean => self.out.extend_from_slice(b"false"),
             Kind::Nil | Kind::Pointer => self.out.extend_from_slice(b"null"),
@@ -252,7 +252,7 @@ impl Encoder<'_> {
             Kind::String => self.string(frame, -2)?,
             Kind::Number => {
                 self.out.push(b'"');
-                self.number(frame.to_number(-2).unwrap_or(0.0))?;
+                self.number(frame, -2)?;
                 self.out.push(b'"');
             }
             _ => return Err(cannot(frame.type_name(-2), "table key must be a number or string")),
@@ -271,7 +271,9 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn number(&mut self, value: f64) -> Result<(), Error> {
+    fn number(&mut self, frame: &mut Frame, index: i32) -> Result<(), Error> {
+        let value = frame.to_number(index).unwrap_or(0.0);
+        frame.measure(if numbers::is_short_integer(value, self.precision) { 20 } else { 500 })?;
         match self.invalid_numbers {
             _ if value.is_finite() => numbers::write_digits(&mut self.out, value, self.precision),
             0 => return Err(cannot("number", "must not be NaN or Inf")),
@@ -339,16 +341,17 @@ fn decode(frame: &mut Frame) -> Result<usize, Error> {
     if text.len() >= 2 && text[..2].contains(&0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
     }
-    frame.charge(text.len())?;
+    frame.charge(if frame.is_measured() { text.len() / 32 } else { text.len() })?;
     let accepts_all_numbers = setting(frame, Setting::DecodeInvalid)? == 1;
     let max_depth = setting(frame, Setting::DecodeDepth)?;
     let mut decoder = Decoder { tokens: Tokens::new(text, accepts_all_numbers), levels: Vec::new(), max_depth };
     let first = decoder.tokens.next();
-    decoder.value(frame, first)?;
-    match decoder.tokens.next() {
+    let result = decoder.value(frame, first).and_then(|()| match decoder.tokens.next() {
         Token::End => Ok(1),
         token => Err(decoder.unexpected("the end", &token)),
-    }
+    });
+    frame.measure(2 * decoder.tokens.at)?;
+    result
 }
 
 impl Decoder<'_> {
@@ -361,7 +364,10 @@ impl Decoder<'_> {
         loop {
             match token {
                 Token::String => frame.push_string(&self.tokens.string)?,
-                Token::Number(value) => frame.push_number(value)?,
+                Token::Number(value) => {
+                    frame.measure(if self.tokens.at - self.tokens.start > 20 { 300 } else { 30 })?;
+                    frame.push_number(value)?;
+                }
                 Token::Boolean(value) => frame.push_boolean(value)?,
                 Token::Null => frame.push_null()?,
                 Token::ObjectStart => {

@@ -180,7 +180,8 @@ pub fn quote(out: &mut Vec<u8>, text: &[u8]) {
             12 => b'f',
             b'\r' => b'r',
             0..32 | 127 => {
-                out.extend_from_slice(format!("\\u{byte:04x}").as_bytes());
+                let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
+                out.extend_from_slice(&[b'\\', b'u', b'0', b'0', digit(byte >> 4), digit(byte & 15)]);
                 continue;
             }
             _ => {

@@ -30,7 +30,10 @@ pub const MODULE: Module = Module {
 };
 
 fn apply(frame: &mut Frame, function: fn(f64) -> f64) -> Result<usize, Error> {
-    let result = function(frame.number(1)?);
+    let number = frame.number(1)?;
+    // The sine of a large angle needs many digits of pi.
+    frame.measure(if number.abs() > 1e6 { 100 } else { 0 })?;
+    let result = function(number);
     frame.push_number(result)?;
     Ok(1)
 }

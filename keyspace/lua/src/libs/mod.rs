@@ -5,6 +5,7 @@
 mod bit;
 mod cjson;
 mod cmsgpack;
+pub mod gfind;
 mod json_text;
 pub mod math;
 mod pattern;

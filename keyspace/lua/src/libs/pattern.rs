@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 /// Maximum number of captures in one pattern.
-const MAX_CAPTURES: usize = 32;
+pub const MAX_CAPTURES: usize = 32;
 /// Maximum number of choices that a match may remember. A pattern adds one for each repetition in it.
 const MAX_CHOICES: usize = 1 << 14;
 
@@ -66,6 +66,13 @@ pub struct Matcher<'a> {
     choices: Vec<Choice>,
     /// Steps left.
     pub steps: u64,
+    /// Maximum number of choices.
+    pub max_choices: usize,
+    /// Whether steps count the work that was done, and `[a-%%]` contains `]` as in the C version.
+    pub is_exact: bool,
+    /// A bit for each repetition in the pattern and each position at which it was tried. Empty unless
+    /// [`skip_repeated_attempts`](Matcher::skip_repeated_attempts) was called.
+    tried: Vec<u64>,
 }
 
 /// Cuts a text at its first zero byte, where C's strings end.
@@ -80,10 +87,37 @@ pub fn is_plain(pattern: &[u8]) -> bool {
 
 impl<'a> Matcher<'a> {
     /// `pattern` comes without the leading `^` of an anchored match.
-    pub fn new(text: &'a [u8], pattern: &'a [u8]) -> Self {
+    pub fn new(text: &'a [u8], pattern: &'a [u8], is_exact: bool) -> Self {
         let capture = Capture { start: 0, length: Length::Open };
         let pattern = c_str(pattern);
-        Matcher { text, pattern, captures: [capture; MAX_CAPTURES], level: 0, choices: Vec::new(), steps: 0 }
+        Matcher {
+            text,
+            pattern,
+            captures: [capture; MAX_CAPTURES],
+            level: 0,
+            choices: Vec::new(),
+            steps: 0,
+            max_choices: MAX_CHOICES,
+            is_exact,
+            tried: Vec::new(),
+        }
+    }
+
+    /// Lets the next [`find`](Matcher::find) skip attempts that have failed before, so that it takes polynomial time. Does
+    /// nothing if that needs more memory than `bytes`, or if the outcome of an attempt may depend on captures.
+    pub fn skip_repeated_attempts(&mut self, bytes: usize) {
+        let words = ((self.text.len() + 1) * self.pattern.len()).div_ceil(64);
+        if 8 * words <= bytes && !self.pattern.windows(2).any(|pair| matches!(pair, [b'%', b'0'..=b'9'])) {
+            self.tried = vec![0; words];
+        }
+    }
+
+    /// Records an attempt. Returns whether it was made before. Then it has failed, because a match never returns to an item
+    /// without backtracking.
+    fn is_repeated(&mut self, at: usize, item: usize) -> bool {
+        let bit = item * (self.text.len() + 1) + at;
+        let Some(word) = self.tried.get_mut(bit / 64) else { return false };
+        std::mem::replace(word, *word | 1 << (bit % 64)) & 1 << (bit % 64) != 0
     }
 
     /// Matches at one position of the text. Returns the end of the match.
@@ -147,7 +181,7 @@ impl<'a> Matcher<'a> {
 
     /// Remembers how to continue after a failure.
     fn remember(&mut self, choice: Choice) -> Result<(), Fault> {
-        if self.choices.len() >= MAX_CHOICES {
+        if self.choices.len() >= self.max_choices {
             return Err(Fault::Malformed("pattern too complex"));
         }
         self.choices.push(choice);
@@ -170,7 +204,7 @@ impl<'a> Matcher<'a> {
                 Choice::Longer { at, item, end } => {
                     let (tried, item, end) = (*at, *item, *end);
                     *at += 1;
-                    if self.is_match(tried, item, end)? {
+                    if self.is_match(tried, item, end)? && !self.is_repeated(tried + 1, item) {
                         return Ok(Some((tried + 1, end + 1)));
                     }
                 }
@@ -262,15 +296,23 @@ impl<'a> Matcher<'a> {
             Some(Capture { length: Length::Position, .. }) => return Ok(None),
             Some(Capture { start, length: Length::Closed(length) }) => (start, length),
         };
-        self.spend(length / 16)?;
-        let is_same = self.text[at..].starts_with(&self.text[start..start + length]);
-        Ok(is_same.then_some((at + length, rest)))
+        let text = self.text;
+        let captured = &text[start..start + length];
+        if !self.is_exact {
+            self.spend(length / 16)?;
+            return Ok(text[at..].starts_with(captured).then_some((at + length, rest)));
+        }
+        let Some(next) = text.get(at..at + length) else { return Ok(None) };
+        let same = captured.chunks(64).zip(next.chunks(64)).take_while(|(captured, next)| captured == next).count();
+        self.spend(same)?;
+        Ok((64 * same >= length).then_some((at + length, rest)))
     }
 
     /// A single character, perhaps repeated.
     fn repetition(&mut self, at: usize, item: usize) -> Result<Next, Fault> {
         let end = self.item_end(item)?;
         let (least, most) = match self.peek(end) {
+            b'?' | b'*' | b'+' | b'-' if self.is_repeated(at, item) => return Ok(None),
             b'?' => (0, 1),
             b'*' => (0, usize::MAX),
             b'+' => (1, usize::MAX),
@@ -283,6 +325,9 @@ impl<'a> Matcher<'a> {
         let mut count = 0;
         while count < most && self.is_match(at + count, item, end)? {
             count += 1;
+            if most > 1 && self.is_repeated(at + count, item) {
+                break;
+            }
         }
         if count > least {
             self.remember(Choice::Shorter { least: at + least, at: at + count, rest: end + 1 })?;
@@ -301,12 +346,15 @@ impl<'a> Matcher<'a> {
                 // A bracket right at the start belongs to the set.
                 loop {
                     match self.pattern.get(end) {
-                        None => return Err(Fault::Malformed("malformed pattern (missing ']')")),
+                        None => {
+                            self.spend(if self.is_exact { (end - item) / 2 } else { 0 })?;
+                            return Err(Fault::Malformed("malformed pattern (missing ']')"));
+                        }
                         Some(b'%') if end + 1 < self.pattern.len() => end += 2,
                         Some(_) => end += 1,
                     }
                     if self.peek(end) == b']' {
-                        self.spend((end - item) / 16)?;
+                        self.spend((end - item) / if self.is_exact { 2 } else { 16 })?;
                         return Ok(end + 1);
                     }
                 }
@@ -339,6 +387,7 @@ impl<'a> Matcher<'a> {
             let (is_member, rest) = match *members {
                 [] => return Ok(is_inverted),
                 [b'%', class, ref rest @ ..] => (is_in_class(byte, class), rest),
+                [b'%'] if self.is_exact => (byte == b']', &[][..]),
                 [low, b'-', high, ref rest @ ..] => ((low..=high).contains(&byte), rest),
                 [member, ref rest @ ..] => (byte == member, rest),
             };
@@ -376,16 +425,33 @@ mod tests {
     fn a_match_ends_when_its_steps_are_used_up() {
         let text = [b'a'; 1000];
         for pattern in ["a*a*a*a*a*b", "a-a-a-a-a-b", "(a?)(a?)(a*)%1%2%3b", "%f[b]", "%b()"] {
-            let mut matcher = Matcher::new(&text, pattern.as_bytes());
+            let mut matcher = Matcher::new(&text, pattern.as_bytes(), true);
             matcher.steps = 900;
             assert_eq!(matcher.find(0), Err(Fault::Exhausted), "{pattern}");
         }
     }
 
     #[test]
+    fn skipping_repeated_attempts_changes_no_result() {
+        let items = ["a*", "a+", "a-", "a?", ".-", ".+", "(b*)", "b", "$", "%f[b]"];
+        for number in 0..10_000 {
+            let pattern: String = [1, 10, 100, 1000].iter().map(|digit| items[number / digit % 10]).collect();
+            for text in ["aaab", "abaabbac", "caacaab"] {
+                let [plain, skipping] = [0, 1000].map(|bytes| {
+                    let mut matcher = Matcher::new(text.as_bytes(), pattern.as_bytes(), true);
+                    matcher.steps = u64::MAX;
+                    matcher.skip_repeated_attempts(bytes);
+                    matcher.find(0).unwrap().map(|whole| (matcher.capture(0, &whole), whole))
+                });
+                assert_eq!(plain, skipping, "{pattern} in {text}");
+            }
+        }
+    }
+
+    #[test]
     fn long_patterns_need_no_stack() {
         let pattern = "a?".repeat(1_000_000);
-        let mut matcher = Matcher::new(b"aaa", pattern.as_bytes());
+        let mut matcher = Matcher::new(b"aaa", pattern.as_bytes(), true);
         matcher.steps = u64::MAX;
         assert_eq!(matcher.find(0), Ok(Some(0..3)));
     }

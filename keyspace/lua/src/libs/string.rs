@@ -113,8 +113,13 @@ fn search(frame: &mut Frame, gives_position: bool) -> Result<usize, Error> {
     let from = position(frame.optional_integer(3, 1)?, text.len()).clamp(1, text.len() + 1) - 1;
     frame.charge(2 * pattern.len())?;
     if gives_position && (frame.truth(4) || is_plain(pattern)) {
-        frame.charge((text.len() - from) / 8)?;
-        let Some(found) = memchr::memmem::find(&text[from..], pattern) else {
+        if !frame.is_measured() {
+            frame.charge((text.len() - from) / 8)?;
+        }
+        let found = memchr::memmem::find(&text[from..], pattern);
+        // The search for several bytes slows down in a text that almost matches everywhere.
+        frame.measure(20 + found.unwrap_or(text.len() - from) / if pattern.len() > 1 { 2 } else { 16 })?;
+        let Some(found) = found else {
             frame.push_nil()?;
             return Ok(1);
         };
@@ -123,7 +128,7 @@ fn search(frame: &mut Frame, gives_position: bool) -> Result<usize, Error> {
         return Ok(2);
     }
     let (is_anchored, pattern) = anchor(pattern);
-    let mut matcher = Matcher::new(text, pattern);
+    let mut matcher = Matcher::new(text, pattern, frame.is_measured());
     let found = limited(frame, &mut matcher, |matcher| match is_anchored {
         true => Ok(matcher.match_at(from)?.map(|end| from..end)),
         false => matcher.find(from),
@@ -147,7 +152,7 @@ fn anchor(pattern: &[u8]) -> (bool, &[u8]) {
 }
 
 /// Returns an iterator with the text, the pattern and the position to continue from as its upvalues.
-fn gmatch(frame: &mut Frame) -> Result<usize, Error> {
+pub fn gmatch(frame: &mut Frame) -> Result<usize, Error> {
     frame.string(1)?;
     frame.string(2)?;
     frame.push_value(1)?;
@@ -165,7 +170,7 @@ fn gmatch_next(frame: &mut Frame) -> Result<usize, Error> {
     frame.push_upvalue(3)?;
     let from = frame.to_number(-1).unwrap_or(0.0) as usize;
     // A `^` is an ordinary character here.
-    let mut matcher = Matcher::new(text, pattern);
+    let mut matcher = Matcher::new(text, pattern, frame.is_measured());
     let Some(whole) = limited(frame, &mut matcher, |matcher| matcher.find(from))? else { return Ok(0) };
     // After an empty match, go on at the next byte.
     frame.push_number(whole.end.max(whole.start + 1) as f64)?;
@@ -183,7 +188,8 @@ fn gsub(frame: &mut Frame) -> Result<usize, Error> {
         Kind::Function | Kind::Table => None,
         _ => return Err(Error::Argument(3, "string/function/table expected".into())),
     };
-    let mut matcher = Matcher::new(text, pattern);
+    let mut matcher = Matcher::new(text, pattern, frame.is_measured());
+    frame.measure(pattern.len() / 16)?;
     let mut out = frame.buffer();
     let (mut at, mut count) = (0, 0);
     while count < limit {
@@ -292,7 +298,7 @@ fn format(frame: &mut Frame) -> Result<usize, Error> {
             return Err(Error::Argument(argument, "no value".into()));
         }
         let (layout, length) = layout(rest)?;
-        frame.charge(50 * (1 + layout.precision.unwrap_or(0)))?;
+        frame.charge(if frame.is_measured() { 100 } else { 50 * (1 + layout.precision.unwrap_or(0)) })?;
         let conversion = rest.get(length).copied().unwrap_or(0);
         rest = rest.get(length + 1..).unwrap_or_default();
         item(frame, argument, conversion, &layout, &mut out)?;
@@ -345,9 +351,14 @@ fn item(frame: &mut Frame, index: i32, conversion: u8, layout: &Layout, out: &mu
         }
         b'd' | b'i' => layout.signed(out, numbers::to_i64(frame.number(index)?)),
         b'o' | b'u' | b'x' | b'X' => layout.unsigned(out, conversion, numbers::to_u64(frame.number(index)?)),
-        b'e' | b'E' | b'f' | b'g' | b'G' => layout.float(out, conversion, frame.number(index)?),
+        b'e' | b'E' | b'f' | b'g' | b'G' => {
+            let number = frame.number(index)?;
+            frame.measure(numbers::writing_time(number, conversion, layout.precision.unwrap_or(6)))?;
+            layout.float(out, conversion, number);
+        }
         b'q' => {
             let text = frame.string(index)?;
+            frame.measure(2 * text.len())?;
             out.append(frame, b"\"")?;
             for part in text.split_inclusive(|byte| b"\"\\\n\r\0".contains(byte)) {
                 let (plain, escaped) = match part {
@@ -369,8 +380,7 @@ fn item(frame: &mut Frame, index: i32, conversion: u8, layout: &Layout, out: &mu
             if layout.precision.is_none() && text.len() >= 100 {
                 return out.append(frame, text);
             }
-            let text = c_str(text);
-            layout.pad(out, "", &text[..layout.precision.unwrap_or(text.len()).min(text.len())], false);
+            layout.pad(out, "", c_str(&text[..layout.precision.unwrap_or(text.len()).min(text.len())]), false);
         }
         _ => {
             let mut message = b"invalid option '%".to_vec();

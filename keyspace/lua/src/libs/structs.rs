@@ -192,7 +192,9 @@ fn unpack(frame: &mut Frame) -> Result<usize, Error> {
                 count += 1;
             }
             b's' => {
-                let length = memchr::memchr(0, rest).ok_or("unfinished string in data")?;
+                let length = memchr::memchr(0, rest);
+                frame.measure(length.unwrap_or(rest.len()) / 16)?;
+                let length = length.ok_or("unfinished string in data")?;
                 frame.push_string(&rest[..length])?;
                 count += 1;
                 size = length + 1;
