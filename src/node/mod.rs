@@ -99,6 +99,9 @@ pub fn run(
 ) -> anyhow::Result<()> {
     process::allow_clients(&settings);
     process::warn_if_readable(&settings.dir());
+    // Otherwise the first script would stop this member.
+    quorate_keyspace::check_script_memory()
+        .map_err(|failure| anyhow::anyhow!("this member cannot run scripts: {}", failure.0))?;
     let threads = Threads::start(settings.io_threads()).context("cannot start the threads")?;
     let consensus = threads.consensus();
     let result = threads.sessions().block_on(async move {

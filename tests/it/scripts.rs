@@ -1,5 +1,7 @@
 //! Scripts and functions of a group of processes.
 
+use std::path::Path;
+
 use crate::{BINARY, three_members};
 use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
 
@@ -97,4 +99,78 @@ fn a_follower_counts_the_calls_of_its_clients_writing_scripts() {
     wait_until("all calls are counted", || {
         conn.cmd("INFO commandstats").unwrap().as_text()?.contains("cmdstat_incr:calls=20,").then_some(())
     });
+}
+
+#[test]
+fn the_group_survives_hostile_scripts_and_their_replay() {
+    let mut cluster = three_members();
+    let mut conn = cluster.members[cluster.follower()].conn();
+    assert_eq!(conn.cmd("CONFIG SET script-work-limit 100").unwrap(), Value::ok());
+    for (source, error) in [
+        ("return unpack({1,2,3}, 0, 2147483647)", "too many results to unpack"),
+        ("for m in string.gfind(string.rep('a',60), string.rep('a*',20)..'b') do end", "exceeds the work limit"),
+        ("for m in string.gfind(string.rep('a',2e5), string.rep('a?',2e5)) do end", "pattern too complex"),
+        (
+            "local n = 0 load(function() n = n + 1 collectgarbage() return n == 2 and 'error(\"x\")' or nil end)()",
+            "(load):1: x",
+        ),
+    ] {
+        let reply = conn.call(&["EVAL", &format!("redis.call('incr', 'k') {source}"), "0"]).unwrap();
+        assert!(reply.error().is_some_and(|text| text.contains(error)), "{source}: {reply:?}");
+    }
+    cluster.wait_caught_up();
+    cluster.members.iter_mut().for_each(|member| member.kill());
+    cluster.members.iter_mut().for_each(|member| member.start());
+    cluster.wait_settled();
+    // A script that raises an error keeps its writes, and one that exceeds a limit does not.
+    for (member, count) in cluster.members.iter().zip(4..) {
+        assert_eq!(member.conn().cmd("EVAL \"return redis.call('incr', 'k')\" 0").unwrap(), Value::Int(count));
+    }
+}
+
+#[test]
+fn a_script_can_split_a_long_text() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let source = "local s, p, n = ARGV[1], 1, 0
+                  while true do
+                      local q = string.find(s, ',', p, true) if not q then return redis.call('incrby', 'k', n) end
+                      p, n = q + 1, n + 1
+                  end";
+    let reply = cluster.members[0].conn().call(&["EVAL", source, "0", &"abc,".repeat(160_000)]).unwrap();
+    assert_eq!(reply, Value::Int(160_000));
+}
+
+#[test]
+fn scripts_run_under_limits_of_address_space_and_data() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--io-threads 4"));
+    let (space, data) = ("--as=4294967296", "--data=2147483648");
+    for (at, limits) in [&[space][..], &[data], &[space, data]].into_iter().enumerate() {
+        if at > 0 {
+            cluster.add_member();
+        }
+        cluster.members[at].start_through(Path::new("prlimit"), limits);
+        cluster.members[at].start();
+        cluster.members[at].wait_ready();
+    }
+    cluster.wait_settled();
+    for (at, count) in cluster.running().repeat(4).into_iter().zip(1..) {
+        let mut conn = cluster.members[at].conn();
+        conn.cmd("READONLY").unwrap();
+        assert_eq!(conn.cmd("EVAL \"return 1\" 0").unwrap(), Value::Int(1));
+        let large = "local s = string.rep('x', 1e7) return redis.call('incr', 'k')";
+        assert_eq!(cluster.members[at].conn().call(&["EVAL", large, "0"]).unwrap(), Value::Int(count));
+    }
+    cluster.wait_caught_up();
+    assert_eq!(cluster.running().len(), 3);
+}
+
+#[test]
+fn a_member_without_memory_for_scripts_does_not_start() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
+    let member = &mut cluster.members[0];
+    member.start_through(Path::new("prlimit"), &["--data=250000000"]);
+    member.start();
+    assert!(!member.wait_end().success());
+    let output = member.output();
+    assert!(output.contains("cannot run scripts: cannot map 256 MiB") && output.contains("ulimit -d"), "{output}");
 }
