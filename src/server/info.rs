@@ -132,7 +132,8 @@ fn server(facts: &Facts<'_>, out: &mut String) {
 
 fn clients(facts: &Facts<'_>, out: &mut String) {
     let totals = facts.cx.clients();
-    let own = facts.group.members.iter().find(|member| member.id == facts.group.id);
+    // The call of a client that has disconnected stays in the keyspace until the log has cancelled it.
+    let own = facts.group.members.iter().find(|member| member.id == facts.group.id).filter(|_| totals.blocked > 0);
     let (blocking_keys, on_removal) =
         own.map_or((0, 0), |own| facts.cx.keyspace().blocking_keys(own.member.incarnation.as_u128()));
     fields!(out,
