@@ -109,6 +109,10 @@ pub enum Take {
     /// Notices up to the first invalidation. While a keyspace command runs, its reply may contain a value that is older
     /// than the invalidation. The client would keep that value in its cache.
     BeforeInvalidation,
+    /// No notices.
+    Nothing,
+    /// Copies of the invalidations, each once. They also stay in the mailbox, so that they follow the reply.
+    Copies,
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +124,8 @@ struct Queue {
     taken: usize,
     /// Bytes of the waiting invalidations.
     invalidations: usize,
+    /// The number of notices at the front that [`Take::Copies`] has passed.
+    copied: usize,
     /// When `bytes` rose above the soft limit.
     over_since: Option<Instant>,
     limit: BufferLimit,
@@ -133,6 +139,7 @@ impl Queue {
             *keys = None;
             self.notices.retain(|notice| !notice.is_invalidation());
             self.bytes -= std::mem::take(&mut self.invalidations);
+            self.copied = 0;
         }
         let bytes = notice.bytes();
         self.bytes += bytes;
@@ -142,10 +149,18 @@ impl Queue {
 
     /// Removes the next notice, which is sent now.
     fn pop(&mut self, take: Take) -> Option<Notice> {
-        if take == Take::BeforeInvalidation && self.notices.front()?.is_invalidation() {
-            return None;
+        match take {
+            Take::Nothing => return None,
+            Take::BeforeInvalidation if self.notices.front()?.is_invalidation() => return None,
+            Take::Copies => {
+                let next = self.notices.range(self.copied..).position(Notice::is_invalidation)?;
+                self.copied += next + 1;
+                return Some(self.notices[self.copied - 1].clone());
+            }
+            Take::All | Take::BeforeInvalidation => {}
         }
         let notice = self.notices.pop_front()?;
+        self.copied = self.copied.saturating_sub(1);
         let bytes = notice.bytes();
         self.taken += bytes;
         self.invalidations -= if notice.is_invalidation() { bytes } else { 0 };
@@ -202,6 +217,7 @@ impl Mailbox {
         queue
             .notices
             .retain(|notice| !matches!(notice, Notice::Message(_) | Notice::Invalidate { as_message: true, .. }));
+        queue.copied = 0;
         queue.bytes = queue.taken + queue.notices.iter().map(Notice::bytes).sum::<usize>();
         queue.invalidations = queue.notices.iter().filter(|notice| notice.is_invalidation()).map(Notice::bytes).sum();
     }

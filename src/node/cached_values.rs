@@ -22,9 +22,10 @@ const PROOFS: u32 = 10;
 /// How often to check whether this member has applied a write.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The longest time from the acknowledgement of a change until this member has sent its invalidation.
+/// The longest time from the acknowledgement of a change until its invalidation is in the mailbox. It can wait there for one
+/// more election timeout, while a command of the client is pending.
 fn staleness_limit(settings: &Settings) -> Duration {
-    settings.election_timeout().0 * ELECTION_TIMEOUTS
+    settings.election_timeout().0 * (ELECTION_TIMEOUTS - 1)
 }
 
 /// Runs for the rest of the process.

@@ -430,7 +430,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let group = self.shared.router().of_call(&run.first());
             let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
             // Messages that a script publishes come after its reply.
-            let notices = self.may_notify(Take::BeforeInvalidation).filter(|_| !publishes);
+            let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
             let replies = self.socket.meanwhile(notices, group.write(unit)).await;
             self.state.written = group.acknowledged();
             if run.iter().any(|permit| scripts::manages_scripts(&permit)) {

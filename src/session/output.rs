@@ -49,10 +49,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.socket.send_notices(self.state.proto, take).await.map(drop)
     }
 
-    /// Returns how notices may be sent while a command runs: only if all earlier replies are sent, which is not the
-    /// case within the reply to EXEC.
+    /// Returns how notices may be sent while a command runs: none leaves the mailbox unless all earlier replies are
+    /// sent, which is not the case within the reply to EXEC.
     pub(super) fn may_notify(&self, take: Take) -> Option<(Proto, Take)> {
-        (self.client.mailbox.in_use() && self.out.bytes().is_empty()).then_some((self.state.proto, take))
+        let take = if self.out.bytes().is_empty() { take } else { Take::Nothing };
+        self.client.mailbox.in_use().then_some((self.state.proto, take))
     }
 
     /// Sends complete replies. Does not copy long ones, because this would double their memory. A socket error closes

@@ -15,6 +15,7 @@ use super::Session;
 use crate::config::ReadMode;
 use crate::dispatch::{Admitted, Call, Class, Permit, slices};
 use crate::executor::Unit;
+use crate::hub::Take;
 
 /// The scripts that are known to write. A new script can evict another, which then runs as a read again the next time.
 pub struct WritingScripts([AtomicU64; 1024]);
@@ -92,7 +93,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let source = group.engine().with(|view| view.uncached_script(call.keyspace(), &args));
         if let Some(source) = source {
             // If it fails, EVALSHA returns NOSCRIPT, and clients then send EVAL again.
-            let _ = self.socket.meanwhile(None, group.write(Unit::of_member(encode_script_unit(source)))).await;
+            let (notices, unit) = (self.may_notify(Take::Nothing), Unit::of_member(encode_script_unit(source)));
+            let _ = self.socket.meanwhile(notices, group.write(unit)).await;
             self.state.written = group.acknowledged();
             self.state.see_writes(group).await;
         }

@@ -122,18 +122,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
     }
 
     /// Waits for the result of a command. Meanwhile sends notices if that is allowed.
+    ///
+    /// Invalidations that have to follow the reply are also sent ahead of it after `election-timeout-ms`. Otherwise a slow
+    /// command would let the client use outdated values for longer than `node::cached_values` promises.
     pub(super) async fn meanwhile<T>(&mut self, notices: Option<(Proto, Take)>, work: impl Future<Output = T>) -> T {
         let Some((proto, take)) = notices else { return work.await };
         let mailbox = self.client.mailbox.clone();
         let mut work = pin!(work);
-        let mut seen = self.seen;
+        let (mut seen, mut copy_at) = (self.seen, None);
         loop {
-            tokio::select! {
+            let take = tokio::select! {
                 biased;
                 done = &mut work => return done,
-                () = mailbox.beyond(seen) => {}
-            }
+                () = tokio::time::sleep_until(copy_at.unwrap_or_else(Instant::now)), if copy_at.is_some() => Take::Copies,
+                () = mailbox.beyond(seen) => take,
+            };
             let arrivals = mailbox.arrivals();
+            let delay = self.shared.settings.election_timeout().0;
             let mut sending = pin!(self.send_notices(proto, take));
             let sent = tokio::select! {
                 biased;
@@ -146,7 +151,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
             };
             match sent {
                 Ok(true) => {}
-                Ok(false) => seen = arrivals,
+                Ok(false) if take == Take::Copies => copy_at = None,
+                Ok(false) => {
+                    seen = arrivals;
+                    copy_at.get_or_insert_with(|| Instant::now() + delay);
+                }
                 Err(_) => return work.await,
             }
         }

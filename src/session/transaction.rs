@@ -89,7 +89,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let revisions = if self.shared.is_loaded() && !fresh.is_empty() {
                 // All watched keys belong to the group that runs the transaction.
                 let group = self.shared.router().of_key(&keys[0]);
-                let revisions = group.revisions(&fresh).await;
+                let notices = self.may_notify(Take::All);
+                let revisions = self.socket.meanwhile(notices, group.revisions(&fresh)).await;
                 revisions.map_err(|error| CmdError::new(error.to_string()))?
             } else {
                 vec![UNKNOWN_REVISION; fresh.len()]
@@ -136,7 +137,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             .collect();
         // Messages that the transaction publishes come after its reply.
         let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
-        let notices = self.may_notify(Take::BeforeInvalidation).filter(|_| !publishes);
+        let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
         let plan = Plan { steps: &steps, watches: &watches, notices };
         let calls_op =
             |op| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.session_op() == Some(op));
@@ -205,24 +206,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if mode == ReadMode::Local {
             self.state.see_writes(group).await;
         }
-        let answered = group
-            .read(
-                mode,
-                out,
-                |keyspace, moment, budget, out| {
-                    if !plan.keyspace().all(|(_, permit)| budget.allows(permit.request.len())) {
-                        return 0;
-                    }
-                    let lines: Vec<_> =
-                        plan.keyspace().map(|(db, permit)| (db, permit, slices(permit.request))).collect();
-                    let commands = lines
-                        .iter()
-                        .map(|(db, permit, args)| (*db, permit.keyspace(), Args::new(args, permit.first_arg)));
-                    u32::from(keyspace.read_transaction(moment, plan.watches, commands, budget, out))
-                },
-                unit,
-            )
-            .await;
+        let reading = group.read(
+            mode,
+            out,
+            |keyspace, moment, budget, out| {
+                if !plan.keyspace().all(|(_, permit)| budget.allows(permit.request.len())) {
+                    return 0;
+                }
+                let lines: Vec<_> = plan.keyspace().map(|(db, permit)| (db, permit, slices(permit.request))).collect();
+                let commands =
+                    lines.iter().map(|(db, permit, args)| (*db, permit.keyspace(), Args::new(args, permit.first_arg)));
+                u32::from(keyspace.read_transaction(moment, plan.watches, commands, budget, out))
+            },
+            unit,
+        );
+        let answered = self.socket.meanwhile(plan.notices, reading).await;
         self.end_read(cached, answered.as_ref().ok().map(|answered| answered.revision));
         answered.map(|answered| answered.replies)
     }
