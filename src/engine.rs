@@ -150,6 +150,16 @@ impl Engine {
         Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.call_owners())
     }
 
+    /// See [`Keyspace::closed_call_owners`]. Empty while a long entry is applied.
+    pub fn closed_call_owners(&self) -> Vec<u128> {
+        self.keyspace.try_read_for(LOCK_TIMEOUT).map_or_else(Vec::new, |keyspace| keyspace.closed_call_owners())
+    }
+
+    /// A view that, unlike [`Engine::current`], never contains a part of an entry. `None` while a long entry is applied.
+    pub fn between_entries(&self) -> Option<keyspace_view::View> {
+        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.view())
+    }
+
     /// The group's feature level.
     pub fn level(&self) -> Level {
         self.level.load(Ordering::Relaxed)
@@ -374,7 +384,7 @@ impl Engine {
             }
         }
         if let Some(hub) = self.hub.get() {
-            self.calls.apply(&applied.effects);
+            self.calls.apply(&applied.effects, revision);
             self.metrics.messages_lost.add(hub.publish(&applied.effects, wanted, revision) as u64);
         }
         self.applied.store(revision, Ordering::Release);
@@ -451,12 +461,13 @@ impl StateMachine for Engine {
         let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
         let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
         self.clock.observe(keyspace.now_ms());
-        self.level.store(keyspace.level(), Ordering::Relaxed);
         self.metrics.note_data(keyspace.footprint());
         // Freeing millions of keys takes a while.
         let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
         freeing::free(old);
-        self.calls.replaced(&view.0);
+        // The former level shows whether the skipped entries have kept their outcomes.
+        self.calls.replaced(&view.0, self.level());
+        self.level.store(view.0.level(), Ordering::Relaxed);
         if let Some(hub) = self.hub.get() {
             hub.everything_changed();
             hub.skip(view.0.revision());

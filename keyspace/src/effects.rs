@@ -229,6 +229,9 @@ pub enum Outcome {
         /// The call, for [`encode_waiting_call_unit`](crate::encode_waiting_call_unit).
         call: Bytes,
     },
+    /// The call has popped elements after waiting. The group holds them until the member acknowledges this
+    /// ([`encode_acknowledge_unit`](crate::entry::encode_acknowledge_unit)), and then reports [`Outcome::Done`].
+    Held,
     /// The call has run, immediately or after waiting.
     Done {
         /// The complete reply.

@@ -69,6 +69,7 @@ const CLOSE: u8 = 11;
 const ORIGIN: u8 = 12;
 const SUSPEND: u8 = 13;
 const SCRIPT: u8 = 14;
+const ACKNOWLEDGE: u8 = 15;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
 
@@ -226,6 +227,14 @@ pub fn encode_suspend_unit(owner: u128, epoch: u64, suspended: bool) -> Bytes {
     out.freeze()
 }
 
+/// A unit that acknowledges the outcomes of a member's blocking calls up to a revision, at feature level
+/// [`level::KEPT_OUTCOMES`](crate::level::KEPT_OUTCOMES) or higher.
+pub fn encode_acknowledge_unit(owner: u128, revision: u64) -> Bytes {
+    let mut out = begin(ACKNOWLEDGE, owner);
+    wire::put_u64(&mut out, revision);
+    out.freeze()
+}
+
 /// A unit that adds a script to the cache, as EVAL does, but does not run it.
 pub fn encode_script_unit(source: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(source.len() + 8);
@@ -252,7 +261,7 @@ pub enum CallReply {
         /// 0: without a limit.
         timeout_ms: u64,
     },
-    /// Nothing was done, because the member has another epoch now.
+    /// Nothing was done, because the member has another epoch now, or must first acknowledge the outcomes of other calls.
     Stale,
 }
 
@@ -266,7 +275,7 @@ impl CallReply {
         match outcome {
             Outcome::Done { reply, .. } => Self::Done(reply.clone()),
             Outcome::Waiting { timeout_ms, .. } => Self::Waiting { timeout_ms: *timeout_ms },
-            Outcome::Cancelled => Self::Stale,
+            Outcome::Held | Outcome::Cancelled => Self::Stale,
         }
     }
 
@@ -476,6 +485,11 @@ impl<'a> Entry<'a> {
                 reader.end()?;
                 Unit::Suspend { owner, epoch, suspended }
             }
+            ACKNOWLEDGE => {
+                let (owner, revision) = (reader.u128_le()?, reader.u64()?);
+                reader.end()?;
+                Unit::Acknowledge { owner, revision }
+            }
             SCRIPT => {
                 let source = reader.bytes()?;
                 reader.end()?;
@@ -519,6 +533,10 @@ pub(crate) enum Unit<'a> {
         owner: u128,
         epoch: u64,
         suspended: bool,
+    },
+    Acknowledge {
+        owner: u128,
+        revision: u64,
     },
     Script(&'a [u8]),
 }

@@ -50,6 +50,8 @@ pub enum UnitFacts {
     CloseEpoch(u128, u64),
     /// Suspends the blocking calls of a member, or resumes them.
     Suspend(u128, bool),
+    /// Acknowledges the outcomes of a member's blocking calls up to a revision.
+    Acknowledge(u128, u64),
     /// Adds a script to the cache.
     Script(Vec<u8>),
 }
@@ -92,6 +94,7 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Cancel { owner, numbers } => Ok(UnitFacts::Cancel(owner, numbers)),
         Unit::Close { owner, epoch } => Ok(UnitFacts::CloseEpoch(owner, epoch)),
         Unit::Suspend { owner, suspended, .. } => Ok(UnitFacts::Suspend(owner, suspended)),
+        Unit::Acknowledge { owner, revision } => Ok(UnitFacts::Acknowledge(owner, revision)),
         Unit::Script(source) => Ok(UnitFacts::Script(source.to_vec())),
         Unit::Expire(mut list) => {
             let mut keys = Vec::new();

@@ -212,6 +212,12 @@ impl Keyspace {
         self.state.waiters.owners().collect()
     }
 
+    /// The members without an epoch for which the group keeps outcomes of blocking calls.
+    pub fn closed_call_owners(&self) -> Vec<u128> {
+        let waiters = &self.state.waiters;
+        waiters.outcomes.owners().filter(|owner| waiters.epoch(*owner).is_none()).collect()
+    }
+
     /// The highest feature level that this member supports.
     pub fn known_level(&self) -> Level {
         self.known_level
@@ -294,12 +300,10 @@ impl KeyspaceState {
             Unit::Commands(commands) => return self.run_unit(commands, sender, args, out),
             Unit::Call(id, commands) => return self.run_call(id, commands, args, out),
             Unit::Expire(keys) => return self.run_expire(keys, out),
-            Unit::Open { owner, epoch, keep } => {
-                self.open_epoch(owner, epoch, keep);
-                self.serve_ready()?;
-            }
-            Unit::Cancel { owner, numbers } => self.cancel_calls(owner, &numbers),
-            Unit::Close { owner, epoch } => self.close_epoch(owner, epoch),
+            Unit::Open { owner, epoch, keep } => self.run_open(owner, epoch, keep)?,
+            Unit::Cancel { owner, numbers } => self.cancel_calls(owner, &numbers)?,
+            Unit::Close { owner, epoch } => self.run_close(owner, epoch)?,
+            Unit::Acknowledge { owner, revision } => self.acknowledge(owner, revision)?,
             Unit::Suspend { owner, epoch, suspended } => {
                 self.suspend_calls(owner, epoch, suspended);
                 self.serve_ready()?;

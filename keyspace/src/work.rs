@@ -139,6 +139,13 @@ impl KeyspaceState {
             if let Unit::Script(_) = unit {
                 work.steps = work.steps.saturating_add(LOAD_STEPS);
             }
+            if let Unit::Acknowledge { owner, .. }
+            | Unit::Cancel { owner, .. }
+            | Unit::Close { owner, .. }
+            | Unit::Open { owner, .. } = unit
+            {
+                work.steps = work.steps.saturating_add(self.waiters.outcomes.steps(owner));
+            }
             let (Unit::Commands(mut commands) | Unit::Call(_, mut commands)) = unit else { continue };
             if !work.add_arguments(commands.watches()) {
                 return Ok(work);

@@ -3,6 +3,8 @@
 use crate::common::{Member, fingerprint, restore, shown, words};
 use bytes::Bytes;
 use proptest::prelude::*;
+use quorate_keyspace::entry::encode_acknowledge_unit;
+use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{
     ApplyOptions, CallId, CallReply, Effect, Keyspace, LEVEL, Outcome, Proto, UnitKind, encode_call_unit,
     encode_cancel_unit, encode_close_unit, encode_expire_unit, encode_level_unit, encode_open_unit,
@@ -23,10 +25,18 @@ struct Group {
     last: (Bytes, Bytes),
     /// The last call that began to wait.
     waiting: Bytes,
+    /// [`OWNER`] acknowledges held outcomes at once.
+    acknowledges: bool,
 }
 
 impl Default for Group {
     fn default() -> Self {
+        Self::at(LEVEL)
+    }
+}
+
+impl Group {
+    fn at(level: u8) -> Self {
         let mut group = Self {
             member: Member::default(),
             epoch: 1,
@@ -34,21 +44,44 @@ impl Default for Group {
             served: Vec::new(),
             last: (Bytes::new(), Bytes::new()),
             waiting: Bytes::new(),
+            acknowledges: true,
         };
-        group.apply(encode_level_unit(LEVEL));
+        group.apply(encode_level_unit(level));
         group.apply(encode_open_unit(OWNER, 1, false));
         group.apply(encode_open_unit(OTHER, 1, false));
         group
     }
-}
 
-impl Group {
+    /// A group whose member [`OWNER`] is cut off.
+    fn without_acknowledgements() -> Self {
+        Self { acknowledges: false, ..Self::default() }
+    }
+
+    fn acknowledge(&mut self) {
+        self.apply(encode_acknowledge_unit(OWNER, self.member.keyspace.revision()));
+    }
+
+    /// What a snapshot, or a report from another member, shows about the calls of [`OWNER`].
+    fn kept(&mut self) -> Vec<(u64, String)> {
+        self.member.keyspace = Keyspace::from_view(&restore(&self.member.keyspace.view()));
+        let report = CallReport::of(&self.member.keyspace, OWNER, 0);
+        assert_eq!(CallReport::decode(&report.encode()).unwrap(), report);
+        let kept = report.calls.into_iter().filter_map(|(_, number, outcome)| match outcome {
+            Outcome::Held => Some((number, "held".to_owned())),
+            Outcome::Done { reply, .. } => Some((number, brief(&shown(&reply)))),
+            _ => None,
+        });
+        kept.collect()
+    }
+
     fn apply(&mut self, unit: Bytes) -> Bytes {
         let entry = self.member.entry(&[unit]);
         let options = ApplyOptions { replies: true, owner: Some(OWNER), ..ApplyOptions::default() };
         let applied = self.member.keyspace.apply_with(&entry, options).unwrap();
+        let mut is_held = false;
         for effect in applied.effects {
             match effect {
+                Effect::Call { outcome: Outcome::Held, .. } => is_held = true,
                 Effect::Call { number, outcome: Outcome::Done { reply, call } } => {
                     self.served.push((number, shown(&reply)));
                     self.last = (call, reply);
@@ -56,6 +89,9 @@ impl Group {
                 Effect::Call { outcome: Outcome::Waiting { call, .. }, .. } => self.waiting = call,
                 _ => {}
             }
+        }
+        if is_held && self.acknowledges {
+            self.acknowledge();
         }
         applied.replies[0].clone()
     }
@@ -453,6 +489,124 @@ fn a_consumer_stops_waiting_when_its_group_is_gone() {
     }
 }
 
+#[test]
+fn an_outcome_is_kept_until_its_member_acknowledges_it() {
+    for (call, write, reply, is_held) in [
+        ("BLPOP k 0", "RPUSH k 1", "k 1", true),
+        ("BRPOP k 0", "RPUSH k 1", "k 1", true),
+        ("BLMPOP 0 1 k LEFT COUNT 2", "RPUSH k 1 2", "k 1 2", true),
+        ("BZPOPMIN k 0", "ZADD k 1 a", "k a 1", true),
+        ("BZPOPMAX k 0", "ZADD k 1 a", "k a 1", true),
+        ("BZMPOP 0 1 k MIN", "ZADD k 1 a", "k a 1", true),
+        ("BLMOVE k to LEFT LEFT 0", "RPUSH k 1", "1", false),
+        ("BRPOPLPUSH k to 0", "RPUSH k 1", "1", false),
+        ("XREADGROUP GROUP g c BLOCK 0 NOACK STREAMS s >", "XADD s 1-1 f v", "s 1-1 f v", false),
+    ] {
+        for waits in [true, false] {
+            let mut group = Group::without_acknowledgements();
+            group.push("XGROUP CREATE s g $ MKSTREAM");
+            if waits {
+                group.block(call);
+                assert_eq!(group.push(write).is_empty(), is_held, "{call}");
+            } else {
+                group.push(write);
+                group.call_of(OWNER, call);
+            }
+            if waits && is_held {
+                assert_eq!(group.kept(), served(&[(1, "held")]), "{call}");
+                let before = group.member.keyspace.revision();
+                group.acknowledge();
+                assert_eq!(group.push("SET other 1"), served(&[(1, reply)]), "{call}");
+                // The member has not seen the final outcome yet.
+                group.apply(encode_acknowledge_unit(OWNER, before));
+            }
+            group.apply(encode_close_unit(OWNER, 1));
+            assert_eq!(group.member.keyspace.closed_call_owners(), [OWNER]);
+            group.apply(encode_open_unit(OWNER, 2, true));
+            assert_eq!(group.kept(), served(&[(1, reply)]), "{call}");
+            group.acknowledge();
+            assert_eq!(group.kept(), [], "{call}");
+        }
+    }
+}
+
+#[test]
+fn calls_that_change_nothing_keep_no_outcome() {
+    let mut group = Group::without_acknowledgements();
+    group.push("SET text x");
+    group.call_of(OWNER, "BLPOP text 0");
+    group.block("BLMOVE q text LEFT LEFT 0");
+    group.block("XREAD BLOCK 0 STREAMS s $");
+    assert_eq!(group.run(UnitKind::Batch, &["RPUSH q 1", "XADD s 1-1 f v"]).len(), 3);
+    assert_eq!(group.kept(), []);
+}
+
+#[test]
+fn at_level_3_no_outcome_is_kept() {
+    let mut group = Group { acknowledges: false, ..Group::at(3) };
+    let number = group.block("BLPOP q 0");
+    assert_eq!(group.push("RPUSH q 1 2"), served(&[(number, "q 1")]));
+    group.call_of(OWNER, "BLPOP q 0");
+    assert_eq!(group.kept(), []);
+    group.apply(encode_close_unit(OWNER, 1));
+    group.holds("q", "");
+}
+
+#[test]
+fn held_elements_go_back_when_their_member_is_silent_or_restarts() {
+    for (unit, stays) in [(encode_close_unit(OWNER, 1), true), (encode_open_unit(OWNER, 2, false), false)] {
+        let mut group = Group::without_acknowledgements();
+        let delivered = group.block("BLPOP q 0");
+        group.push("RPUSH q 0");
+        group.acknowledge();
+        for line in ["BLPOP q 0", "BRPOP q 0", "BLMPOP 0 1 q LEFT COUNT 2", "BZPOPMIN z 0"] {
+            group.block(line);
+        }
+        group.run(UnitKind::Batch, &["RPUSH q 1 2 3 4 5", "ZADD z 1.5 m"]);
+        group.holds("q", "4");
+        assert_eq!(group.kept().len(), 5);
+        group.apply(unit);
+        group.holds("q", "1 2 3 4 5");
+        assert_eq!(brief(&group.member.run("ZRANGE z 0 -1 WITHSCORES")), "m 1.5");
+        let kept = if stays { served(&[(delivered, "q 0")]) } else { Vec::new() };
+        assert_eq!(group.kept(), kept);
+    }
+    // Clients of other members get them.
+    let mut group = Group::without_acknowledgements();
+    group.block("BLPOP q 0");
+    group.call_of(OTHER, "BLMOVE q to LEFT LEFT 0");
+    group.push("RPUSH q 1");
+    group.apply(encode_close_unit(OWNER, 1));
+    group.holds("to", "1");
+}
+
+#[test]
+fn a_call_with_a_held_outcome_cannot_be_cancelled() {
+    let mut group = Group::without_acknowledgements();
+    let number = group.block("BLPOP q 0");
+    group.push("RPUSH q 1");
+    group.apply(encode_cancel_unit(OWNER, &[number]));
+    assert_eq!((group.push("SET other 1"), group.kept()), (served(&[(number, "q 1")]), served(&[(number, "q 1")])));
+}
+
+#[test]
+fn a_member_with_too_many_outcomes_gets_nothing_until_it_acknowledges_them() {
+    let mut group = Group::without_acknowledgements();
+    let large = [b"RPUSH".to_vec(), b"large".to_vec(), vec![b'x'; 64 << 20]];
+    let waiting = group.block("BLMOVE q to LEFT LEFT 0");
+    // Applied without replies, which the test would have to format.
+    let id = |owner, number| CallId { owner, epoch: 1, number };
+    let push = encode_call_unit(id(OTHER, 100), Proto::Resp2, 0, &large);
+    let pop = encode_call_unit(id(OWNER, 100), Proto::Resp2, 0, &words("BLPOP large 0"));
+    let entry = group.member.entry(&[push, pop]);
+    group.member.keyspace.apply(&entry, false).unwrap();
+    assert_eq!(group.push("RPUSH q 1 2"), []);
+    assert_eq!(group.call_of(OWNER, "BLPOP q 0"), CallReply::Stale);
+    group.holds("q", "1 2");
+    group.acknowledge();
+    assert_eq!(group.push("SET other 1"), served(&[(waiting, "1")]));
+}
+
 const LINES: &[&str] = &[
     "RPUSH a 1",
     "RPUSH b 1 2",
@@ -484,7 +638,7 @@ const CALLS: &[&str] = &[
 proptest! {
     /// Members that create replies, members without clients, and members restored at any time reach the same state.
     #[test]
-    fn all_members_agree(steps in proptest::collection::vec((0..4, any::<prop::sample::Index>()), 1..60), cut in 0..60usize) {
+    fn all_members_agree(steps in proptest::collection::vec((0..6, any::<prop::sample::Index>()), 1..60), cut in 0..60usize) {
         let (mut group, mut follower) = (Group::default(), Group::default().member.keyspace);
         for (at, (kind, index)) in steps.into_iter().enumerate() {
             group.next += 1;
@@ -493,6 +647,9 @@ proptest! {
                 0 => group.member.unit(UnitKind::Batch, &[], &[LINES[index.index(LINES.len())]]),
                 1 => encode_call_unit(id(OWNER), Proto::Resp2, 0, &words(CALLS[index.index(CALLS.len())])),
                 2 => encode_call_unit(id(OTHER), Proto::Resp3, 0, &words(CALLS[index.index(CALLS.len())])),
+                3 => encode_acknowledge_unit(OWNER, index.index(2 * group.member.keyspace.revision() as usize) as u64),
+                4 if index.index(4) == 0 => encode_close_unit(OTHER, 1),
+                4 => encode_open_unit(OTHER, 1, index.index(2) == 0),
                 _ => encode_cancel_unit(OWNER, &[index.index(group.next as usize) as u64]),
             };
             let entry = group.member.entry(&[unit]);

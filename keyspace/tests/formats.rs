@@ -22,6 +22,7 @@ const VIEW_V2_LIST: &str = include_str!("../../tests/formats/view-v2-list.hex");
 const VIEW_V2_SET: &str = include_str!("../../tests/formats/view-v2-set.hex");
 const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.hex");
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
+const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
 const VIEW_V5_SCRIPTS: &str = include_str!("../../tests/formats/view-v5-scripts.hex");
 const VIEW_V6_STREAM_MARKS: &str = include_str!("../../tests/formats/view-v6-stream-marks.hex");
@@ -274,6 +275,18 @@ fn waiting() -> Member {
         member.apply(unit);
     }
     member
+}
+
+#[test]
+fn outcomes_are_restored_and_written_unchanged() {
+    let mut member = waiting();
+    member.apply(encode_level_unit(4));
+    member.run("RPUSH second element");
+    member.apply(quorate_keyspace::entry::encode_acknowledge_unit(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10, u64::MAX));
+    member.run("ZADD scores 1.5 member");
+    let view = member.keyspace.view();
+    golden::check("outcomes", VIEW_V6_OUTCOMES, &view_files(&view));
+    golden::check("restored outcomes", VIEW_V6_OUTCOMES, &view_files(&crate::common::restore(&view)));
 }
 
 #[test]

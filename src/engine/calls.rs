@@ -4,22 +4,30 @@
 //! outcomes, and each member learns those of its own calls when it applies the log. So an election does not affect
 //! blocked clients. A session holds a [`Ticket`] for its call, and waits until the call is settled.
 //!
+//! A member that does not see the entries, because it installs a snapshot or cannot reach the leader, learns the same from
+//! a report of its calls (`reports.rs`).
+//!
 //! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements back.
 
+mod reports;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_keyspace::{CallId, Effect, Outcome, View};
+use quorate_keyspace::{CallId, Effect, Outcome};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{Notify, oneshot};
 
 pub use writes::{Fate, SentWrite};
+
+/// A member acknowledges outcomes at once when their replies have this size, because the group keeps only a limited amount.
+const URGENT_BYTES: usize = 1 << 20;
 
 /// The state of a call, as far as this member knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +94,8 @@ struct Slot {
     call: OnceLock<Bytes>,
     /// The call changes nothing, so it can run twice.
     is_read: bool,
+    /// A revision by which the last proposal had begun to wait, according to the leader; 0 if unknown.
+    waited_by: AtomicU64,
     changed: Notify,
 }
 
@@ -110,6 +120,8 @@ struct State {
     /// process.
     proposed: BTreeSet<u64>,
     last_epoch: u64,
+    /// The last epoch that this process has proposed as its first. Opening it removes all calls and outcomes.
+    last_reset: u64,
     /// An epoch of this process was applied. Until then, the log shows calls of the previous process, whose clients may
     /// have received the replies.
     has_begun: bool,
@@ -123,8 +135,18 @@ struct State {
     cancelling: BTreeSet<u64>,
     /// The executor is putting popped elements back.
     gives_back: bool,
-    /// The writes that this member has not applied yet.
-    writes: BTreeMap<u64, oneshot::Sender<Fate>>,
+    /// This member knows the outcomes up to this revision.
+    seen: u64,
+    /// The revision of the last report. The entries up to it show nothing new.
+    reported: Option<u64>,
+    /// Calls that wait according to the leader, and that this member may not have seen in the log yet.
+    unseen: Vec<u64>,
+    /// Size of the replies that this member has seen since its last acknowledgement.
+    unacknowledged: usize,
+    /// The group holds elements for a client until the next acknowledgement.
+    is_held: bool,
+    /// The writes that this member has not applied yet, each with its epoch.
+    writes: BTreeMap<u64, (u64, oneshot::Sender<Fate>)>,
     /// This member has not applied its next epoch in time, so writes do not wait for it.
     is_behind: bool,
 }
@@ -155,6 +177,8 @@ pub struct Calls {
     on_epoch: Notify,
     on_cancel: Notify,
     on_undelivered: Notify,
+    on_outcome: Notify,
+    on_enter: Notify,
 }
 
 impl Calls {
@@ -202,36 +226,51 @@ impl Calls {
         let epoch = least.max(state.last_epoch + 1);
         state.last_epoch = epoch;
         state.proposed.insert(epoch);
+        if !state.has_begun {
+            state.last_reset = epoch;
+        }
         (epoch, state.has_begun)
     }
 
     /// Begins a call. `is_read`: it changes nothing.
     pub fn enter(self: &Arc<Self>, is_read: bool) -> Ticket {
-        let slot = Slot { phase: Mutex::new(Phase::New), call: OnceLock::new(), is_read, changed: Notify::new() };
-        let slot = Arc::new(slot);
+        let (phase, waited_by) = (Mutex::new(Phase::New), AtomicU64::new(0));
+        let slot = Arc::new(Slot { phase, call: OnceLock::new(), is_read, waited_by, changed: Notify::new() });
         let mut state = self.state.lock();
         state.last_number += 1;
         let number = state.last_number;
         state.slots.insert(number, slot.clone());
+        self.on_enter.notify_one();
         Ticket { calls: self.clone(), number, slot }
     }
 
-    /// Processes the effects of an entry.
-    pub(super) fn apply(&self, effects: &[Effect]) {
+    /// Processes the effects of an entry that leads to `revision`.
+    pub(super) fn apply(&self, effects: &[Effect], revision: u64) {
+        let concerns =
+            |effect: &Effect| matches!(effect, Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_));
+        if !effects.iter().any(concerns) {
+            return;
+        }
+        let state = &mut *self.state.lock();
+        let is_new = Some(revision) > state.reported;
+        state.seen = state.seen.max(revision);
         for effect in effects {
             match effect {
-                Effect::Call { number, outcome } => self.settle(*number, outcome),
-                Effect::Reply { number, reply } => self.replied(*number, reply),
-                Effect::Epoch(epoch) => self.open(*epoch, &Fate::NotDone),
+                Effect::Call { number, outcome } if is_new => self.settle(state, *number, outcome),
+                Effect::Reply { number, reply } => state.replied(*number, reply),
+                Effect::Epoch(epoch) if is_new => {
+                    state.settle_writes(u64::MAX, &Fate::NotDone);
+                    self.open(state, *epoch);
+                }
+                // A report has shown a later epoch, in which writes may be on their way.
+                Effect::Epoch(Some(epoch)) => state.settle_writes(*epoch, &Fate::NotDone),
                 _ => {}
             }
         }
     }
 
-    fn open(&self, epoch: Option<u64>, of_writes: &Fate) {
-        let mut state = self.state.lock();
+    fn open(&self, state: &mut State, epoch: Option<u64>) {
         state.enter(epoch);
-        state.settle_writes(of_writes);
         // All calls of earlier epochs are applied or can no longer reach the log.
         state.slots.retain(|_, slot| *slot.phase.lock() != Phase::Answered);
         if epoch.is_none() {
@@ -239,14 +278,20 @@ impl Calls {
             let waiting = state.slots.values().filter(|slot| matches!(*slot.phase.lock(), Phase::Waiting(_)));
             waiting.for_each(|slot| slot.set(Phase::New));
         }
-        drop(state);
         self.on_epoch.notify_waiters();
     }
 
-    fn settle(&self, number: u64, outcome: &Outcome) {
-        let mut state = self.state.lock();
+    fn settle(&self, state: &mut State, number: u64, outcome: &Outcome) {
         if !state.has_begun {
             return;
+        }
+        match outcome {
+            Outcome::Held => state.is_held = true,
+            Outcome::Done { reply, call } => state.unacknowledged += reply.len() + call.len(),
+            Outcome::Waiting { .. } | Outcome::Cancelled => {}
+        }
+        if state.is_held || state.unacknowledged > 0 {
+            self.on_outcome.notify_one();
         }
         #[cfg(madsim)]
         let number = if mutants::on(Mutant::LastWaiterFirst) && matches!(outcome, Outcome::Done { .. }) {
@@ -256,7 +301,7 @@ impl Calls {
             number
         };
         let slot = state.slots.get(&number).cloned();
-        let Some(slot) = slot else { return self.unclaimed(&mut state, number, outcome) };
+        let Some(slot) = slot else { return self.unclaimed(state, number, outcome) };
         let mut phase = slot.phase.lock();
         *phase = match (&*phase, outcome) {
             (Phase::New | Phase::Proposed { .. }, Outcome::Waiting { timeout_ms, call }) => {
@@ -270,7 +315,7 @@ impl Calls {
                 Phase::Over
             }
             (Phase::Proposed { .. } | Phase::Waiting(_), Outcome::Cancelled) => Phase::Cancelled,
-            (Phase::Cancelled, _) => return self.unclaimed(&mut state, number, outcome),
+            (Phase::Cancelled, _) => return self.unclaimed(state, number, outcome),
             _ => return,
         };
         drop(phase);
@@ -284,6 +329,7 @@ impl Calls {
             Outcome::Done { reply, call } => {
                 state.undelivered.push(UndeliveredReply { reply: reply.clone(), call: call.clone() });
             }
+            Outcome::Held => return,
             Outcome::Cancelled => {
                 state.cancelling.remove(&number);
                 return;
@@ -297,33 +343,21 @@ impl Calls {
         self.on_undelivered.notify_one();
     }
 
-    /// Handles a snapshot: this member has missed the outcomes that it covers.
-    pub(super) fn replaced(&self, view: &View) {
-        let Some(owner) = self.owner() else { return };
-        let (epoch, waiting) = view.calls_of(owner);
+    /// Waits for outcomes that have to be acknowledged, and returns the revision up to which this member has all. Unless a
+    /// client waits for the acknowledgement, collects further outcomes for `delay`. One task may wait.
+    pub async fn to_acknowledge(&self, delay: Duration) -> u64 {
+        self.until_outcomes(1).await;
+        let _ = tokio::time::timeout(delay, self.until_outcomes(URGENT_BYTES)).await;
         let mut state = self.state.lock();
-        state.enter(epoch);
-        state.settle_writes(&Fate::Missed);
-        if !state.has_begun {
-            return;
+        (state.is_held, state.unacknowledged) = (false, 0);
+        state.seen
+    }
+
+    async fn until_outcomes(&self, bytes: usize) {
+        let is_due = |state: &State| state.is_held || state.unacknowledged >= bytes;
+        while !is_due(&self.state.lock()) {
+            self.on_outcome.notified().await;
         }
-        for (number, slot) in &state.slots {
-            let phase = slot.phase.lock().clone();
-            // The outcome of an answered call may still follow, so its slot stays until the next epoch.
-            match (phase, waiting.get(number)) {
-                (Phase::Proposed { .. }, Some((timeout_ms, call))) => slot.set(slot.waits(call, *timeout_ms)),
-                (Phase::Proposed { .. } | Phase::Waiting(_), None) if slot.is_read => slot.set(Phase::New),
-                (Phase::Proposed { epoch, .. }, None) => slot.set(Phase::Proposed { epoch, missed: true }),
-                (Phase::Waiting(_), None) => slot.set(Phase::Missed),
-                _ => {}
-            }
-        }
-        let unknown: Vec<u64> = waiting.into_keys().filter(|number| !state.slots.contains_key(number)).collect();
-        state.cancelling.clear();
-        unknown.into_iter().for_each(|number| state.cancel(number));
-        drop(state);
-        self.on_cancel.notify_one();
-        self.on_epoch.notify_waiters();
     }
 
     /// Waits for calls that have to be cancelled. One task may wait.
@@ -362,17 +396,16 @@ impl Calls {
     /// Ends all calls because this member was removed from its group, and will not learn their outcomes. Call it again
     /// for later calls.
     pub fn end(&self) {
-        {
-            let mut state = self.state.lock();
-            state.to_cancel.clear();
-            for slot in state.slots.values() {
-                let phase = slot.phase.lock().clone();
-                if let Phase::Proposed { epoch, missed: false } = phase {
-                    slot.set(Phase::Proposed { epoch, missed: true });
-                }
+        let mut state = self.state.lock();
+        state.to_cancel.clear();
+        for slot in state.slots.values() {
+            let phase = slot.phase.lock().clone();
+            if let Phase::Proposed { epoch, missed: false } = phase {
+                slot.set(Phase::Proposed { epoch, missed: true });
             }
         }
-        self.open(None, &Fate::Missed);
+        state.settle_writes(u64::MAX, &Fate::Missed);
+        self.open(&mut state, None);
     }
 
     /// Queues calls again whose cancellation has failed.
@@ -409,9 +442,9 @@ pub struct Ticket {
 impl Ticket {
     /// Returns the next step. Call it again after [`Step::Open`], and if the outcome of a proposal is unknown.
     pub fn next(&self) -> Step {
-        let current = self.calls.state.lock().epoch;
+        let state = self.calls.state.lock();
         let mut phase = self.slot.phase.lock();
-        match (&*phase, current) {
+        match (&*phase, state.epoch) {
             (Phase::Waiting(timeout_ms), _) => Step::Wait(*timeout_ms),
             (Phase::New, None) => Step::Open(None),
             (Phase::Proposed { epoch, .. }, current) if current.is_none_or(|current| current == *epoch) => {
@@ -423,6 +456,7 @@ impl Ticket {
             }
             (Phase::New | Phase::Proposed { .. }, Some(epoch)) => {
                 *phase = Phase::Proposed { epoch, missed: false };
+                self.slot.waited_by.store(0, SeqCst);
                 Step::Propose(CallId { owner: self.calls.owner().unwrap_or_default(), epoch, number: self.number })
             }
             _ => Step::Wait(0),
@@ -441,6 +475,15 @@ impl Ticket {
             Phase::Done { .. } | Phase::Over => Phase::Over,
             _ => Phase::Answered,
         };
+    }
+
+    /// The leader has answered that the call waits. `revision` includes the call.
+    pub fn waited_by(&self, revision: u64) {
+        let mut state = self.calls.state.lock();
+        if matches!(*self.slot.phase.lock(), Phase::Proposed { .. }) {
+            self.slot.waited_by.store(revision, SeqCst);
+            state.unseen.push(self.number);
+        }
     }
 
     /// Returns whether the outcome is lost: nobody can determine any more if the call has run.
@@ -500,27 +543,45 @@ impl Drop for Ticket {
 mod tests {
     use super::*;
 
-    fn done(number: u64) -> Effect {
+    impl Calls {
+        /// Processes the effects of the next entry.
+        pub(super) fn applied(&self, effects: &[Effect]) {
+            let revision = self.state.lock().seen + 1;
+            self.apply(effects, revision);
+        }
+    }
+
+    /// The state after these units, at a later revision than the entries of any test.
+    pub(super) fn snapshot(units: &[Bytes]) -> quorate_keyspace::View {
+        let later = vec![quorate_keyspace::encode_expire_unit(std::iter::empty()); 100];
+        let (mut keyspace, mut entry) = (quorate_keyspace::Keyspace::new(1, [0, 0]), bytes::BytesMut::new());
+        let stamp = quorate_keyspace::entry::Stamp { time_ms: 1, seed: 1 };
+        quorate_keyspace::entry::encode_entry_at(0, stamp, &[&later[..], units].concat(), &mut entry);
+        keyspace.apply(&entry, false).unwrap();
+        keyspace.view()
+    }
+
+    pub(super) fn done(number: u64) -> Effect {
         let outcome = Outcome::Done { reply: Bytes::from_static(b"+1\r\n"), call: Bytes::from_static(b"call") };
         Effect::Call { number, outcome }
     }
 
-    fn waiting(number: u64) -> Effect {
+    pub(super) fn waiting(number: u64) -> Effect {
         Effect::Call { number, outcome: Outcome::Waiting { timeout_ms: 0, call: Bytes::from_static(b"call") } }
     }
 
-    fn left_over(calls: &Calls) -> (Vec<u64>, usize) {
+    pub(super) fn left_over(calls: &Calls) -> (Vec<u64>, usize) {
         let mut state = calls.state.lock();
         (std::mem::take(&mut state.to_cancel), std::mem::take(&mut state.undelivered).len())
     }
 
     /// The calls of a member in its first epoch.
-    fn begun() -> (Arc<Calls>, u64) {
+    pub(super) fn begun() -> (Arc<Calls>, u64) {
         let calls = Arc::new(Calls::default());
         calls.begin(7);
         let (epoch, keep) = calls.next_epoch(1);
         assert!(!keep, "the process before may have left calls");
-        calls.apply(&[Effect::Epoch(None), Effect::Epoch(Some(epoch))]);
+        calls.applied(&[Effect::Epoch(None), Effect::Epoch(Some(epoch))]);
         (calls, epoch)
     }
 
@@ -528,7 +589,7 @@ mod tests {
     fn calls_of_the_process_before_are_ignored() {
         let calls = Arc::new(Calls::default());
         calls.begin(7);
-        calls.apply(&[Effect::Epoch(Some(5)), waiting(1), done(1), waiting(2)]);
+        calls.applied(&[Effect::Epoch(Some(5)), waiting(1), done(1), waiting(2)]);
         assert_eq!((left_over(&calls), calls.epoch()), ((vec![], 0), None));
         assert_eq!(calls.enter(false).next(), Step::Open(None));
     }
@@ -543,7 +604,7 @@ mod tests {
         }
         let (next, keep) = calls.next_epoch(0);
         assert!(keep && next > epoch);
-        calls.apply(&[done(ran.number), Effect::Epoch(Some(next))]);
+        calls.applied(&[done(ran.number), Effect::Epoch(Some(next))]);
         assert!(matches!(lost.next(), Step::Propose(id) if id.epoch == next));
         assert_eq!(ran.next(), Step::Wait(0));
     }
@@ -553,12 +614,12 @@ mod tests {
         let (calls, _) = begun();
         let tickets: Vec<Ticket> = (0..4).map(|_| calls.enter(false)).collect();
         tickets.iter().for_each(|ticket| assert!(matches!(ticket.next(), Step::Propose(_))));
-        calls.apply(&[waiting(1), done(2), waiting(3)]);
+        calls.applied(&[waiting(1), done(2), waiting(3)]);
         tickets[3].answered();
         drop(tickets);
         assert_eq!(left_over(&calls), (vec![1, 3], 1));
         // The client of the last one has its reply. The third was served before it could be cancelled.
-        calls.apply(&[done(4), done(3)]);
+        calls.applied(&[done(4), done(3)]);
         assert_eq!(left_over(&calls), (vec![], 1));
         assert!(calls.state.lock().slots.is_empty());
     }
@@ -568,34 +629,34 @@ mod tests {
         let (calls, epoch) = begun();
         let ticket = calls.enter(false);
         ticket.next();
-        calls.apply(&[waiting(1)]);
+        calls.applied(&[waiting(1)]);
         assert_eq!(ticket.next(), Step::Wait(0));
-        calls.apply(&[Effect::Epoch(None)]);
+        calls.applied(&[Effect::Epoch(None)]);
         assert_eq!((ticket.settled().await, ticket.next()), (CallOutcome::Lost, Step::Open(None)));
         assert_eq!(ticket.call().map(|call| &call[..]), Some(&b"call"[..]), "as it waited");
         let (next, keep) = calls.next_epoch(0);
         assert!(keep && next > epoch);
-        calls.apply(&[Effect::Epoch(Some(next))]);
+        calls.applied(&[Effect::Epoch(Some(next))]);
         assert!(matches!(ticket.next(), Step::Propose(_)));
-        calls.apply(&[waiting(1), done(1)]);
+        calls.applied(&[waiting(1), done(1)]);
         assert_eq!(ticket.settled().await, CallOutcome::Done(Bytes::from_static(b"+1\r\n")));
     }
 
     #[tokio::test]
-    async fn a_call_that_may_have_run_before_a_snapshot_is_not_repeated() {
+    async fn at_level_3_a_call_that_may_have_run_before_a_snapshot_is_not_repeated() {
         let (calls, _) = begun();
         let ticket = calls.enter(false);
         ticket.next();
-        calls.apply(&[waiting(1)]);
-        calls.replaced(&quorate_keyspace::Keyspace::new(1, [0, 0]).view());
+        calls.applied(&[waiting(1)]);
+        calls.replaced(&snapshot(&[]), 3);
         assert_eq!((ticket.settled().await, ticket.next()), (CallOutcome::Lost, Step::GiveUp));
         assert!(ticket.is_missed());
         // A read can run twice.
         let (calls, _) = begun();
         let ticket = calls.enter(true);
         ticket.next();
-        calls.apply(&[waiting(1)]);
-        calls.replaced(&quorate_keyspace::Keyspace::new(1, [0, 0]).view());
+        calls.applied(&[waiting(1)]);
+        calls.replaced(&snapshot(&[]), 3);
         assert_eq!((ticket.settled().await, ticket.next()), (CallOutcome::Lost, Step::Open(None)));
     }
 
@@ -605,15 +666,9 @@ mod tests {
         let ticket = calls.enter(false);
         ticket.next();
         ticket.answered();
-        let mut keyspace = quorate_keyspace::Keyspace::new(1, [0, 0]);
-        let units = [quorate_keyspace::encode_open_unit(7, epoch, false)];
-        let mut entry = bytes::BytesMut::new();
-        let stamp = quorate_keyspace::entry::Stamp { time_ms: 1, seed: 1 };
-        quorate_keyspace::entry::encode_entry_at(0, stamp, &units, &mut entry);
-        keyspace.apply(&entry, false).unwrap();
-        calls.replaced(&keyspace.view());
+        calls.replaced(&snapshot(&[quorate_keyspace::encode_open_unit(7, epoch, false)]), 3);
         drop(ticket);
-        calls.apply(&[done(1)]);
+        calls.applied(&[done(1)]);
         assert_eq!(left_over(&calls), (vec![], 0));
     }
 

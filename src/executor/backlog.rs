@@ -17,14 +17,16 @@ use super::{Executor, left};
 
 /// Maximum time between two samples while requests are late.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
-/// An entry that takes longer hangs, and requests stop waiting for it.
-const LONGEST_ENTRY: Duration = Duration::from_secs(300);
+/// A unit that takes longer hangs, and requests stop waiting for it.
+const LONGEST_UNIT: Duration = Duration::from_secs(300);
 
 /// How far a member has got in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Position {
     committed: u64,
     applied: u64,
+    /// The position of the running unit in the next entry.
+    unit: u64,
 }
 
 /// The last position of a member, and since when it has applied nothing.
@@ -35,9 +37,11 @@ impl Samples {
     /// Adds a sample. Returns whether the member still works on entries that were committed at the last one.
     fn has_backlog(&mut self, position: Position, now: Instant) -> bool {
         let before = self.0.filter(|(before, _)| position.applied < before.committed);
-        let since = before.filter(|(before, _)| before.applied == position.applied).map_or(now, |(_, since)| since);
+        let stands_still =
+            |(before, _): &(Position, _)| (before.applied, before.unit) == (position.applied, position.unit);
+        let since = before.filter(stands_still).map_or(now, |(_, since)| since);
         self.0 = Some((position, since));
-        before.is_some() && now - since < LONGEST_ENTRY
+        before.is_some() && now - since < LONGEST_UNIT
     }
 }
 
@@ -130,7 +134,8 @@ impl Executor {
 
     async fn position(&self) -> Position {
         let committed = self.group.status().await.committed.unwrap_or(0);
-        Position { committed, applied: self.group.applied_index().unwrap_or(0) }
+        let unit = self.engine.applying().current().map_or(0, |running| running.unit as u64);
+        Position { committed, applied: self.group.applied_index().unwrap_or(0), unit }
     }
 
     /// `None` if this member leads, or the leader does not answer or runs an earlier build.
@@ -141,13 +146,14 @@ impl Executor {
         let answer = self.node.call_unless(leader, service, request, limit, pending()).await.ok()?;
         let Ok(Response::Done { replies, .. }) = Response::decode(answer) else { return None };
         let mut bytes = Bytes::from(replies.concat());
-        Some(Position { committed: bytes.try_get_u64().ok()?, applied: bytes.try_get_u64().ok()? })
+        let mut next = || bytes.try_get_u64().ok();
+        Some(Position { committed: next()?, applied: next()?, unit: next()? })
     }
 
     /// This member's response to [`Request::Position`].
     pub(super) async fn state_position(&self) -> Response {
-        let Position { committed, applied } = self.position().await;
-        Response::done([committed.to_be_bytes(), applied.to_be_bytes()].concat().into())
+        let Position { committed, applied, unit } = self.position().await;
+        Response::done([committed, applied, unit].map(u64::to_be_bytes).concat().into())
     }
 }
 
@@ -159,12 +165,16 @@ mod tests {
     fn only_committed_entries_that_take_long_and_do_not_hang_are_a_backlog() {
         let (start, mut samples) = (Instant::now(), Samples::default());
         let mut sample = |seconds, committed, applied| {
-            samples.has_backlog(Position { committed, applied }, start + Duration::from_secs(seconds))
+            samples.has_backlog(
+                Position { committed, applied, unit: seconds / 1000 },
+                start + Duration::from_secs(seconds),
+            )
         };
         assert!(!sample(0, 5, 5) && !sample(1, 5, 5), "nothing is committed");
         assert!(!sample(2, 9, 8) && !sample(3, 20, 19), "short entries");
         assert!(sample(4, 22, 19) && sample(200, 22, 20) && sample(499, 22, 20));
         assert!(!sample(500, 22, 20), "an entry hangs");
-        assert!(sample(501, 22, 21) && !sample(502, 22, 22));
+        assert!(sample(501, 22, 21) && sample(1000, 22, 21), "the next entry, and its next unit");
+        assert!(!sample(1001, 22, 22));
     }
 }

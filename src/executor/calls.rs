@@ -19,7 +19,7 @@ use quorate_keyspace::{
 use quorate_raft::Pieces;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Attempt, ExecError, Executor, Unit, response_grace};
 use crate::engine::{CallOutcome, Step, Ticket, UndeliveredReply};
@@ -30,6 +30,8 @@ pub(super) const PAUSE: Duration = Duration::from_millis(100);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the leader looks for members that have left.
 const SWEEP_EVERY: Duration = Duration::from_millis(200);
+/// How long a request through a third member shows that its sender is alive.
+const RELAYED_ALIVE: Duration = Duration::from_secs(1);
 /// Maximum number of calls that one entry cancels.
 const CANCEL_CALLS: usize = 10_000;
 
@@ -69,8 +71,11 @@ impl Executor {
                         ticket.answered();
                         return Ok(CallStart::Done(reply));
                     }
-                    Err(CallReply::Waiting { timeout_ms }) => return Ok(CallStart::Waiting(limit(timeout_ms))),
-                    // Another epoch is on its way to this member.
+                    Err(CallReply::Waiting { timeout_ms }) => {
+                        ticket.waited_by(self.acknowledged());
+                        return Ok(CallStart::Waiting(limit(timeout_ms)));
+                    }
+                    // Another epoch is on its way to this member, or the group keeps too many outcomes for it.
                     Err(_) => {}
                 },
                 #[cfg(madsim)]
@@ -201,7 +206,9 @@ impl Executor {
             }
             let owners = self.engine.call_owners().unwrap_or_default();
             self.suspend_lost(&mut self.connections.runs.lock(), &owners);
-            self.resume_own(&owners).await;
+            if let Some(own) = owners.iter().find(|owner| calls.owner() == Some(owner.id) && owner.is_suspended) {
+                self.resume_own(own.epoch).await;
+            }
             // The first write should not have to open the epoch. A single member needs none.
             let writes = || self.engine.level() >= SCRIPTS && self.group.members().len() > 1;
             if calls.epoch().is_none() && (writes() || owners.iter().any(|owner| calls.owner() == Some(owner.id))) {
@@ -209,6 +216,7 @@ impl Executor {
                 let _ = self.open_epoch(None).await;
             }
             silent = self.remove_silent(owners, &silent).await;
+            self.release_outcomes().await;
         }
     }
 
@@ -242,6 +250,8 @@ impl Executor {
             let member = members.iter().find(|(_, member, _)| member.incarnation.as_u128() == owner.id);
             let is_lost = if self.engine.calls().owner() == Some(owner.id) {
                 !self.engine.calls().has_named(owner.epoch)
+            } else if self.connections.has_heard(owner.id) {
+                false
             } else {
                 let now = member.and_then(|(id, ..)| self.group.connected_run(*id));
                 now.is_none_or(|now| {
@@ -270,12 +280,11 @@ impl Executor {
     }
 
     /// Resumes the calls of this member's clients. Only the process that holds the clients can know that they are there.
-    async fn resume_own(&self, owners: &[CallOwner]) {
+    pub(super) async fn resume_own(&self, epoch: u64) {
         let calls = self.engine.calls();
-        let own = owners.iter().find(|owner| calls.owner() == Some(owner.id));
-        if let Some(own) = own.filter(|own| own.is_suspended && calls.has_named(own.epoch)) {
-            // If it fails, the next sweep tries again.
-            let _ = self.write(Unit::of_member(encode_suspend_unit(own.id, own.epoch, false))).await;
+        if let Some(owner) = calls.owner().filter(|_| calls.has_named(epoch)) {
+            // If it fails, the next sweep or report tries again.
+            let _ = self.write(Unit::of_member(encode_suspend_unit(owner, epoch, false))).await;
         }
     }
 
@@ -288,7 +297,9 @@ impl Executor {
         }
         let members = self.group.status().await.members;
         let status = |owner| members.iter().find(|status| status.member.incarnation.as_u128() == owner);
-        let answers = |owner| status(owner).is_some_and(|status| status.healthy != Some(false));
+        let answers = |owner| {
+            status(owner).is_some_and(|status| status.healthy != Some(false) || self.connections.has_heard(owner))
+        };
         let is_silent = |owner: &CallOwner| !answers(owner.id) && (owner.has_calls || status(owner.id).is_none());
         let silent: Vec<_> = owners.into_iter().filter(is_silent).collect();
         if silent.is_empty() || self.barrier::<()>(self.deadline()).await.is_some() {
@@ -313,6 +324,21 @@ pub(super) struct Connections {
     /// The last look was impossible, or a proposal failed.
     look_again: AtomicBool,
     runs: Mutex<Runs>,
+    /// When members without a connection have last asked for their calls.
+    heard: Mutex<BTreeMap<u128, Instant>>,
+}
+
+impl Connections {
+    /// Records a request that has come through a third member.
+    pub(super) fn hear(&self, owner: u128) {
+        let mut heard = self.heard.lock();
+        heard.retain(|_, at| at.elapsed() < RELAYED_ALIVE);
+        heard.insert(owner, Instant::now());
+    }
+
+    fn has_heard(&self, owner: u128) -> bool {
+        self.heard.lock().get(&owner).is_some_and(|at| at.elapsed() < RELAYED_ALIVE)
+    }
 }
 
 /// For each member, its epoch and the run of its process that has opened it.

@@ -24,6 +24,12 @@ impl Executor {
     /// If the level could not be written to the log.
     pub async fn raise_level(&self) -> Result<(), ExecError> {
         let (now, known) = (self.engine.level(), self.engine.known_level());
+        #[cfg(madsim)]
+        let known = if mutants::on(Mutant::OutcomesNotKept) {
+            known.min(quorate_keyspace::level::KEPT_OUTCOMES - 1)
+        } else {
+            known
+        };
         if now >= known {
             return Ok(());
         }

@@ -16,6 +16,7 @@ mod lag;
 mod level;
 mod long_reads;
 mod once;
+mod outcomes;
 mod portable;
 mod reply_memory;
 mod router;
@@ -28,7 +29,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_keyspace::error::{CmdError, Corrupt};
-use quorate_keyspace::level::SCRIPTS;
+use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::{Budget, Moment, Origin, View, encode_expire_unit};
 use quorate_raft::{BoxFuture, CallError, Group, MemberId, Node, Pieces, ProposeError, ReadError, Service};
@@ -456,7 +457,7 @@ impl Executor {
 
     /// Whether this member can learn the outcomes of its blocking calls.
     fn learns_outcomes(&self) -> bool {
-        self.receives_log()
+        self.engine.level() >= KEPT_OUTCOMES || self.receives_log()
     }
 
     fn too_late(&self) -> ExecError {
@@ -702,6 +703,7 @@ impl Executor {
         let deadline = self.deadline();
         match request {
             Request::Level => self.state_level(),
+            Request::Calls { owner, seen, is_relayed } => self.state_calls(owner, seen, is_relayed),
             Request::Position => self.state_position().await,
             Request::Write(unit) => {
                 let response = from_attempt(self.write_here(unit, deadline).await);

@@ -50,8 +50,18 @@ pub enum Request {
     },
     /// The highest feature level that the member supports, as one byte. Any member answers it.
     Level,
-    /// The index of the last committed entry and that of the last applied one, as big-endian numbers.
+    /// The index of the last committed entry, that of the last applied one, and the position of the running unit in the next
+    /// entry, as big-endian numbers.
     Position,
+    /// A [`CallReport`](quorate_keyspace::snapshot::CallReport) for the sender.
+    Calls {
+        /// The sender's incarnation.
+        owner: u128,
+        /// It knows the outcomes up to this revision.
+        seen: u64,
+        /// It has no connection to the leader, so this request is its only sign of life.
+        is_relayed: bool,
+    },
 }
 
 /// The response.
@@ -120,6 +130,12 @@ impl Request {
             }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
+            Request::Calls { owner, seen, is_relayed } => {
+                out.put_u8(7);
+                out.put_u128(*owner);
+                out.put_u64(*seen);
+                out.put_u8(u8::from(*is_relayed));
+            }
         }
         out.freeze()
     }
@@ -163,6 +179,9 @@ impl Request {
             }
             5 if bytes.is_empty() => Ok(Request::Level),
             6 if bytes.is_empty() => Ok(Request::Position),
+            7 if bytes.len() == 16 + 8 + 1 => {
+                Ok(Request::Calls { owner: bytes.get_u128(), seen: bytes.get_u64(), is_relayed: bytes.get_u8() != 0 })
+            }
             _ => Err(Malformed),
         }
     }
@@ -243,6 +262,7 @@ mod tests {
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Level,
             Request::Position,
+            Request::Calls { owner: u128::MAX, seen: 7, is_relayed: true },
         ];
         for request in requests {
             assert_eq!(Request::decode(request.encode()).unwrap(), request);

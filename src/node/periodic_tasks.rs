@@ -39,6 +39,9 @@ pub(super) fn start(
         tokio::spawn(async move { cancelling.cancel_calls().await });
         tokio::spawn(async move { undoing.undo_pops().await });
         tokio::spawn(async move { sweeping.sweep_calls().await });
+        let (acknowledging, following) = (executor.clone(), executor.clone());
+        tokio::spawn(async move { acknowledging.acknowledge_outcomes().await });
+        tokio::spawn(async move { following.follow_calls().await });
     }
     tokio::spawn(async move {
         loop {

@@ -53,6 +53,10 @@ pub enum Mutant {
     WriteRepeated,
     /// Elements that were popped for a disconnected client are not put back.
     NothingGivenBack,
+    /// The group stays below the feature level at which it keeps the outcomes of blocking calls.
+    OutcomesNotKept,
+    /// A member that has skipped entries overlooks the outcomes that the group has kept for it.
+    KeptOutcomeIgnored,
     /// Elements for the clients of a member go to the one that has waited for the shortest time.
     LastWaiterFirst,
     /// A member that is cut off does not invalidate what its clients have cached.

@@ -5,14 +5,16 @@
 //! succeeds and is removed, or finds nothing and makes no key ready.
 
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::commands;
 use crate::cx::Wait;
 use crate::effects::Outcome;
 use crate::entry::{CallReply, Commands, NO_COMMAND};
 use crate::item::Item;
-use crate::spec::{self, key};
+use crate::spec::{self, Handler, key};
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::outcomes::{KeptOutcome, OutcomeKey};
 use crate::state::waiters::{self, Call, CallId};
 
 impl KeyspaceState {
@@ -33,8 +35,14 @@ impl KeyspaceState {
         // A member that proposes calls has not gone. Its earlier calls come first.
         self.suspend_calls(id.owner, id.epoch, false);
         self.serve_ready()?;
-        let is_owner = self.effects.is_owner(id.owner);
-        let mut reply = if is_owner || !out.is_muted() { ReplyBuf::new(commands.proto) } else { ReplyBuf::muted() };
+        if self.waiters.outcomes.is_full(id.owner) {
+            // The member sends the call again in its next epoch. By then it has seen the outcomes.
+            out.raw(&CallReply::Stale.encode());
+            return Ok(());
+        }
+        let (is_owner, keeps) = (self.effects.is_owner(id.owner), self.keeps_outcome_of(args));
+        let needs_reply = is_owner || keeps || !out.is_muted();
+        let mut reply = if needs_reply { ReplyBuf::new(commands.proto) } else { ReplyBuf::muted() };
         let call = Call::new(db, commands.proto, args);
         if self.waiting_call(id).is_none()
             && let Some(wait) = self.attempt(db, args, &mut reply)?
@@ -48,8 +56,12 @@ impl KeyspaceState {
                 Outcome::Waiting { timeout_ms: Call::read(&call)?.timeout_ms, call: call.into() }
             }
             None => {
-                let call = if is_owner { call.encode() } else { Vec::new() };
-                Outcome::Done { reply: reply.take(), call: call.into() }
+                let call = if is_owner || keeps { call.encode() } else { Vec::new() };
+                let outcome = KeptOutcome { call: call.into(), reply: reply.take() };
+                if keeps && !is_error(&outcome.reply) {
+                    self.keep_outcome(OutcomeKey { owner: id.owner, number: id.number, is_held: false }, &outcome);
+                }
+                Outcome::Done { reply: outcome.reply, call: outcome.call }
             }
         };
         out.raw(&CallReply::of(&outcome).encode());
@@ -57,6 +69,13 @@ impl KeyspaceState {
             self.effects.call(id.number, outcome);
         }
         self.serve_ready()
+    }
+
+    /// Whether the state keeps the outcome of a call, unless it is an error. A read, or a call that has failed, has changed
+    /// nothing, so a member that misses its outcome sends it again.
+    fn keeps_outcome_of(&self, args: &[&[u8]]) -> bool {
+        self.level >= level::KEPT_OUTCOMES
+            && commands::lookup_full(args).is_ok_and(|(command, _)| matches!(command.handler, Handler::Write(_)))
     }
 
     /// Runs a blocking command. Returns what it waits for if it has found nothing.
@@ -93,6 +112,9 @@ impl KeyspaceState {
             let mut last = 0;
             while let Some(call) = self.waiters.next_call(db, &key, self.kind_of(db, &key), last) {
                 last = call.revision();
+                if self.waiters.outcomes.is_full(waiters::id_of(&call).0) {
+                    continue;
+                }
                 if self.guard {
                     self.serve_guarded(&call)?;
                 } else {
@@ -108,20 +130,33 @@ impl KeyspaceState {
         let bytes = waiters::encoded(item);
         let call = Call::read(&bytes)?;
         let is_owner = self.effects.is_owner(waiters::id_of(item).0);
-        let mut reply = if is_owner { ReplyBuf::new(call.proto) } else { ReplyBuf::muted() };
+        let keeps = self.keeps_outcome_of(&call.args);
+        let mut reply = if is_owner || keeps { ReplyBuf::new(call.proto) } else { ReplyBuf::muted() };
         if self.attempt(call.db, &call.args, &mut reply)?.is_none() {
-            self.served(item, reply);
+            self.served(item, reply, keeps);
         }
         Ok(())
     }
 
-    /// Removes a call and reports its reply.
-    fn served(&mut self, item: &Item, mut reply: ReplyBuf) {
+    /// Removes a call and reports its outcome. `keeps`: see [`KeyspaceState::keeps_outcome_of`].
+    fn served(&mut self, item: &Item, mut reply: ReplyBuf, keeps: bool) {
         let (owner, number) = waiters::id_of(item);
         self.remove_call(owner, number);
-        if self.effects.is_owner(owner) {
-            let (reply, call) = (reply.take(), waiters::encoded(item).into());
-            self.effects.call(number, Outcome::Done { reply, call });
+        if !keeps && !self.effects.is_owner(owner) {
+            return;
+        }
+        let outcome = KeptOutcome { call: waiters::encoded(item).into(), reply: reply.take() };
+        let is_held = keeps && !commands::undo_pop(&outcome.call, &outcome.reply).is_empty();
+        let key = OutcomeKey { owner, number, is_held };
+        if keeps && !is_error(&outcome.reply) {
+            self.keep_outcome(key, &outcome);
+        }
+        self.report_outcome(key, outcome);
+    }
+
+    fn report_outcome(&mut self, key: OutcomeKey, KeptOutcome { call, reply }: KeptOutcome) {
+        if self.effects.is_owner(key.owner) {
+            self.effects.call(key.number, if key.is_held { Outcome::Held } else { Outcome::Done { reply, call } });
         }
     }
 
@@ -133,18 +168,87 @@ impl KeyspaceState {
         if panicked {
             let mut reply = ReplyBuf::new(Proto::Resp2);
             reply.fail(&CmdError::PANICKED);
-            self.served(item, reply);
+            self.served(item, reply, false);
         }
         Ok(())
     }
 
-    /// Cancels calls. Also reports calls that no longer wait, because their outcome was reported before.
-    pub(super) fn cancel_calls(&mut self, owner: u128, numbers: &[u64]) {
-        for number in numbers {
-            self.remove_call(owner, *number);
+    /// Cancels calls. Also reports calls that no longer wait, because their outcome was reported before. A call that was
+    /// served cannot be cancelled, even if its outcome is still held.
+    pub(super) fn cancel_calls(&mut self, owner: u128, numbers: &[u64]) -> Result<(), Corrupt> {
+        for &number in numbers {
+            self.remove_call(owner, number);
+            self.hand_over(OutcomeKey { owner, number, is_held: true })?;
             if self.effects.is_owner(owner) {
-                self.effects.call(*number, Outcome::Cancelled);
+                self.effects.call(number, Outcome::Cancelled);
             }
         }
+        Ok(())
     }
+
+    /// A member has seen the outcomes up to a revision: makes the held ones final, and removes the others.
+    pub(super) fn acknowledge(&mut self, owner: u128, revision: u64) -> Result<(), Corrupt> {
+        let was_full = self.waiters.outcomes.is_full(owner);
+        for key in self.waiters.outcomes.up_to(owner, revision) {
+            if key.is_held {
+                self.hand_over(key)?;
+            } else {
+                self.drop_outcome(key);
+            }
+        }
+        if was_full {
+            self.waiters.signal_calls_of(owner);
+        }
+        self.serve_ready()
+    }
+
+    /// Makes an outcome final, if it is held.
+    fn hand_over(&mut self, held: OutcomeKey) -> Result<(), Corrupt> {
+        if let Some(outcome) = self.take_outcome(held)? {
+            let key = OutcomeKey { is_held: false, ..held };
+            self.keep_outcome(key, &outcome);
+            self.report_outcome(key, outcome);
+        }
+        Ok(())
+    }
+
+    fn drop_outcome(&mut self, key: OutcomeKey) {
+        let item = self.remove_outcome(key);
+        self.garbage.item(item);
+    }
+
+    /// Opens an epoch. A member that has restarted has no client for any outcome. Its final outcomes are not put back,
+    /// because the process before may have delivered them.
+    pub(super) fn run_open(&mut self, owner: u128, epoch: u64, keep: bool) -> Result<(), Corrupt> {
+        if self.open_epoch(owner, epoch, keep) && !keep {
+            self.put_back(owner)?;
+            self.waiters.outcomes.up_to(owner, u64::MAX).into_iter().for_each(|key| self.drop_outcome(key));
+        }
+        self.serve_ready()
+    }
+
+    /// Closes the epoch of a member that does not answer. Its final outcomes stay, because it may only be cut off.
+    pub(super) fn run_close(&mut self, owner: u128, epoch: u64) -> Result<(), Corrupt> {
+        if self.close_epoch(owner, epoch) && self.level >= level::KEPT_OUTCOMES {
+            self.put_back(owner)?;
+            self.serve_ready()?;
+        }
+        Ok(())
+    }
+
+    /// Puts the elements that are held for a member back, the last one first, so that they regain their order.
+    fn put_back(&mut self, owner: u128) -> Result<(), Corrupt> {
+        for key in self.waiters.outcomes.up_to(owner, u64::MAX).into_iter().rev().filter(|key| key.is_held) {
+            let Some(KeptOutcome { call, reply }) = self.take_outcome(key)? else { continue };
+            for (db, command) in commands::undo_pop(&call, &reply) {
+                self.open_account();
+                self.answer(db, &command, &mut ReplyBuf::muted(), false)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_error(reply: &[u8]) -> bool {
+    reply.starts_with(b"-")
 }

@@ -6,4 +6,5 @@ mod restore;
 pub use self::chunks::digest_of;
 pub use self::restore::{Decoded, Decoder, Restore};
 pub use crate::chunking::Change;
+pub use crate::state::call_report::CallReport;
 pub use crate::state::view::View;

@@ -1,9 +1,11 @@
 //! The in-memory state: databases, views of them, and removed data.
 
+pub(crate) mod call_report;
 pub(crate) mod db;
 mod former_keys;
 pub(crate) mod garbage;
 pub(crate) mod keyspace_state;
+pub(crate) mod outcomes;
 pub(crate) mod prefetch;
 pub(crate) mod programs;
 pub(crate) mod rollback;

@@ -2,10 +2,11 @@
 //!
 //! They are replicated state, so that every member serves them in the same order, and the next leader knows them too. The
 //! state is a trie of items like those of a database ([`View::waiting`](super::view::View)), so checkpoints, snapshots and
-//! digests treat it like keys. Two kinds of items are in it:
+//! digests treat it like keys. Three kinds of items are in it:
 //!
 //! * a member: a [`CallOwner`]. Calls and writes of another epoch are rejected ([`CallId`]);
-//! * a call: its arguments. The revision of its item is its position in the order of arrival.
+//! * a call: its arguments. The revision of its item is its position in the order of arrival;
+//! * the outcome of a call, until its member has it ([`crate::state::outcomes`]).
 //!
 //! [`Waiters`] is derived from these items: it finds the calls that wait for a key.
 
@@ -19,6 +20,7 @@ use crate::base::wire::{self, Reader};
 use crate::effects::event;
 use crate::item::Item;
 use crate::state::db::Slot;
+use crate::state::outcomes::{KeptOutcome, OutcomeKey, Outcomes};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -63,7 +65,7 @@ pub struct CallOwner {
     pub epoch: u64,
     /// Its calls are skipped, because the leader has lost the connection to it.
     pub is_suspended: bool,
-    /// Some of its calls wait. Not stored with the others.
+    /// Some of its calls wait, or the group holds elements for them. Not stored with the others.
     pub has_calls: bool,
 }
 
@@ -75,7 +77,7 @@ impl CallOwner {
         out
     }
 
-    fn read(id: u128, bytes: &[u8]) -> Result<Self, Corrupt> {
+    pub(super) fn read(id: u128, bytes: &[u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("owner of waiting calls", bytes);
         let (epoch, is_suspended) = (reader.u64()?, reader.u8()? != 0);
         reader.end()?;
@@ -246,6 +248,7 @@ pub(crate) struct Waiters {
     bytes: usize,
     /// Keys whose calls have to run again, in the order in which they became ready.
     ready: VecDeque<(u16, Box<[u8]>)>,
+    pub(crate) outcomes: Outcomes,
 }
 
 impl Waiters {
@@ -253,7 +256,13 @@ impl Waiters {
     pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
         let mut waiters = Self::default();
         for (_, item) in items.iter() {
-            waiters.add(item)?;
+            match OutcomeKey::of(item) {
+                Some(key) => {
+                    Call::read(&KeptOutcome::of(item)?.call)?;
+                    waiters.outcomes.add(key, item);
+                }
+                None => waiters.add(item)?,
+            }
         }
         Ok(waiters)
     }
@@ -290,8 +299,19 @@ impl Waiters {
                 self.dequeue(&call, item.revision());
             } else {
                 self.enqueue(&call, item.revision());
-                call.distinct_keys().into_iter().for_each(|key| self.mark(call.db, key, false));
             }
+        }
+        if !owner.is_suspended {
+            self.signal_calls_of(owner.id);
+        }
+    }
+
+    /// The calls of a member were skipped, so any of their keys may be ready.
+    pub(crate) fn signal_calls_of(&mut self, owner: u128) {
+        for item in self.calls_of(owner) {
+            let Some(content) = content(&item) else { continue };
+            let Ok(call) = Call::read(&content) else { continue };
+            call.distinct_keys().into_iter().for_each(|key| self.mark(call.db, key, false));
         }
     }
 
@@ -352,7 +372,7 @@ impl Waiters {
     /// A member with an epoch.
     pub(crate) fn owner(&self, id: u128) -> Option<CallOwner> {
         let member = self.members.get(&id)?;
-        let has_calls = member.bytes > 0;
+        let has_calls = member.bytes > 0 || self.outcomes.holds_for(id);
         Some(CallOwner { id, epoch: member.epoch, is_suspended: member.is_suspended, has_calls })
     }
 

@@ -1,9 +1,10 @@
 //! Changes to the waiting calls, in their items and in the index together.
 
-use crate::base::error::CmdError;
+use crate::base::error::{CmdError, Corrupt};
 use crate::item::Item;
 use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::outcomes::{KeptOutcome, OutcomeKey};
 use crate::state::waiters::{Call, CallId, CallOwner, call_key, id_of, owner_key};
 
 impl KeyspaceState {
@@ -39,11 +40,30 @@ impl KeyspaceState {
         item.is_some()
     }
 
+    /// Keeps the outcome of a call, after all others.
+    pub(crate) fn keep_outcome(&mut self, key: OutcomeKey, outcome: &KeptOutcome) {
+        self.remove_outcome(key);
+        let item = self.put_waiting(&key.encode(), &outcome.encode());
+        self.waiters.outcomes.add(key, &item);
+    }
+
+    /// Removes an outcome, and returns its item if it was kept.
+    pub(crate) fn remove_outcome(&mut self, key: OutcomeKey) -> Option<Item> {
+        let item = self.take_waiting(&key.encode())?;
+        self.waiters.outcomes.remove(key, &item);
+        Some(item)
+    }
+
+    /// Removes an outcome, and returns it if it was kept.
+    pub(crate) fn take_outcome(&mut self, key: OutcomeKey) -> Result<Option<KeptOutcome>, Corrupt> {
+        self.remove_outcome(key).as_ref().map(KeptOutcome::of).transpose()
+    }
+
     /// Opens an epoch of a member, if it is later than the current one. `keep`: its calls keep waiting. Otherwise the
-    /// member has restarted, and they have lost their clients.
-    pub(crate) fn open_epoch(&mut self, owner: u128, epoch: u64, keep: bool) {
+    /// member has restarted, and they have lost their clients. Returns whether it has opened the epoch.
+    pub(crate) fn open_epoch(&mut self, owner: u128, epoch: u64, keep: bool) -> bool {
         if self.waiters.epoch(owner) >= Some(epoch) {
-            return;
+            return false;
         }
         if !keep {
             self.remove_calls_of(owner);
@@ -51,6 +71,7 @@ impl KeyspaceState {
         }
         self.put_owner(CallOwner { id: owner, epoch, is_suspended: false, has_calls: false });
         self.effects.epoch(owner, Some(epoch));
+        true
     }
 
     fn put_owner(&mut self, owner: CallOwner) {
@@ -67,14 +88,16 @@ impl KeyspaceState {
         }
     }
 
-    /// Removes a member with its calls, if this is its current epoch.
-    pub(crate) fn close_epoch(&mut self, owner: u128, epoch: u64) {
-        if self.waiters.epoch(owner) == Some(epoch) {
+    /// Removes a member with its calls, if this is its current epoch. Returns whether it is.
+    pub(crate) fn close_epoch(&mut self, owner: u128, epoch: u64) -> bool {
+        let is_current = self.waiters.epoch(owner) == Some(epoch);
+        if is_current {
             self.remove_calls_of(owner);
             self.take_waiting(&owner_key(owner));
             self.waiters.remove_member(owner);
             self.effects.epoch(owner, None);
         }
+        is_current
     }
 
     fn remove_calls_of(&mut self, owner: u128) {

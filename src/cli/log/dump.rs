@@ -197,6 +197,9 @@ fn put_unit(out: &mut String, unit: &UnitFacts) {
         UnitFacts::Suspend(owner, suspended) => {
             line(format!("{} the blocking calls of {}", if *suspended { "suspend" } else { "resume" }, hex(*owner)))
         }
+        UnitFacts::Acknowledge(owner, revision) => {
+            line(format!("acknowledge the outcomes of {} up to revision {revision}", hex(*owner)))
+        }
         UnitFacts::Script(source) => line(format!("keep the script {}", quoted(source))),
         UnitFacts::CloseEpoch(owner, _) => line(format!("cancel all blocking calls of {}", hex(*owner))),
     }
@@ -269,6 +272,9 @@ fn as_json(group: u64, index: u64, entry: &Opened) -> Json {
         UnitFacts::Cancel(owner, numbers) => json!({ "kind": "cancel", "member": hex(*owner), "numbers": numbers }),
         UnitFacts::Suspend(owner, suspended) => {
             json!({ "kind": "suspend-calls", "member": hex(*owner), "suspended": suspended })
+        }
+        UnitFacts::Acknowledge(owner, revision) => {
+            json!({ "kind": "acknowledge-outcomes", "member": hex(*owner), "revision": revision })
         }
         UnitFacts::Script(source) => json!({ "kind": "script", "source": json_bytes(source) }),
         UnitFacts::CloseEpoch(owner, epoch) => json!({ "kind": "close-epoch", "member": hex(*owner), "epoch": epoch }),

@@ -53,7 +53,7 @@ impl Calls {
         let (shown, fate) = oneshot::channel();
         state.last_number += 1;
         let number = state.last_number;
-        state.writes.insert(number, shown);
+        state.writes.insert(number, (epoch, shown));
         Some(SentWrite { calls: self.clone(), epoch, number, fate })
     }
 
@@ -72,29 +72,33 @@ impl Calls {
     pub(in crate::engine) fn awaits(&self, number: u64) -> bool {
         self.state.lock().writes.contains_key(&number)
     }
-
-    /// Delivers the reply of an applied write.
-    pub(super) fn replied(&self, number: u64, reply: &Bytes) {
-        let shown = self.state.lock().writes.remove(&number);
-        if let Some(shown) = shown {
-            let _ = shown.send(Fate::Done(reply.clone()));
-        }
-    }
 }
 
 impl State {
-    /// Settles all writes that were not applied.
-    pub(super) fn settle_writes(&mut self, fate: &Fate) {
-        for shown in std::mem::take(&mut self.writes).into_values() {
-            let _ = shown.send(fate.clone());
+    /// Delivers the reply of an applied write.
+    pub(super) fn replied(&mut self, number: u64, reply: &Bytes) {
+        if let Some((_, shown)) = self.writes.remove(&number) {
+            let _ = shown.send(Fate::Done(reply.clone()));
+        }
+    }
+
+    /// Settles the writes that were sent before an epoch and were not applied.
+    pub(super) fn settle_writes(&mut self, before: u64, fate: &Fate) {
+        for (number, (epoch, shown)) in std::mem::take(&mut self.writes) {
+            if epoch < before {
+                let _ = shown.send(fate.clone());
+            } else {
+                self.writes.insert(number, (epoch, shown));
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_keyspace::{Effect, Keyspace};
+    use quorate_keyspace::Effect;
 
+    use super::super::tests::snapshot;
     use super::*;
 
     /// The calls of a member in its first epoch.
@@ -108,7 +112,7 @@ mod tests {
 
     fn next_epoch(calls: &Calls) {
         let (epoch, _) = calls.next_epoch(1);
-        calls.apply(&[Effect::Epoch(Some(epoch))]);
+        calls.applied(&[Effect::Epoch(Some(epoch))]);
     }
 
     fn reply(to: &SentWrite) -> Effect {
@@ -123,7 +127,7 @@ mod tests {
         assert!(calls.awaits(ran.number) && calls.awaits(lost.number) && calls.awaits(answered.number));
         let late = reply(&answered);
         drop(answered);
-        calls.apply(&[reply(&ran), late]);
+        calls.applied(&[reply(&ran), late]);
         assert!(!calls.awaits(ran.number) && calls.awaits(lost.number));
         next_epoch(&calls);
         assert_eq!((ran.fate().await, lost.fate().await), (Fate::Done(Bytes::from_static(b"+OK\r\n")), Fate::NotDone));
@@ -137,7 +141,7 @@ mod tests {
         assert!(calls.begin_write().is_some(), "the epoch came meanwhile");
         calls.fall_behind(calls.epoch());
         assert!(calls.begin_write().is_none() && calls.is_behind());
-        calls.apply(&[Effect::Epoch(calls.epoch())]);
+        calls.applied(&[Effect::Epoch(calls.epoch())]);
         assert!(calls.is_behind(), "it is the same epoch");
         next_epoch(&calls);
         assert!(calls.begin_write().is_some() && !calls.is_behind());
@@ -147,7 +151,7 @@ mod tests {
     async fn nothing_is_known_of_writes_before_a_snapshot_or_of_a_removed_member() {
         let calls = begun();
         let mut write = calls.begin_write().unwrap();
-        calls.replaced(&Keyspace::new(1, [0, 0]).view());
+        calls.replaced(&snapshot(&[]), quorate_keyspace::LEVEL);
         assert_eq!(write.fate().await, Fate::Missed);
         next_epoch(&calls);
         let mut write = calls.begin_write().unwrap();

@@ -1,0 +1,106 @@
+//! Catches up with this member's calls without their entries: from a snapshot, or from a report of the leader.
+//!
+//! Invariant: each outcome is processed once, from an entry or from a report, whichever comes first.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::SeqCst;
+
+use quorate_keyspace::level::KEPT_OUTCOMES;
+use quorate_keyspace::snapshot::CallReport;
+use quorate_keyspace::{Level, Outcome, View};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+
+use super::{Calls, Fate, Phase, Slot};
+
+impl Calls {
+    /// Handles a snapshot. `level` is the feature level of the state that it replaces.
+    pub(in crate::engine) fn replaced(&self, view: &View, level: Level) {
+        let Some(owner) = self.owner() else { return };
+        self.state.lock().settle_writes(u64::MAX, &Fate::Missed);
+        self.catch_up(&CallReport::of(view, owner, self.seen()), level);
+    }
+
+    /// This member knows the outcomes up to this revision.
+    pub fn seen(&self) -> u64 {
+        self.state.lock().seen
+    }
+
+    /// Processes a report, unless this member knows a later state. `level` is the feature level of this member's state.
+    pub fn catch_up(&self, report: &CallReport, level: Level) {
+        let state = &mut *self.state.lock();
+        if report.revision < state.seen {
+            return;
+        }
+        // Then a call that the report lacks has changed nothing.
+        let has_all_outcomes =
+            level >= KEPT_OUTCOMES && state.proposed.first().is_none_or(|next| *next > state.last_reset);
+        let (seen, epoch) = (std::mem::replace(&mut state.seen, report.revision), state.epoch);
+        state.reported = Some(report.revision);
+        state.enter(report.epoch);
+        self.on_epoch.notify_waiters();
+        state.cancelling.clear();
+        let mut present = BTreeSet::new();
+        for (revision, number, outcome) in &report.calls {
+            #[cfg(madsim)]
+            if mutants::on(Mutant::KeptOutcomeIgnored) && matches!(outcome, Outcome::Done { .. }) {
+                continue;
+            }
+            present.insert(*number);
+            if *revision > seen || matches!(outcome, Outcome::Waiting { .. }) {
+                self.settle(state, *number, outcome);
+            }
+        }
+        for (_, slot) in state.slots.iter().filter(|(number, _)| !present.contains(number)) {
+            slot.handle_absence(report, has_all_outcomes);
+        }
+        // Within an epoch, the outcome of an answered call may still follow.
+        if state.epoch != epoch {
+            state.slots.retain(|_, slot| *slot.phase.lock() != Phase::Answered);
+        }
+    }
+
+    /// Waits until a call is in progress. One task may wait.
+    pub async fn until_busy(&self) {
+        let is_idle = || {
+            let state = self.state.lock();
+            state.slots.is_empty() && state.cancelling.is_empty()
+        };
+        while is_idle() {
+            self.on_enter.notified().await;
+        }
+    }
+
+    /// Whether a call began to wait before the revision `applied`, and this member has not seen it. Then it has ended without
+    /// a kept outcome, in entries that this member has skipped, and only another report can show that.
+    pub fn has_skipped_a_call(&self, applied: u64) -> bool {
+        let state = &mut *self.state.lock();
+        let is_proposed = |slot: &Slot| matches!(*slot.phase.lock(), Phase::Proposed { .. });
+        state.unseen.retain(|number| state.slots.get(number).is_some_and(|slot| is_proposed(slot)));
+        state.unseen.iter().any(|number| (1..=applied).contains(&state.slots[number].waited_by.load(SeqCst)))
+    }
+}
+
+impl Slot {
+    /// Handles a report in which the call neither waits nor has an outcome.
+    fn handle_absence(&self, report: &CallReport, has_all_outcomes: bool) {
+        let mut phase = self.phase.lock();
+        let has_waited = (1..=report.revision).contains(&self.waited_by.load(SeqCst));
+        *phase = match *phase {
+            Phase::Waiting(_) if has_all_outcomes || self.is_read => Phase::New,
+            Phase::Waiting(_) => Phase::Missed,
+            Phase::Proposed { epoch, missed: false } if has_all_outcomes => {
+                if report.epoch == Some(epoch) && !has_waited {
+                    // It may still be on its way.
+                    return;
+                }
+                Phase::New
+            }
+            Phase::Proposed { .. } if self.is_read => Phase::New,
+            Phase::Proposed { epoch, .. } => Phase::Proposed { epoch, missed: true },
+            _ => return,
+        };
+        drop(phase);
+        self.changed.notify_waiters();
+    }
+}

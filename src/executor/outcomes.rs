@@ -1,0 +1,98 @@
+//! Gets the outcomes of blocking calls to this member, from feature level [`KEPT_OUTCOMES`] on.
+//!
+//! The group keeps each outcome until this member acknowledges it. Usually the member sees it in the log. While the member
+//! lags, or reaches the leader only through a third member, it asks the leader for reports of its calls instead.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use quorate_keyspace::entry::encode_acknowledge_unit;
+use quorate_keyspace::level::KEPT_OUTCOMES;
+use quorate_keyspace::snapshot::CallReport;
+use tokio::time::sleep;
+
+use super::calls::PAUSE;
+use super::wire::{self, Request, Response};
+use super::{Executor, Unit};
+
+/// How long an acknowledgement waits for further outcomes, if no client waits for it.
+const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(200);
+/// Time between two reports. A member that lags by less does not need them.
+const REPORT_EVERY: Duration = Duration::from_millis(100);
+
+impl Executor {
+    /// Acknowledges the outcomes that this member has seen, until the process ends.
+    pub async fn acknowledge_outcomes(&self) {
+        let calls = self.engine.calls();
+        loop {
+            let revision = calls.to_acknowledge(ACKNOWLEDGE_DELAY).await;
+            let Some(owner) = calls.owner().filter(|_| self.engine.level() >= KEPT_OUTCOMES) else { continue };
+            while self.write(Unit::of_member(encode_acknowledge_unit(owner, revision))).await.is_err() {
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Asks the leader for reports while calls are in progress and the log does not show their outcomes in time. Runs until
+    /// the process ends.
+    pub async fn follow_calls(&self) {
+        let calls = self.engine.calls();
+        loop {
+            calls.until_busy().await;
+            let expected = self.acknowledged();
+            sleep(REPORT_EVERY).await;
+            let (applied, level) = (self.engine.applied(), self.engine.level());
+            let needs_report = calls.has_skipped_a_call(applied) || applied < expected || !self.receives_log();
+            if needs_report
+                && level >= KEPT_OUTCOMES
+                && let Some(report) = self.ask_for_report().await
+            {
+                // First, so that clients that get a reply do not read an earlier state afterwards.
+                self.acknowledged.fetch_max(report.revision, Relaxed);
+                calls.catch_up(&report, level);
+                if let Some(epoch) = report.epoch.filter(|_| report.is_suspended) {
+                    self.resume_own(epoch).await;
+                }
+            }
+        }
+    }
+
+    async fn ask_for_report(&self) -> Option<CallReport> {
+        let (owner, seen) = (self.engine.calls().owner()?, self.engine.calls().seen());
+        let Some(leader) = self.leader_elsewhere() else { return self.report(owner, seen) };
+        let request = Request::Calls { owner, seen, is_relayed: !self.receives_log() }.encode();
+        let (service, lost) = (self.group.service(wire::SERVICE), self.group.lost(leader));
+        let answer = self.node.call_unless(leader, service, request, self.write_timeout(), lost).await.ok()?;
+        let Ok(Response::Done { replies, .. }) = Response::decode(answer) else { return None };
+        CallReport::decode(&replies.concat()).ok()
+    }
+
+    /// Needs no barrier, because any applied state is a prefix of the log. `None` while a long entry is applied.
+    fn report(&self, owner: u128, seen: u64) -> Option<CallReport> {
+        Some(CallReport::of(&self.engine.between_entries()?, owner, seen))
+    }
+
+    /// This member's response to [`Request::Calls`].
+    pub(super) fn state_calls(&self, owner: u128, seen: u64, is_relayed: bool) -> Response {
+        if is_relayed {
+            self.connections.hear(owner);
+        }
+        self.report(owner, seen).map_or(Response::NotLeader, |report| Response::done(report.encode()))
+    }
+
+    /// Removes the final outcomes of members that have left the group, if this member leads. They stay as long as their
+    /// member may only be cut off.
+    pub(super) async fn release_outcomes(&self) {
+        let closed = self.engine.closed_call_owners();
+        if closed.is_empty() || !self.group.is_leader() {
+            return;
+        }
+        let members = self.group.members();
+        for owner in closed {
+            if members.iter().all(|(_, member, _)| member.incarnation.as_u128() != owner) {
+                // If it fails, the next sweep tries again.
+                self.write_here(encode_acknowledge_unit(owner, u64::MAX), self.deadline()).await;
+            }
+        }
+    }
+}
