@@ -438,6 +438,25 @@ pub const ROWS: &[MutantSpec] = &[
         needs: |plan| plan.play("blocked_clients_that_leave_take_no_element"),
     },
     MutantSpec {
+        mutant: Mutant::Inside(Inside::OutcomesNotKept),
+        words: "the outcome of a blocking command is only in the log, which a snapshot replaces",
+        within: 20,
+        oracles: &[queues::NAME],
+        faults: &[Fault::Partition],
+        needs: |plan| {
+            busy_queues(plan);
+            small_log(plan);
+        },
+    },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::KeptOutcomeIgnored),
+        words: "a member that skips entries overlooks the outcomes of its blocking commands",
+        within: 1,
+        oracles: &[scenarios::NAME, queues::NAME],
+        faults: &[],
+        needs: |plan| plan.play("blocked_clients_get_their_elements_through_a_snapshot"),
+    },
+    MutantSpec {
         mutant: Mutant::LoadNotAwaited,
         words: "a function counts as loaded before the group has confirmed it",
         within: 5,

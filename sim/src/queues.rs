@@ -121,6 +121,8 @@ impl Worker {
         let queues = self.run.plan.queues();
         let produces = self.number.is_multiple_of(3);
         let think = if produces { self.run.plan.push_every } else { Duration::from_millis(10) };
+        // Each client that leaves excuses a lost element, so the oracle is strictest in runs without them.
+        let may_leave = Chance::new(self.run.plan.seed.rotate_left(44)).one_in(2);
         while !self.run.clients_stop() {
             sleep(Duration::from_micros(self.chance.below(2 * think.as_micros() as u64))).await;
             if self.connection.is_none() {
@@ -134,7 +136,7 @@ impl Worker {
             if !produces {
                 let timeout = self.chance.millis(50, 3000);
                 let leaves = self.chance.one_in(6).then(|| timeout * self.chance.below(100) as u32 / 100);
-                let job = self.take(queue, timeout, leaves).await;
+                let job = self.take(queue, timeout, leaves.filter(|_| may_leave)).await;
                 if matches!(&job.outcome, Outcome::Failed(why) if why.starts_with("NOGROUP")) {
                     self.prepare(queue).await;
                 }
@@ -205,9 +207,11 @@ impl Worker {
         if self.connection.is_none() {
             self.connect().await;
         }
+        let machine = self.connection.as_ref().map_or(0, |connection| connection.machine);
         let mut job = Job {
             client: self.number,
-            machine: self.connection.as_ref().map_or(0, |connection| connection.machine),
+            machine,
+            life: self.run.machine(machine).map_or(0, |machine| machine.life()),
             queue: queue.key,
             kind,
             command: words.join(" "),
@@ -310,7 +314,16 @@ pub fn read_entry(log: &mut Log, time: u64, entry: &[u8]) {
         let (owner, commands) = match unit {
             UnitFacts::Commands { commands, .. } => (None, commands),
             UnitFacts::Call(owner, _, command) => (Some(owner), vec![command]),
-            UnitFacts::CloseEpoch(owner, _) | UnitFacts::Suspend(owner, true) => {
+            UnitFacts::OpenEpoch(..) => {
+                log.returned(time);
+                continue;
+            }
+            UnitFacts::CloseEpoch(owner, _) => {
+                log.returned(time);
+                log.closed(owner);
+                continue;
+            }
+            UnitFacts::Suspend(owner, true) => {
                 log.closed(owner);
                 continue;
             }
@@ -327,6 +340,9 @@ pub async fn close(run: &Arc<Run>) -> u64 {
     let queues = run.plan.queues();
     if run.jobs.lock().is_empty() {
         return u64::MAX;
+    }
+    for machine in run.machines().iter().filter(|machine| machine.group().is_some_and(|group| !group.is_removed())) {
+        run.oracles.queues.lock().survives(machine.number, machine.life());
     }
     let mut worker = Worker::new(99, run.clone());
     run.operator().spawn(async move { worker.close(queues).await }).await.unwrap_or(u64::MAX)

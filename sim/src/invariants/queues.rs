@@ -1,6 +1,6 @@
 //! Queues with blocked consumers: clients that wait for a key get its elements first come, first served, before the
-//! reply to the push. No element is delivered twice, and none is lost, except to a client that did not receive the
-//! reply to its pop.
+//! reply to the push. No element is delivered twice, and none is lost, unless the client or its member's process has
+//! gone before the reply to the pop has arrived.
 //!
 //! The Raft paper does not cover this. It follows from what Redis documents about BLPOP, for a group that acts like one
 //! server. Clients cannot know when their command has begun to wait, so the oracle looks that up in the log: each element
@@ -34,6 +34,8 @@ pub enum Kind {
 pub struct Job {
     pub client: usize,
     pub machine: usize,
+    /// Which of the machine's processes has got the command.
+    pub life: u64,
     pub queue: &'static str,
     pub kind: Kind,
     pub command: String,
@@ -70,6 +72,10 @@ pub struct Log {
     owners: BTreeMap<String, u128>,
     /// When the group removed the blocked clients of a member.
     closed: Vec<(usize, u128)>,
+    /// Time and place of each entry that may have put elements back.
+    returns: Vec<(u64, usize)>,
+    /// Machine and life of the processes that are members until the end.
+    survivors: BTreeSet<(usize, u64)>,
 }
 
 impl Log {
@@ -87,6 +93,29 @@ impl Log {
 
     pub fn closed(&mut self, owner: u128) {
         self.closed.push((self.times.len(), owner));
+    }
+
+    /// The group may have put back elements that it held for a member.
+    pub fn returned(&mut self, time: u64) {
+        self.returns.push((time, self.times.len()));
+    }
+
+    pub fn survives(&mut self, machine: usize, life: u64) {
+        self.survivors.insert((machine, life));
+    }
+
+    /// The last place at which an element may have entered its queue before this time.
+    fn entered(&self, element: &str, before: u64) -> usize {
+        let returned = self.returns.iter().rfind(|(time, _)| *time < before).map_or(0, |(_, place)| *place);
+        self.last(element).max(returned)
+    }
+
+    /// Whether a client may have taken an element without getting it. One whose command is not in the log has not. A member
+    /// that has answered `-UNKNOWN` and lives on puts the element back.
+    fn may_have_lost(&self, job: &Job) -> bool {
+        let (Kind::Take { .. }, Outcome::Unknown(why)) = (job.kind, &job.outcome) else { return false };
+        let is_put_back = why.starts_with("UNKNOWN") && self.survivors.contains(&(job.machine, job.life));
+        !is_put_back && job.texts.iter().any(|name| self.places.contains_key(name))
     }
 
     fn first(&self, text: &str) -> usize {
@@ -214,12 +243,7 @@ fn nothing_is_lost<'a>(
     if let Some((element, push)) = lost.iter().find(|(_, push)| keeps || push.call >= calm_since) {
         return Err((format!("{element} is lost"), vec![push, rest]));
     }
-    // A client that got no reply to its command may have taken an element. One whose command is not in the log has not.
-    let unknown = jobs.iter().filter(|job| {
-        matches!((job.kind, &job.outcome), (Kind::Take { .. }, Outcome::Unknown(_)))
-            && job.texts.iter().any(|name| log.places.contains_key(name))
-    });
-    let unknown = unknown.count();
+    let unknown = jobs.iter().filter(|job| log.may_have_lost(job)).count();
     if lost.len() > unknown {
         let text =
             format!("{} elements are lost, and only {unknown} clients got no reply to their command", lost.len());
@@ -237,7 +261,7 @@ fn the_first_comes_first<'a>(jobs: &[&'a Job], log: &Log) -> Verdict<'a> {
             let overtakes = match other.kind {
                 Kind::Take { .. } => {
                     let name = &other.texts[0];
-                    log.first(name) > waits.start && log.last(element).max(log.last(name)) < waits.end
+                    log.first(name) > waits.start && log.entered(element, other.ret).max(log.last(name)) < waits.end
                 }
                 Kind::Look => log.time(waits.start) < other.call && other.ret < log.time(waits.end),
                 _ => false,

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use tokio::task::JoinHandle;
+
 use crate::history::{Outcome, Ret};
 use crate::invariants::queues::Job;
-use crate::queues::{JOBS, LIST};
+use crate::queues::{JOBS, LIST, QUEUES, Queue};
 
 use super::ScenarioResult;
 use super::script::{NOTES, Stage, expect};
@@ -91,6 +93,87 @@ pub async fn a_timeout_without_a_leader_is_an_unknown_outcome(s: Stage) -> Scena
     let is_unknown = matches!(&taken.outcome, Outcome::Unknown(why) if why.starts_with("UNKNOWN"));
     expect(is_unknown, format!("{push}, and then {taken}"))?;
     s.mend()
+}
+
+/// Blocks clients of a machine, three for each queue.
+async fn block(s: &Stage, machine: usize, queues: &[&'static Queue]) -> Vec<JoinHandle<Job>> {
+    let mut waiting = Vec::new();
+    for queue in queues.repeat(3) {
+        let mut worker = s.worker(machine);
+        waiting.push(tokio::spawn(async move { worker.take(queue, Duration::from_secs(40), None).await }));
+    }
+    s.wait(200).await;
+    waiting
+}
+
+/// Adds an element for each client of [`block`].
+async fn push(s: &Stage, machine: usize, queues: &[&'static Queue]) -> ScenarioResult {
+    let mut producer = s.worker(machine);
+    for queue in queues.repeat(3) {
+        let push = producer.push(queue).await;
+        expect(matches!(push.outcome, Outcome::Done(_)), format!("not pushed: {push}"))?;
+    }
+    Ok(())
+}
+
+async fn all_are_served(clients: Vec<JoinHandle<Job>>) -> ScenarioResult {
+    for client in clients {
+        let taken = client.await.map_err(|error| error.to_string())?;
+        expect(element(&taken).is_some(), format!("no element: {taken}"))?;
+    }
+    Ok(())
+}
+
+/// The group serves the clients of a member that is cut off, and purges these entries. More clients come while the snapshot
+/// arrives. Each gets an element.
+pub async fn blocked_clients_get_their_elements_through_a_snapshot(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let (away, queues) = (s.others(leader)[0], &QUEUES[..3]);
+    // Until the last promotion to voter is committed, the group needs every member.
+    s.wait(1000).await;
+    let mut clients = block(&s, away, queues).await;
+    s.cut(&[away], &s.others(away))?;
+    push(&s, leader, queues).await?;
+    let log = s.machine(leader)?.wal.lock().as_ref().map(|wal| wal.group(1)).ok_or("the leader has no log")?;
+    let (pushed, mut writer) = (log.last_index(), s.client(leader));
+    for writes in 0.. {
+        if log.first_index() > pushed {
+            break;
+        }
+        expect(writes < 400, "the log was never purged")?;
+        writer.write(NOTES).await?;
+        s.wait(50).await;
+    }
+    let snapshots = || s.count_events(away, "installed a snapshot");
+    let before = snapshots();
+    s.mend()?;
+    s.client(away).write(NOTES).await?;
+    clients.extend(block(&s, away, queues).await);
+    expect(snapshots() == before, "the snapshot has arrived before the clients")?;
+    push(&s, leader, queues).await?;
+    all_are_served(clients).await?;
+    s.until("the snapshot is installed", || snapshots() > before).await
+}
+
+/// The link between the leader and one other member is broken, so the log does not reach that member. Its clients block all
+/// the same.
+pub async fn blocked_clients_are_served_through_another_member(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let (apart, queues) = (s.others(leader)[0], &QUEUES[..3]);
+    s.wait(1000).await;
+    let mut clients = block(&s, apart, queues).await;
+    s.cut(&[leader], &[apart])?;
+    // The members need a while to notice the broken connection.
+    s.client(apart).write(NOTES).await?;
+    clients.extend(block(&s, apart, queues).await);
+    for _ in 0..3 {
+        push(&s, apart, queues).await?;
+    }
+    clients.extend(block(&s, apart, queues).await);
+    all_are_served(clients).await?;
+    let nothing = s.worker(apart).take(LIST, Duration::from_millis(10), None).await;
+    expect(matches!(&nothing.outcome, Outcome::Done(got) if got.is_empty()), format!("no timeout: {nothing}"))?;
+    expect(s.leader().await? == leader, "another member leads")
 }
 
 /// Members take different times to apply long entries. Once a client has got an element, whichever member serves it, nobody

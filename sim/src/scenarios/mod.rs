@@ -58,6 +58,11 @@ macro_rules! scenario {
 pub const ALL: &[Scenario] = &[
     scenario!(blocking::blocked_clients_keep_their_place_under_new_leaders),
     scenario!(blocking::blocked_clients_that_leave_take_no_element),
+    scenario!(blocking::blocked_clients_get_their_elements_through_a_snapshot, |plan| {
+        with_snapshots(plan);
+        (plan.clients, plan.preload, plan.tuning.snapshot_rate) = (0, 24, 8 << 10);
+    }),
+    scenario!(blocking::blocked_clients_are_served_through_another_member),
     scenario!(blocking::a_timeout_without_a_leader_is_an_unknown_outcome),
     scenario!(blocking::a_served_element_is_gone_for_all_readers, |plan| plan.tuning.step_us = 10 * LONG_STEP_US),
     scenario!(clients::a_request_passed_on_during_hand_overs_runs_once),

@@ -24,7 +24,7 @@ impl Queue {
     fn job(mut self, kind: Kind, texts: &[&str], call: u64, ret: u64, outcome: Outcome) -> Self {
         let texts: Vec<String> = texts.iter().map(|text| (*text).to_owned()).collect();
         let (command, call, ret) = (texts.join(" "), call * SECOND, ret * SECOND);
-        self.jobs.push(Job { client: 1, machine: 1, queue: "q", kind, command, texts, call, ret, outcome });
+        self.jobs.push(Job { client: 1, machine: 1, life: 1, queue: "q", kind, command, texts, call, ret, outcome });
         self
     }
 
@@ -92,6 +92,18 @@ fn only_a_client_without_a_reply_may_cost_an_element() {
 }
 
 #[test]
+fn a_member_that_lives_on_may_cost_no_element() {
+    let judged = |life| {
+        let queue = Queue::default().push("a", 1, done(&[])).rest(false, &[]).applied(1, "t1");
+        let mut queue = queue.take("t1", 1, 2, Outcome::Unknown("UNKNOWN".into()));
+        queue.log.survives(1, life);
+        queue.judged()
+    };
+    assert_eq!(judged(1), "1 elements are lost, and only 0 clients got no reply to their command");
+    assert_eq!(judged(2), "fair", "it has restarted");
+}
+
+#[test]
 fn nobody_overtakes_a_client_that_waits() {
     let past = "a went past a client that was waiting";
     // Both wait, and a is pushed before b.
@@ -102,6 +114,9 @@ fn nobody_overtakes_a_client_that_waits() {
     };
     assert_eq!(pushed("a", "b").judged(), "fair");
     assert_eq!(pushed("b", "a").judged(), past);
+    let mut held = pushed("b", "a");
+    held.log.returned(6 * SECOND);
+    assert_eq!(held.judged(), "fair", "a was held for another member");
     // The first one has never got anything.
     let hungry = || {
         let queue = Queue::default().push("a", 3, done(&[])).take("t2", 2, 9, done(&["a"]));
