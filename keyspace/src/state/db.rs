@@ -435,6 +435,7 @@ mod tests {
         put(db, b"b", NEVER);
         assert_eq!(due(db, 60), [b"c"]);
         db.remove(place(b"c"), 1);
-        assert_eq!((db.slots.expires, db.slots.ends_sum, db.due.0.len(), db.slots.footprint), (0, 0, 0, 0));
+        assert_eq!((db.slots.expires, db.slots.ends_sum, db.due.0.len()), (0, 0, 0));
+        assert_eq!(db.slots.footprint(), db.slots.iter().map(Item::footprint).sum::<u64>());
     }
 }
