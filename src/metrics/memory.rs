@@ -36,6 +36,11 @@ impl Drop for Hold {
     }
 }
 
+/// The allocated bytes, without those that are known to take no memory.
+fn allocated_bytes() -> u64 {
+    allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+}
+
 /// The state behind the decision.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
@@ -74,7 +79,7 @@ impl Metrics {
     pub fn refresh_memory(&self) -> u64 {
         let data = self.accounting.data.load(SeqCst);
         let was_held = HOLDS.load(SeqCst) > 0;
-        let bytes = allocator::live_bytes();
+        let bytes = allocated_bytes();
         if !was_held && HOLDS.load(SeqCst) == 0 {
             self.accounting.rest.store(bytes.cast_signed() - data.cast_signed(), Relaxed);
         }
@@ -98,7 +103,7 @@ impl Metrics {
         if limit == 0 {
             return false;
         }
-        let allocated = allocator::live_bytes();
+        let allocated = allocated_bytes();
         let is_used_up = allocated > limit && self.counted_memory(allocated) > limit;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
@@ -108,7 +113,7 @@ impl Metrics {
 
     /// A warning for operators, if this member is at or near `maxmemory`.
     pub fn memory_warning(&self) -> Option<String> {
-        let (used, limit) = (self.counted_memory(allocator::live_bytes()), self.memory_limit.get());
+        let (used, limit) = (self.counted_memory(allocated_bytes()), self.memory_limit.get());
         if limit == 0 || used <= limit / 100 * NEAR_PERCENT {
             return None;
         }

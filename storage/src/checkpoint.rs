@@ -52,6 +52,7 @@ use crate::codec::{self, CodecError};
 use crate::splitmix;
 pub use read::{Chunks, Loaded};
 pub use rows::{MemRows, Row, Rows};
+pub use sled_rows::untouched_bytes;
 pub use write::Writer;
 
 /// Maximum chunk bytes per row; most chunks fit into one. While sled rewrites a page it needs several times a row's

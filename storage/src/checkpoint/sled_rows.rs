@@ -66,6 +66,17 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// are written once would stay in memory, and 2 GB of those that a scan reads. So each row is read this many more times.
 const EXTRA_READS: usize = 8;
 
+/// sled allocates 41 histograms of 512 KB when it first opens, and keeps them. It writes to only a few of their pages.
+const HISTOGRAM_BYTES: u64 = 41 << 19;
+
+static WAS_OPENED: AtomicBool = AtomicBool::new(false);
+
+/// Bytes that the stores of this process have allocated but never touch, so that they take no memory.
+#[must_use]
+pub fn untouched_bytes() -> u64 {
+    if WAS_OPENED.load(Relaxed) { HISTOGRAM_BYTES } else { 0 }
+}
+
 /// Nothing has failed.
 const HEALTHY: u8 = 0;
 /// The disk was full; a new store may work.
@@ -100,6 +111,7 @@ impl Open {
             }
             Some(opened)
         });
+        WAS_OPENED.store(true, Relaxed);
         let Some(opened) = opened else { return Err(CheckpointError::Store("cannot lock the store".to_owned())) };
         let db = match opened {
             Ok(Ok(db)) => Some(db),
