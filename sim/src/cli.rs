@@ -114,14 +114,12 @@ fn scenarios(options: &Options, name: &str) -> ExitCode {
         quorate_raft::run_openrafts_suite();
         println!("openraft's test suite: the simulated runtime passes");
     }
-    let mut failed = 0;
-    for scenario in &wanted {
+    let failed = count_failures(options, &wanted, |scenario| {
         let plan = || Plan { mutant: options.mutant.map(|row| row.mutant), ..scenario.plan() };
         let report = twice_if(options.twice, || run(plan()));
-        if print_report(&report, options, &format!("scenario {}", scenario.name)) == ExitCode::FAILURE {
-            failed += 1;
-        }
-    }
+        let _together = std::io::stdout().lock();
+        print_report(&report, options, &format!("scenario {}", scenario.name)) == ExitCode::SUCCESS
+    });
     println!("{} scenarios, {failed} failed", wanted.len());
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -176,43 +174,45 @@ impl tracing_subscriber::fmt::time::FormatTime for SimTime {
 /// Prints a line per mutant: the first seed in which one of the expected oracles detects it, and that oracle.
 fn mutants(options: &Options, first: u64) -> ExitCode {
     let rows: Vec<&MutantSpec> = options.mutant.map_or_else(|| ROWS.iter().collect(), |row| vec![row]);
-    let next = AtomicUsize::new(0);
-    let missed = AtomicUsize::new(0);
     if options.mutant.is_none() {
         // Mutants panic often: print one line each. Use --mutant for the backtrace.
         std::panic::set_hook(Box::new(|info| eprintln!("{info}")));
     }
     println!("| deliberate fault | seeds | found by |\n|---|---|---|");
+    let missed = count_failures(options, &rows, |row| {
+        let (words, within) = (row.words, options.seeds.unwrap_or(row.within));
+        let mut others = BTreeSet::new();
+        let found = (first..first + within).find_map(|seed| {
+            let plan = row.plan(seed);
+            let report = run(if options.sound { Plan { mutant: None, ..plan } } else { plan });
+            let by = report.violations.iter().map(|violation| violation.invariant);
+            others.extend(by.clone());
+            let ought = |by: &&str| options.sound || row.oracles.contains(by);
+            Some((seed - first + 1, by.into_iter().find(ought)?))
+        });
+        match found {
+            None if options.sound => println!("| {words} | none of {within} | |"),
+            Some((seeds, oracle)) => println!("| {words} | {seeds} | {oracle} |"),
+            None => println!("| {words} | NOT within {within} | only {others:?} |"),
+        }
+        found.is_some() != options.sound
+    });
+    if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Tests the items on `--jobs` threads, and counts those that do not pass.
+fn count_failures<T: Sync>(options: &Options, items: &[T], passes: impl Fn(&T) -> bool + Sync) -> usize {
+    let (next, failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
     std::thread::scope(|scope| {
-        for _ in 0..options.jobs.clamp(1, rows.len().max(1)) {
+        for _ in 0..options.jobs.clamp(1, items.len().max(1)) {
             scope.spawn(|| {
-                while let Some(row) = rows.get(next.fetch_add(1, SeqCst)) {
-                    let (words, within) = (row.words, options.seeds.unwrap_or(row.within));
-                    let mut others = BTreeSet::new();
-                    let found = (first..first + within).find_map(|seed| {
-                        let plan = row.plan(seed);
-                        let report = run(if options.sound { Plan { mutant: None, ..plan } } else { plan });
-                        let by = report.violations.iter().map(|violation| violation.invariant);
-                        others.extend(by.clone());
-                        let ought = |by: &&str| options.sound || row.oracles.contains(by);
-                        Some((seed - first + 1, by.into_iter().find(ought)?))
-                    });
-                    match found {
-                        None if options.sound => println!("| {words} | none of {within} | |"),
-                        Some((seeds, oracle)) => {
-                            println!("| {words} | {seeds} | {oracle} |");
-                            missed.fetch_add(options.sound.into(), SeqCst);
-                        }
-                        None => {
-                            missed.fetch_add(1, SeqCst);
-                            println!("| {words} | NOT within {within} | only {others:?} |");
-                        }
-                    }
+                while let Some(item) = items.get(next.fetch_add(1, SeqCst)) {
+                    failures.fetch_add((!passes(item)).into(), SeqCst);
                 }
             });
         }
     });
-    if missed.into_inner() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    failures.into_inner()
 }
 
 /// Runs the seeds in batch processes.

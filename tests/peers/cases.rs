@@ -5,6 +5,7 @@ use quorate_testkit::ports::PortBlock;
 use quorate_testkit::{Conn, RedisServer};
 
 #[test]
+#[ignore = "needs the file that QUORATE_CASES names"]
 fn a_real_redis_passes_every_public_case() {
     let server = RedisServer::start(&mut PortBlock::take(), &[]);
     let cases = cases("7.0.0");

@@ -1,9 +1,10 @@
-//! Runs the public compatibility cases of `tests/compat/cases.json`: command lines and their expected replies.
+//! Runs the public compatibility cases: command lines and their expected replies.
+//!
+//! They are the file `cases.json` of the tair-opensource project "compatibility-test-suite-for-redis", which is not part of
+//! this repository. `QUORATE_CASES` names it.
 
 use crate::resp::{Conn, Value, split_line, unescape};
 use serde_json::Value as Json;
-
-const CASES: &str = include_str!("../../compat/cases.json");
 
 /// One case.
 #[derive(Debug)]
@@ -19,10 +20,12 @@ pub struct Case {
 /// All cases for an unsharded server with the features of `version`.
 ///
 /// # Panics
-/// If the file is malformed.
+/// If the file is missing or malformed.
 #[must_use]
 pub fn cases(version: &str) -> Vec<Case> {
-    let all: Vec<Json> = serde_json::from_str(CASES).expect("cases.json is JSON");
+    let path = std::env::var("QUORATE_CASES").expect("QUORATE_CASES names the file with the cases");
+    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let all: Vec<Json> = serde_json::from_str(&text).expect("cases.json is JSON");
     let wanted = |case: &&Json| {
         let newer = numbers(case["since"].as_str().unwrap_or_default()) > numbers(version);
         case["tags"] != "cluster" && case["skipped"] != true && !newer
