@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_keyspace::Level;
 use quorate_raft::{
-    CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, Node, ReadError,
+    CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, Node, ReadError, Restart, Skips,
 };
 
+use super::skip::SkipService;
 use crate::backup::Source;
 use crate::metrics::text::Page;
 
@@ -77,6 +78,10 @@ pub trait Backend: Send + Sync + 'static {
     fn barrier(&self) -> BoxFuture<'_, Result<(), ReadError>>;
     /// See [`Group::reaches`].
     fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> BoxFuture<'_, bool>;
+    /// The service for `/v1/skip`, and the group once its data is loaded.
+    fn skips(&self) -> Option<(&SkipService, Option<&Group>)> {
+        None
+    }
     /// Sends a request to another member's admin service.
     fn call(&self, to: MemberId, body: Bytes, timeout: Duration) -> BoxFuture<'_, Result<Bytes, CallError>>;
 }
@@ -86,12 +91,19 @@ pub struct LiveBackend {
     id: MemberId,
     open: OnceLock<(Node, Group)>,
     local: Arc<dyn Local>,
+    skips: Option<SkipService>,
 }
 
 impl LiveBackend {
     /// Creates the backend of a member that is not open yet.
     pub fn new(id: MemberId, local: Arc<dyn Local>) -> Self {
-        Self { id, open: OnceLock::new(), local }
+        Self { id, open: OnceLock::new(), local, skips: None }
+    }
+
+    /// Adds the records for `/v1/skip`.
+    #[must_use]
+    pub fn with_skips(self, skips: Arc<Skips>, restart: Restart) -> Self {
+        Self { skips: Some(SkipService { id: self.id, group: self.local.group(), skips, restart }), ..self }
     }
 
     /// Sets the node and the group once the data is loaded.
@@ -120,6 +132,9 @@ impl Backend for LiveBackend {
     }
     fn loading(&self) -> bool {
         self.open.get().is_none()
+    }
+    fn skips(&self) -> Option<(&SkipService, Option<&Group>)> {
+        Some((self.skips.as_ref()?, self.group().ok()))
     }
     fn add_member(&self, member: Member, voter: bool, level: Level) -> BoxFuture<'_, Result<Joined, ChangeError>> {
         Box::pin(async move { self.group()?.add_member(member, voter, || self.local.level() <= level).await })

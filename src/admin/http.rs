@@ -23,7 +23,7 @@ use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use quorate_raft::{Pending, Throttle, Unauthenticated};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -85,6 +85,8 @@ enum Route {
     Snapshot,
     Backup,
     Check,
+    Skips,
+    Skip,
     Livez,
     Readyz,
     Metrics,
@@ -102,6 +104,8 @@ impl Route {
         Self::Snapshot,
         Self::Backup,
         Self::Check,
+        Self::Skips,
+        Self::Skip,
         Self::Livez,
         Self::Readyz,
         Self::Metrics,
@@ -119,6 +123,8 @@ impl Route {
             Self::Snapshot => ("post", "/v1/snapshot"),
             Self::Backup => ("get", "/v1/backup"),
             Self::Check => ("post", "/v1/check"),
+            Self::Skips => ("get", "/v1/skip"),
+            Self::Skip => ("post", "/v1/skip"),
             Self::Livez => ("get", "/livez"),
             Self::Readyz => ("get", "/readyz"),
             Self::Metrics => ("get", "/metrics"),
@@ -137,6 +143,8 @@ impl Route {
             Self::Snapshot => post(|app| ask(app, Request::Snapshot)),
             Self::Backup => get(backup),
             Self::Check => post(|app| ask(app, Request::Check)),
+            Self::Skips => get(skips),
+            Self::Skip => post(skip),
             Self::Livez => get(livez),
             Self::Readyz => get(readyz),
             Self::Metrics => get(metrics),
@@ -419,6 +427,22 @@ async fn transfer(State(app): State<App>, headers: HeaderMap, body: Result<Bytes
         Ok(to) => answer(app.service.handle(Request::Transfer(to)).await),
         Err(error) => refuse(error),
     }
+}
+
+fn no_skips() -> ApiError {
+    ApiError::new(404, "not_found", "this member keeps no records of failed units", "use another member")
+}
+
+async fn skips(State(app): State<App>) -> Response {
+    answer(app.service.backend().skips().map(|(skips, group)| json!(skips.view(group))).ok_or_else(no_skips))
+}
+
+async fn skip(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+    let take = async {
+        let (skips, group) = app.service.backend().skips().ok_or_else(no_skips)?;
+        skips.take_step(group, read_body(&headers, body, None)?).await.map(|()| json!({}))
+    };
+    answer(take.await)
 }
 
 /// Streams a backup, encoded as fast as the client reads it.

@@ -20,6 +20,7 @@ pub mod http;
 pub mod join;
 pub mod leave;
 pub mod service;
+pub mod skip;
 pub mod waiting;
 
 pub use api::{AddedView, ApiError, MemberView, MembersView, StatusView};

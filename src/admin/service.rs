@@ -411,7 +411,7 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
     }
 }
 
-fn address_view(id: MemberId, member: &Member) -> AddressView {
+pub(super) fn address_view(id: MemberId, member: &Member) -> AddressView {
     AddressView { id, peer: member.peer.clone(), client: member.client.clone(), admin: member.admin.clone() }
 }
 

@@ -18,6 +18,7 @@ mod parent;
 mod progress;
 mod recover;
 mod serve;
+mod skip;
 mod status;
 mod table;
 
@@ -49,6 +50,7 @@ enum Command {
     Backup(backup::Backup),
     Restore(recover::Restore),
     Recover(recover::Recover),
+    Skip(skip::Skip),
     Log(log::LogCommand),
 }
 
@@ -96,6 +98,7 @@ pub fn main() -> ExitCode {
         Command::Restore(restore) => report(restore.run()),
         Command::Recover(recover) => report(recover.run()),
         Command::Backup(backup) => answer(&backup.target, backup.run()),
+        Command::Skip(skip) => answer(&skip.target, skip.run()),
         Command::Log(log) => log.run(),
     }
 }

@@ -10,6 +10,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
+use quorate_raft::Applying;
 use tokio::sync::Notify;
 
 /// The total is accurate to this many bytes for each thread.
@@ -53,6 +54,18 @@ fn count(change: isize) {
     }
 }
 
+/// Counts a new block, unless the allocation has failed.
+#[inline(always)]
+fn counted(block: *mut u8, change: isize) -> *mut u8 {
+    if block.is_null() {
+        // The process aborts next, and the unit that this thread applies is not to blame.
+        Applying::take_from_thread();
+    } else {
+        count(change);
+    }
+    block
+}
+
 #[cold]
 fn flush() {
     let limit = FLUSH_AT_EXIT.try_with(|_| BATCH).unwrap_or(0);
@@ -76,20 +89,12 @@ pub struct CountingAllocator;
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let block = unsafe { MiMalloc.alloc(layout) };
-        if !block.is_null() {
-            count(rounded(layout.size()));
-        }
-        block
+        counted(unsafe { MiMalloc.alloc(layout) }, rounded(layout.size()))
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        let block = unsafe { MiMalloc.alloc_zeroed(layout) };
-        if !block.is_null() {
-            count(rounded(layout.size()));
-        }
-        block
+        counted(unsafe { MiMalloc.alloc_zeroed(layout) }, rounded(layout.size()))
     }
 
     #[inline]
@@ -100,11 +105,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let block = unsafe { MiMalloc.realloc(block, layout, size) };
-        if !block.is_null() {
-            count(rounded(size).wrapping_sub(rounded(layout.size())));
-        }
-        block
+        counted(unsafe { MiMalloc.realloc(block, layout, size) }, rounded(size).wrapping_sub(rounded(layout.size())))
     }
 }
 

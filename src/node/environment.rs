@@ -2,10 +2,12 @@
 //!
 //! The simulator provides its own implementation. A member must not depend on which one it runs in.
 
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_keyspace::{LEVEL, Level};
-use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Spawner, StateMachine};
+use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Skips, Spawner, StateMachine};
 use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -45,6 +47,10 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     }
     /// Restarts this member's process at once.
     fn restart(&self) -> Restart;
+    /// Records the unit in which the process crashes, or hangs for `timeout`.
+    fn watch(&self, _skips: &Arc<Skips>, _timeout: Duration) -> io::Result<()> {
+        Ok(())
+    }
     /// Serves the admin service until `stopped` is notified.
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>);
     /// Takes backups according to the settings.
@@ -91,6 +97,10 @@ impl MemberEnvironment for Process {
 
     fn restart(&self) -> Restart {
         Arc::new(super::restart::in_place)
+    }
+
+    fn watch(&self, skips: &Arc<Skips>, timeout: Duration) -> io::Result<()> {
+        super::watchdog::start(skips, timeout)
     }
 
     fn start_backups(&self, group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {

@@ -17,6 +17,8 @@ mod restart;
 mod server_cx;
 #[cfg(not(madsim))]
 mod threads;
+#[cfg(not(madsim))]
+mod watchdog;
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +27,8 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use quorate_keyspace::{Keyspace, View};
 use quorate_raft::{
-    BoxFuture, Event, Group, GroupId, Limits, Member, Node, NodeConfig, NodeError, PeerTls, RaftTimings, StateMachine,
+    BoxFuture, Event, Group, GroupId, Limits, Member, Node, NodeConfig, NodeError, PeerTls, RaftTimings, Skips,
+    StateMachine,
 };
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::Disk;
@@ -67,6 +70,8 @@ const PORT_RELEASE_DELAY: std::time::Duration = std::time::Duration::from_millis
 const VOTERS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 /// A group contacts a new member at once; after this time something is wrong.
 const CALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+/// A unit that runs for this many times `write-timeout` counts as hanging.
+const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
 /// The id of the group that a member begins with, and the only one of a node until there is sharding.
 pub(crate) const FIRST_GROUP: GroupId = 1;
 
@@ -291,6 +296,10 @@ async fn bring_up(
     let mut config = node_config(settings, &found, &path, environment.disk());
     config.clock = engine.clock().clone();
     config.restart = Some(environment.restart());
+    let skips = Arc::new(Skips::read(environment.disk(), &path, FIRST_GROUP, engine.applying().clone())?);
+    let hang_timeout = settings.write_timeout() * HANG_AFTER_WRITE_TIMEOUTS;
+    environment.watch(&skips, hang_timeout).context("cannot start a thread")?;
+    config.skips = Some((skips.clone(), hang_timeout));
     if settings.tls_replication() != TlsMode::No {
         config.tls = environment.tls().map(|tls| -> Arc<dyn PeerTls> { tls });
     }
@@ -307,7 +316,7 @@ async fn bring_up(
         env: env.clone(),
         node: OnceLock::new(),
     });
-    let backend = Arc::new(LiveBackend::new(found.member, local.clone()));
+    let backend = Arc::new(LiveBackend::new(found.member, local.clone()).with_skips(skips, environment.restart()));
     let admin = AdminService::new(backend.clone());
     if found.has_run_before() {
         // From here on clients get -LOADING, and health checks see a live process.

@@ -39,6 +39,7 @@ mod relay;
 #[path = "../releases/mod.rs"]
 mod releases;
 mod scripts;
+mod skip;
 mod slow_commands;
 mod snapshots;
 mod stale_reads;
