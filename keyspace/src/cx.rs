@@ -10,6 +10,7 @@ mod scripts;
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
 use crate::base::error::CmdError;
 use crate::base::hasher::Rng;
+use crate::base::level;
 use crate::base::settings::Settings;
 use crate::chunking::Elements;
 use crate::effects::Event;
@@ -172,9 +173,11 @@ impl<'a> WriteCx<'a> {
         self.state.effects.event(self.db, key, event);
     }
 
-    /// Publishes a message once the entry is applied: every member delivers it to its own subscribers.
-    pub fn publish(&mut self, sharded: bool, channel: &[u8], payload: &[u8]) {
+    /// Publishes a message once the entry is applied: every member delivers it to its own subscribers. Returns the
+    /// number of receivers that the members have reported, or 1 in a group of builds that report none.
+    pub fn publish(&mut self, sharded: bool, channel: &[u8], payload: &[u8]) -> u64 {
         self.state.effects.message(sharded, channel, payload);
+        if self.state.level >= level::COUNTED_RECEIVERS { self.state.receivers(sharded, channel) } else { 1 }
     }
 
     /// Registers a blocking command that has found no element. Write the reply for MULTI, where no command waits, to

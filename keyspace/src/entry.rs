@@ -10,6 +10,7 @@ use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::{self, Reader};
 use crate::effects::Outcome;
+use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::waiters::{Call, CallId};
 
 /// The version at feature level 0.
@@ -70,6 +71,7 @@ const ORIGIN: u8 = 12;
 const SUSPEND: u8 = 13;
 const SCRIPT: u8 = 14;
 const ACKNOWLEDGE: u8 = 15;
+const SUBSCRIBERS: u8 = 18;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
 
@@ -241,6 +243,31 @@ pub fn encode_script_unit(source: &[u8]) -> Bytes {
     out.put_u8(SCRIPT);
     wire::put_bytes(&mut out, source);
     out.freeze()
+}
+
+/// A unit with a member's report of its subscribers. Its reply is the revision after it, or -1 if it had no effect.
+pub fn encode_subscribers_unit(report: &SubscriberReport<'_>) -> Bytes {
+    let mut out = BytesMut::with_capacity(256);
+    out.put_u8(SUBSCRIBERS);
+    [report.member, report.follows, report.id].into_iter().for_each(|field| wire::put_u64(&mut out, field));
+    wire::put_len(&mut out, report.counts.len());
+    for (kind, name, count) in &report.counts {
+        out.put_u8(*kind as u8);
+        wire::put_bytes(&mut out, name);
+        wire::put_u64(&mut out, *count);
+    }
+    out.freeze()
+}
+
+fn read_subscribers(mut reader: Reader<'_>) -> Result<SubscriberReport<'_>, Corrupt> {
+    let (member, follows, id, mut counts) = (reader.u64()?, reader.u64()?, reader.u64()?, Vec::new());
+    for _ in 0..reader.count(3)? {
+        let kinds = [TopicKind::Channel, TopicKind::Pattern, TopicKind::ShardChannel];
+        let kind = kinds.get(usize::from(reader.u8()?)).ok_or_else(|| reader.corrupt("unknown kind of topic"))?;
+        counts.push((*kind, reader.bytes()?, reader.u64()?));
+    }
+    reader.end()?;
+    Ok(SubscriberReport { member, follows, id, counts })
 }
 
 fn begin(kind: u8, owner: u128) -> BytesMut {
@@ -495,6 +522,7 @@ impl<'a> Entry<'a> {
                 reader.end()?;
                 Unit::Script(source)
             }
+            SUBSCRIBERS => Unit::Subscribers(read_subscribers(reader)?),
             LEVEL => {
                 let level = reader.u8()?;
                 reader.end()?;
@@ -539,6 +567,7 @@ pub(crate) enum Unit<'a> {
         revision: u64,
     },
     Script(&'a [u8]),
+    Subscribers(SubscriberReport<'a>),
 }
 
 impl Unit<'_> {

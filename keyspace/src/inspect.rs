@@ -54,6 +54,8 @@ pub enum UnitFacts {
     Acknowledge(u128, u64),
     /// Adds a script to the cache.
     Script(Vec<u8>),
+    /// A member reports the subscribers of this number of topics.
+    Subscribers(u64, usize),
 }
 
 /// Decodes an entry.
@@ -95,6 +97,7 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Close { owner, epoch } => Ok(UnitFacts::CloseEpoch(owner, epoch)),
         Unit::Suspend { owner, suspended, .. } => Ok(UnitFacts::Suspend(owner, suspended)),
         Unit::Acknowledge { owner, revision } => Ok(UnitFacts::Acknowledge(owner, revision)),
+        Unit::Subscribers(report) => Ok(UnitFacts::Subscribers(report.member, report.counts.len())),
         Unit::Script(source) => Ok(UnitFacts::Script(source.to_vec())),
         Unit::Expire(mut list) => {
             let mut keys = Vec::new();

@@ -97,8 +97,20 @@ impl Keyspace {
     pub fn new(databases: u16, seed: [u64; 2]) -> Self {
         let (dbs, hasher) = (vec![Slots::default(); usize::from(databases.max(1))], Hasher::new(seed));
         let (settings, waiting, scripts) = (Settings::default(), Slot::default(), Slot::default());
-        let view =
-            View { dbs, waiting, scripts, hasher, settings, level: 0, revision: 0, now_ms: 0, script_us: 0, writes: 0 };
+        let view = View {
+            dbs,
+            waiting,
+            scripts,
+            channels: Slot::default(),
+            patterns: Slot::default(),
+            hasher,
+            settings,
+            level: 0,
+            revision: 0,
+            now_ms: 0,
+            script_us: 0,
+            writes: 0,
+        };
         Self::from_view(&view)
     }
 
@@ -309,6 +321,11 @@ impl KeyspaceState {
                 self.serve_ready()?;
             }
             Unit::Script(source) => self.keep_script(source),
+            Unit::Subscribers(report) => {
+                let is_applied = self.report_subscribers(&report);
+                out.int(if is_applied { self.revision as i64 } else { -1 });
+                return Ok(());
+            }
             Unit::Setting(name, value) => self.settings.set(name, value)?,
             Unit::Create(databases, seed) => self.create(databases, seed),
             Unit::Level(level) => self.level = self.level.max(level),

@@ -65,5 +65,6 @@ pub use scripts::SERVER_COMMANDS;
 pub use snapshot::Restore;
 pub use state::garbage::Garbage;
 pub use state::prefetch::Prefetch;
+pub use state::subscribers::{SubscriberReport, TopicKind};
 pub use state::view::{DbInfo, ShowView, View};
 pub use state::waiters::{CallId, CallOwner};

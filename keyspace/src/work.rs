@@ -146,6 +146,9 @@ impl KeyspaceState {
             {
                 work.steps = work.steps.saturating_add(self.waiters.outcomes.steps(owner));
             }
+            if let Unit::Subscribers(report) = &unit {
+                work.steps = work.steps.saturating_add(self.steps_of_report(report));
+            }
             let (Unit::Commands(mut commands) | Unit::Call(_, mut commands)) = unit else { continue };
             if !work.add_arguments(commands.watches()) {
                 return Ok(work);
@@ -179,12 +182,12 @@ impl KeyspaceState {
                         work.steps = work.steps.saturating_add(steps(&args));
                         continue;
                     }
-                    (Handler::Write(_), _) => self.steps_of(db, command, &args),
+                    (Handler::Write(_) | Handler::Publish(_), _) => self.steps_of(db, command, &args),
                     // The reply is built here in any case: no budget limits it.
                     (Handler::Read(_), _) if has_reader(origin) => {
                         self.steps_of(db, command, &args).max(self.steps_of_values(db, command, &args))
                     }
-                    (Handler::Read(_) | Handler::Publish(_) | Handler::Script(_) | Handler::Container, _) => continue,
+                    (Handler::Read(_) | Handler::Script(_) | Handler::Container, _) => continue,
                 };
                 looks |= steps > 0;
                 work.steps = work.steps.saturating_add(steps);

@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use crate::common::{Member, fingerprint, words};
 use quorate_keyspace::commands;
 use quorate_keyspace::effects::event;
+use quorate_keyspace::entry::encode_subscribers_unit;
 use quorate_keyspace::spec::{Handler, flag};
 use quorate_keyspace::{
-    ApplyOptions, Effect, Interests, LEVEL, UnitKind, encode_expire_unit, encode_level_unit, encode_panic_unit,
+    ApplyOptions, Effect, Interests, LEVEL, SubscriberReport, TopicKind, UnitKind, encode_expire_unit,
+    encode_level_unit, encode_panic_unit, level,
 };
 
 const ALL: u16 = u16::MAX >> 1;
@@ -289,7 +291,6 @@ fn transactions_publish_messages_if_they_run() {
     let unit = member.unit(UnitKind::Transaction, &[member.watch("s")], &lines);
     member.run("SET s 3");
     assert_eq!(member.effects_of(&[unit], Interests::MESSAGES), [""; 0]);
-    assert_eq!(member.run("PUBLISH news a"), ":1\\r\\n");
     assert_eq!(member.effects("PUBLISH news a", Interests::CHANGES), [""; 0]);
 }
 
@@ -376,4 +377,34 @@ fn a_panicking_unit_has_no_effects() {
         (applied.panicked, shown(&applied.effects)),
         (1, ["~a", "set a", "~b", "set b"].map(String::from).into())
     );
+}
+
+#[test]
+fn publish_counts_the_receivers_that_members_have_reported() {
+    use TopicKind::{Channel, Pattern, ShardChannel};
+    fn report(group: &mut Member, [member, follows, id]: [u64; 3], counts: &[(TopicKind, &str, u64)]) {
+        let counts = counts.iter().map(|(kind, name, count)| (*kind, name.as_bytes(), *count)).collect();
+        group.apply(encode_subscribers_unit(&SubscriberReport { member, follows, id, counts }));
+    }
+    let mut group = Member::default();
+    group.apply(encode_level_unit(level::SCRIPTS));
+    group.expect("PUBLISH news a", ":1\r\n");
+    group.apply(encode_level_unit(LEVEL));
+    group.expect("PUBLISH news a", ":0\r\n");
+
+    report(&mut group, [1, 0, 11], &[(Channel, "news", 2), (Pattern, "n*", 1), (ShardChannel, "news", 7)]);
+    report(&mut group, [2, 0, 21], &[(Channel, "news", 10), (Pattern, "x*", 1)]);
+    let mut group = group.restored();
+    group.expect("PUBLISH news a", ":13\r\n");
+    group.expect("SPUBLISH news a", ":7\r\n");
+    report(&mut group, [1, 11, 12], &[(Channel, "news", 0)]);
+    report(&mut group, [1, 11, 13], &[(Channel, "news", 100)]);
+    group.expect("PUBLISH news a", ":11\r\n");
+    assert_eq!(group.keyspace.last_subscriber_report(1), 12, "the late report had no effect");
+
+    report(&mut group, [1, 0, 0], &[]);
+    group.expect("PUBLISH news a", ":10\r\n");
+    assert_eq!(group.keyspace.subscriber_members(), [2]);
+    report(&mut group, [2, 0, 0], &[]);
+    assert_eq!(group.keyspace.view().chunks().count(), 0);
 }

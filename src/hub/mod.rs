@@ -15,6 +15,7 @@ mod mailbox;
 mod monitors;
 #[cfg(test)]
 mod tests;
+mod unreported;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,9 +30,12 @@ use quorate_keyspace::effects::event;
 use quorate_keyspace::{Effect, Interests, glob};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
+use tokio::sync::Notify;
 use tokio::task::yield_now;
+use unreported::Unreported;
 
 pub use mailbox::{Mailbox, Notice, Take};
+pub use unreported::Changes;
 
 use crate::config::{BufferLimit, Settings};
 
@@ -186,6 +190,7 @@ struct Table {
     clients: BTreeMap<u64, Subscriptions>,
     /// Number of topics of each [`Kind`].
     kinds: [usize; 3],
+    unreported: Unreported,
     announced: Announced,
     limit: BufferLimit,
 }
@@ -281,6 +286,7 @@ impl Table {
     }
 
     fn forget(&mut self, client: u64, topic: &Topic) {
+        self.unreported.note(topic, self.topics.len());
         if let Some(listeners) = self.topics.get_mut(topic) {
             listeners.remove(&client);
             if listeners.is_empty() {
@@ -303,6 +309,8 @@ pub struct Hub {
     /// The generation of the settings that the table uses.
     generation: AtomicU64,
     deliveries: Deliveries,
+    /// Signals that the table may have changed.
+    subscribed: Notify,
 }
 
 impl Hub {
@@ -316,6 +324,7 @@ impl Hub {
             interests: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             deliveries: Deliveries::default(),
+            subscribed: Notify::new(),
         };
         hub.read_settings();
         hub
@@ -349,6 +358,7 @@ impl Hub {
         let mut table = self.table.write();
         let result = change(&mut table);
         self.update_interests(&table, &self.caches.lock());
+        self.subscribed.notify_one();
         result
     }
 
@@ -451,6 +461,7 @@ impl Hub {
             let subscriptions = table.clients.entry(client).or_default();
             subscriptions.bytes += bytes;
             subscriptions.topics.insert(topic.clone());
+            table.unreported.note(&topic, table.topics.len());
             let kind = topic.parts().0;
             let listeners = table.topics.entry(topic).or_default();
             table.kinds[kind as usize] += usize::from(listeners.is_empty());

@@ -50,7 +50,7 @@ use crate::errors::with_causes;
 use crate::executor::{Executor, Router};
 use crate::hub::Hub;
 use crate::metrics::Metrics;
-use crate::pubsub::PubSub;
+use crate::pubsub::{PubSub, reports};
 use crate::server::catalog;
 use crate::session::registry::Clients;
 use crate::session::{self, Listener, Loaded, Shared, WritingScripts};
@@ -376,6 +376,8 @@ async fn bring_up(
     }
     periodic_tasks::start(router.clone(), settings.clone(), server.clone(), env.clone(), metrics.clone());
     for executor in router.all() {
+        tokio::spawn(reports::report_subscribers(executor.clone(), hub.clone(), env.clone()));
+        tokio::spawn(reports::drop_lost_subscribers(executor.clone()));
         tokio::spawn(cached_values::limit_staleness(executor.clone(), hub.clone(), settings.clone()));
     }
     if engine.with(View::keys) == 0 {

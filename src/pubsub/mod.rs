@@ -5,12 +5,13 @@
 //! that does not respond counts as 0, and publishers wait for it only once. As in Redis, delivery is at most once: a
 //! message is lost if the subscriber's member is unreachable. Messages of one publisher arrive in order.
 //!
-//! In a transaction or a script, a message is an effect of the log entry (`Effect::Message`) and does not go through
-//! this module. If the same client then uses PUBLISH, each member delivers that message after it has applied the entry.
+//! In a transaction or a script, a message is an effect of the log entry (`Effect::Message`) and only counts the
+//! receivers that [`reports`] has put into the log. If the same client then uses PUBLISH, each member delivers that message after it has applied the entry.
 //! The reverse order has an exception: if a member does not respond to a PUBLISH in time, it may deliver the messages
 //! of the client's next transaction first.
 
 mod outbox;
+pub mod reports;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};

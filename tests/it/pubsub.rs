@@ -150,3 +150,38 @@ fn a_transaction_publishes_if_and_only_if_it_commits() {
         }
     }
 }
+
+#[test]
+fn publish_in_a_script_counts_the_receivers_on_all_members() {
+    let mut cluster = three_members();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let mut conn = cluster.members[leader].conn();
+    let mut expect = |channel: &str, receivers: i64| {
+        wait_until(&format!("{channel} has {receivers} receivers"), || {
+            let counted = conn.call(&["EVAL", "return redis.call('publish', ARGV[1], 'x')", "0", channel]).unwrap();
+            (counted == Value::Int(receivers)).then_some(())
+        });
+    };
+    expect("news", 0);
+    let here = subscriber(&cluster, leader, "SUBSCRIBE news");
+    let mut there = subscriber(&cluster, follower, "PSUBSCRIBE n*");
+    expect("news", 2);
+    drop(here);
+    expect("news", 1);
+
+    // More than one report holds.
+    let channels: Vec<String> = (0..3000).map(|nth| format!("c{nth:04}")).collect();
+    there.send(&[&["SUBSCRIBE".to_owned()], &channels[..]].concat()).unwrap();
+    expect("c2999", 1);
+
+    // The subscribers of a member that does not respond count again when it is back, but not after a restart.
+    cluster.members[follower].pause();
+    expect("news", 0);
+    cluster.members[follower].resume();
+    expect("news", 1);
+    expect("c2999", 1);
+    cluster.members[follower].kill();
+    cluster.members[follower].start();
+    cluster.members[follower].wait_ready();
+    expect("news", 0);
+}

@@ -8,15 +8,11 @@ use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::spec::{Arg, Command, Group, Handler, KeySpec, Meta, Work, WriteFn, flag, key};
 
-/// The reply. Members cannot know the receivers on other members, and scripts must get the same reply on all members.
-const RECEIVERS: i64 = 1;
-
 fn run(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, sharded: bool) -> Result<(), CmdError> {
     let (channel, payload) = (args.next()?, args.next()?);
     // A script can publish its arguments any number of times.
     cx.reserve(channel.len() + payload.len())?;
-    cx.publish(sharded, channel, payload);
-    out.int(RECEIVERS);
+    out.int(i64::try_from(cx.publish(sharded, channel, payload)).unwrap_or(i64::MAX));
     Ok(())
 }
 
@@ -35,7 +31,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Sends a message to the subscribers of a channel.",
             since: "2.0.0",
             complexity: "O(N+M) with N the number of the channel's subscribers and M the number of all subscribed patterns",
-            work: Work::Arguments,
+            work: Work::Of(|view, _, args| view.steps_of_receivers(args[1])),
             args: &[Arg::string("channel"), Arg::string("message")],
             ..Meta::BASE
         },

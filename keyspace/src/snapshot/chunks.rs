@@ -20,9 +20,11 @@ pub(super) const HEADER_VERSION: u8 = 2;
 
 /// The number of the database in the ids of chunks with items that are no keys. No database has it.
 pub(super) const SYSTEM: u16 = u16::MAX;
-/// The slots of that database: waiting calls, and scripts.
+/// The slots of that database: waiting calls, scripts, and the subscribers of channels and of patterns.
 pub(super) const WAITING: u16 = 0;
 pub(super) const SCRIPTS: u16 = 1;
+pub(super) const CHANNELS: u16 = 2;
+pub(super) const PATTERNS: u16 = 3;
 
 impl View {
     /// Everything that is not in chunks, for [`Restore::new`](super::Restore::new). It contains the group's secret hash
@@ -51,11 +53,15 @@ impl View {
             wire::put_len(&mut out, self.scripts.len());
             wire::put_u64(&mut out, self.script_us);
         }
+        if self.level >= level::COUNTED_RECEIVERS {
+            wire::put_len(&mut out, self.channels.len() + self.patterns.len());
+        }
         out
     }
 
     fn system_slots(&self) -> impl Iterator<Item = (u16, &Slot)> {
-        [(WAITING, &self.waiting), (SCRIPTS, &self.scripts)].into_iter()
+        [(WAITING, &self.waiting), (SCRIPTS, &self.scripts), (CHANNELS, &self.channels), (PATTERNS, &self.patterns)]
+            .into_iter()
     }
 
     /// The chunks in ascending order of their ids, each with the revision of its last change. Within the same history,

@@ -1,6 +1,6 @@
 //! Restores a view from its header and chunks.
 
-use super::chunks::{HEADER_VERSION, SCRIPTS, SYSTEM, WAITING};
+use super::chunks::{CHANNELS, HEADER_VERSION, PATTERNS, SCRIPTS, SYSTEM, WAITING};
 use crate::base::error::Corrupt;
 use crate::base::hasher::{Hasher, slot_of};
 use crate::base::level::{self, Level};
@@ -24,6 +24,8 @@ pub struct Restore {
     /// The expected numbers of items in [`View::waiting`] and [`View::scripts`].
     waiting: usize,
     scripts: usize,
+    /// The same for [`View::channels`] and [`View::patterns`] together.
+    topics: usize,
     last: Option<u128>,
     /// The slot of the current chunks.
     open: Option<Open>,
@@ -69,13 +71,16 @@ impl Restore {
         let waiting = if level >= level::COLLECTIONS { reader.u64()? as usize } else { 0 };
         let (scripts, script_us) =
             if level >= level::SCRIPTS { (reader.u64()? as usize, reader.u64()?) } else { (0, 0) };
+        let topics = if level >= level::COUNTED_RECEIVERS { reader.u64()? as usize } else { 0 };
         reader.end()?;
         let dbs = vec![Slots::default(); databases];
         let (hasher, none) = (Hasher::new(seed), Slot::default());
         let view = View {
             dbs,
             waiting: none.clone(),
-            scripts: none,
+            scripts: none.clone(),
+            channels: none.clone(),
+            patterns: none,
             hasher,
             settings,
             level,
@@ -84,7 +89,7 @@ impl Restore {
             script_us,
             writes: 0,
         };
-        Ok(Self { view, expected, waiting, scripts, last: None, open: None })
+        Ok(Self { view, expected, waiting, scripts, topics, last: None, open: None })
     }
 
     /// Decodes and adds a chunk.
@@ -145,6 +150,8 @@ impl Restore {
         }
         match (db, slot) {
             (SYSTEM, WAITING) => self.view.waiting = keys,
+            (SYSTEM, CHANNELS) => self.view.channels = keys,
+            (SYSTEM, PATTERNS) => self.view.patterns = keys,
             (SYSTEM, _) => self.view.scripts = keys,
             _ => self.view.dbs[usize::from(db)].restore_slot(slot, keys),
         }
@@ -162,6 +169,9 @@ impl Restore {
         }
         if self.view.scripts.len() != self.scripts {
             return Err(Corrupt::Bytes { what: "snapshot", why: "scripts are missing or too many" });
+        }
+        if self.view.channels.len() + self.view.patterns.len() != self.topics {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "subscribers are missing or too many" });
         }
         Waiters::of(&self.view.waiting)?;
         ScriptUse::of(&self.view.scripts)?;
@@ -198,7 +208,7 @@ impl Decoder {
     /// Decodes a chunk.
     pub fn decode(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
-            SYSTEM => matches!(address.slot, WAITING | SCRIPTS),
+            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS),
             db => usize::from(db) < self.databases,
         };
         let address = Address::of(chunk).filter(is_known);

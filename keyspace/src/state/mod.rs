@@ -12,6 +12,7 @@ pub(crate) mod rollback;
 mod rollback_point;
 mod script_cache;
 pub(crate) mod scripts;
+pub(crate) mod subscribers;
 pub(crate) mod view;
 pub(crate) mod waiters;
 mod waiting_calls;

@@ -18,6 +18,9 @@ pub struct View {
     pub(crate) waiting: Slot,
     /// Cached scripts and function libraries ([`crate::state::scripts`]).
     pub(crate) scripts: Slot,
+    /// The subscribers of channels, and of patterns ([`crate::state::subscribers`]).
+    pub(crate) channels: Slot,
+    pub(crate) patterns: Slot,
     pub(crate) hasher: Hasher,
     pub(crate) settings: Settings,
     pub(crate) level: Level,

@@ -185,6 +185,9 @@ fn put_unit(out: &mut String, unit: &UnitFacts) {
             line(format!("expire if due: {}", keys.join(", ")));
         }
         UnitFacts::Setting(name, value) => line(format!("setting {name} = {value}")),
+        UnitFacts::Subscribers(member, topics) => {
+            line(format!("member {member} reports subscribers of {topics} topics"))
+        }
         UnitFacts::Panic => line("deliberate failure (DEBUG PANIC-APPLY)".to_owned()),
         UnitFacts::Level(level) => line(format!("feature level {level}")),
         UnitFacts::Create(databases) => line(format!("new keyspace with {databases} databases")),
@@ -258,6 +261,7 @@ fn as_json(group: u64, index: u64, entry: &Opened) -> Json {
         }
         UnitFacts::Expire(list) => json!({ "kind": "expire", "keys": keys(list) }),
         UnitFacts::Setting(name, value) => json!({ "kind": "setting", "name": name, "value": value }),
+        UnitFacts::Subscribers(member, topics) => json!({ "kind": "subscribers", "member": member, "topics": topics }),
         UnitFacts::Panic => json!({ "kind": "panic" }),
         UnitFacts::Level(level) => json!({ "kind": "level", "level": level }),
         UnitFacts::Create(databases) => json!({ "kind": "create", "databases": databases }),
