@@ -96,7 +96,7 @@ impl<'a> WriteCx<'a> {
 
     /// Whether a script calls the command.
     pub(crate) fn in_script(&self) -> bool {
-        self.state.script.is_some()
+        self.state.account.in_script
     }
 
     /// The random numbers of this entry: the same on all members.

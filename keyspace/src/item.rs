@@ -235,6 +235,17 @@ impl Item {
         out.finish()
     }
 
+    /// The reply of MEMORY USAGE. Scripts see it, so it depends on the contents only, unlike [`Item::memory_bytes`], and only a
+    /// new feature level can change it.
+    pub(crate) fn usage(&self) -> usize {
+        /// What every key takes, and a value that is not stored inline.
+        const HEAD: usize = 56;
+        const VALUE: usize = 32;
+        let end = if self.fixed().is_timed() { END_BYTES } else { 0 };
+        let value = self.value().memory_bytes();
+        HEAD + end + self.key().len() + value + if value > SMALL { VALUE } else { 0 }
+    }
+
     /// An estimate of its memory, including its share of the trie.
     pub fn memory_bytes(&self) -> usize {
         /// Tag, item and unused space in its leaf, and the head of the allocation.

@@ -4,6 +4,7 @@
 //! time never goes back. Reads hide expired keys at once; only entries remove them.
 
 mod scripts;
+mod units;
 mod waiting;
 
 use std::cell::RefCell;
@@ -18,20 +19,19 @@ use crate::base::level::{self, Level};
 use crate::base::reply::{self, Proto, ReplyBuf};
 use crate::base::settings::{Setting, Settings};
 use crate::commands;
-use crate::cx::{Moment, ReadCx, Ttl, WriteCx};
+use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::{Effect, Effects, Event, Interests};
-use crate::entry::{CallReply, Commands, Entry, KeyList, Origin, Unit};
+use crate::entry::{CallReply, Entry, KeyList, Origin, Unit};
 use crate::item::Item;
 use crate::panics;
 use crate::spec::{Command, Handler, keys_of};
 use crate::state::db::{Expiries, Place, Slot, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::prefetch;
 use crate::state::view::{ShowView, View};
 use crate::state::waiters::CallOwner;
 use crate::trie::Keyed;
-use crate::work::{EntryWork, SHORT_UNIT};
+use crate::work::EntryWork;
 
 /// The state machine; see the module's documentation. [`View`] has the methods for reads.
 pub struct Keyspace {
@@ -338,54 +338,21 @@ impl KeyspaceState {
         Ok(())
     }
 
-    fn run_unit<'e>(
+    /// Runs a command and writes its reply, or writes and returns its error. `may_wait`: see [`KeyspaceState::run_command`].
+    fn answer(
         &mut self,
-        mut commands: Commands<'e>,
-        sender: Option<(u128, u64)>,
-        args: &mut Vec<&'e [u8]>,
+        db: u16,
+        args: &[&[u8]],
         out: &mut ReplyBuf,
-    ) -> Result<(), Corrupt> {
-        out.set_proto(commands.proto);
-        let mut stale = false;
-        while let Some((db, key, revision)) = commands.next_watch()? {
-            stale |= self.has_changed(&Moment::new(self.now_ms, 0), db, key, revision);
-        }
-        if stale && commands.transaction {
-            out.null_array();
-            return Ok(());
-        }
-        if commands.transaction {
-            out.array(commands.len());
-        }
-        for nth in 0usize.. {
-            if nth.is_multiple_of(prefetch::BATCH) && commands.len() > SHORT_UNIT {
-                self.prefetch(commands.clone(), args);
-            }
-            let Some(db) = commands.next_command(args)? else { break };
-            // Waiting calls that this command serves are not its client's.
-            self.effects.set_sender(sender);
-            let done = self.answer(db, args, out, false);
-            self.effects.set_sender(None);
-            done?;
-            if !commands.transaction {
-                self.serve_ready()?;
-            }
-        }
-        self.serve_ready()
-    }
-
-    /// Runs a command and writes its reply, or its error. `may_wait`: see [`KeyspaceState::run_command`].
-    fn answer(&mut self, db: u16, args: &[&[u8]], out: &mut ReplyBuf, may_wait: bool) -> Result<(), Corrupt> {
+        may_wait: bool,
+    ) -> Result<Option<CmdError>, Corrupt> {
         let mark = out.mark();
         let done = self.run_command(db, args, out, may_wait);
         if done.is_err() && self.level >= level::BOUNDED && !commands::is_known(args) {
             // Members that know the command have executed it, so this one must stop.
             return Err(Corrupt::Unknown { what: "command" });
         }
-        if let Err(error) = self.with_overflow(done, out, may_wait) {
-            out.replace(mark, &error);
-        }
-        Ok(())
+        Ok(self.with_overflow(done, out, may_wait).err().inspect(|error| out.replace(mark, error)))
     }
 
     /// The result of a command, or an error if its reply did not fit.
@@ -436,7 +403,7 @@ impl KeyspaceState {
                 out.bound(self.longest_reply(may_wait));
                 let wait = RefCell::new(None);
                 let cx =
-                    ReadCx::new(self, self.now_ms, seed, db).waiting(&wait).called_by_script(self.script.is_some());
+                    ReadCx::new(self, self.now_ms, seed, db).waiting(&wait).called_by_script(self.account.in_script);
                 let done = panics::read(run, &cx, args, out);
                 if may_wait {
                     self.wait = wait.into_inner();

@@ -20,6 +20,7 @@ use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script};
 use crate::state::db::Place;
 use crate::state::programs::LONG_SOURCE;
+use crate::state::script_account::Loads;
 use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::string::Str;
@@ -208,7 +209,7 @@ impl View {
 
     /// Estimated memory of a key in bytes; `None` if it does not exist.
     pub fn memory_usage(&self, moment: &Moment, db: u16, key: &[u8]) -> Option<usize> {
-        self.peek(moment, db, key).map(Item::memory_bytes)
+        self.peek(moment, db, key).map(Item::usage)
     }
 }
 
@@ -310,9 +311,10 @@ impl ReadRun {
         out.bound(self.begin.saturating_add(bytes));
         let seed = moment.seed.wrapping_add(self.answered.into());
         let has_no_memory = !self.budget.may_need_memory;
-        let mut reader = Reader { view, moment, seed, has_no_memory, calls: moment.begin_script() };
+        let mut reader =
+            Reader { view, moment, seed, has_no_memory, calls: moment.begin_script(), is_trial: units < limit };
         let mut reply = Vec::new();
-        let ended = match Invocation::new(view, script, &mut args) {
+        let ended = match Invocation::new(view, script, &mut args, &mut Loads::default()) {
             Err(error) if error == NO_SCRIPT && !self.whole => Ok((NEEDS_LOG, 0)),
             Err(error) => {
                 out.fail(&error);
@@ -401,6 +403,7 @@ struct Reader<'v> {
     seed: u64,
     has_no_memory: bool,
     calls: ScriptCalls,
+    is_trial: bool,
 }
 
 impl Runner for Reader<'_> {
@@ -414,6 +417,10 @@ impl Runner for Reader<'_> {
 
     fn calls(&mut self) -> &mut ScriptCalls {
         &mut self.calls
+    }
+
+    fn is_trial(&self) -> bool {
+        self.is_trial
     }
 
     fn has_no_memory(&self) -> bool {

@@ -3,21 +3,33 @@
 //! A script calls the commands of the keyspace's table, with the handlers that clients reach, and a few others that depend on
 //! nothing but the script. Commands that report the state of one member are refused: every member runs the script, and all
 //! must get the same replies.
+//!
+//! From [`level::MEASURED_WORK`] on, a call costs the work that it did ([`crate::base::meter`]). Below that level, it costs
+//! its estimate ([`crate::work`]).
+
+mod server_commands;
+
+use std::mem::replace;
 
 use quorate_lua::{Call, Flags, Function, Halt, Host, Library, Program, Stop, declared_flags};
 
+pub use self::server_commands::SERVER_COMMANDS;
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
+use crate::base::level;
+use crate::base::meter::{Meter, cost};
 use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::commands;
 use crate::effects::ScriptCalls;
-use crate::spec::{Command, Handler, Script, ScriptCode, flag, resolve};
+use crate::spec::{Command, Group, Handler, Script, ScriptCode, flag, keys_of, resolve};
 use crate::state::programs;
+use crate::state::script_account::Loads;
 use crate::state::view::View;
 
 /// A unit of the interpreter's budget is about a microsecond: this many steps of [`crate::work`].
 pub(crate) const STEPS_PER_UNIT: u64 = 10;
+const NANOSECONDS_PER_UNIT: u64 = 1000;
 
 /// EVALSHA of a script that is not cached.
 pub(crate) const NO_SCRIPT: CmdError = CmdError::fixed("NOSCRIPT No matching script. Please use EVAL.");
@@ -54,9 +66,9 @@ impl From<End> for CmdError {
 }
 
 /// Finds a function, and loads its library.
-fn function(view: &View, name: &[u8]) -> Result<(Library, Function), CmdError> {
+fn function(view: &View, name: &[u8], loads: &mut Loads) -> Result<(Library, Function), CmdError> {
     let source = view.library_of(name).and_then(|library| view.library(&library)).ok_or(NO_FUNCTION)?;
-    let library = programs::library(&source, view.level())?;
+    let library = loads.library(&source, view.level())?;
     let found = library.functions().iter().find(|function| function.name.eq_ignore_ascii_case(name)).cloned();
     Ok((library, found.ok_or(NO_FUNCTION)?))
 }
@@ -70,7 +82,9 @@ impl View {
         let declared = match script.code {
             ScriptCode::Source => declared_flags(named),
             ScriptCode::Digest => self.script(named).and_then(|source| declared_flags(&source)),
-            ScriptCode::Function => function(self, named).ok().map(|(_, function)| function.flags),
+            ScriptCode::Function => {
+                function(self, named, &mut Loads::default()).ok().map(|(_, function)| function.flags)
+            }
         };
         match declared {
             Some(Flags { no_writes: true, .. }) => flags & !flag::MAY_REPLICATE,
@@ -107,10 +121,10 @@ pub(crate) struct Invocation<'a> {
 
 impl<'a> Invocation<'a> {
     /// Parses the arguments after the name of the command, and finds the script.
-    pub(crate) fn new(view: &View, script: Script, args: &mut Args<'a>) -> Result<Self, CmdError> {
+    pub(crate) fn new(view: &View, script: Script, args: &mut Args<'a>, loads: &mut Loads) -> Result<Self, CmdError> {
         let named = args.next()?;
         let function = match script.code {
-            ScriptCode::Function => Some(function(view, named)?),
+            ScriptCode::Function => Some(function(view, named, loads)?),
             ScriptCode::Digest if named.len() != 40 => return Err(NO_SCRIPT),
             _ => None,
         };
@@ -126,11 +140,11 @@ impl<'a> Invocation<'a> {
         let (code, flags) = match (function, script.code) {
             (Some((library, function)), _) => (Code::Function(library, function.name), Some(function.flags)),
             (None, ScriptCode::Digest) => {
-                let program = programs::program(&view.script(named).ok_or(NO_SCRIPT)?)?;
+                let program = loads.program(&view.script(named).ok_or(NO_SCRIPT)?)?;
                 (Code::Script(program.clone()), program.flags())
             }
             (None, _) => {
-                let program = programs::program(named)?;
+                let program = loads.program(named)?;
                 (Code::Script(program.clone()), program.flags())
             }
         };
@@ -195,6 +209,8 @@ pub(crate) trait Runner {
     fn now_us(&self) -> u64;
     /// Collects what the script calls.
     fn calls(&mut self) -> &mut ScriptCalls;
+    /// Whether the script runs again with a higher budget if it exceeds this one. Others are waiting for it meanwhile.
+    fn is_trial(&self) -> bool;
     /// Whether commands that may need memory are refused.
     fn has_no_memory(&self) -> bool {
         false
@@ -270,7 +286,8 @@ impl ScriptHost<'_> {
     fn run(&mut self, args: &[&[u8]]) -> Result<u64, Refusal> {
         let level = self.runner.view().level();
         let name = args.first().copied().unwrap_or_default();
-        let Some(command) = commands::lookup(name).filter(|command| command.meta.level <= level) else {
+        let command = commands::lookup(name).or_else(|| server_commands::lookup(args));
+        let Some(command) = command.filter(|command| command.meta.level <= level) else {
             return Ok(self.run_other(args).map(|()| 0)?);
         };
         let sub = args.get(1).and_then(|sub| command.subcommand(sub));
@@ -282,12 +299,42 @@ impl ScriptHost<'_> {
                 return Err(error.into());
             }
         };
-        let work = 1 + self.runner.view().steps_of(self.db, command, args) / STEPS_PER_UNIT;
-        self.left = self.left.checked_sub(work).ok_or(Refusal::End(End::Budget))?;
+        let is_measured = level >= level::MEASURED_WORK;
+        // A trial does not start what may take long: some commands notice late that their meter is exhausted.
+        let is_estimated = !is_measured || self.runner.is_trial();
+        let steps = if is_estimated { self.runner.view().steps_of(self.db, command, args) } else { 0 };
+        let estimate = 1 + steps / STEPS_PER_UNIT;
+        if estimate > self.left {
+            return Err(Refusal::End(End::Budget));
+        }
+        if is_measured {
+            *self.reply.meter() = Meter::new(self.left.saturating_mul(NANOSECONDS_PER_UNIT));
+            let price = self.cost_of_arguments(command, args);
+            self.reply.meter().charge(price).map_err(|_| Refusal::End(End::Budget))?;
+        }
         self.runner.calls().show(self.db, args);
-        self.runner.run(self.db, command, Args::new(args, at), &mut self.reply).map_err(Refusal::End)?;
+        let done = self.runner.run(self.db, command, Args::new(args, at), &mut self.reply);
+        let spent =
+            replace(self.reply.meter(), Meter::UNLIMITED).spent().saturating_add(cost::bytes(self.reply.written()));
+        let work = if is_measured { 1 + spent / NANOSECONDS_PER_UNIT } else { estimate };
+        // A command with an exhausted meter has stopped halfway, whatever it returns.
+        self.left = self.left.checked_sub(work).ok_or(Refusal::End(End::Budget))?;
+        done.map_err(Refusal::End)?;
         self.runner.calls().called(names, work, self.reply.bytes().first() == Some(&b'-'));
         Ok(work)
+    }
+
+    /// The price of the arguments of a call. Most arguments name a key or an element, which the command finds or changes.
+    fn cost_of_arguments(&self, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
+        let has_names = matches!(command.meta.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo);
+        let value = args.get(1).filter(|_| has_names).and_then(|key| self.runner.view().value(self.db, key));
+        let find = value.map_or(cost::FIND, |value| value.cost_to_find());
+        let each = if matches!(command.handler, Handler::Read(_)) { find } else { 2 * find };
+        let bytes = args.iter().map(|arg| arg.len()).sum();
+        // Finding the keys costs more than short ones do.
+        let keys = (bytes > 1024).then(|| keys_of(&command.meta, args)).flatten().unwrap_or_default();
+        let keys: u64 = keys.iter().map(|(at, _)| cost::key(args[*at].len())).sum();
+        each * (args.len() as u64 - 1) + keys + cost::bytes(bytes)
     }
 
     /// Runs a command that is not in the keyspace's table.
@@ -386,60 +433,3 @@ impl Host for ScriptHost<'_> {
         number::format_double(number)
     }
 }
-
-/// The commands that are not in the keyspace's table. Scripts may call only `echo`, `ping`, `select`, `time` and `wait`.
-pub const SERVER_COMMANDS: &[&str] = &[
-    "acl",
-    "asking",
-    "auth",
-    "bgrewriteaof",
-    "bgsave",
-    "client",
-    "cluster",
-    "command",
-    "config",
-    "debug",
-    "discard",
-    "echo",
-    "exec",
-    "failover",
-    "hello",
-    "info",
-    "lastsave",
-    "latency",
-    "lolwut",
-    "memory",
-    "migrate",
-    "module",
-    "monitor",
-    "multi",
-    "ping",
-    "psubscribe",
-    "psync",
-    "pubsub",
-    "punsubscribe",
-    "quit",
-    "quorate",
-    "readonly",
-    "readwrite",
-    "replconf",
-    "replicaof",
-    "reset",
-    "restore-asking",
-    "role",
-    "save",
-    "select",
-    "shutdown",
-    "slaveof",
-    "slowlog",
-    "ssubscribe",
-    "subscribe",
-    "sunsubscribe",
-    "sync",
-    "time",
-    "unsubscribe",
-    "unwatch",
-    "wait",
-    "waitaof",
-    "watch",
-];

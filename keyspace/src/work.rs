@@ -3,6 +3,8 @@
 //! Code that holds the keyspace's lock, or that applies entries on the consensus thread, needs this estimate first.
 //! Work is counted in steps of about 100 ns: visiting an element, or reading or copying a kilobyte. The fixed cost of a
 //! command is not counted. An estimate must have the right order of magnitude, and cost at most a lookup.
+//!
+//! Below [`level::MEASURED_WORK`], scripts pay these estimates. So those of the commands of that level must not change.
 
 use crate::base::error::Corrupt;
 use crate::base::level;

@@ -1,6 +1,7 @@
 //! The tests of the keyspace, in one executable: each further one would have to be linked and would run alone.
 
 mod blocking;
+mod charges;
 mod chunking;
 mod common;
 mod determinism;
@@ -24,4 +25,5 @@ mod snapshot;
 mod state_machine;
 mod streams;
 mod trie;
+mod units;
 mod zsets;

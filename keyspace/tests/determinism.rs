@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::common::{Member, fingerprint, shown};
 use proptest::prelude::*;
 use quorate_keyspace::commands;
-use quorate_keyspace::spec::{Arg, ArgKind, Command, Group, Handler, ScriptCode};
+use quorate_keyspace::spec::{Arg, ArgKind, Command, Group, Handler, ScriptCode, flag};
 use quorate_keyspace::{LEVEL, encode_level_unit};
 use quorate_lua::Program;
 
@@ -197,6 +197,25 @@ fn call(all: &[Callable], focus: Group, number: u64, member: &Member) -> (Callab
     let mut call = Call { choices, group: meta.group, times, member, words: callable.words() };
     call.arguments(meta.args);
     (callable, call.words)
+}
+
+/// Random calls of each command that scripts may call, on keys such as `list0` to `list2`.
+pub fn calls_of_each_command(member: &Member, each: u64) -> Vec<Vec<Vec<u8>>> {
+    let allowed = callables().into_iter().filter(|callable| callable.command.flags() & flag::NOSCRIPT == 0);
+    let calls = allowed.flat_map(|callable| (0..each).map(move |nth| (callable, nth)));
+    let call = |(callable, nth): (Callable, u64)| {
+        let meta = &callable.command.meta;
+        let choices = Choices(callable.name().bytes().fold(nth, |seed, byte| seed.wrapping_mul(31) ^ u64::from(byte)));
+        let group = match meta.group {
+            Group::Bitmap => Group::String,
+            Group::Geo => Group::SortedSet,
+            group => group,
+        };
+        let mut call = Call { choices, group, times: 1 + nth as usize % 2, member, words: callable.words() };
+        call.arguments(meta.args);
+        call.words
+    };
+    calls.map(call).collect()
 }
 
 fn newest() -> Member {

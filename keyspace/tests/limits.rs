@@ -64,8 +64,9 @@ fn an_old_log_and_checkpoint_with_a_string_beyond_all_limits_load() {
 }
 
 #[test]
-fn a_transaction_creates_no_more_than_its_limit() {
-    let mut member = newest();
+fn a_transaction_creates_no_more_than_its_limit_at_level_3() {
+    let mut member = Member::default();
+    member.apply(encode_level_unit(3));
     member.set("write-memory-limit", 4 * MB);
     member.run("SETRANGE k 999999 x");
     let lines: Vec<String> = (0..12).map(|n| format!("BITOP NOT d{n} k")).collect();

@@ -9,13 +9,17 @@ use quorate_keyspace::effects::event;
 use quorate_keyspace::entry::{Stamp, encode_entry_at};
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{
-    ApplyOptions, Args, Budget, Effect, Interests, Keyspace, LEVEL, Moment, Proto, ReplyBuf, ShowView, UnitHead,
-    UnitKind, View, WRITES, commands, encode_level_unit, encode_script_unit, encode_unit,
+    ApplyOptions, Args, Budget, Effect, Interests, Keyspace, LEVEL, Level, Moment, Proto, ReplyBuf, ShowView, UnitHead,
+    UnitKind, View, WRITES, commands, encode_level_unit, encode_script_unit, encode_unit, level,
 };
 
 fn newest() -> Member {
+    at_level(LEVEL)
+}
+
+fn at_level(level: Level) -> Member {
     let mut member = Member::default();
-    member.apply(encode_level_unit(LEVEL));
+    member.apply(encode_level_unit(level));
     member
 }
 
@@ -163,8 +167,8 @@ fn a_script_that_exceeds_its_limit_changes_nothing() {
 }
 
 #[test]
-fn the_scripts_of_a_unit_share_the_limit() {
-    let mut member = newest();
+fn the_scripts_of_a_unit_share_the_limit_at_level_3() {
+    let mut member = at_level(level::SCRIPTS);
     member.set("script-work-limit", 20);
     let endless = "EVAL \"while true do end\" 0";
     let reply = member.transaction(&[], &["SET a 1", endless, "EVAL \"return 1\" 0", endless, "GET a"]);
@@ -175,7 +179,7 @@ fn the_scripts_of_a_unit_share_the_limit() {
 }
 
 #[test]
-fn failed_scripts_and_libraries_count_towards_the_limit() {
+fn failed_scripts_and_libraries_count_towards_the_limit_at_level_3() {
     let slow = "for i = 1, 2e6 do end";
     let library = |code: &str| format!("FUNCTION LOAD REPLACE \"#!lua name=l\\n{code}\"");
     let register = "redis.register_function('f', function() end)";
@@ -186,7 +190,7 @@ fn failed_scripts_and_libraries_count_towards_the_limit() {
         library(&format!("{slow} {register}")),
         library(slow),
     ] {
-        let mut member = newest();
+        let mut member = at_level(level::SCRIPTS);
         member.set("script-work-limit", 2);
         member.set("write-memory-limit", 1 << 20);
         let reply = member.transaction(&[], &[&first, "EVAL \"return 1\" 0", &library(register)]);

@@ -191,7 +191,8 @@ fn a_scan_returns_every_member_that_exists_throughout() {
 #[test]
 fn results_count_against_the_memory_limit() {
     let mut member = Member::default();
-    member.apply(encode_level_unit(LEVEL));
+    // From level 4 on, the whole transaction fails.
+    member.apply(encode_level_unit(3));
     member.set("write-memory-limit", 1 << 20);
     for n in 0..12 {
         let members: String = (0..1000).map(|m| format!(" member{}", n * 1000 + m)).collect();

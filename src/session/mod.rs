@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use quorate_keyspace::ReadRun;
 use quorate_keyspace::args::Args;
+use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
@@ -424,26 +425,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         } else if class == Class::Publish {
             self.publish(run).await;
         } else if class == Class::Write || run.first().entry.runs_script {
-            // Scripts can publish messages.
-            let publishes = run.iter().any(|permit| permit.entry.has(flag::MAY_REPLICATE));
-            self.state.has_published |= publishes;
-            let group = self.shared.router().of_call(&run.first());
-            let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
-            // Messages that a script publishes come after its reply.
-            let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
-            let replies = self.socket.meanwhile(notices, group.write(unit)).await;
-            self.state.written = group.acknowledged();
-            if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
-                self.state.see_writes(group).await;
-            }
-            match replies {
-                Ok(replies) => self.answer(replies).await,
-                Err(error) => run.iter().for_each(|_| self.out.error(&error.to_string())),
+            let mut left = run.len();
+            while left > 0 {
+                left = self.writes(run.range(run.len() - left..run.len())).await;
             }
         } else {
             self.reads_in_pieces(run).await;
         }
         self.account(run, began, start);
+    }
+
+    /// Runs commands through the log. Returns how many at their end have not run, because scripts before them took long.
+    async fn writes(&mut self, run: Admitted<'_>) -> usize {
+        // Scripts can publish messages.
+        let publishes = run.iter().any(|permit| permit.entry.has(flag::MAY_REPLICATE));
+        self.state.has_published |= publishes;
+        let group = self.shared.router().of_call(&run.first());
+        let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
+        // Messages that a script publishes come after its reply.
+        let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
+        let mut replies = self.socket.meanwhile(notices, group.write(unit)).await;
+        let left = replies.as_deref_mut().map_or(0, deferred::take);
+        self.state.written = group.acknowledged();
+        if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
+            self.state.see_writes(group).await;
+        }
+        match replies {
+            Ok(replies) => self.answer(replies).await,
+            Err(error) => run.iter().for_each(|_| self.out.error(&error.to_string())),
+        }
+        left
     }
 
     /// Runs the reads of a run in steps with a limited number of commands and reply bytes, so that a client cannot make

@@ -14,7 +14,7 @@ use crate::executor::ANSWER_BYTES;
 /// Maximum number of commands in a unit of writes that return values.
 const UNIT_VALUES: usize = 64;
 
-/// Maximum number of scripts in a unit, which share `script-work-limit`.
+/// Maximum number of scripts in a unit. Below feature level 4, they share `script-work-limit`.
 const UNIT_SCRIPTS: usize = 16;
 
 /// Whether the reply can be as long as a value. That of SET can only with its GET option.

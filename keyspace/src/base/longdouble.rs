@@ -5,6 +5,8 @@
 //! the hardware does. Replicas on different platforms therefore agree. Invariant: no native floats are used here.
 
 use std::cmp::Ordering;
+
+use crate::base::meter::Meter;
 use std::ops::Neg;
 
 /// Maximum length of a number, the size of Redis' buffer.
@@ -32,6 +34,17 @@ impl LongDouble {
     pub const MAX: Self = Self { negative: false, kind: Kind::Finite { mantissa: u64::MAX, exponent: MAX_EXPONENT } };
     /// Positive infinity.
     pub const INFINITY: Self = Self { negative: false, kind: Kind::Infinite };
+
+    /// Like [`LongDouble::parse`]. Charges the work of parsing the number and of formatting one of its size, which is quadratic
+    /// in the number of digits that it has without an exponent.
+    pub(crate) fn parse_metered(text: &[u8], meter: &mut Meter) -> Option<Self> {
+        let text_or_none = if text.len() < MAX_TEXT { text } else { &[] };
+        let mark = text_or_none.iter().rposition(|byte| matches!(byte, b'e' | b'E' | b'p' | b'P'));
+        let exponent = mark.and_then(|at| parse_exponent(&text[at..], text[at].to_ascii_lowercase()));
+        let digits = text_or_none.len() as u64 + exponent.map_or(0, i64::unsigned_abs).min(MAX_TEXT as u64);
+        meter.allows(1000 + digits * digits / 50);
+        Self::parse(text)
+    }
 
     /// Parses a whole text like C's `strtold`: decimal, hexadecimal or `inf`. Rejects `nan`, blanks, overflow and
     /// underflow to zero.

@@ -2,12 +2,14 @@
 
 pub mod args;
 pub(crate) mod buffer;
+pub mod deferred;
 pub mod error;
 pub mod glob;
 mod grisu;
 pub mod hasher;
 pub mod level;
 pub mod longdouble;
+pub(crate) mod meter;
 pub mod number;
 pub mod reply;
 pub mod settings;

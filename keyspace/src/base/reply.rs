@@ -2,6 +2,8 @@
 //!
 //! A muted buffer discards everything, so that followers can apply entries without the cost of replies. A buffer can
 //! also have a limit, which it checks before it allocates memory.
+//!
+//! Every handler gets a buffer, so the buffer also holds the meter for the work of its command.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::base::number;
 
 /// The protocol version of a connection.
@@ -69,6 +72,7 @@ pub struct ReplyBuf {
     grant: Option<Grant>,
     /// A reply did not fit. Nothing more is written until the caller takes this.
     overflow: Option<Overflow>,
+    meter: Meter,
 }
 
 /// A position in a reply buffer to return to.
@@ -102,6 +106,7 @@ impl ReplyBuf {
             bound: usize::MAX,
             grant: None,
             overflow: None,
+            meter: Meter::UNLIMITED,
         }
     }
 
@@ -128,6 +133,11 @@ impl ReplyBuf {
     /// An empty buffer that asks before it allocates. Take its bytes with [`ReplyBuf::take_pieces`].
     pub fn asking(grant: Grant) -> Self {
         Self { grant: Some(grant), ..Self::new(Proto::Resp2) }
+    }
+
+    /// The meter for the work of the command that writes to this buffer.
+    pub(crate) fn meter(&mut self) -> &mut Meter {
+        &mut self.meter
     }
 
     /// Returns and clears the overflow. The caller must then remove the incomplete reply.
@@ -234,6 +244,14 @@ impl ReplyBuf {
         if self.room(number::INT_LEN + 3) {
             self.put_line(kind, n);
         }
+    }
+
+    /// Starts a reply of `parts` other replies. Charges them in advance, and discards them if they exceed the meter's limit.
+    fn begin(&mut self, kind: u8, len: usize, parts: usize) {
+        if !self.meter.allows((parts as u64).saturating_mul(cost::VISIT)) {
+            self.overflow = Some(Overflow::Bound);
+        }
+        self.line(kind, len as i64);
     }
 
     /// Writes a line with a number, for which there is room. Most numbers are short lengths: their lines have a constant
@@ -353,29 +371,29 @@ impl ReplyBuf {
 
     /// Starts an array of `len` replies.
     pub fn array(&mut self, len: usize) {
-        self.line(b'*', len as i64);
+        self.begin(b'*', len, len);
     }
 
     /// Starts a map of `pairs` pairs (RESP2: a flat array).
     pub fn map(&mut self, pairs: usize) {
         match self.proto {
-            Proto::Resp2 => self.line(b'*', 2 * pairs as i64),
-            Proto::Resp3 => self.line(b'%', pairs as i64),
+            Proto::Resp2 => self.array(2 * pairs),
+            Proto::Resp3 => self.begin(b'%', pairs, 2 * pairs),
         }
     }
 
     /// Starts a set of `len` replies (RESP2: an array).
     pub fn set(&mut self, len: usize) {
         match self.proto {
-            Proto::Resp2 => self.line(b'*', len as i64),
-            Proto::Resp3 => self.line(b'~', len as i64),
+            Proto::Resp2 => self.array(len),
+            Proto::Resp3 => self.begin(b'~', len, len),
         }
     }
 
     /// Starts a push message of `len` replies (RESP2: an array).
     pub fn push(&mut self, len: usize) {
         match self.proto {
-            Proto::Resp2 => self.line(b'*', len as i64),
+            Proto::Resp2 => self.array(len),
             Proto::Resp3 => self.line(b'>', len as i64),
         }
     }
@@ -394,6 +412,7 @@ impl ReplyBuf {
         if self.muted {
             return;
         }
+        self.meter.allows(cost::VISIT);
         self.number(&number::format_double(value));
     }
 
@@ -402,6 +421,7 @@ impl ReplyBuf {
         if self.muted {
             return;
         }
+        self.meter.allows(4 * cost::VISIT);
         self.number(&number::format_decimal(value));
     }
 

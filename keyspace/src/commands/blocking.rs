@@ -96,7 +96,7 @@ fn brpoplpush(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> 
 fn zpop_or_wait(cx: &mut WriteCx<'_>, args: &Args<'_>, out: &mut ReplyBuf, end: zpop::End) -> Result<(), CmdError> {
     let (last, keys) = args.rest().split_last().ok_or(CmdError::SYNTAX)?;
     let timeout_ms = timeout(last, cx.now_ms())?;
-    let popped = zpop::pop(cx, keys, end, 1, |key, entries| {
+    let popped = zpop::pop(cx, keys, end, 1, out, |out, key, entries| {
         out.array(3);
         out.bulk(key);
         for (member, score) in entries {

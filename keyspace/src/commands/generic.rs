@@ -4,6 +4,7 @@ use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::glob;
 use crate::base::level;
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::chunking::Elements;
 use crate::cx::{ReadCx, Ttl, WriteCx};
@@ -37,7 +38,9 @@ fn type_of(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 fn keys(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let pattern = args.next()?;
     let all = glob::is_all(pattern);
-    let found: Vec<&[u8]> = cx.iter().map(Keyed::key).filter(|key| all || glob::matches(pattern, key)).collect();
+    let meter = out.meter();
+    meter.charge_each(cx.len() as usize, cost::VISIT)?;
+    let found: Vec<&[u8]> = cx.iter().map(Keyed::key).filter(|key| all || meter.matches(pattern, key)).collect();
     out.array(found.len());
     found.iter().for_each(|key| out.bulk(key));
     Ok(())
@@ -48,6 +51,9 @@ fn randomkey(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     const TRIES: u32 = 16;
     let mut rng = cx.rng();
     let lucky = (0..TRIES).filter(|_| !cx.is_empty()).find_map(|_| cx.nth(rng.below(cx.len())));
+    if lucky.is_none() {
+        out.meter().charge_each(cx.len() as usize, cost::VISIT)?;
+    }
     let picked = lucky.or_else(|| match cx.iter().count() {
         0 => None,
         live => cx.iter().nth(rng.below(live as u64) as usize),

@@ -23,6 +23,7 @@
 //!   both mark the value as changed, and copy what a view shares. They remove a collection that has become empty.
 //! * A change names the event that Redis announces for it (`Event`). `cx.notify` adds further ones.
 //! * Call `cx.reserve` before a command creates more memory than its arguments take.
+//! * Charge `out.meter()` for work that is not proportional to the arguments or to the reply. Scripts pay for it.
 //! * Followers discard replies: skip an expensive one if `out.is_muted()`.
 
 mod blocking;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
@@ -91,6 +92,8 @@ fn help(_cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
 fn dump(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     about(cx, args, out, |item, out| {
         item.as_str().map(Str::readable).transpose()?;
+        // Compression reads each byte several times.
+        out.meter().charge(item.value().steps() * cost::VISIT + 16 * cost::bytes(item.usage()))?;
         cx.hide_elements(item);
         out.bulk(&item.dump(cx.now_ms()));
         Ok(())
@@ -159,11 +162,17 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         return Err(BUSY_KEY);
     }
     let time = time.int_in(0, i64::MAX, CmdError::fixed("ERR Invalid TTL value, must be >= 0"))?.unsigned_abs();
+    // The checksum reads the payload, whatever it contains.
+    out.meter().charge(8 * cost::bytes(payload.len()))?;
     let (left, longest) = (cx.memory_left(), cx.longest_string());
     let mut payload = Payload::open(payload, longest.min(left), left)
         .filter(|payload| payload.is_known_at(cx.group().level))
         .ok_or(CmdError::fixed("ERR DUMP payload version or checksum are wrong"))?;
+    if out.meter().is_limited() {
+        out.meter().charge(restore_steps(args.all()).saturating_mul(cost::CHANGE))?;
+    }
     let value = Restored::read(&mut payload, cx.group());
+    out.meter().charge(8 * cost::bytes(payload.created()))?;
     cx.reserve(payload.created())?;
     let value = value.ok_or(match payload.is_out_of_room() && left < longest {
         true => CmdError::TOO_MUCH_MEMORY,

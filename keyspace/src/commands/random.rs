@@ -2,6 +2,7 @@
 
 use crate::base::error::CmdError;
 use crate::base::hasher::Rng;
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::state::view::View;
@@ -97,6 +98,7 @@ pub(crate) fn reply<'a, C: Selectable<'a>>(
     let size = from.len();
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let len = if count < 0 { wanted } else { wanted.min(size) };
+    out.meter().charge_each(len, cost::VISIT)?;
     let nested = with_values && out.proto() == Proto::Resp3;
     out.array(if with_values && !nested { 2 * len } else { len });
     let mut put = |element: &C::Element| {

@@ -4,6 +4,7 @@ use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::glob;
 use crate::base::level::{self, Level};
+use crate::base::meter::{Meter, cost};
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
@@ -59,9 +60,14 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
+    /// Charges a visit of as many elements as COUNT asks for, in a collection of this length.
+    pub(crate) fn charge(&self, len: usize, meter: &mut Meter) -> Result<(), CmdError> {
+        meter.charge_each(self.count.min(len), cost::VISIT)
+    }
+
     /// Whether an element with this name matches.
-    pub(crate) fn matches(&self, name: &[u8]) -> bool {
-        self.pattern.is_none_or(|pattern| glob::matches(pattern, name))
+    pub(crate) fn matches(&self, name: &[u8], meter: &mut Meter) -> bool {
+        self.pattern.is_none_or(|pattern| meter.matches(pattern, name))
     }
 }
 
@@ -95,10 +101,11 @@ pub(crate) fn head(out: &mut ReplyBuf, cursor: u64, elements: usize) {
 fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let from = cursor(args.next()?)?;
     let options = Options::parse(args, Scanned::Keys, cx.group().level)?;
+    options.charge(cx.len() as usize, out.meter())?;
     let mut found = Vec::new();
     let next = cx.scan(from, options.count, |item| {
         let of_type = options.type_name.is_none_or(|name| name.eq_ignore_ascii_case(item.type_name().as_bytes()));
-        if of_type && options.matches(item.key()) {
+        if of_type && options.matches(item.key(), out.meter()) {
             found.push(item.key());
         }
     });

@@ -19,8 +19,7 @@ const RDB_LIBRARY: u8 = 245;
 const PAYLOAD_BYTES: usize = 256 << 20;
 
 fn script_load(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let program = programs::program(args.next()?)?;
-    cx.load_script(&program)?;
+    let program = cx.load_script(args.next()?)?;
     out.bulk(program.sha1().as_bytes());
     Ok(())
 }

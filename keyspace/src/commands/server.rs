@@ -2,6 +2,7 @@
 
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
@@ -30,6 +31,7 @@ fn flushdb(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 
 fn flushall(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     flush_option(args)?;
+    out.meter().charge_each(cx.databases().into(), cost::CHANGE)?;
     for db in 0..cx.databases() {
         cx.in_db(db).flush_db();
     }

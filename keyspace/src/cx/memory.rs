@@ -6,14 +6,19 @@
 //! changes nothing. The budget is per unit and not per entry, because an entry contains units of many clients, and no
 //! client may make the commands of others fail.
 //!
+//! From [`level::MEASURED_WORK`] on, each script of a pipeline has a budget of its own, and a transaction that exceeds its
+//! budget is rolled back.
+//!
 //! Below [`level::BOUNDED`] members have to apply entries as earlier builds do. They reject only commands that no
 //! machine could execute.
 
 use super::WriteCx;
 use crate::base::error::CmdError;
 use crate::base::level;
+use crate::base::meter::Meter;
 use crate::base::settings::Setting;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::script_account::ScriptAccount;
 use crate::types::string::{LONG, PAGE};
 
 /// Budget of a unit in a group with earlier builds, which have no limit. No member could apply more than this.
@@ -31,7 +36,7 @@ impl KeyspaceState {
             _ => UNBOUNDED,
         };
         self.calls_memory_left = self.memory_left;
-        self.unit_script_work = 0;
+        self.account = ScriptAccount::default();
     }
 }
 
@@ -69,8 +74,11 @@ impl WriteCx<'_> {
     }
 
     /// Charges steps of work ([`crate::work`]) that a command is about to spend on stored collections: a few arguments can
-    /// name a large one many times. Call it before the work begins.
-    pub(crate) fn reserve_work(&mut self, steps: u64) -> Result<(), CmdError> {
+    /// name a large one many times. Call it before the work begins. A script pays with its meter instead.
+    pub(crate) fn reserve_work(&mut self, steps: u64, meter: &Meter) -> Result<(), CmdError> {
+        if meter.is_limited() {
+            return Ok(());
+        }
         self.reserve(usize::try_from(steps).unwrap_or(usize::MAX).saturating_mul(BYTES_PER_STEP))
     }
 

@@ -7,15 +7,15 @@ use quorate_lua::{Library, Program};
 use super::{ReadCx, WriteCx};
 use crate::base::error::CmdError;
 use crate::state::programs;
+use crate::state::script_account::NO_WORK_LEFT;
 use crate::state::scripts::Kept;
 
-const NO_WORK_LEFT: CmdError =
-    CmdError::fixed("ERR no library was loaded: the request exceeds the work limit (script-work-limit)");
-
 impl WriteCx<'_> {
-    /// Adds a script to the cache, which keeps it until it is flushed.
-    pub(crate) fn load_script(&mut self, program: &Program) -> Result<(), CmdError> {
-        self.state.cache_script(program.sha1(), program.source(), Kept::UntilFlush)
+    /// Compiles a script and adds it to the cache, which keeps it until it is flushed.
+    pub(crate) fn load_script(&mut self, source: &[u8]) -> Result<Program, CmdError> {
+        let program = self.state.account.loads.program(source)?;
+        self.state.cache_script(program.sha1(), program.source(), Kept::UntilFlush)?;
+        Ok(program)
     }
 
     /// Removes all scripts from the cache.
@@ -25,12 +25,12 @@ impl WriteCx<'_> {
 
     /// Runs the top level of a library without adding it. The work counts towards the unit's `script-work-limit`.
     pub(crate) fn load_library(&mut self, source: &[u8]) -> Result<Library, CmdError> {
-        if self.state.unit_script_work >= self.state.view.script_work_limit() {
+        if self.state.work_left() == 0 {
             return Err(NO_WORK_LEFT);
         }
         let (library, work) = programs::library_and_work(source, self.state.view.level());
-        self.state.unit_script_work += work;
-        library
+        self.state.account.work += work;
+        library.inspect(|library| self.state.account.loads.add_library(library))
     }
 
     /// Whether there is a library of this name.

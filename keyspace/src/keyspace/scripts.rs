@@ -4,9 +4,13 @@
 //! exceeds a limit, everything that it changed is rolled back, on all members alike. As in Redis, an error that the script
 //! raises rolls back nothing.
 
+use std::mem::replace;
+
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::level;
 use crate::base::reply::{self, ReplyBuf};
+use crate::base::settings::Setting;
 use crate::effects::ScriptCalls;
 use crate::scripts::{End, Invocation, Runner};
 use crate::spec::{Command, Handler, Script};
@@ -20,6 +24,11 @@ const LONG: u64 = 1000;
 /// The same for the scripts of an entry together, none of which runs again. It exceeds a typical batch of short scripts,
 /// because every write after the view copies the path to its key.
 const LONG_TOGETHER: u64 = 15 * LONG;
+/// The same for loading the code of a unit's scripts. Most of that work is charged, but not done: the code is cached.
+const LONG_LOADS: u64 = 100 * LONG;
+
+/// Makes a transaction start again, after readers have got the state before it. No client sees it.
+pub(super) const NEEDS_VIEW: CmdError = CmdError::fixed("ERR the transaction takes long");
 
 impl KeyspaceState {
     /// Adds a script to the cache, if it compiles.
@@ -38,31 +47,39 @@ impl KeyspaceState {
         args: &mut Args<'_>,
         out: &mut ReplyBuf,
     ) -> Result<(), CmdError> {
-        let invocation = Invocation::new(&self.view, script, args)?;
+        // Loading the code counts towards the unit's work, but not towards the script's.
+        let limit = self.work_left().min(self.script_work_limit());
+        let invocation = Invocation::new(&self.view, script, args, &mut self.account.loads)?;
         if let Some(program) = invocation.program() {
             self.cache_script(program.sha1(), program.source(), Kept::ForNow)?;
         }
         // Invariant: no two scripts get the same time, even after a restart, because some use it as an id.
         self.view.script_us = (self.view.now_ms.saturating_mul(1000)).max(self.view.script_us + 1);
         let seed = self.rng.next_u64();
-        // The scripts of a transaction or a pipeline share the limit: nothing else can run before the last one ends.
-        let limit = self.view.script_work_limit().saturating_sub(self.unit_script_work);
-        if self.script_work > LONG_TOGETHER {
-            self.show_state();
+        if self.script_work > LONG_TOGETHER || self.account.loads.work > LONG_LOADS {
+            self.show_before_script()?;
+        }
+        let has_own_memory = self.level >= level::MEASURED_WORK && !self.account.is_atomic;
+        let (of_unit, own) = (self.memory_left, self.settings.limit(Setting::WriteMemoryLimit) as u64);
+        if has_own_memory {
+            self.memory_left = own;
         }
         let (rng, mut reply) = (self.rng.clone(), Vec::new());
         let budget = if self.show.is_some() { limit.min(LONG) } else { limit };
-        let (mut ended, mut calls) = self.attempt_script(&invocation, db, seed, budget, out, &mut reply);
+        let (mut ended, mut calls) = self.attempt_script(&invocation, db, seed, [budget, limit], out, &mut reply);
         if ended == Err(End::Budget) && budget < limit {
             // Invariant: the state is that after a single run, whether anybody wants to see an earlier one or not.
             self.rng = rng;
-            self.show_state();
-            (ended, calls) = self.attempt_script(&invocation, db, seed, limit, out, &mut reply);
+            self.show_before_script()?;
+            (ended, calls) = self.attempt_script(&invocation, db, seed, [limit, limit], out, &mut reply);
         }
         self.effects.script(calls);
+        if has_own_memory {
+            self.account.bytes += own - replace(&mut self.memory_left, of_unit) + reply.len() as u64;
+        }
         // A script that runs out of memory may have used nearly all of its budget, too.
         let work = ended.unwrap_or(limit);
-        self.unit_script_work = self.unit_script_work.saturating_add(work);
+        self.account.work = self.account.work.saturating_add(work);
         self.script_work = self.script_work.saturating_add(work);
         ended?;
         out.bound(2 * reply::LARGEST);
@@ -70,26 +87,44 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Runs a script, and undoes its changes if it exceeds a limit. Returns its work.
+    /// Runs a script with a part of its limit or with all of it. Returns its work. If it exceeds that, undoes its changes,
+    /// unless its transaction is going to do so.
     fn attempt_script(
         &mut self,
         invocation: &Invocation<'_>,
         db: u16,
         seed: u64,
-        budget: u64,
+        [budget, limit]: [u64; 2],
         out: &ReplyBuf,
         reply: &mut Vec<u8>,
     ) -> (Result<u64, End>, ScriptCalls) {
         let calls = self.effects.begin_script(!out.is_muted());
-        self.begin_script();
-        let mut writing = Writing { state: self, calls };
+        let is_alone = !self.account.is_atomic;
+        if is_alone {
+            self.keep_changes();
+        }
+        self.account.in_script = true;
+        let mut writing = Writing { state: self, calls, is_trial: budget < limit };
         let ended = invocation.run(&mut writing, db, seed, budget, out.proto(), reply);
         let calls = writing.calls;
-        self.end_script(ended.is_ok());
+        self.account.in_script = false;
+        if is_alone {
+            self.stop_keeping(ended.is_ok());
+        }
         (ended, calls)
     }
 
-    fn show_state(&mut self) {
+    /// Like [`KeyspaceState::show_state`]. Readers must see no part of a transaction, so that has to be undone first.
+    fn show_before_script(&mut self) -> Result<(), CmdError> {
+        if self.account.is_atomic && self.show.is_some() {
+            return Err(NEEDS_VIEW);
+        }
+        self.show_state();
+        Ok(())
+    }
+
+    /// Shows readers the present state, unless they see an earlier one.
+    pub(super) fn show_state(&mut self) {
         if let Some(show) = self.show.take() {
             show(self.view.clone());
         }
@@ -99,6 +134,7 @@ impl KeyspaceState {
 struct Writing<'s> {
     state: &'s mut KeyspaceState,
     calls: ScriptCalls,
+    is_trial: bool,
 }
 
 impl Runner for Writing<'_> {
@@ -112,6 +148,10 @@ impl Runner for Writing<'_> {
 
     fn calls(&mut self) -> &mut ScriptCalls {
         &mut self.calls
+    }
+
+    fn is_trial(&self) -> bool {
+        self.is_trial
     }
 
     fn run(

@@ -24,14 +24,11 @@ impl<P: Page> Sequence<P> {
         }
     }
 
-    /// Estimated memory.
+    /// Estimated memory. A function of the pages only, however they are kept.
     pub fn memory_bytes(&self) -> usize {
         /// Of a page, with its reference in the trie and some unused space.
         const PAGE: usize = 96;
-        match &self.pages {
-            Pages::One { page, .. } => PAGE / 2 + page.weight(),
-            Pages::Trie(pages) => pages.trie().weight() + pages.trie().len() * PAGE,
-        }
+        self.bytes() + self.bytes() / P::MAX_WEIGHT * PAGE
     }
 
     /// Weight of the elements at these positions. O(log n).

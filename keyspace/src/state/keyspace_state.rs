@@ -3,11 +3,13 @@
 use std::ops::{Deref, DerefMut};
 
 use crate::base::hasher::Rng;
+use crate::base::level;
 use crate::effects::Effects;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Expiries, Place, Slot};
 use crate::state::garbage::Garbage;
 use crate::state::rollback_point::RollbackPoint;
+use crate::state::script_account::{ScriptAccount, TRANSACTION_SCRIPTS};
 use crate::state::scripts::ScriptUse;
 use crate::state::view::{ShowView, View};
 use crate::state::waiters::{Wait, Waiters};
@@ -23,8 +25,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) memory_left: u64,
     /// Bytes that the waiting calls that the unit serves may still create.
     pub(crate) calls_memory_left: u64,
-    /// The work of the scripts of the current unit.
-    pub(crate) unit_script_work: u64,
+    /// What the scripts of the current unit have used.
+    pub(crate) account: ScriptAccount,
     /// The number of expired keys that this process has removed: a statistic, no part of the state.
     pub(crate) expired: u64,
     /// The number of expired elements that this process has removed from existing keys.
@@ -40,8 +42,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) wait: Option<Wait>,
     /// Whether to roll back units that panic.
     pub(crate) guard: bool,
-    /// What the running script has changed, if one is running.
-    pub(crate) script: Option<RollbackPoint>,
+    /// What the running script or transaction has changed.
+    pub(crate) rollback: Option<RollbackPoint>,
     /// Shows readers the present state, unless they see an earlier one.
     pub(crate) show: Option<ShowView>,
     /// The work of the current entry's scripts so far.
@@ -76,7 +78,7 @@ impl KeyspaceState {
             rng: Rng::new(0),
             memory_left: 0,
             calls_memory_left: 0,
-            unit_script_work: 0,
+            account: ScriptAccount::default(),
             expired: 0,
             expired_elements: 0,
             garbage: Garbage::default(),
@@ -86,10 +88,22 @@ impl KeyspaceState {
             changed: false,
             wait: None,
             guard: false,
-            script: None,
+            rollback: None,
             show: None,
             script_work: 0,
         }
+    }
+
+    /// The work of the current unit's scripts and libraries.
+    pub(crate) fn unit_work(&self) -> u64 {
+        let loads = if self.level >= level::MEASURED_WORK { self.account.loads.work } else { 0 };
+        self.account.work.saturating_add(loads)
+    }
+
+    /// The work that the current command may still spend on scripts and libraries.
+    pub(crate) fn work_left(&self) -> u64 {
+        let scripts = if self.account.is_atomic { TRANSACTION_SCRIPTS } else { 1 };
+        (scripts * self.script_work_limit()).saturating_sub(self.unit_work() - self.account.earlier_work)
     }
 
     /// Removes a key that has expired. Returns whether it existed.
@@ -128,7 +142,7 @@ impl KeyspaceState {
     /// Write access to a database, which must exist.
     pub(crate) fn database(&mut self, db: u16) -> Database<'_> {
         let slots = &mut self.view.dbs[usize::from(db)];
-        let former = self.script.as_mut().and_then(|script| script.keys(db, slots));
+        let former = self.rollback.as_mut().and_then(|point| point.keys(db, slots));
         Database { slots, due: &mut self.due[usize::from(db)], former }
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod prefetch;
 pub(crate) mod programs;
 pub(crate) mod rollback;
 mod rollback_point;
+pub(crate) mod script_account;
 mod script_cache;
 pub(crate) mod scripts;
 pub(crate) mod subscribers;

@@ -73,7 +73,12 @@ pub(crate) fn rules(level: Level) -> Rules {
 
 /// Loads a library that is stored in the keyspace.
 pub(crate) fn library(source: &[u8], level: Level) -> Result<Library, CmdError> {
-    load(source, RELOAD_BUDGET, rules(level)).0
+    stored_library(source, level).0
+}
+
+/// The same, with the work of loading it.
+pub(crate) fn stored_library(source: &[u8], level: Level) -> (Result<Library, CmdError>, u64) {
+    load(source, RELOAD_BUDGET, rules(level))
 }
 
 /// Loads a new library. Also returns the work of loading it, whether it was cached, has loaded or has failed.

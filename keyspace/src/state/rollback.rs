@@ -1,4 +1,4 @@
-//! Undoes what a script has changed when it exceeds a limit.
+//! Undoes what a script or a transaction has changed when it exceeds a limit. Both are called a script here.
 //!
 //! The first change of a key keeps the former item. So a script pays for what it changes, not for a view, which would copy the
 //! path to each key. FLUSHDB keeps the whole database instead, and SWAPDB renumbers what is kept.
@@ -11,9 +11,9 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::rollback_point::{FormerDatabase, RollbackPoint};
 
 impl KeyspaceState {
-    /// Begins to keep what changes. [`KeyspaceState::end_script`] ends it.
-    pub(crate) fn begin_script(&mut self) {
-        self.script = Some(RollbackPoint {
+    /// Begins to keep what changes. [`KeyspaceState::stop_keeping`] ends it.
+    pub(crate) fn keep_changes(&mut self) {
+        self.rollback = Some(RollbackPoint {
             dbs: Vec::new(),
             revision: self.view.revision,
             writes: self.view.writes,
@@ -25,8 +25,8 @@ impl KeyspaceState {
     }
 
     /// Ends a script, and restores the state before it unless the script is `complete`. The work depends on what it has changed.
-    pub(crate) fn end_script(&mut self, complete: bool) {
-        let Some(before) = self.script.take() else { return };
+    pub(crate) fn stop_keeping(&mut self, complete: bool) {
+        let Some(before) = self.rollback.take() else { return };
         if complete {
             before.dbs.into_iter().filter_map(|former| former.flushed).for_each(|all| self.garbage.database(all));
             return;
@@ -76,7 +76,7 @@ impl KeyspaceState {
         let at = usize::from(db);
         let all = (take(&mut self.view.dbs[at]), take(&mut self.due[at]));
         self.view.dbs[at].moved(self.view.revision);
-        match self.script.as_mut().map(|script| &mut script.database(db, &all.0).flushed) {
+        match self.rollback.as_mut().map(|script| &mut script.database(db, &all.0).flushed) {
             Some(flushed @ None) => *flushed = Some(all),
             _ => self.garbage.database(all),
         }
@@ -84,7 +84,7 @@ impl KeyspaceState {
 
     /// Swaps two databases.
     pub(crate) fn swap(&mut self, one: u16, other: u16) {
-        if let Some(script) = &mut self.script {
+        if let Some(script) = &mut self.rollback {
             for db in [one, other] {
                 script.database(db, &self.view.dbs[usize::from(db)]);
             }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level::Level;
+use crate::base::meter::cost;
 use crate::base::settings::Settings;
 use crate::base::wire::Reader;
 use crate::chunking::{Elements, PartReader};
@@ -31,12 +32,18 @@ pub(crate) trait ValueType {
     /// The number of elements; of a string, its bytes.
     fn len(&self) -> usize;
 
-    /// Estimates its memory in bytes, for MEMORY USAGE.
+    /// Estimates its memory in bytes, for MEMORY USAGE. Scripts see it, so it is a function of contents and encoding only.
     fn memory_bytes(&self) -> usize;
 
     /// The steps of work (`spec::Work`) to visit all of it.
     fn steps(&self) -> u64 {
         (self.len() + self.weight() / STEP_BYTES) as u64
+    }
+
+    /// The price ([`cost`]) of finding an element by its name. The search in a listpack reads one element after the other.
+    fn cost_to_find(&self) -> u64 {
+        let passed = if self.encoding(0).starts_with("listpack") { self.len() / 4 } else { 0 };
+        cost::FIND + passed as u64 * cost::SCAN
     }
 
     /// Calls `each` with the parts of each element, for DEBUG DIGEST. Invariant: equal contents give the same calls, in any

@@ -7,6 +7,7 @@ use self::order::{ENTRY, count, limited, sorted};
 use self::pattern::{Pattern, Source};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::base::number::INT_LEN;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, Ttl, WriteCx};
@@ -108,7 +109,7 @@ fn found<'a>(
 }
 
 fn reply(item: &Item, options: &Options<'_>, source: &impl Source, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let elements = sorted(item.value(), options, source)?;
+    let elements = sorted(item.value(), options, source, out.meter())?;
     out.array(elements.len() * options.get.len());
     for found in found(elements, options, source) {
         match found {
@@ -124,11 +125,13 @@ fn reply(item: &Item, options: &Options<'_>, source: &impl Source, out: &mut Rep
 }
 
 /// Builds the list that STORE keeps, and returns it with the memory that it takes.
-fn stored(cx: &WriteCx<'_>, item: &Item, options: &Options<'_>) -> Result<(List, usize), CmdError> {
-    let elements = sorted(item.value(), options, cx)?;
+fn stored(cx: &WriteCx<'_>, item: &Item, options: &Options<'_>, meter: &mut Meter) -> Result<(List, usize), CmdError> {
+    let elements = sorted(item.value(), options, cx, meter)?;
     let (mut list, mut bytes) = (List::default(), 0);
     for found in found(elements, options, cx) {
         let length = if let Found::Value(string) = &found { string.len() } else { INT_LEN };
+        let copied = if let Found::Element(element) = &found { element.size() } else { length };
+        meter.charge(cost::FIND + cost::bytes(copied))?;
         bytes += length + ELEMENT_OVERHEAD;
         if bytes > cx.memory_left() {
             return Err(CmdError::TOO_MUCH_MEMORY);
@@ -147,6 +150,10 @@ fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     let key = args.next()?;
     let options = Options::parse(args, true)?;
     let elements = cx.get(key).map_or(Ok(0), |item| count(item.value()))?;
+    // A script pays only for the elements that it touches.
+    let is_partial =
+        out.meter().is_limited() && cx.get(key).is_some_and(|item| options.order(item.value(), true).is_none());
+    let elements = if is_partial { limited(options.limit, elements).len() } else { elements };
     cx.reserve(elements.saturating_mul(ENTRY))?;
     let Some(destination) = options.store else {
         return match cx.get(key) {
@@ -157,7 +164,7 @@ fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
             }
         };
     };
-    let (list, bytes) = cx.get(key).map_or(Ok((List::default(), 0)), |item| stored(cx, item, &options))?;
+    let (list, bytes) = cx.get(key).map_or(Ok((List::default(), 0)), |item| stored(cx, item, &options, out.meter()))?;
     cx.reserve(bytes)?;
     let len = list.len();
     if len > 0 {

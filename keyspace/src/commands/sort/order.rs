@@ -6,6 +6,7 @@ use std::ops::Range;
 use super::Options;
 use super::pattern::{Pattern, Source};
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::base::number::{INT_LEN, parse_double, parse_int};
 use crate::sequence::Text;
 use crate::types::set::Member;
@@ -101,9 +102,11 @@ pub(super) fn sorted<'a>(
     value: ValueRef<'a>,
     options: &Options<'_>,
     source: &'a impl Source,
+    meter: &mut Meter,
 ) -> Result<Vec<Text<'a>>, CmdError> {
     let len = count(value)?;
     let range = limited(options.limit, len);
+    meter.charge_each(range.len(), options.get.iter().map(Pattern::cost).sum())?;
     let Some((by, alphabetic)) = options.order(value, source.in_script()) else {
         if !options.descending {
             return Ok(elements(value, range));
@@ -112,6 +115,9 @@ pub(super) fn sorted<'a>(
         elements.reverse();
         return Ok(elements);
     };
+    // Sorting compares each element this often. Selecting the first few needs about two comparisons.
+    let rounds = 2 + u64::from(range.end.max(1).ilog2()) * range.end as u64 / len.max(1) as u64;
+    meter.charge_each(len, cost::VISIT + by.as_ref().map_or(0, Pattern::cost) + rounds * cost::SCAN)?;
     let all = elements(value, 0..len);
     let entry = |index: usize| {
         let element = &all[index];
@@ -125,6 +131,8 @@ pub(super) fn sorted<'a>(
             (false, Some(by), _) => found(by).map_or(Some(0.0), |text| score(text.flat()?)).map(Weight::Score),
         };
         let weight = weight.ok_or(CmdError::fixed("ERR One or more scores can't be converted into double"))?;
+        let weighed = if let Weight::Found(Some(text)) = weight { text.len() } else { 0 };
+        meter.charge(rounds * cost::bytes(element.size() + weighed))?;
         Ok(Entry { element, weight, index: index as u32 })
     };
     let mut entries = (0..all.len()).map(entry).collect::<Result<Vec<_>, CmdError>>()?;

@@ -1,5 +1,6 @@
 //! The patterns of BY and GET, which find a value for each element.
 
+use crate::base::meter::cost;
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::Item;
 use crate::types::hash::commands::live::Live;
@@ -69,6 +70,16 @@ impl<'p> Pattern<'p> {
         match arrow {
             Some(at) => Self::Key { before, behind: &behind[..at], field: Some(&behind[at + 2..]) },
             None => Self::Key { before, behind, field: None },
+        }
+    }
+
+    /// The price of [`Pattern::find`].
+    pub(super) fn cost(&self) -> u64 {
+        match self {
+            Self::Key { before, behind, field } => {
+                2 * cost::FIND + cost::key(before.len() + behind.len() + field.map_or(0, <[u8]>::len))
+            }
+            _ => cost::SCAN,
         }
     }
 

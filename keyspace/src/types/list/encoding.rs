@@ -51,7 +51,7 @@ impl ValueType for ListRef<'_> {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.sequence().map_or(0, Sequence::memory_bytes)
+        self.sequence().map_or_else(|| self.weight(), Sequence::memory_bytes)
     }
 
     fn steps(&self) -> u64 {

@@ -6,8 +6,10 @@ use std::collections::binary_heap::PeekMut;
 
 use super::member::{Member, PackedMembers};
 use super::value::{Set, SetLimits, SetRef};
+use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::trie;
-use crate::types::traits::ELEMENT;
+use crate::types::traits::{ELEMENT, ValueType};
 
 /// What to do with several sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,13 +39,26 @@ enum Source<'a> {
 
 impl<'a> Combination<'a> {
     /// Combines sets; `None` stands for an empty one.
-    pub(crate) fn new(operation: Operation, sets: &[Option<SetRef<'a>>], limits: &SetLimits) -> Self {
+    pub(crate) fn new(
+        operation: Operation,
+        sets: &[Option<SetRef<'a>>],
+        limits: &SetLimits,
+        meter: &mut Meter,
+    ) -> Result<Self, CmdError> {
         match operation {
-            Operation::Union => Self::union(sets.iter().copied().flatten().collect(), limits),
-            Operation::Intersection => Self::intersection(sets, usize::MAX),
+            Operation::Union => {
+                let sets: Vec<_> = sets.iter().copied().flatten().collect();
+                for set in sets.iter().filter(|_| sets.len() > 1) {
+                    meter.charge(set.len() as u64 * cost::FIND + cost::name(set.bytes()))?;
+                }
+                Ok(Self::union(sets, limits))
+            }
+            Operation::Intersection => Self::intersection(sets, usize::MAX, meter),
             Operation::Difference => match sets {
-                [Some(first), others @ ..] => Self::difference(*first, others.iter().copied().flatten().collect()),
-                _ => Self::empty(),
+                [Some(first), others @ ..] => {
+                    Self::difference(*first, others.iter().copied().flatten().collect(), meter)
+                }
+                _ => Ok(Self::empty()),
             },
         }
     }
@@ -57,44 +72,60 @@ impl<'a> Combination<'a> {
     }
 
     /// At most `most` members of the intersection, in the order of the smallest set.
-    pub(crate) fn intersection(sets: &[Option<SetRef<'a>>], most: usize) -> Self {
+    pub(crate) fn intersection(sets: &[Option<SetRef<'a>>], most: usize, meter: &mut Meter) -> Result<Self, CmdError> {
         let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<SetRef<'_>>>>() else {
-            return Self::empty();
+            return Ok(Self::empty());
         };
         sets.sort_by_key(|set| set.len());
         let Some((smallest, others)) = sets.split_first() else {
-            return Self::empty();
+            return Ok(Self::empty());
         };
         let mut found = 0;
+        let others: Vec<_> =
+            others.iter().filter(|set| !set.is(*smallest)).map(|set| (*set, set.cost_to_find())).collect();
         let marks = smallest.iter().map_while(|member| {
-            let everywhere = || others.iter().all(|set| set.is(*smallest) || set.contains(&member));
-            (found < most).then(|| {
-                let common = everywhere();
+            (found < most && meter.allows(cost::VISIT)).then(|| {
+                let common = others
+                    .iter()
+                    .all(|(set, price)| meter.allows(price + cost::name(member.len())) && set.contains(&member));
                 found += usize::from(common);
                 common
             })
         });
-        Self::marked(*smallest, marks.collect())
+        let marks = marks.collect();
+        meter.check()?;
+        Ok(Self::marked(*smallest, marks))
     }
 
-    fn difference(first: SetRef<'a>, mut others: Vec<SetRef<'a>>) -> Self {
+    fn difference(first: SetRef<'a>, mut others: Vec<SetRef<'a>>, meter: &mut Meter) -> Result<Self, CmdError> {
         if others.iter().any(|set| set.is(first)) {
-            return Self::empty();
+            return Ok(Self::empty());
         }
+        meter.charge_each(first.len(), cost::VISIT)?;
         // As in Redis: look up each member in all other sets, or each member of the others in the first one.
         let look_ups = first.len().saturating_mul(others.len() + 1) / 2;
         let marks = if look_ups <= first.len() + others.iter().map(|set| set.len()).sum::<usize>() {
             // A member is probably found soonest in the largest set.
             others.sort_by_key(|set| Reverse(set.len()));
-            first.iter().map(|member| !others.iter().any(|set| set.contains(&member))).collect()
+            let others: Vec<_> = others.iter().map(|set| (*set, set.cost_to_find())).collect();
+            let mut is_missing = |member: &[u8]| {
+                others
+                    .iter()
+                    .all(|(set, price)| meter.allows(price + cost::name(member.len())) && !set.contains(member))
+            };
+            first.iter().map(|member| is_missing(&member)).collect()
         } else {
+            for set in &others {
+                meter.charge(set.len() as u64 * first.cost_to_find() + cost::name(set.bytes()))?;
+            }
             let mut marks = vec![true; first.len()];
             for position in others.iter().flat_map(|set| set.iter()).filter_map(|member| first.position(&member)) {
                 marks[position] = false;
             }
             marks
         };
-        Self::marked(first, marks)
+        meter.check()?;
+        Ok(Self::marked(first, marks))
     }
 
     fn union(sets: Vec<SetRef<'a>>, limits: &SetLimits) -> Self {
@@ -149,12 +180,17 @@ impl<'a> Combination<'a> {
         members + self.len * ELEMENT
     }
 
+    /// Whether [`Combination::into_set`] copies nothing.
+    pub(crate) fn is_shared(&self, limits: &SetLimits) -> bool {
+        matches!(self.members, Source::Whole(set) if set.len() > limits.most())
+    }
+
     /// Makes a set of the members.
     pub(crate) fn into_set(self, limits: &SetLimits) -> Set {
         match self.members {
             Source::Small(set) => set,
             // The table is shared until one of the sets changes.
-            Source::Whole(set) if set.len() > limits.most() => set.to_set(),
+            Source::Whole(set) if self.is_shared(limits) => set.to_set(),
             _ => Set::build(self.len, self.iter(), limits),
         }
     }

@@ -5,6 +5,7 @@ use super::{DELETED, FIELD, KEY, PAIRS, SET, delete_fields, hash};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::level::{self, Level};
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::commands::expire::Conditions;
 use crate::cx::{ReadCx, WriteCx};
@@ -165,6 +166,7 @@ fn change_each(
         fields.iter().for_each(|field| reply(out, found(field), Change::Nothing));
         return Ok(());
     }
+    out.meter().charge(fields.len() as u64 * cost::CHANGE + cost::bytes(copied))?;
     cx.reserve(fields.len() * ELEMENT + copied)?;
     cx.edit(key, first.event(), |hash: &mut Hash| {
         for field in fields {

@@ -1,6 +1,7 @@
 //! The fields of a hash that have not expired, for reads.
 
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::cx::ReadCx;
 use crate::types::hash::{Entry, Hash, HashRef};
 
@@ -37,8 +38,9 @@ impl<'a> Live<'a> {
     }
 
     /// The positions of the fields that have expired.
-    pub(super) fn expired(&self) -> Vec<usize> {
+    pub(super) fn expired(&self, meter: &mut Meter) -> Vec<usize> {
         let expired = self.hash.expired(self.cx.now_ms(), usize::MAX);
+        meter.allows(expired.len() as u64 * 2 * cost::SCAN);
         if !expired.is_empty() {
             self.cx.hide();
         }
@@ -46,8 +48,8 @@ impl<'a> Live<'a> {
     }
 
     /// The number of fields.
-    pub(super) fn len(&self) -> usize {
-        self.hash.len() - self.expired().len()
+    pub(super) fn len(&self, meter: &mut Meter) -> usize {
+        self.hash.len() - self.expired(meter).len()
     }
 
     /// All fields.

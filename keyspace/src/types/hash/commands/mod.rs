@@ -88,7 +88,8 @@ fn hexists(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 }
 
 fn hlen(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.len(Live::open(cx, args.next()?)?.map_or(0, |hash| hash.len()));
+    let len = Live::open(cx, args.next()?)?.map_or(0, |hash| hash.len(out.meter()));
+    out.len(len);
     Ok(())
 }
 
@@ -105,7 +106,8 @@ fn hstrlen(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 fn hgetall(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let hash = Live::open(cx, args.next()?)?;
-    out.map(hash.map_or(0, |hash| hash.len()));
+    let len = hash.map_or(0, |hash| hash.len(out.meter()));
+    out.map(len);
     for entry in hash.into_iter().flat_map(Live::iter) {
         out.bulk(entry.name);
         out.bulk(entry.value);
@@ -115,14 +117,16 @@ fn hgetall(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 fn hkeys(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let hash = Live::open(cx, args.next()?)?;
-    out.array(hash.map_or(0, |hash| hash.len()));
+    let len = hash.map_or(0, |hash| hash.len(out.meter()));
+    out.array(len);
     hash.into_iter().flat_map(Live::iter).for_each(|entry| out.bulk(entry.name));
     Ok(())
 }
 
 fn hvals(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let hash = Live::open(cx, args.next()?)?;
-    out.array(hash.map_or(0, |hash| hash.len()));
+    let len = hash.map_or(0, |hash| hash.len(out.meter()));
+    out.array(len);
     hash.into_iter().flat_map(Live::iter).for_each(|entry| out.bulk(entry.value));
     Ok(())
 }
@@ -170,15 +174,16 @@ fn hincrby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 
 fn hincrbyfloat(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, field) = (args.next()?, args.next()?);
-    let by = LongDouble::parse(args.next()?).ok_or(CmdError::NOT_FLOAT)?;
+    let by = LongDouble::parse_metered(args.next()?, out.meter()).ok_or(CmdError::NOT_FLOAT)?;
     if !by.is_finite() {
         return Err(CmdError::fixed("ERR value is NaN or Infinity"));
     }
     let limits = HashLimits::new(cx.group());
     let (old, end) = match cx.collection::<Hash>(key)?.and_then(|hash| hash.get(field, cx.now_ms())) {
-        Some(Entry { value, end, .. }) => {
-            (LongDouble::parse(value).ok_or(CmdError::fixed("ERR hash value is not a float"))?, end)
-        }
+        Some(Entry { value, end, .. }) => (
+            LongDouble::parse_metered(value, out.meter()).ok_or(CmdError::fixed("ERR hash value is not a float"))?,
+            end,
+        ),
         None => (LongDouble::from_int(0), NEVER),
     };
     let sum = old.plus(by).ok_or(CmdError::NAN_OR_INF)?.to_text();
@@ -199,8 +204,9 @@ fn hscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
     };
     let options = scan::Options::parse(args, scan::Scanned::Hash, cx.group().level)?;
     let mut found = Vec::new();
+    options.charge(hash.all().len(), out.meter())?;
     let next = hash.all().scan(from, options.count, |entry| {
-        if options.matches(entry.name) && hash.shows(&entry) {
+        if options.matches(entry.name, out.meter()) && hash.shows(&entry) {
             found.push(entry.name);
             found.extend((!options.only_names).then_some(entry.value));
         }

@@ -3,6 +3,7 @@
 use super::live::Live;
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::Meter;
 use crate::base::reply::ReplyBuf;
 use crate::commands::random::{self, Selectable};
 use crate::cx::ReadCx;
@@ -17,8 +18,8 @@ struct Sample<'a> {
 }
 
 impl<'a> Sample<'a> {
-    fn of(live: Live<'a>) -> Self {
-        let gaps = live.expired().into_iter().enumerate().map(|(nth, position)| position - nth).collect();
+    fn of(live: Live<'a>, meter: &mut Meter) -> Self {
+        let gaps = live.expired(meter).into_iter().enumerate().map(|(nth, position)| position - nth).collect();
         Self { live, gaps }
     }
 
@@ -72,7 +73,7 @@ pub(super) fn hrandfield(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     let key = args.next()?;
     let mut rng = cx.rng();
     if args.is_empty() {
-        let sample = Live::open(cx, key)?.map(Sample::of);
+        let sample = Live::open(cx, key)?.map(|live| Sample::of(live, out.meter()));
         let entry = sample.as_ref().and_then(|sample| random::one(sample, &mut rng));
         out.bulk_or_null(entry.map(|entry| entry.name));
         return Ok(());
@@ -83,7 +84,7 @@ pub(super) fn hrandfield(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     if with_values && count.unsigned_abs() > i64::MAX.unsigned_abs() / 2 {
         return Err(CmdError::OUT_OF_RANGE);
     }
-    let Some(sample) = Live::open(cx, key)?.map(Sample::of) else {
+    let Some(sample) = Live::open(cx, key)?.map(|live| Sample::of(live, out.meter())) else {
         out.array(0);
         return Ok(());
     };

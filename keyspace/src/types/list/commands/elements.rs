@@ -2,6 +2,7 @@
 
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
@@ -86,7 +87,9 @@ pub(super) fn linsert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
         out.int(0);
         return Ok(());
     };
-    let Some(position) = list.range(..).position(|element| element == pivot) else {
+    let found = search(list.range(..), pivot, out.meter()).next();
+    out.meter().check()?;
+    let Some(position) = found else {
         out.int(-1);
         return Ok(());
     };
@@ -99,8 +102,16 @@ pub(super) fn linsert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
     Ok(())
 }
 
-/// The indexes at which an element is found, counted from where the search begins.
-fn search<'a>(elements: impl Iterator<Item = Text<'a>>, wanted: Text<'a>) -> impl Iterator<Item = usize> {
+/// The indexes at which an element is found, counted from where the search begins. Ends early if the meter is exhausted.
+fn search<'a>(
+    elements: impl Iterator<Item = Text<'a>>,
+    wanted: Text<'a>,
+    meter: &mut Meter,
+) -> impl Iterator<Item = usize> {
+    // Only elements of the same size are compared.
+    let size = wanted.size();
+    let compared = move |element: &Text<'_>| if size > 64 && element.size() == size { size } else { 0 };
+    let elements = elements.take_while(move |element| meter.allows(cost::SCAN + cost::bytes(compared(element))));
     elements.enumerate().filter(move |(_, element)| *element == wanted).map(|(index, _)| index)
 }
 
@@ -113,12 +124,13 @@ pub(super) fn lrem(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     let most = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
     let count_to_last = |(count, _), index| (count + 1, index + 1);
     let (removed, positions) = if count < 0 {
-        let (removed, reach) = search(list.range(..).rev(), wanted).take(most).fold((0, 0), count_to_last);
+        let (removed, reach) = search(list.range(..).rev(), wanted, out.meter()).take(most).fold((0, 0), count_to_last);
         (removed, list.len() - reach..list.len())
     } else {
-        let (removed, reach) = search(list.range(..), wanted).take(most).fold((0, 0), count_to_last);
+        let (removed, reach) = search(list.range(..), wanted, out.meter()).take(most).fold((0, 0), count_to_last);
         (removed, 0..reach)
     };
+    out.meter().charge_each(positions.len(), 2 * cost::SCAN)?;
     if removed > 0 {
         let limits = ListLimits::new(cx.group());
         cx.edit(key, list_event("lrem"), |list: &mut List| list.remove_equal(positions, wanted, limits))?;
@@ -170,13 +182,13 @@ impl Search {
     }
 
     /// The indexes of the wanted matches.
-    fn run(&self, list: ListRef<'_>, wanted: Text<'_>) -> Vec<usize> {
+    fn run(&self, list: ListRef<'_>, wanted: Text<'_>, meter: &mut Meter) -> Vec<usize> {
         let skipped = usize::try_from(self.rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
         let wanted_count = self.count.map_or(1, |count| if count == 0 { usize::MAX } else { count });
         if self.rank > 0 {
-            search(list.range(..).take(self.most), wanted).skip(skipped).take(wanted_count).collect()
+            search(list.range(..).take(self.most), wanted, meter).skip(skipped).take(wanted_count).collect()
         } else {
-            let found = search(list.range(..).rev().take(self.most), wanted).skip(skipped).take(wanted_count);
+            let found = search(list.range(..).rev().take(self.most), wanted, meter).skip(skipped).take(wanted_count);
             found.map(|index| list.len() - 1 - index).collect()
         }
     }
@@ -185,7 +197,7 @@ impl Search {
 pub(super) fn lpos(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, wanted) = (args.next()?, Text::new(args.next()?));
     let search = Search::parse(args)?;
-    let found = cx.collection::<List>(key)?.map(|list| search.run(list, wanted)).unwrap_or_default();
+    let found = cx.collection::<List>(key)?.map(|list| search.run(list, wanted, out.meter())).unwrap_or_default();
     match (search.count, found.first()) {
         (Some(_), _) => {
             out.array(found.len());

@@ -2,6 +2,7 @@
 
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, Ttl, WriteCx};
@@ -20,7 +21,7 @@ fn sets<'a>(
 
 fn reply(operation: Operation, cx: &ReadCx<'_>, args: &Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let sets = sets(args.rest(), |key| cx.collection::<Set>(key))?;
-    let result = Combination::new(operation, &sets, &SetLimits::new(cx.group()));
+    let result = Combination::new(operation, &sets, &SetLimits::new(cx.group()), out.meter())?;
     out.set(result.len());
     result.iter().for_each(|member| out.bulk(&member));
     Ok(())
@@ -61,12 +62,15 @@ fn store(
     let destination = args.next()?;
     let limits = SetLimits::new(cx.group());
     let steps = steps_to_combine(operation, &sets(args.rest(), |key| cx.collection::<Set>(key))?);
-    cx.reserve_work(steps)?;
+    cx.reserve_work(steps, out.meter())?;
     let sets = sets(args.rest(), |key| cx.collection::<Set>(key))?;
-    let result = Combination::new(operation, &sets, &limits);
+    let result = Combination::new(operation, &sets, &limits, out.meter())?;
     let (len, created) = (result.len(), result.memory());
     if created > cx.memory_left() {
         return Err(CmdError::TOO_MUCH_MEMORY);
+    }
+    if !result.is_shared(&limits) {
+        out.meter().charge(len as u64 * cost::CHANGE + cost::name(created))?;
     }
     let set = result.into_set(&limits);
     cx.reserve(created)?;
@@ -107,7 +111,9 @@ pub(super) fn sintercard(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
         limit = number::parse_int(args.next()?).filter(|limit| *limit >= 0).ok_or(NEGATIVE_LIMIT)?;
     }
     let most = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    out.len(Combination::intersection(&sets(keys, |key| cx.collection::<Set>(key))?, most).len());
+    let sets = sets(keys, |key| cx.collection::<Set>(key))?;
+    let len = Combination::intersection(&sets, most, out.meter())?.len();
+    out.len(len);
     Ok(())
 }
 

@@ -6,6 +6,7 @@ mod table;
 pub(crate) use self::table::COMMANDS;
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::random::{self, Selectable};
@@ -119,6 +120,7 @@ fn spop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         cx.remove(key);
         return Ok(());
     }
+    out.meter().charge_each(count.min(len), cost::CHANGE)?;
     let positions = random::positions(count, len, cx.rng());
     let popped = |set: SetRef<'_>| random::at(set.iter(), &positions).map(|member| member.len()).sum();
     let bytes = cx.collection::<Set>(key)?.map_or(0, popped);
@@ -190,8 +192,9 @@ fn sscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
     };
     let options = scan::Options::parse(args, scan::Scanned::Set, cx.group().level)?;
     let mut found = Vec::new();
+    options.charge(set.len(), out.meter())?;
     let next = set.scan(from, options.count, |member| {
-        if options.matches(&member) {
+        if options.matches(&member, out.meter()) {
             found.push(member);
         }
     });

@@ -4,6 +4,7 @@ use super::{edit_unwatched, stream_at};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::effects::Event;
@@ -164,9 +165,12 @@ pub(super) fn remove_consumer(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &m
     let Target { stream, group, .. } =
         Target::find(Some(existing(cx, key)?), &hasher, name).ok_or(no_group_of(key, name))?;
     let pending = match stream.find::<Consumer>(&hasher, group, consumer) {
-        Some((number, _)) => edit_unwatched(cx, key, Event::stream("xgroup-delconsumer"), |stream: &mut Stream| {
-            stream.remove_consumer(&hasher, group, number)
-        })?,
+        Some((number, _)) => {
+            out.meter().charge_each(stream.owned(group, number, Id::MIN).len(), 2 * cost::RECORD)?;
+            edit_unwatched(cx, key, Event::stream("xgroup-delconsumer"), |stream: &mut Stream| {
+                stream.remove_consumer(&hasher, group, number)
+            })?
+        }
         None => None,
     };
     out.len(pending.unwrap_or(0));

@@ -4,6 +4,7 @@ use super::groups::{Target, no_group_of};
 use super::{put_entries, put_entry, put_id};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::cx::ReadCx;
 use crate::state::view::View;
@@ -102,6 +103,9 @@ fn put_full_group(stream: &Stream, group: &Listed<'_, Group>, count: usize, out:
     let pending = pending.take(count);
     put_field(out, "pending", |out| out.array(pending.len()));
     for Pending { id, consumer, delivered_ms, deliveries } in pending {
+        if !out.meter().allows(cost::RECORD) {
+            return;
+        }
         out.array(4);
         put_id(out, id);
         out.bulk(stream.member::<Consumer>(group.number, consumer).map_or(&[], |consumer| consumer.name));
@@ -120,6 +124,9 @@ fn put_full_group(stream: &Stream, group: &Listed<'_, Group>, count: usize, out:
         let own = own.take(count);
         put_field(out, "pending", |out| out.array(own.len()));
         for pending in own.filter_map(|id| stream.pending_entry(group.number, id)) {
+            if !out.meter().allows(cost::RECORD) {
+                return;
+            }
             out.array(3);
             put_id(out, pending.id);
             out.int(pending.delivered_ms.cast_signed());

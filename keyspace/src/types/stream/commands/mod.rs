@@ -9,6 +9,7 @@ mod table;
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::level::{self, Level};
+use crate::base::meter::{Meter, cost};
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Settings;
 use crate::cx::{ReadCx, WriteCx};
@@ -201,6 +202,7 @@ fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         return Ok(());
     }
     let id = id.choose(stream.map_or(Id::MIN, |stream| stream.head().last_id), cx.now_ms())?;
+    charge_trim(stream, options.trim, out.meter())?;
     let buffer = |side: usize| Vec::with_capacity(pairs.iter().map(|pair| pair[side].len() + 2).sum());
     let (mut names, mut values) = (buffer(0), buffer(1));
     for [name, value] in pairs {
@@ -224,6 +226,7 @@ fn xtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     let (key, level) = (args.next()?, cx.group().level);
     let trim = Options::parse(cx.settings(), level, args, false)?.trim;
     let stream = cx.collection::<Stream>(key)?;
+    charge_trim(stream, trim, out.meter())?;
     let surplus = stream.zip(trim).map_or_else(Vec::new, |(stream, trim)| stream.surplus(&trim, level));
     if let Some(trim) = trim.filter(|_| !surplus.is_empty()) {
         let trimmed = cx.edit(key, Event::stream("xtrim"), |stream: &mut Stream| {
@@ -234,6 +237,12 @@ fn xtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     }
     out.len(surplus.iter().map(ExactSizeIterator::len).sum());
     Ok(())
+}
+
+/// Charges a script for the entries that a trim measures, and for the pending ones that it visits.
+fn charge_trim(stream: Option<&Stream>, trim: Option<Trim>, meter: &mut Meter) -> Result<(), CmdError> {
+    let found = stream.zip(trim).filter(|_| meter.is_limited());
+    meter.charge(found.map_or(0, |(stream, trim)| cost::RECORD + stream.steps_of_trim(&trim) * cost::VISIT))
 }
 
 /// The steps of XADD and XTRIM.
@@ -263,6 +272,7 @@ fn xdel(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         return Ok(());
     };
     let ids = ids(args)?;
+    out.meter().charge_each(ids.len(), 2 * cost::RECORD)?;
     let level = cx.group().level;
     let deleted = match ids.iter().any(|id| stream.entry(*id).is_some()) {
         true => cx.edit(key, Event::stream("xdel"), |stream: &mut Stream| {

@@ -4,6 +4,7 @@ use super::groups::{CONSUMER_CREATED, Target, no_group};
 use super::{edit_unwatched, ids, put_entry, put_id, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
@@ -21,6 +22,7 @@ pub(super) fn xack(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
         return Ok(());
     };
     let ids = ids(args)?;
+    out.meter().charge_each(ids.len(), 4 * cost::RECORD)?;
     let acknowledged = match ids.iter().any(|id| stream.pending_entry(group, *id).is_some()) {
         true => edit_unwatched(cx, key, Event::NONE, |stream| {
             ids.iter().filter(|id| stream.acknowledge(group, **id)).count()
@@ -69,6 +71,7 @@ pub(super) fn xpending(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
     let target = Target::find(cx.collection::<Stream>(key)?, cx.hasher(), name).ok_or(no_group(key, name, ""))?;
     let Target { stream, group, .. } = target;
     let Some(filter) = filter else {
+        out.meter().charge_each(stream.count_members(group), cost::RECORD)?;
         summary(stream, group, out);
         return Ok(());
     };
@@ -77,14 +80,23 @@ pub(super) fn xpending(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
     let matches =
         |entry: &Pending| filter.min_idle_ms == 0 || idle_ms(cx.now_ms(), entry.delivered_ms) >= filter.min_idle_ms;
     match consumer {
-        None => found.extend(stream.pending(group, filter.from, filter.to).filter(matches).take(filter.count)),
+        None => found.extend(
+            stream
+                .pending(group, filter.from, filter.to)
+                .take_while(|_| out.meter().allows(2 * cost::SCAN))
+                .filter(matches)
+                .take(filter.count),
+        ),
         Some(None) => {}
         Some(Some((consumer, _))) => {
-            let own = stream.owned(group, consumer, filter.from).take_while(|id| *id <= filter.to);
+            let own = stream
+                .owned(group, consumer, filter.from)
+                .take_while(|id| *id <= filter.to && out.meter().allows(cost::RECORD));
             let own = own.filter_map(|id| stream.pending_entry(group, id));
             found.extend(own.filter(matches).take(filter.count));
         }
     }
+    out.meter().charge_each(found.len(), cost::RECORD)?;
     out.array(found.len());
     for Pending { id, consumer, delivered_ms, deliveries } in found {
         out.array(4);
@@ -217,6 +229,7 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
         args.next()?;
     }
     let ClaimOptions { claim, force, last_id } = ClaimOptions::parse(args, min_idle_ms, now_ms)?;
+    out.meter().charge_each(ids.len() + 1, 8 * cost::RECORD)?;
     let size = |id: &Id| stream.entry(*id).map_or(0, |entry| entry.names.len() + entry.values.len());
     let bytes = if claim.just_id { 0 } else { ids.iter().map(size).sum() };
     cx.reserve_reply(bytes)?;
@@ -281,6 +294,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     let (mut found, mut deleted, mut bytes) = (Vec::new(), Vec::new(), 0);
     let mut ahead = stream.pending(group, start, Id::MAX);
     for pending in ahead.by_ref().take(count * ATTEMPTS) {
+        out.meter().charge(cost::RECORD)?;
         match stream.entry(pending.id) {
             None => deleted.push(pending.id),
             Some(entry) if claim.matches(&pending, now_ms) => {
@@ -295,6 +309,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     }
     let next = ahead.next().map_or(Id::MIN, |next| next.id);
     drop(ahead);
+    out.meter().charge_each(found.len() + deleted.len() + 1, 7 * cost::RECORD)?;
     cx.reserve_reply(if claim.just_id { 0 } else { bytes })?;
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms);

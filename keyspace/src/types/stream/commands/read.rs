@@ -8,6 +8,7 @@ use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
+use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::cx::{ReadCx, Wait, WriteCx};
@@ -272,6 +273,7 @@ pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
             let with_new = start.is_none() || read.contains(key);
             let most = Delivery::most(stream, &hasher, &request, start, with_new, room)?;
             entries += most.0;
+            out.meter().charge_each(most.0 + 1, if start.is_some() { 6 * cost::RECORD } else { 2 * cost::RECORD })?;
             bytes += most.1;
             read.extend(start.is_none().then_some(key));
         }

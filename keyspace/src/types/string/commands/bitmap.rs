@@ -4,6 +4,7 @@ use super::bitfield::{CHANGED, bit_offset, bitfield, bitfield_keys, bitfield_ro}
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::level;
+use crate::base::meter::{Meter, cost};
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::cx::{ReadCx, Ttl, WriteCx};
@@ -91,10 +92,13 @@ impl Span {
     }
 
     /// The first set, or clear, bit of the range.
-    fn first(&self, string: Str<'_>, set: bool) -> Option<usize> {
+    fn first(&self, string: Str<'_>, set: bool, meter: &mut Meter) -> Option<usize> {
         let wanted = |byte: u8, mask: u8| if set { byte & mask } else { !byte & mask };
         let none = if set { 0 } else { 0xff };
-        self.pieces(string).find_map(|(began, piece)| {
+        // Small blocks, so that an early find costs little.
+        const BLOCK: usize = 512;
+        let blocks = self.pieces(string).flat_map(|(began, piece)| (began..).step_by(BLOCK).zip(piece.chunks(BLOCK)));
+        blocks.take_while(|(_, block)| meter.allows(4 * cost::bytes(block.len()))).find_map(|(began, piece)| {
             let candidates = piece.iter().enumerate().filter(|(_, byte)| **byte != none);
             candidates
                 .map(|(at, byte)| (began + at, wanted(*byte, self.mask(began + at))))
@@ -124,6 +128,7 @@ fn bitcount(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         return Ok(());
     };
     if args.is_empty() {
+        out.meter().charge(2 * cost::bytes(string.len()))?;
         out.len(string.pieces(0, string.len()).map(ones).sum());
         return Ok(());
     }
@@ -140,6 +145,7 @@ fn bitcount(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         out.int(0);
         return Ok(());
     };
+    out.meter().charge(2 * cost::bytes((span.to - span.from) / 8))?;
     out.len(span.ones(string));
     Ok(())
 }
@@ -170,7 +176,8 @@ fn bitpos(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
         out.int(-1);
         return Ok(());
     };
-    out.int(match span.first(string, bit == 1) {
+    let first = span.first(string, bit == 1, out.meter());
+    out.int(match first {
         Some(at) => at as i64,
         // Without an explicit end, the string counts as followed by zeros.
         None if bit == 0 && !end_given => span.to as i64,
@@ -212,6 +219,8 @@ fn bitop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
         let source = cx.string(key)?.map_or(0, Str::len);
         (length, read) = (length.max(source), read.saturating_add(source));
     }
+    // Each source is combined with every byte of the result.
+    out.meter().charge_each(keys.len() + 1, 8 * cost::bytes(length))?;
     let several_length = if one { length } else { 0 };
     cx.reserve_result(length.saturating_add(several_length), read)?;
     let mut sources =

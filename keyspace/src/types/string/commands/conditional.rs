@@ -5,6 +5,7 @@ use super::{EXPIRE, IFDEQ, IFDNE, IFEQ, IFNE, KEY, NX, SET, XX, increx, string};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::level;
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::spec::{Arg, Command, Find, Handler, KeyAt, KeySpec, Meta, Work, flag, key};
@@ -12,6 +13,7 @@ use crate::types::traits::ELEMENT;
 
 fn digest_of(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let string = cx.string(args.next()?)?;
+    out.meter().charge(cost::bytes(string.map_or(0, |string| string.len())))?;
     out.bulk_or_null(string.map(digest).as_deref().map(str::as_bytes));
     Ok(())
 }
@@ -25,7 +27,7 @@ fn delex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
         [word, operand] => match cx.get(key) {
             None => false,
             Some(item) if item.as_str().is_none() => return Err(NOT_STRING),
-            Some(_) => Comparison::new(word, operand).ok_or(NO_CONDITION)?.holds(cx.string(key)?)?,
+            Some(_) => Comparison::new(word, operand).ok_or(NO_CONDITION)?.holds(cx.string(key)?, out.meter())?,
         },
         _ => return Err(CmdError::arity("delex")),
     };
@@ -49,7 +51,7 @@ fn msetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     let options = Options::parse(&mut Args::new(args.rest(), 2 * count), Of::Msetex)?;
     let ttl = options.ttl(cx.now_ms(), "msetex")?;
     for [key, _] in pairs {
-        if !options.allow(cx, key)? {
+        if !options.allow(cx, key, out.meter())? {
             out.int(0);
             return Ok(());
         }

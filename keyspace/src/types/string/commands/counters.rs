@@ -43,10 +43,12 @@ pub(super) fn decrby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
 pub(super) fn incrbyfloat(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, by) = (args.next()?, args.next()?);
     let old = match cx.string(key)? {
-        Some(text) => text.flat().and_then(LongDouble::parse).ok_or(CmdError::NOT_FLOAT)?,
+        Some(text) => {
+            text.flat().and_then(|text| LongDouble::parse_metered(text, out.meter())).ok_or(CmdError::NOT_FLOAT)?
+        }
         None => LongDouble::from_int(0),
     };
-    let by = LongDouble::parse(by).ok_or(CmdError::NOT_FLOAT)?;
+    let by = LongDouble::parse_metered(by, out.meter()).ok_or(CmdError::NOT_FLOAT)?;
     let sum = old.plus(by).ok_or(CmdError::NAN_OR_INF)?;
     let text = sum.to_text();
     // A short number such as 1e4000 has thousands of digits.

@@ -9,6 +9,7 @@ use super::options::{Unit, moment, unit_of};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::longdouble::LongDouble;
+use crate::base::meter::Meter;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{Ttl, WriteCx};
@@ -60,9 +61,9 @@ impl<'a> Options<'a> {
     }
 
     /// Parses a number; `name` is what it stands for, for the error.
-    fn number(&self, text: &[u8], name: &str) -> Result<LongDouble, CmdError> {
+    fn number(&self, text: &[u8], name: &str, meter: &mut Meter) -> Result<LongDouble, CmdError> {
         let (number, kind) = if self.is_float {
-            (LongDouble::parse(text), "a valid float")
+            (LongDouble::parse_metered(text, meter), "a valid float")
         } else {
             (number::parse_int(text).map(LongDouble::from_int), "an integer or out of range")
         };
@@ -85,15 +86,15 @@ fn finite(number: LongDouble, name: &str) -> Result<LongDouble, CmdError> {
 pub(super) fn increx(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, now_ms) = (args.next()?, cx.now_ms());
     let options = Options::parse(args)?;
-    let by = options.by.map_or(Ok(LongDouble::from_int(1)), |by| options.number(by, "Increment"))?;
+    let by = options.by.map_or(Ok(LongDouble::from_int(1)), |by| options.number(by, "Increment", out.meter()))?;
     let by = finite(by, "BYFLOAT increment cannot be")?;
     let (least, most) = if options.is_float {
         (-LongDouble::MAX, LongDouble::MAX)
     } else {
         (LongDouble::from_int(i64::MIN), LongDouble::from_int(i64::MAX))
     };
-    let lower = options.lower.map_or(Ok(least), |text| options.number(text, "LBOUND"))?;
-    let upper = options.upper.map_or(Ok(most), |text| options.number(text, "UBOUND"))?;
+    let lower = options.lower.map_or(Ok(least), |text| options.number(text, "LBOUND", out.meter()))?;
+    let upper = options.upper.map_or(Ok(most), |text| options.number(text, "UBOUND", out.meter()))?;
     if lower.compare(upper) == Ordering::Greater {
         return Err(CmdError::fixed("ERR LBOUND can't be greater than UBOUND"));
     }
@@ -104,7 +105,7 @@ pub(super) fn increx(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
 
     let old = match cx.string(key)? {
         // A string in several pieces is too long for a number.
-        Some(text) => options.number(text.flat().unwrap_or_default(), "value")?,
+        Some(text) => options.number(text.flat().unwrap_or_default(), "value", out.meter())?,
         None => LongDouble::from_int(0),
     };
     let old = finite(old, "value cannot be")?;

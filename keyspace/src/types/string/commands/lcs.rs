@@ -128,6 +128,7 @@ pub(super) fn lcs(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> R
     if cells.saturating_mul(4) > limit(Setting::ProtoMaxBulkLen).min(limit(Setting::WriteMemoryLimit)) {
         return Err(TOO_LARGE);
     }
+    out.meter().charge(2 * cells)?;
     let (a, b) = (a.whole(), b.whole());
     let table = Table::of(&a, &b);
     let length = i64::from(table.at(a.len(), b.len()));

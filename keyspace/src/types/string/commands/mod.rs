@@ -59,7 +59,7 @@ fn set(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     if options.get {
         reply_old(cx, key, out)?;
     }
-    let allowed = options.allow(cx, key)?;
+    let allowed = options.allow(cx, key, out.meter())?;
     if allowed {
         cx.set_string(key, value, ttl, SET);
         if matches!(ttl, Ttl::At(_)) {

@@ -4,6 +4,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::base::number;
 use crate::cx::{Ttl, WriteCx};
 use crate::types::string::Str;
@@ -73,12 +74,13 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether the condition holds. A missing key differs from every string.
-    pub(super) fn holds(&self, current: Option<Str<'_>>) -> Result<bool, CmdError> {
+    pub(super) fn holds(&self, current: Option<Str<'_>>, meter: &mut Meter) -> Result<bool, CmdError> {
         let Some(current) = current else { return Ok(!self.wants_equal) };
         let equal = if self.is_digest {
             if self.operand.len() != DIGEST_LEN {
                 return Err(CmdError::fixed("ERR must be exactly 16 hexadecimal characters"));
             }
+            meter.charge(cost::bytes(current.len()))?;
             digest(current).as_bytes().eq_ignore_ascii_case(self.operand)
         } else {
             current.equals(self.operand)
@@ -176,14 +178,14 @@ impl<'a> Options<'a> {
     }
 
     /// Whether the conditions allow to set a key.
-    pub(super) fn allow(&self, cx: &WriteCx<'_>, key: &[u8]) -> Result<bool, CmdError> {
+    pub(super) fn allow(&self, cx: &WriteCx<'_>, key: &[u8], meter: &mut Meter) -> Result<bool, CmdError> {
         let fits = match self.when {
             When::Always => true,
             When::Absent => !cx.exists(key),
             When::Present => cx.exists(key),
         };
         match &self.comparison {
-            Some(comparison) if fits => comparison.holds(cx.string(key)?),
+            Some(comparison) if fits => comparison.holds(cx.string(key)?, meter),
             _ => Ok(fits),
         }
     }

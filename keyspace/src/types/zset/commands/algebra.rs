@@ -5,6 +5,7 @@ use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
+use crate::base::meter::{Meter, cost};
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
@@ -64,6 +65,15 @@ impl<'a> Source<'a> {
             Self::ZSet(set) => set.steps(),
             Self::Set(set) => set.steps(),
             Self::Missing => 0,
+        }
+    }
+
+    /// See [`ValueType::cost_to_find`].
+    fn cost_to_find(self) -> u64 {
+        match self {
+            Self::ZSet(set) => set.cost_to_find(),
+            Self::Set(set) => set.cost_to_find(),
+            Self::Missing => cost::SCAN,
         }
     }
 
@@ -211,21 +221,22 @@ impl<'a> Call<'a> {
     }
 
     /// The members of the result in any order. Returns an error if there are more than `most`.
-    fn run(mut self, hasher: &Hasher, most: usize) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn run(mut self, hasher: &Hasher, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         if self.operation != Operation::Difference {
             // Also the order in which scores are added.
             self.sources.sort_by_key(|(source, _)| source.len());
         }
-        match self.operation {
-            Operation::Union => self.union(hasher, most),
-            Operation::Intersection => self.intersection(most),
-            Operation::Difference => self.difference(most),
-        }
+        let found = match self.operation {
+            Operation::Union => self.union(hasher, most, meter),
+            Operation::Intersection => self.intersection(most, meter),
+            Operation::Difference => self.difference(most, meter),
+        };
+        meter.check().and(found)
     }
 
     /// Gathers the members with their hashes, and merges them each time that their number has doubled. So the memory follows
     /// the distinct members, even if the same source comes many times.
-    fn union(&self, hasher: &Hasher, most: usize) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn union(&self, hasher: &Hasher, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         /// So many are gathered before the first merge.
         const FEW: usize = 4096;
         let (mut all, mut merged) = (Vec::new(), 0);
@@ -234,8 +245,10 @@ impl<'a> Call<'a> {
                 return Err(CmdError::TOO_MUCH_MEMORY);
             }
             let entries =
-                source.iter().map(|(member, score)| (member, number_or_zero(self.aggregate.weigh(score, *weight))));
+                source.iter().take_while(|(member, _)| meter.allows(2 * cost::VISIT + cost::name(member.len())));
+            let entries = entries.map(|(member, score)| (member, number_or_zero(self.aggregate.weigh(score, *weight))));
             all.extend(entries.map(|entry| (hasher.hash(&entry.0), entry)));
+            meter.check()?;
             if all.len() > 2 * merged + FEW {
                 self.merge(&mut all);
                 merged = all.len();
@@ -258,29 +271,39 @@ impl<'a> Call<'a> {
         });
     }
 
-    fn intersection(&self, most: usize) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn intersection(&self, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         let Some(((smallest, weight), others)) = self.sources.split_first() else { return Ok(Vec::new()) };
-        let common = smallest.iter().filter_map(|(member, score)| {
+        let others: Vec<_> = others.iter().map(|(source, weight)| (*source, *weight, source.cost_to_find())).collect();
+        let common = smallest.iter().map_while(|(member, score)| {
             let score = others.iter().try_fold(
                 number_or_zero(self.aggregate.weigh(score, *weight)),
-                |sum, (source, weight)| {
+                |sum, (source, weight, price)| {
+                    meter.allows(price + cost::name(member.len()));
                     Some(self.aggregate.add(sum, self.aggregate.weigh(source.get(&member)?, *weight)))
                 },
             );
-            Some((member, score?))
+            meter.allows(cost::VISIT).then(|| Some((member, score?)))
         });
-        collected(common.take(self.limit), most)
+        collected(common.flatten().take(self.limit), most)
     }
 
-    fn difference(&self, most: usize) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn difference(&self, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         let Some(((first, _), others)) = self.sources.split_first() else { return Ok(Vec::new()) };
         let all: usize = self.sources.iter().map(|(source, _)| source.len()).sum();
+        meter.charge_each(first.len(), cost::VISIT)?;
         if first.len().saturating_mul(others.len()) <= all {
-            let is_missing = |member: &[u8]| others.iter().all(|(source, _)| source.get(member).is_none());
+            let others: Vec<_> = others.iter().map(|(source, _)| (*source, source.cost_to_find())).collect();
+            let mut is_missing = |member: &[u8]| {
+                others.iter().all(|(source, price)| {
+                    meter.allows(price + cost::name(member.len())) && source.get(member).is_none()
+                })
+            };
             return collected(first.iter().filter(|entry| is_missing(&entry.0)), most);
         }
         let mut marks = vec![true; first.len()];
         let found = others.iter().flat_map(|(source, _)| source.iter());
+        let price = first.cost_to_find();
+        let found = found.take_while(|(member, _)| meter.allows(price + cost::name(member.len())));
         for position in found.filter_map(|(member, _)| first.position(&member)) {
             marks[position] = false;
         }
@@ -299,7 +322,9 @@ fn reply(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, operation: Op
     let scores = Scores::with(call.with_scores, out);
     // The same limit as for a result that is stored.
     let most = cx.settings().limit(Setting::WriteMemoryLimit) / ELEMENT;
-    put_entries(out, in_order(call.run(cx.hasher(), most)?).into_iter(), scores);
+    let entries = call.run(cx.hasher(), most, out.meter())?;
+    out.meter().charge_each(entries.len(), cost::FIND)?;
+    put_entries(out, in_order(entries).into_iter(), scores);
     Ok(())
 }
 
@@ -312,10 +337,10 @@ fn store(
 ) -> Result<(), CmdError> {
     let destination = args.next()?;
     let steps = Call::parse(&mut args.clone(), operation, Purpose::Store, cx.group().level, |key| cx.get(key))?.steps();
-    cx.reserve_work(steps)?;
+    cx.reserve_work(steps, out.meter())?;
     let call = Call::parse(args, operation, Purpose::Store, cx.group().level, |key| cx.get(key))?;
-    let entries = call.run(&cx.group().hasher, cx.memory_left() / ELEMENT)?;
-    Stored::of(cx, &entries)?.put(cx, destination, event, out)
+    let entries = call.run(&cx.group().hasher, cx.memory_left() / ELEMENT, out.meter())?;
+    Stored::of(cx, &entries, out.meter())?.put(cx, destination, event, out)
 }
 
 fn zunion(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -332,7 +357,8 @@ fn zdiff(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
 
 fn zintercard(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let call = Call::parse(args, Operation::Intersection, Purpose::Count, cx.group().level, |key| cx.get(key))?;
-    out.len(call.run(cx.hasher(), usize::MAX)?.len());
+    let len = call.run(cx.hasher(), usize::MAX, out.meter())?.len();
+    out.len(len);
     Ok(())
 }
 

@@ -11,6 +11,7 @@ mod update;
 use std::ops::{Deref, Range};
 
 use crate::base::error::CmdError;
+use crate::base::meter::{Meter, cost};
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::cx::{Ttl, WriteCx};
 use crate::effects::{Event, event};
@@ -74,8 +75,13 @@ struct Stored {
 }
 
 impl Stored {
-    fn of<M: Deref<Target = [u8]>>(cx: &WriteCx<'_>, entries: &[(M, f64)]) -> Result<Self, CmdError> {
+    fn of<M: Deref<Target = [u8]>>(
+        cx: &WriteCx<'_>,
+        entries: &[(M, f64)],
+        meter: &mut Meter,
+    ) -> Result<Self, CmdError> {
         let bytes = entries.iter().map(|(member, _)| member.len() + ELEMENT).sum();
+        meter.charge(entries.len() as u64 * cost::CHANGE + cost::name(bytes))?;
         if bytes > cx.memory_left() {
             return Err(CmdError::TOO_MUCH_MEMORY);
         }
@@ -103,6 +109,7 @@ fn remove_range(
     positions: Range<usize>,
     len: usize,
     event: Event,
+    meter: &mut Meter,
 ) -> Result<(), CmdError> {
     let count = positions.len();
     if count == len {
@@ -110,6 +117,7 @@ fn remove_range(
         cx.notify(key, event);
         cx.remove(key);
     } else if count > 0 {
+        meter.charge_each(count, cost::CHANGE)?;
         let removed = cx.edit(key, event, |set: &mut ZSet| set.remove_range(positions))?;
         removed.flatten().into_iter().for_each(|removed| cx.discard_content(count, removed));
     }

@@ -24,7 +24,8 @@ pub(crate) fn pop(
     keys: &[&[u8]],
     end: End,
     count: usize,
-    reply: impl FnOnce(&[u8], Vec<Entry<'_>>),
+    out: &mut ReplyBuf,
+    reply: impl FnOnce(&mut ReplyBuf, &[u8], Vec<Entry<'_>>),
 ) -> Result<bool, CmdError> {
     for key in keys {
         let Some(set) = cx.collection::<ZSet>(key)? else { continue };
@@ -33,10 +34,10 @@ pub(crate) fn pop(
         cx.reserve_reply(set.range(positions.clone()).map(|(member, _)| member.len()).sum())?;
         if let Some(set) = cx.collection::<ZSet>(key)? {
             let found = set.range(positions.clone());
-            reply(key, if end == End::Min { found.collect() } else { found.rev().collect() });
+            reply(out, key, if end == End::Min { found.collect() } else { found.rev().collect() });
         }
         let event = event(if end == End::Min { "zpopmin" } else { "zpopmax" });
-        remove_range(cx, key, positions, len, event)?;
+        remove_range(cx, key, positions, len, event, out.meter())?;
         return Ok(true);
     }
     Ok(false)
@@ -56,7 +57,7 @@ fn pop_one(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, end: E
     let with_count = !args.is_empty();
     let count = if with_count { at_least(args, 0, CmdError::NOT_POSITIVE)? } else { 1 };
     let scores = if with_count && out.proto() == Proto::Resp3 { Scores::Nested } else { Scores::Flat };
-    if !pop(cx, &[key], end, count, |_, entries| put_entries(out, entries.into_iter(), scores))? {
+    if !pop(cx, &[key], end, count, out, |out, _, entries| put_entries(out, entries.into_iter(), scores))? {
         out.array(0);
     }
     Ok(())
@@ -97,7 +98,7 @@ impl<'a> Many<'a> {
 
     /// Pops the members and returns them with their key. Returns false, without a reply, if no key exists.
     pub(crate) fn pop(&self, cx: &mut WriteCx<'_>, out: &mut ReplyBuf) -> Result<bool, CmdError> {
-        pop(cx, self.keys, self.end, self.count, |key, entries| {
+        pop(cx, self.keys, self.end, self.count, out, |out, key, entries| {
             out.array(2);
             out.bulk(key);
             put_entries(out, entries.into_iter(), Scores::Nested);

@@ -5,6 +5,7 @@ use std::ops::{Bound, Range};
 use super::{KEY, Scores, Stored, WITH_SCORES, event, put_entries, remove_range, seen, zset};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::Meter;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
@@ -207,7 +208,7 @@ fn zrangestore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) ->
     let query = Query::parse(args, KINDS[ANY], true)?;
     let found = cx.collection::<ZSet>(query.key)?.map(|set| set.range(query.positions(set)));
     let entries: Vec<Entry<'_>> = found.into_iter().flatten().collect();
-    Stored::of(cx, &entries)?.put(cx, destination, event("zrangestore"), out)
+    Stored::of(cx, &entries, out.meter())?.put(cx, destination, event("zrangestore"), out)
 }
 
 /// The number of members that a call returns or stores.
@@ -226,29 +227,38 @@ fn store_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
 }
 
 /// Removes the members in a range.
-fn remove(cx: &mut WriteCx<'_>, key: &[u8], bounds: &Bounds<'_>, event: Event) -> Result<usize, CmdError> {
+fn remove(
+    cx: &mut WriteCx<'_>,
+    key: &[u8],
+    bounds: &Bounds<'_>,
+    event: Event,
+    meter: &mut Meter,
+) -> Result<usize, CmdError> {
     let Some(set) = cx.collection::<ZSet>(key)? else { return Ok(0) };
     let (positions, len) = (bounds.positions(set), set.len());
     let removed = positions.len();
-    remove_range(cx, key, positions, len, event)?;
+    remove_range(cx, key, positions, len, event, meter)?;
     Ok(removed)
 }
 
 fn zremrangebyrank(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, bounds) = (args.next()?, Bounds::ranks(args.next()?, args.next()?)?);
-    out.len(remove(cx, key, &bounds, event("zremrangebyrank"))?);
+    let removed = remove(cx, key, &bounds, event("zremrangebyrank"), out.meter())?;
+    out.len(removed);
     Ok(())
 }
 
 fn zremrangebyscore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, bounds) = (args.next()?, Bounds::scores(args.next()?, args.next()?)?);
-    out.len(remove(cx, key, &bounds, event("zremrangebyscore"))?);
+    let removed = remove(cx, key, &bounds, event("zremrangebyscore"), out.meter())?;
+    out.len(removed);
     Ok(())
 }
 
 fn zremrangebylex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, bounds) = (args.next()?, Bounds::names(args.next()?, args.next()?)?);
-    out.len(remove(cx, key, &bounds, event("zremrangebylex"))?);
+    let removed = remove(cx, key, &bounds, event("zremrangebylex"), out.meter())?;
+    out.len(removed);
     Ok(())
 }
 

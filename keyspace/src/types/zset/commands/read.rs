@@ -4,6 +4,7 @@ use super::range::{Bounds, By};
 use super::{KEY, MEMBER, zset};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::meter::cost;
 use crate::base::number::{format_double, format_double_17};
 use crate::base::reply::ReplyBuf;
 use crate::commands::scan;
@@ -88,8 +89,9 @@ fn zscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
     };
     let options = scan::Options::parse(args, scan::Scanned::SortedSet, cx.group().level)?;
     let mut found = Vec::new();
+    options.charge(set.len(), out.meter())?;
     let next = set.scan(from, options.count, |entry| {
-        if options.matches(entry.0) {
+        if options.matches(entry.0, out.meter()) {
             found.push(entry);
         }
     });
@@ -99,6 +101,7 @@ fn zscan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
         return Ok(());
     }
     scan::head(out, next, 2 * found.len());
+    out.meter().charge_each(if options.only_names { 0 } else { found.len() }, 3 * cost::VISIT)?;
     // In Redis, the text of a score depends on the encoding here, and only here.
     let text = if set.is_packed() { format_double } else { format_double_17 };
     for (member, score) in found {

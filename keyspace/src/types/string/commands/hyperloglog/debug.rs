@@ -6,6 +6,7 @@ use super::{HEADER, REGISTERS, dense, store};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::hasher::Rng;
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::cx::{ReadCx, WriteCx};
@@ -17,6 +18,7 @@ const NOT_SPARSE: CmdError = CmdError::fixed("ERR HLL encoding is not sparse");
 pub(super) fn pfdebug(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (what, key) = (args.next()?, args.next()?);
     let mut value = HyperLogLog::open(cx.string(key)?.ok_or(NO_KEY)?)?;
+    out.meter().charge(16 * value.bytes().len() as u64)?;
     let was_dense = value.is_dense();
     if is(what, "getreg") {
         // Redis converts the stored value here, too.
@@ -58,6 +60,7 @@ fn runs(bytes: &[u8]) -> Result<String, CmdError> {
 pub(super) const SELF_TEST_STEPS: u64 = 500_000;
 
 pub(super) fn pfselftest(cx: &ReadCx<'_>, _: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.meter().charge(SELF_TEST_STEPS * cost::VISIT)?;
     let mut rng = cx.rng();
     test_registers(&mut rng)?;
     test_estimates(rng.next_u64(), cx.settings().limit(Setting::HllSparseMaxBytes))?;

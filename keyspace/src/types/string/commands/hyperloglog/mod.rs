@@ -15,6 +15,7 @@ use self::value::{HyperLogLog, Registers};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::level;
+use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::cx::{ReadCx, Ttl, WriteCx};
@@ -46,6 +47,9 @@ fn pfadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     let key = args.next()?;
     let longest = cx.settings().limit(Setting::HllSparseMaxBytes);
     let mut value = cx.string(key)?.map_or_else(|| Ok(HyperLogLog::new()), HyperLogLog::open)?;
+    // Each element can search a sparse value, which grows with the elements. Any change copies the value.
+    let searched = if value.is_dense() { 0 } else { value.bytes().len().max(args.remaining().min(longest)) };
+    out.meter().charge((args.remaining().min(searched) * searched) as u64 + cost::bytes(value.bytes().len()))?;
     value.add_all(args.rest(), longest)?;
     let changed = value.into_changed();
     out.int(store(cx, key, changed, ADDED)?.into());
@@ -55,9 +59,11 @@ fn pfadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
 fn pfcount(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     if let [key] = args.rest() {
         let string = cx.string(key)?;
+        out.meter().charge(string.map_or(0, |string| string.len() as u64))?;
         out.int(string.map_or(Ok(0), |string| HyperLogLog::open(string)?.count())?);
         return Ok(());
     }
+    out.meter().charge_each(args.remaining() + 1, STEPS * cost::VISIT)?;
     let mut union: Registers = [0; REGISTERS];
     for key in args.rest() {
         if let Some(string) = cx.string(key)? {
@@ -70,6 +76,7 @@ fn pfcount(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 fn pfmerge(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let longest = cx.settings().limit(Setting::HllSparseMaxBytes);
+    out.meter().charge_each(args.remaining() + 1, STEPS * cost::VISIT)?;
     let mut union: Registers = [0; REGISTERS];
     let mut dense = false;
     for key in args.rest() {

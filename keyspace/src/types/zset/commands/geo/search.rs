@@ -7,6 +7,7 @@ use super::{NO_MEMBER, distance_in, event, number_or, position, unit};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::level::{self, Level};
+use crate::base::meter::{Meter, cost};
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
 use crate::state::view::View;
@@ -263,14 +264,22 @@ impl<'s, 'a> Search<'s, 'a> {
 
     /// The work of the search: one step for each distance, and more with a polygon of many vertices.
     fn steps(&self) -> u64 {
-        let each = if let Some(Shape::Polygon(polygon)) = &self.shape { polygon.steps() } else { 1 };
-        (self.candidates() as u64).saturating_mul(each)
+        (self.candidates() as u64).saturating_mul(self.steps_of_member())
     }
 
-    fn run(&self) -> Vec<Found<'s>> {
+    fn steps_of_member(&self) -> u64 {
+        if let Some(Shape::Polygon(polygon)) = &self.shape { polygon.steps() } else { 1 }
+    }
+
+    fn run(&self, meter: &mut Meter) -> Vec<Found<'s>> {
+        /// The prices of finding the cells around the area, and of a distance.
+        const AREA: u64 = 5000;
+        const DISTANCE: u64 = 2 * cost::VISIT;
         let Some((set, area)) = self.area() else { return Vec::new() };
         let near = area.scores().into_iter().flat_map(|scores| set.range(set.by_score(scores)));
-        let inside = near.filter_map(|(member, score)| {
+        meter.allows(AREA);
+        let price = DISTANCE * self.steps_of_member();
+        let inside = near.take_while(|_| meter.allows(price)).filter_map(|(member, score)| {
             let position = Position::of_score(score);
             area.distance(position).map(|distance| Found { member, score, position, distance })
         });
@@ -290,7 +299,7 @@ impl<'s, 'a> Search<'s, 'a> {
         if out.is_muted() {
             return;
         }
-        let found = self.run();
+        let found = self.run(out.meter());
         let details = [self.with_distance, self.with_hash, self.with_position].iter().filter(|with| **with).count();
         out.array(found.len());
         for Found { member, score, position, distance } in found {
@@ -327,7 +336,8 @@ pub(super) fn write<const FORM: usize>(
 ) -> Result<(), CmdError> {
     let search = Search::parse(args, &FORMS[FORM], cx.group().level, |key| cx.collection::<ZSet>(key))?;
     let Some(destination) = search.destination else {
-        let bytes = search.candidates().saturating_mul(ELEMENT);
+        // A script pays for the members that it visits, and for its reply.
+        let bytes = if out.meter().is_limited() { 0 } else { search.candidates().saturating_mul(ELEMENT) };
         if bytes > cx.memory_left() {
             return Err(CmdError::TOO_MUCH_MEMORY);
         }
@@ -335,9 +345,9 @@ pub(super) fn write<const FORM: usize>(
         return cx.reserve(bytes);
     };
     let score = |found: &Found<'_>| if search.store_distance { found.distance / search.unit } else { found.score };
-    let entries: Vec<(&[u8], f64)> = search.run().iter().map(|found| (found.member, score(found))).collect();
+    let entries: Vec<(&[u8], f64)> = search.run(out.meter()).iter().map(|found| (found.member, score(found))).collect();
     let name = if FORM == SEARCH_STORE { "geosearchstore" } else { "georadiusstore" };
-    Stored::of(cx, &entries)?.put(cx, destination, event(name), out)
+    Stored::of(cx, &entries, out.meter())?.put(cx, destination, event(name), out)
 }
 
 /// The estimated work of a call.

@@ -1,0 +1,51 @@
+//! Tells a session that the last commands of its pipeline have not run, because the scripts before them took long.
+//!
+//! These commands have no replies, and the session sends them again. Their number follows the replies to the others: `u32`
+//! LE, then a byte that cannot end a reply. Clients never see it.
+
+use bytes::Bytes;
+
+use crate::base::reply::ReplyBuf;
+
+const END: u8 = 5;
+
+/// Appends the number of deferred commands to the replies of a unit, unless it is 0.
+pub(crate) fn put(commands: usize, out: &mut ReplyBuf) {
+    if commands > 0 {
+        out.bound(usize::MAX);
+        out.raw(&(commands as u32).to_le_bytes());
+        out.raw(&[END]);
+    }
+}
+
+/// Removes the number of deferred commands from the replies of a unit, which are given in pieces, and returns it.
+pub fn take(replies: &mut [Bytes]) -> usize {
+    if replies.iter().rev().find_map(|piece| piece.last()) != Some(&END) {
+        return 0;
+    }
+    let pop = || {
+        let piece = replies.iter_mut().rfind(|piece| !piece.is_empty())?;
+        Some(piece.split_off(piece.len() - 1)[0])
+    };
+    std::iter::from_fn(pop).take(5).skip(1).fold(0, |count, byte| count << 8 | usize::from(byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::reply::Proto;
+
+    #[test]
+    fn the_number_is_found_in_pieces_of_any_size() {
+        for (commands, size) in
+            [0, 5, 70_000].into_iter().flat_map(|commands| (1..14).map(move |size| (commands, size)))
+        {
+            let mut out = ReplyBuf::new(Proto::Resp2);
+            out.bulk(&[END]);
+            put(commands, &mut out);
+            let mut pieces: Vec<_> = out.bytes().chunks(size).chain([&[][..]]).map(Bytes::copy_from_slice).collect();
+            assert_eq!(take(&mut pieces), commands);
+            assert_eq!(pieces.concat(), b"$1\r\n\x05\r\n");
+        }
+    }
+}
