@@ -152,6 +152,7 @@ pub fn check(input: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::redis::sha1;
 
     fn bytes(seed: u64, length: usize) -> Vec<u8> {
         let next =
@@ -168,6 +169,22 @@ mod tests {
             let at = START.len() + usize::from(input[1]) * (source.len() - START.len()) / 256;
             source[at] = input[2];
             check(&[&[input[0] & !1], &source[..]].concat());
+        }
+    }
+
+    /// The first digest comes from the release that introduced scripts. Neither may change once it is released.
+    #[test]
+    fn generated_scripts_keep_their_replies_charges_and_addresses() {
+        // That release crashed at these seeds, or used freed memory.
+        let seeds = || (0..500).filter(|seed| ![44, 74, 327, 350, 362, 404].contains(seed));
+        for (rules, digest) in [
+            (Rules::Estimated, "bb8d5dbd03975fdbd5789e5bd80ff0aec3508b7c"),
+            (Rules::Measured, "dcc046eddbce45840d8e227266c2fb0f3a8677fa"),
+        ] {
+            let outcomes: Vec<_> =
+                seeds().map(|seed| outcome(&generate(&bytes(seed, 100)), rules, 20_000, false)).collect();
+            assert!(outcomes.iter().filter(|(reply, _)| reply.starts_with(b"*6\r\n")).count() > 400);
+            assert_eq!(sha1(format!("{outcomes:?}").as_bytes()), digest, "{rules:?}");
         }
     }
 }
