@@ -120,6 +120,12 @@ fn resident(member: &mut Member) -> u64 {
     member.process().resident_bytes().unwrap()
 }
 
+fn peak_resident(member: &mut Member) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", member.process().pid())).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+    kib.unwrap().parse::<u64>().unwrap() * 1024
+}
+
 #[test]
 fn a_restart_needs_no_more_memory_and_flushall_returns_memory_and_disk_space() {
     const DATA: u64 = 128 * MB;
@@ -134,6 +140,8 @@ fn a_restart_needs_no_more_memory_and_flushall_returns_memory_and_disk_space() {
     member.stop();
     member.start();
     member.wait_ready();
+    let peak = peak_resident(member);
+    assert!(peak < running + DATA / 2, "{peak} bytes to load what ran in {running}");
     wait_until("it is as small as before", || (resident(member) < running * 115 / 100).then_some(()));
 
     let mut conn = member.conn();
