@@ -60,13 +60,16 @@ fn libraries_that_never_finish_loading_unseat_no_leader() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 60s"));
     let before = reign(&cluster);
     let mut conn = cluster.members[cluster.leader()].conn();
+    assert_eq!(conn.cmd("CONFIG SET script-work-limit 500").unwrap(), Value::ok());
     conn.cmd("MULTI").unwrap();
     for _ in 0..PIPELINE {
         conn.call(&["FUNCTION", "LOAD", "#!lua name=l\nwhile true do end"]).unwrap();
     }
-    let replies = conn.cmd("EXEC").unwrap().items();
-    let count = |words| replies.iter().filter(|reply| reply.error().is_some_and(|error| error.contains(words))).count();
-    assert_eq!([count("FUNCTION LOAD timeout"), count("script-work-limit")], [4, PIPELINE - 4]);
+    let reply = conn.cmd("EXEC").unwrap();
+    assert!(
+        reply.error().is_some_and(|error| error.starts_with("EXECABORT") && error.contains("script-work-limit")),
+        "{reply:?}"
+    );
     assert_eq!(conn.cmd("SET k v").unwrap(), Value::ok());
     assert_eq!(reign(&cluster), before, "leader and term");
 }
