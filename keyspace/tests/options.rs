@@ -1,7 +1,7 @@
 //! What feature level 4 has changed in commands: each case before and after. `replies/` compares the results with those of
 //! Redis and Valkey.
 
-use crate::common::{Member, fingerprint, shown};
+use crate::common::{Member, fingerprint};
 use quorate_keyspace::level::{Level, NEWER_OPTIONS};
 use quorate_keyspace::{ApplyOptions, UnitKind, Watch, encode_level_unit};
 
@@ -158,15 +158,4 @@ fn a_polygon_with_too_much_work_is_refused() {
     let mut member = member_at(NEWER_OPTIONS, &[&format!("GEOADD g{members}")]);
     let reply = member.run(&format!("GEOSEARCHSTORE out g BYPOLYGON 90000{}", " 1 1 2 1 2 2".repeat(30_000)));
     assert!(reply.starts_with("-ERR the polygon has too many vertices"), "{reply}");
-}
-
-#[test]
-fn a_packed_payload_stays_packed_with_a_lower_limit_for_values() {
-    for (level, encoding) in [(BEFORE, "$9\r\nhashtable\r\n"), (NEWER_OPTIONS, "$8\r\nlistpack\r\n")] {
-        let mut member = member_at(level, &["HSET h field value"]);
-        member.set("hash-max-listpack-value", 2);
-        let restore = [b"RESTORE".to_vec(), b"copy".to_vec(), b"0".to_vec(), member.dump("h")];
-        assert_eq!(member.run_args(&restore), shown(b"+OK\r\n"));
-        member.expect("OBJECT ENCODING copy", encoding);
-    }
 }

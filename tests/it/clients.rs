@@ -223,3 +223,17 @@ fn filters_select_the_clients_to_list_and_to_kill() {
     assert_eq!(me.cmd("CLIENT KILL MAXAGE 1 DB 3").unwrap(), Value::Int(1));
     assert!(worker.read().is_err());
 }
+
+#[test]
+fn a_blocked_reader_of_the_last_entry_gets_the_one_that_is_last_when_it_is_served() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let [mut reader, mut writer] = [(); 2].map(|()| cluster.members[0].conn());
+    reader.send(&["XREAD", "BLOCK", "0", "STREAMS", "s", "+"]).unwrap();
+    wait_until("the reader waits", || (writer.info("clients", "total_blocking_keys") == "1").then_some(()));
+    for line in ["MULTI", "XADD s 1-0 f v", "XADD s 2-0 f w", "EXEC"] {
+        writer.cmd(line).unwrap();
+    }
+    let last = writer.cmd("XREAD STREAMS s 1-0").unwrap();
+    assert_eq!(reader.read().unwrap(), last);
+    assert_eq!(reader.cmd("XREAD BLOCK 0 STREAMS s +").unwrap(), last);
+}

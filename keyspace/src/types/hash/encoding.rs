@@ -161,11 +161,7 @@ impl Collection for Hash {
 
     fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self> {
         let list;
-        let limits = match rdb_type {
-            RDB_ZIPLIST | RDB_LISTPACK | RDB_TIMED_LISTPACK => HashLimits::of_packed_payload(group),
-            _ => HashLimits::new(group),
-        };
-        let mut fields = Restored { hash: Hash::new(), limits, parts: Vec::new() };
+        let mut fields = Restored { hash: Hash::new(), limits: HashLimits::new(group), parts: Vec::new() };
         match rdb_type {
             RDB_HASH => {
                 for _ in 0..payload.length()? {

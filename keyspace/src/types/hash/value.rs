@@ -10,7 +10,7 @@ use super::packed::{Entries, Packed, PackedRef};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level;
-use crate::base::settings::{Setting, Settings};
+use crate::base::settings::Setting;
 use crate::base::wire::Reader;
 use crate::chunking::{Chunked, Elements};
 use crate::trie::{self, Trie};
@@ -39,14 +39,6 @@ impl HashLimits {
             hasher: group.hasher,
             revision: group.revision,
         }
-    }
-
-    /// The limits for a packed payload of RESTORE. Redis keeps it packed, and so in its order, however long its values are.
-    /// Here that holds up to the default limit, so that no client can create a huge packed hash.
-    pub(super) fn of_packed_payload(group: GroupState<'_>) -> Self {
-        let limits = Self::new(group);
-        let default = Settings::default().limit(Setting::HashMaxListpackValue);
-        if group.level >= level::NEWER_OPTIONS { Self { value: limits.value.max(default), ..limits } } else { limits }
     }
 }
 
