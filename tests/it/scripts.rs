@@ -174,3 +174,33 @@ fn a_member_without_memory_for_scripts_does_not_start() {
     let output = member.output();
     assert!(output.contains("cannot run scripts: cannot map 256 MiB") && output.contains("ulimit -d"), "{output}");
 }
+
+#[test]
+fn followers_without_memory_for_a_script_stop_instead_of_skipping_it() {
+    let mut cluster = three_members();
+    let leader = cluster.leader();
+    let followers: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
+    let mut conn = cluster.members[leader].conn();
+    assert_eq!(conn.cmd("SET k old").unwrap(), Value::ok());
+    for at in &followers {
+        let pid = cluster.members[*at].process().pid().to_string();
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let kilobytes = status.split_whitespace().skip_while(|word| *word != "VmSize:").nth(1).unwrap();
+        let limit = format!("--as={}", (kilobytes.parse::<u64>().unwrap() << 10) + (32 << 20));
+        assert!(std::process::Command::new("prlimit").args(["--pid", &pid, &limit]).status().unwrap().success());
+    }
+    let large = "local s = string.rep('x', 1e6) local t = {} for i = 1, 100 do t[i] = s .. i end
+                 return redis.call('set', 'k', 'new')";
+    assert_eq!(conn.call(&["EVAL", large, "0"]).unwrap(), Value::ok());
+    for at in followers {
+        let member = &mut cluster.members[at];
+        assert!(!member.wait_end().success());
+        assert!(member.output().contains("stopped itself: cannot map"), "{}", member.output());
+        assert!(!member.dir.join("group-1.stuck").exists() && !member.dir.join("group-1.panicked").exists());
+        member.start();
+    }
+    cluster.wait_settled();
+    for member in &cluster.members {
+        assert_eq!(member.conn().cmd("GET k").unwrap(), Value::bulk("new"));
+    }
+}
