@@ -327,3 +327,26 @@ async fn wait(waker: &AtomicWaker, condition: impl Fn() -> bool) {
     })
     .await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalidation_is_copied_once_and_stays() {
+        let mailbox = Mailbox::default();
+        let invalidation = Notice::Invalidate { keys: None, as_message: false };
+        let taken = |take| {
+            let mut out = ReplyBuf::new(Proto::Resp3);
+            mailbox.take(take, usize::MAX, &mut out);
+            out.bytes().iter().filter(|byte| **byte == b'>').count()
+        };
+        for notice in [Notice::message(&[b"a"]), invalidation.clone(), Notice::message(&[b"b"])] {
+            mailbox.post(notice, BufferLimit::default());
+        }
+        assert_eq!([Take::Nothing, Take::Copies, Take::BeforeInvalidation, Take::Copies].map(taken), [0, 1, 1, 0]);
+        mailbox.post(invalidation, BufferLimit::default());
+        assert_eq!([Take::Copies, Take::All, Take::Copies].map(taken), [1, 3, 0]);
+        assert_eq!(mailbox.size(), (0, 0));
+    }
+}

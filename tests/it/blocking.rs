@@ -1,7 +1,8 @@
 //! Blocking commands: workers that share a queue while leaders die, and clients that stop waiting.
 
+use crate::relay::{three_members_behind_relays, three_members_with_the_last_behind_a_relay};
 use crate::{BINARY, three_members};
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -76,6 +77,70 @@ fn clients_of_a_restarted_member_take_no_elements() {
         assert_eq!(conn.cmd("RPUSH queue 3").unwrap(), Value::Int(pushed + 2), "{members} members");
         assert_eq!(conn.cmd("LLEN queue").unwrap(), Value::Int(pushed + 2), "{members} members");
     }
+}
+
+#[test]
+fn clients_of_a_member_that_returns_by_snapshot_get_their_elements() {
+    let options = ClusterOptions::new(BINARY).args("--keep-log-bytes 0 --election-timeout-ms 1000");
+    let (cluster, relay) = three_members_with_the_last_behind_a_relay(options);
+    let leader = &cluster.members[cluster.transfer_leader(Some(0))];
+    let lines = ["BLPOP jobs 0", "BLMOVE jobs taken LEFT RIGHT 0"];
+    let mut clients: Vec<Conn> = (0..20).map(|n| block(&cluster, 2, lines[n % 2])).collect();
+    relay.hold_after(0);
+    let mut conn = leader.conn();
+    let jobs: BTreeSet<String> = (0..20).map(|n| n.to_string()).collect();
+    conn.cmd(&format!("RPUSH jobs {}", Vec::from_iter(jobs.clone()).join(" "))).unwrap();
+    let pushed = leader.status().and_then(|status| status["applied"].as_u64());
+    wait_until("the log is purged", || {
+        conn.cmd("INCR writes").unwrap();
+        let _ = http::post(leader.admin, "/v1/snapshot", &serde_json::json!({}));
+        (leader.status()?["purged"].as_u64() > pushed).then_some(())
+    });
+    relay.cut();
+    relay.go_on();
+    let job = |client: &mut Conn| match client.read().unwrap() {
+        Value::Array(parts) => parts[1].as_text().unwrap(),
+        Value::Error(error) => panic!("{error}"),
+        job => job.as_text().unwrap(),
+    };
+    assert_eq!(clients.iter_mut().map(job).collect::<BTreeSet<_>>(), jobs);
+    assert_eq!(conn.cmd("LLEN taken").unwrap(), Value::Int(10));
+}
+
+#[test]
+fn elements_for_a_member_that_has_died_unnoticed_go_back() {
+    let mut cluster = three_members();
+    let (leader, dead) = (cluster.leader(), cluster.follower());
+    let _clients: Vec<Conn> = (0..3).map(|_| block(&cluster, dead, "BLPOP queue 0")).collect();
+    cluster.members[dead].pause();
+    let mut conn = cluster.members[leader].conn();
+    conn.cmd("RPUSH queue 1 2 3").unwrap();
+    cluster.members[dead].kill();
+    let all = Value::Array(["1", "2", "3"].map(Value::bulk).into());
+    wait_until("all elements are back", || (conn.cmd("LRANGE queue 0 -1").unwrap() == all).then_some(()));
+}
+
+#[test]
+fn clients_block_at_a_member_that_reaches_the_leader_only_through_another() {
+    let options = ClusterOptions::new(BINARY).args("--election-timeout-ms 1000");
+    let (cluster, relays) = three_members_behind_relays(options, |_| {});
+    cluster.transfer_leader(Some(0));
+    let mut early = block(&cluster, 2, "BLPOP early 0");
+    // Both still dial the second member.
+    [0, 2].iter().for_each(|at| relays[*at].refuse());
+    [0, 2].iter().for_each(|at| relays[*at].cut());
+    let mut conn = cluster.members[2].conn();
+    wait_until("a write succeeds", || (conn.cmd("SET k v").unwrap() == Value::ok()).then_some(()));
+    assert_eq!(conn.cmd("RPUSH full 1").unwrap(), Value::Int(1));
+    assert_eq!(conn.cmd("BLPOP full 0").unwrap(), popped("full", "1"));
+    assert_eq!(conn.cmd("BLPOP full 0.01").unwrap(), Value::Null);
+    let (mut late, mut reader) = (block(&cluster, 2, "BLPOP late 0"), block(&cluster, 2, "XREAD BLOCK 0 STREAMS s $"));
+    for (key, client) in [("early", &mut early), ("late", &mut late)] {
+        conn.cmd(&format!("RPUSH {key} 2")).unwrap();
+        assert_eq!(client.read().unwrap(), popped(key, "2"));
+    }
+    conn.cmd("XADD s 1-1 f v").unwrap();
+    assert_eq!(entries(&reader.read().unwrap().items()[0].items()[1]), [("1-1".to_owned(), "v".to_owned())]);
 }
 
 #[test]

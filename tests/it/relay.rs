@@ -26,6 +26,8 @@ struct Passed {
     /// Bytes beyond this limit wait.
     limit: Option<u64>,
     holding: bool,
+    /// New connections are closed at once.
+    refusing: bool,
     /// The position of the byte to change.
     change: Option<u64>,
     /// Bytes per second in each direction of each connection.
@@ -58,6 +60,9 @@ impl Relay {
         let (open, gate) = (relay.open.clone(), relay.gate.clone());
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
+                if gate.passed.lock().unwrap().refusing {
+                    continue;
+                }
                 let Ok(far) = TcpStream::connect(to) else { continue };
                 open.lock().unwrap().extend([near.try_clone().unwrap(), far.try_clone().unwrap()]);
                 for (from, into) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
@@ -106,6 +111,11 @@ impl Relay {
         self.gate.passed.lock().unwrap().change.is_none()
     }
 
+    /// Forwards no new connections from now on.
+    pub fn refuse(&self) {
+        self.gate.passed.lock().unwrap().refusing = true;
+    }
+
     pub fn cut(&self) {
         for stream in self.open.lock().unwrap().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
@@ -130,6 +140,21 @@ fn pump(mut from: TcpStream, mut into: TcpStream, gate: &Gate) {
 
 /// Starts three members whose connections to each other pass a relay for each member. `prepare` changes their flags.
 pub fn three_members_behind_relays(options: ClusterOptions, prepare: impl Fn(&mut Member)) -> (Cluster, Vec<Relay>) {
+    start_behind_relays(options, |member, _| prepare(member))
+}
+
+/// Starts three members. All connections of the last one pass the returned relay, and no others do.
+pub fn three_members_with_the_last_behind_a_relay(options: ClusterOptions) -> (Cluster, Relay) {
+    let (cluster, mut relays) = start_behind_relays(options, |_, earlier| {
+        if earlier.len() == 2 {
+            earlier.iter().for_each(Relay::refuse);
+        }
+    });
+    (cluster, relays.remove(2))
+}
+
+/// `prepare` gets each member before it starts, and the relays of the earlier ones.
+fn start_behind_relays(options: ClusterOptions, prepare: impl Fn(&mut Member, &[Relay])) -> (Cluster, Vec<Relay>) {
     let mut cluster = Cluster::prepare(options);
     let mut relays = Vec::new();
     for at in 0..3 {
@@ -138,7 +163,7 @@ pub fn three_members_behind_relays(options: ClusterOptions, prepare: impl Fn(&mu
         }
         let relay = Relay::start(cluster.ports.next_port(), cluster.members[at].peer);
         let member = &mut cluster.members[at];
-        prepare(member);
+        prepare(member, &relays);
         member.command_mut().extend(["--advertise-peer".to_owned(), relay.addr.to_string()]);
         member.start();
         member.wait_ready();

@@ -159,3 +159,19 @@ fn commands_behind_slow_scripts_do_not_time_out() {
         assert_eq!(&conn.read().unwrap(), expected, "{line:?}");
     }
 }
+
+#[test]
+fn a_pending_command_does_not_hold_invalidations_back() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let (mut cache, mut other) = (cluster.members[0].conn(), cluster.members[0].conn());
+    assert_eq!(other.cmd("CONFIG SET script-work-limit 600000").unwrap(), Value::ok());
+    cache.cmd("HELLO 3").unwrap();
+    assert_eq!(cache.cmd("CLIENT TRACKING ON BCAST").unwrap(), Value::ok());
+    let mut pipeline = Vec::new();
+    encode_into(&["PING"], &mut pipeline);
+    encode_into(&["EVAL_RO", "while true do end", "0"], &mut pipeline);
+    cache.send_bytes(&pipeline).unwrap();
+    cache.read().unwrap();
+    other.cmd("INCR k").unwrap();
+    assert_eq!(cache.read().unwrap().items().get(1), Some(&Value::Array(vec![Value::bulk("k")])));
+}

@@ -104,3 +104,85 @@ impl Slot {
         self.changed.notify_waiters();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use quorate_keyspace::Effect;
+
+    use super::super::tests::{begun, done, left_over, waiting};
+    use super::super::{CallOutcome, Step, Ticket};
+    use super::*;
+
+    fn report(revision: u64, epoch: Option<u64>, calls: &[(u64, Effect)]) -> CallReport {
+        let call = |(revision, effect): &(u64, Effect)| {
+            let Effect::Call { number, outcome } = effect else { panic!("no call") };
+            (*revision, *number, outcome.clone())
+        };
+        CallReport { revision, epoch, is_suspended: false, calls: calls.iter().map(call).collect() }
+    }
+
+    fn proposed<const N: usize>(calls: &std::sync::Arc<Calls>) -> [Ticket; N] {
+        let tickets = [(); N].map(|()| calls.enter(false));
+        tickets.iter().for_each(|ticket| assert!(matches!(ticket.next(), Step::Propose(_))));
+        tickets
+    }
+
+    #[tokio::test]
+    async fn each_outcome_is_processed_once_from_entries_and_reports() {
+        let (calls, epoch) = begun();
+        let [early, late, gone] = proposed(&calls);
+        calls.apply(&[waiting(1), waiting(2), waiting(3), done(1)], 10);
+        assert!(matches!(early.settled().await, CallOutcome::Done(_)));
+        drop((early, gone));
+        let kept = report(20, Some(epoch), &[(10, done(1)), (15, done(2)), (20, done(3))]);
+        calls.catch_up(&kept, KEPT_OUTCOMES);
+        assert_eq!(late.settled().await, CallOutcome::Done(Bytes::from_static(b"+1\r\n")));
+        drop(late);
+        calls.catch_up(&kept, KEPT_OUTCOMES);
+        calls.apply(&[done(2), done(3)], 20);
+        calls.catch_up(&report(15, None, &[(15, done(2))]), KEPT_OUTCOMES);
+        assert_eq!((left_over(&calls).1, calls.epoch()), (1, Some(epoch)), "only the third is put back");
+        assert_eq!(calls.to_acknowledge(Duration::ZERO).await, 20);
+    }
+
+    #[test]
+    fn a_call_without_an_outcome_is_proposed_again_once_it_cannot_run() {
+        let (calls, epoch) = begun();
+        let [waited, confirmed, on_its_way] = proposed(&calls);
+        calls.apply(&[waiting(1)], 10);
+        confirmed.waited_by(25);
+        calls.catch_up(&report(20, Some(epoch), &[]), KEPT_OUTCOMES);
+        assert_eq!([&waited, &confirmed, &on_its_way].map(Ticket::has_not_run), [true, false, false]);
+        assert!(!calls.has_skipped_a_call(24) && calls.has_skipped_a_call(25));
+        calls.catch_up(&report(25, Some(epoch), &[]), KEPT_OUTCOMES);
+        assert!(confirmed.has_not_run() && !on_its_way.has_not_run() && !calls.has_skipped_a_call(25));
+        calls.catch_up(&report(30, None, &[]), KEPT_OUTCOMES);
+        assert_eq!(on_its_way.next(), Step::Open(None));
+    }
+
+    #[test]
+    fn a_second_first_epoch_may_have_removed_outcomes() {
+        let calls = std::sync::Arc::new(Calls::default());
+        calls.begin(7);
+        let [(first, _), (second, _)] = [calls.next_epoch(1), calls.next_epoch(1)];
+        calls.applied(&[Effect::Epoch(Some(first))]);
+        let [ticket] = proposed(&calls);
+        calls.catch_up(&report(20, Some(second), &[]), KEPT_OUTCOMES);
+        assert_eq!(ticket.next(), Step::GiveUp);
+    }
+
+    #[tokio::test]
+    async fn the_log_still_settles_writes_after_a_report() {
+        let (calls, _) = begun();
+        let (mut ran, mut lost) = (calls.begin_write().unwrap(), calls.begin_write().unwrap());
+        let (next, _) = calls.next_epoch(0);
+        calls.catch_up(&report(20, Some(next), &[]), KEPT_OUTCOMES);
+        let later = calls.begin_write().unwrap();
+        calls.apply(&[Effect::Reply { number: ran.number, reply: Bytes::new() }, Effect::Epoch(Some(next))], 20);
+        assert_eq!((ran.fate().await, lost.fate().await), (Fate::Done(Bytes::new()), Fate::NotDone));
+        assert!(calls.awaits(later.number));
+    }
+}
