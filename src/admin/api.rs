@@ -2,7 +2,7 @@
 
 use hmac::{Hmac, Mac};
 use quorate_keyspace::Level;
-use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, ReadError};
+use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, Member, MemberId, ReadError};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
@@ -390,6 +390,10 @@ pub struct AddressView {
     pub client: String,
     /// Address of the admin port.
     pub admin: String,
+}
+
+pub(super) fn address_view(id: MemberId, member: &Member) -> AddressView {
+    AddressView { id, peer: member.peer.clone(), client: member.client.clone(), admin: member.admin.clone() }
 }
 
 /// Response to `POST /v1/members`: the identity that the new member stores, and its peers.

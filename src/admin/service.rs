@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::api::{
-    AddMember, AddedView, AddressView, ApiError, CheckView, MemberView, MembersView, ProgressView, Request, StatusView,
-    WantedRole,
+    AddMember, AddedView, ApiError, CheckView, MemberView, MembersView, ProgressView, Request, StatusView, WantedRole,
+    address_view,
 };
 use super::backend::Backend;
 
@@ -409,10 +409,6 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
             total: (s.bytes_sent * s.chunks_total).checked_div(s.chunks_done).unwrap_or(0).max(s.bytes_sent),
         }),
     }
-}
-
-pub(super) fn address_view(id: MemberId, member: &Member) -> AddressView {
-    AddressView { id, peer: member.peer.clone(), client: member.client.clone(), admin: member.admin.clone() }
 }
 
 /// Rejects a removal that would leave the group without a reachable majority.
