@@ -146,6 +146,10 @@ impl Log {
         let owner = self.owners.get(name);
         // Its member proposes it again, after the others. Clients cannot observe when that succeeds.
         let closed = self.closed.iter().find(|(at, of)| *at > first && Some(of) == owner);
+        // The group may have served it at any earlier place, and put the element back when it removed the call.
+        if closed.is_some_and(|(at, _)| self.time(at - 1) < take.ret) && take.got()?.is_empty() {
+            return None;
+        }
         let until = closed.map_or(until, |(at, _)| until.min(*at));
         (from < until).then_some(from..until)
     }

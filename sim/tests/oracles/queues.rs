@@ -125,6 +125,7 @@ fn nobody_overtakes_a_client_that_waits() {
     assert_eq!(hungry().applied(2, "t2").applied(3, "a").judged(), past);
     assert_eq!(hungry().applied(2, "t2").applied(10, "a").judged(), "fair", "its time was up");
     assert_eq!(hungry().closed().applied(2, "t2").applied(3, "a").judged(), "fair", "its member was away");
+    assert_eq!(hungry().applied(2, "t2").applied(3, "a").closed().judged(), "fair", "an element was held for it");
     // Somebody sees an element between the push and its delivery.
     let seen = Queue::default().push("a", 3, done(&[])).push("b", 8, done(&[])).take("t1", 1, 9, done(&["b"]));
     let seen = seen.applied(1, "t1").applied(3, "a").applied(8, "b");
