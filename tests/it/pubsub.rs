@@ -135,8 +135,12 @@ fn a_transaction_publishes_if_and_only_if_it_commits() {
             }
             other.cmd(before_exec).unwrap();
             let reply = conn.cmd("EXEC").unwrap();
-            let replies = [Value::ok(), Value::Int(1), Value::Int(2)];
-            assert_eq!(reply, if committed { Value::Array(replies.into()) } else { Value::Null });
+            // The members may not have reported all subscribers yet.
+            let mut expected = (0..=3).map(|count| Value::Array(vec![Value::ok(), Value::Int(count), Value::Int(2)]));
+            assert!(
+                if committed { expected.any(|replies| replies == reply) } else { reply == Value::Null },
+                "{reply:?}"
+            );
         }
     }
     // Without a write, too.
