@@ -62,10 +62,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let alike = calls[..end].iter().take_while(|call| first.is_some() && needs_memory(call) == first);
             return self.bounded(&calls[..alike.count().max(1)]);
         }
-        while !self.state.read_only {
+        loop {
             let reads = skip(end, Class::Read, flag::FAST);
             let writes = skip(reads, Class::Write, 0);
-            if writes == reads || reads > READ_COMMANDS {
+            if self.state.read_only || writes == reads || reads > READ_COMMANDS {
                 break;
             }
             end = writes;
