@@ -61,8 +61,8 @@ pub struct SkipService {
 }
 
 impl SkipService {
-    /// `group` is `None` while the member loads its data.
-    pub(super) fn view(&self, group: Option<&Group>) -> SkipView {
+    /// The response to `GET /v1/skip`. `group` is `None` while the member loads its data.
+    pub fn view(&self, group: Option<&Group>) -> SkipView {
         let members = match group {
             Some(group) => group.members().into_iter().map(|(id, member, _)| (id, member)).collect(),
             None => self.skips.members(),
@@ -73,7 +73,7 @@ impl SkipService {
     }
 
     /// Records a step. The process restarts right after this returns.
-    pub(super) async fn take_step(&self, group: Option<&Group>, request: TakeStep) -> Result<(), ApiError> {
+    pub async fn take_step(&self, group: Option<&Group>, request: TakeStep) -> Result<(), ApiError> {
         if !self.view(group).knows_about(request.unit.index) {
             let hint = "nothing was changed: try again when it has loaded its data";
             return Err(ApiError::new(
