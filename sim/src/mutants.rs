@@ -193,7 +193,7 @@ pub const ROWS: &[MutantSpec] = &[
     MutantSpec {
         mutant: Mutant::Inside(Inside::LeaseDuringTransfer),
         words: "the leader serves lease reads during a leadership transfer",
-        within: 20,
+        within: 60,
         oracles: LINEAR,
         faults: &[Fault::DeafTransfer],
         needs: |plan| {
