@@ -145,7 +145,7 @@ fn put_commands<'a, A: AsRef<[u8]> + 'a>(
     out[count_at..count_at + 4].copy_from_slice(&count.to_le_bytes());
 }
 
-/// The origin of a unit, at feature level [`level::SCRIPTS`](crate::level::SCRIPTS) or higher.
+/// The origin of a unit, at feature level [`level::SCRIPTS`] or higher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// The incarnation of the member that holds the client.
@@ -230,7 +230,7 @@ pub fn encode_suspend_unit(owner: u128, epoch: u64, suspended: bool) -> Bytes {
 }
 
 /// A unit that acknowledges the outcomes of a member's blocking calls up to a revision, at feature level
-/// [`level::KEPT_OUTCOMES`](crate::level::KEPT_OUTCOMES) or higher.
+/// [`level::KEPT_OUTCOMES`] or higher.
 pub fn encode_acknowledge_unit(owner: u128, revision: u64) -> Bytes {
     let mut out = begin(ACKNOWLEDGE, owner);
     wire::put_u64(&mut out, revision);

@@ -1,7 +1,7 @@
 //! The global allocator: mimalloc, with a count of the bytes in use.
 //!
 //! Each thread sums up its allocations and frees in a variable of its own, and adds the sum to the shared total only
-//! when it reaches [`BATCH`], or when the thread ends.
+//! when it reaches `BATCH`, or when the thread ends.
 
 #![allow(unsafe_code, reason = "an allocator has no safe interface")]
 
