@@ -311,6 +311,8 @@ pub struct Hub {
     deliveries: Deliveries,
     /// Signals that the table may have changed.
     subscribed: Notify,
+    /// Signals that the group has got a report of the subscriptions.
+    reported: Notify,
 }
 
 impl Hub {
@@ -325,6 +327,7 @@ impl Hub {
             generation: AtomicU64::new(0),
             deliveries: Deliveries::default(),
             subscribed: Notify::new(),
+            reported: Notify::new(),
         };
         hub.read_settings();
         hub

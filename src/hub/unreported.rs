@@ -18,13 +18,17 @@ pub(super) struct Unreported {
     changed: BTreeSet<Topic>,
     /// All topics from this one on are unreported, too.
     rest: Option<Topic>,
+    /// The number of all changes, and of those that the group has.
+    noted: u64,
+    reported: u64,
 }
 
 impl Unreported {
     /// `topics` is the number of all topics.
     pub(super) fn note(&mut self, topic: &Topic, topics: usize) {
+        self.noted += 1;
         if self.changed.len() > topics + EXCESS {
-            *self = Self::default();
+            (self.is_begun, self.changed) = (false, BTreeSet::new());
         }
         if self.is_begun && topic.parts().1.len() <= LONGEST_NAME {
             self.changed.insert(topic.clone());
@@ -40,6 +44,8 @@ pub struct Changes {
     pub counts: Vec<(Topic, usize)>,
     /// Whether more changes wait.
     pub has_more: bool,
+    /// The number of all changes so far.
+    noted: u64,
 }
 
 impl Hub {
@@ -55,7 +61,7 @@ impl Hub {
         let replaces = start_again || !unreported.is_begun;
         if replaces {
             let first = Kind::Channel.topic(Default::default());
-            *unreported = Unreported { is_begun: true, changed: BTreeSet::new(), rest: Some(first) };
+            (unreported.is_begun, unreported.changed, unreported.rest) = (true, BTreeSet::new(), Some(first));
         }
         let (mut counts, mut bytes) = (Vec::new(), 0);
         while bytes < REPORT_BYTES {
@@ -73,6 +79,26 @@ impl Hub {
                 counts.push((topic, count));
             }
         }
-        Changes { replaces, counts, has_more: bytes >= REPORT_BYTES }
+        Changes { replaces, counts, has_more: bytes >= REPORT_BYTES, noted: unreported.noted }
+    }
+
+    /// Records that the group has these changes.
+    pub fn confirm_changes(&self, changes: &Changes) {
+        if !changes.has_more {
+            self.table.write().unreported.reported = changes.noted;
+            self.reported.notify_waiters();
+        }
+    }
+
+    /// Waits until the group has all changes so far.
+    pub async fn until_reported(&self) {
+        let noted = self.table.read().unreported.noted;
+        loop {
+            let reported = self.reported.notified();
+            if self.table.read().unreported.reported >= noted {
+                return;
+            }
+            reported.await;
+        }
     }
 }

@@ -38,6 +38,7 @@ pub async fn report_subscribers(executor: Arc<Executor>, hub: Arc<Hub>, env: Arc
         let changes = hub.take_changes(last.is_none());
         let follows = last.filter(|_| !changes.replaces).map_or(0, |(id, _)| id);
         if changes.counts.is_empty() && last.is_some_and(|(id, _)| id == follows) {
+            hub.confirm_changes(&changes);
             if !changes.has_more {
                 let _ = timeout(CHECK_EVERY, hub.subscriptions_changed()).await;
             }
@@ -50,6 +51,9 @@ pub async fn report_subscribers(executor: Arc<Executor>, hub: Arc<Hub>, env: Arc
         });
         let report = SubscriberReport { member, follows, id: env.random() | 1, counts: counts.collect() };
         last = send(&executor, &report).await.map(|revision| (report.id, revision));
+        if last.is_some() {
+            hub.confirm_changes(&changes);
+        }
         if last.is_none() || !changes.has_more {
             sleep(BATCH_TIME).await;
         }

@@ -440,6 +440,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         // Scripts can publish messages.
         let publishes = run.iter().any(|permit| permit.entry.has(flag::MAY_REPLICATE));
         self.state.has_published |= publishes;
+        if publishes {
+            self.report_own_subscriptions().await;
+        }
         let group = self.shared.router().of_call(&run.first());
         let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.

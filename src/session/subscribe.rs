@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level;
 use quorate_keyspace::reply::Proto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
@@ -118,6 +119,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Sends the messages that arrived before a subscription ended. Call it only between two replies.
     pub(super) async fn send_last_messages(&mut self) {
         self.state.closing |= self.socket.send_waiting_notices(self.state.proto).await.is_err();
+    }
+
+    /// Await it before an entry that may publish, so that the reply counts the client's own subscriptions.
+    pub(super) fn report_own_subscriptions(&self) -> impl Future<Output = ()> + use<S> {
+        let is_counted = self.state.subscriptions != [0; 3] && self.shared.router().level() >= level::COUNTED_RECEIVERS;
+        let wait = is_counted.then(|| (self.shared.hub.clone(), self.shared.settings.write_timeout()));
+        async move {
+            if let Some((hub, limit)) = wait {
+                // Boxed, to keep the future of every session small.
+                let _ = Box::pin(timeout(limit, hub.until_reported())).await;
+            }
+        }
     }
 
     /// PUBLISH and SPUBLISH outside transactions. The client gets its own messages after the reply.

@@ -195,7 +195,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             .keyspace()
             .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
         if needs_log {
-            self.state.has_published |= plan.keyspace().any(|(_, permit)| permit.entry.has(flag::MAY_REPLICATE));
+            if plan.keyspace().any(|(_, permit)| permit.entry.has(flag::MAY_REPLICATE)) {
+                self.state.has_published = true;
+                self.report_own_subscriptions().await;
+            }
             let unit = unit().sent_by(self.sender(plan.keyspace().map(|(_, permit)| permit)));
             let replies = self.socket.meanwhile(plan.notices, group.write(unit)).await;
             self.state.written = group.acknowledged();

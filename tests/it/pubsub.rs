@@ -189,3 +189,21 @@ fn publish_in_a_script_counts_the_receivers_on_all_members() {
     cluster.members[follower].wait_ready();
     expect("news", 0);
 }
+
+#[test]
+fn publish_in_an_entry_counts_the_client_s_own_new_subscriptions() {
+    let cluster = three_members();
+    let mut conn = cluster.members[cluster.follower()].conn();
+    conn.cmd("HELLO 3").unwrap();
+    for nth in 0..6 {
+        conn.cmd(&format!("SUBSCRIBE c{nth}")).unwrap();
+        let reply = if nth % 2 == 0 {
+            conn.cmd(&format!("EVAL \"return {{redis.call('publish', 'c{nth}', 'x')}}\" 0")).unwrap()
+        } else {
+            conn.cmd("MULTI").and_then(|_| conn.cmd(&format!("PUBLISH c{nth} x"))).unwrap();
+            conn.cmd("EXEC").unwrap()
+        };
+        assert_eq!(reply.items(), [Value::Int(1)]);
+        assert_eq!(next(&mut conn), "x");
+    }
+}
