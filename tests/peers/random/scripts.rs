@@ -65,14 +65,17 @@ fn literal(random: &mut StdRng, function: &str, call: &Call) -> String {
     let mut word = |word: &Vec<u8>| {
         let is_number = word.iter().all(|byte| b"0123456789.-e".contains(byte));
         match std::str::from_utf8(word) {
-            // Lua 5.1 can take -0 for 0.
-            Ok(text) if is_number && text.parse().is_ok_and(|number: f64| number != 0.0) && random.random_bool(0.2) => {
-                text.to_owned()
-            }
+            Ok(text) if is_number && text.parse().is_ok_and(is_portable) && random.random_bool(0.2) => text.to_owned(),
             _ => format!("'{}'", word.iter().map(|byte| escaped(*byte)).collect::<String>()),
         }
     };
     format!("redis.{function}({})", call.words.iter().map(&mut word).collect::<Vec<_>>().join(", "))
+}
+
+/// Whether all versions of Redis turn a number of Lua into the same argument. 7.0 writes 17 digits, so that 0.1 becomes
+/// 0.10000000000000001; 7.2 and Quorate write the shortest form. Lua 5.1 can also take -0 for 0.
+fn is_portable(number: f64) -> bool {
+    number != 0.0 && (number.fract() == 0.0 || number.abs() < 1e9 && (number * 256.0).fract() == 0.0)
 }
 
 fn escaped(byte: u8) -> String {
