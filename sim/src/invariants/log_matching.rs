@@ -85,6 +85,7 @@ impl Logs {
                 elections.follows(index, *before, leader_id, trace);
             }
             members.committed(index, leader_id, &bytes);
+            members.committed_under(index, || elections.leader_ids().pop_last());
             let (known, _) = *self.committed.entry(index).or_insert((digest, leader_id));
             if known != digest {
                 trace.violation(

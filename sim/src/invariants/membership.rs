@@ -75,11 +75,21 @@ pub fn configuration(entry: &[u8]) -> Option<Configuration> {
 #[derive(Default)]
 pub struct Members {
     committed: BTreeMap<u64, (LeaderId, Option<Configuration>)>,
+    /// For each configuration, the last leader at the time when it was first seen to be committed.
+    leader_at_commit: BTreeMap<u64, LeaderId>,
 }
 
 impl Members {
     pub fn committed(&mut self, index: u64, leader_id: LeaderId, bytes: &[u8]) {
         self.committed.entry(index).or_insert_with(|| (leader_id, configuration(bytes)));
+    }
+
+    /// Records the last elected leader when a configuration is seen to be committed. A later leader may commit an entry, and
+    /// until then the member that it removes can still be elected.
+    pub fn committed_under(&mut self, index: u64, leader: impl FnOnce() -> Option<LeaderId>) {
+        if let Some((author, Some(_))) = self.committed.get(&index) {
+            self.leader_at_commit.entry(index).or_insert_with(|| leader().unwrap_or(*author));
+        }
     }
 
     /// Checks a leader's log. It must have been read before the commit index.
@@ -133,6 +143,7 @@ impl Members {
         for leader_id in elected {
             if let Some((at, by)) = removed.get(&leader_id.1)
                 && leader_id > by
+                && self.leader_at_commit.get(at).is_none_or(|then| leader_id > then)
             {
                 return Err(format!("{leader_id:?} was elected, and that member was removed at {at} by {by:?}"));
             }

@@ -87,6 +87,18 @@ fn a_removed_member_neither_leads_nor_writes() {
 }
 
 #[test]
+fn a_member_may_be_elected_until_its_removal_is_committed() {
+    let mut members = Members::default();
+    let removal = [entry(&[&[1, 2]], &[1, 2]), entry(&[&[1, 2], &[2]], &[1, 2]), entry(&[&[2]], &[2])];
+    for (index, bytes) in (0..).zip(&removal) {
+        members.committed(index, (2, 2), bytes);
+        members.committed_under(index, || Some((4, 2)));
+    }
+    assert_eq!(members.judge(&BTreeSet::from([(2, 2), (3, 1), (4, 2)])), Ok(()));
+    assert!(members.judge(&BTreeSet::from([(5, 1)])).unwrap_err().contains("was elected"));
+}
+
+#[test]
 fn two_simultaneous_changes_are_detected() {
     let broken = |committed| {
         let trace = Trace::begin();
