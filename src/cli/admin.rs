@@ -1,11 +1,11 @@
 //! `quorate leader`, `quorate snapshot` and `quorate check`.
 
 use clap::{Args, Subcommand};
+use quorate_admin::api::{ApiError, CheckView, MembersView, TransferTo};
 use serde_json::json;
 
 use super::Target;
 use super::http::{self, Problem};
-use crate::admin::api::{ApiError, CheckView, MembersView, TransferTo};
 
 /// Show or transfer leadership
 #[derive(Debug, Args)]

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use quorate_admin::api::{ApiError, MembersView};
+use quorate_shard::backup::{self, Existing, Facts, FileError, Saved};
 use serde_json::json;
 
 use super::Target;
 use super::http::{self, Client, Problem};
 use super::progress::Line;
 use super::table::bytes;
-use crate::admin::api::{ApiError, MembersView};
-use crate::backup::{self, Existing, Facts, FileError, Saved};
 
 /// Back up a running group to a file, or verify a backup
 ///

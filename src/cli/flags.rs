@@ -1,8 +1,7 @@
 //! Creates a flag for every setting from the table of settings.
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-
-use crate::config::{INERT, Kind, REPLICATED, SENSITIVE, Spec, WORDS, specs};
+use quorate_common::config::{INERT, Kind, REPLICATED, SENSITIVE, Spec, WORDS, specs};
 
 /// Names and values given as flags or, for secrets, as environment variables.
 #[derive(Clone, Debug, Default)]

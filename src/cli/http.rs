@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use quorate_admin::api::ApiError;
+use quorate_common::tls::Authorities;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -14,8 +16,6 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector, TcpConnector};
 
 use super::https::Https;
-use crate::admin::api::ApiError;
-use crate::tls::Authorities;
 
 /// Timeout of a request: a membership change may have to wait for an election.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,6 +8,8 @@ use std::panic::PanicHookInfo;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
+use quorate_common::config::{Id, LogFormat, LogLevel, Settings};
+use quorate_common::env::{Env, SystemEnv};
 use quorate_keyspace::LocalFailure;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -16,9 +18,6 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
-
-use crate::config::{Id, LogFormat, LogLevel, Settings};
-use crate::env::{Env, SystemEnv};
 
 /// Directives that override `loglevel`, for debugging: `QUORATE_LOG=openraft=debug`.
 const VARIABLE: &str = "QUORATE_LOG";

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_admin::api::{AddMember, AddedView, MembersView, WantedRole};
 use quorate_keyspace::LEVEL;
 
 use super::Target;
 use super::http::{self, Client, Problem};
 use super::progress;
 use super::status::members_table;
-use crate::admin::api::{AddMember, AddedView, MembersView, WantedRole};
 
 /// List, add, remove and promote members
 #[derive(Debug, Args)]

@@ -26,8 +26,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-
-use crate::errors::with_causes;
+use quorate_common::errors::with_causes;
 
 /// A Raft-replicated, strongly consistent, Redis-compatible store.
 #[derive(Debug, Parser)]

@@ -3,9 +3,10 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use quorate_admin::api::{ApiError, MemberView, MembersView};
+
 use super::http::{self, Client, Problem};
 use super::table::bytes;
-use crate::admin::api::{ApiError, MemberView, MembersView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between rewrites, to avoid flicker.

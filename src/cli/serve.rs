@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{ArgGroup, Args};
+use quorate_common::config::Settings;
 use rustix::fs::{Access, access};
 
 use super::flags::SettingFlags;
 use super::{logging, parent};
-use crate::config::Settings;
 use crate::node::Start;
 
 /// Not a `long_about`: with one, clap uses three lines for each setting.
@@ -66,7 +66,7 @@ impl Serve {
         let mut problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         if self.check_config {
             problems.extend(unwritable(&settings));
-            problems.extend(crate::tls::check(&settings).err().map(|error| error.to_string()));
+            problems.extend(quorate_common::tls::check(&settings).err().map(|error| error.to_string()));
         }
         match &problems[..] {
             [] => {}

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_admin::api::ApiError;
+use quorate_admin::skip::{SkipView, TakeStep};
 use quorate_raft::{MemberId, SkipStep, UnitId};
 use serde_json::json;
 
 use super::Target;
 use super::http::{self, Client, Problem};
 use super::progress::Line;
-use crate::admin::api::ApiError;
-use crate::admin::skip::{SkipView, TakeStep};
 
 const PATH: &str = "/v1/skip";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

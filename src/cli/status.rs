@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use quorate_admin::api::{ApiError, MemberView, MembersView, StatusView};
 
 use super::Target;
 use super::http::{self, Problem};
 use super::table::{bytes, duration, table};
-use crate::admin::api::{ApiError, MemberView, MembersView, StatusView};
 
 /// Group time ahead by less than this, in milliseconds, is not shown.
 const SHOWN_AHEAD_MS: u64 = 1000;

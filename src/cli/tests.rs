@@ -1,8 +1,8 @@
 use clap::{CommandFactory, Parser};
+use quorate_common::config::{INERT, specs};
 
 use super::table::{bytes, duration, table};
 use super::*;
-use crate::config::{INERT, specs};
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(line.split(' '))

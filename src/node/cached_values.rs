@@ -7,13 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_common::config::Settings;
+use quorate_common::hub::Hub;
+use quorate_shard::executor::{ExecError, Executor};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::config::Settings;
-use crate::executor::{ExecError, Executor};
-use crate::hub::Hub;
 
 /// The limit as a multiple of `election-timeout-ms`: an election usually ends before.
 const ELECTION_TIMEOUTS: u32 = 10;

@@ -6,18 +6,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_admin::AdminService;
+use quorate_common::config::Settings;
+use quorate_common::env::Env;
+use quorate_common::metrics::Metrics;
+use quorate_common::tls::Tls;
 use quorate_keyspace::{LEVEL, Level};
 use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Skips, Spawner, StateMachine};
+use quorate_shard::engine::Engine;
 use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
-
-use crate::admin::AdminService;
-use crate::config::Settings;
-use crate::engine::Engine;
-use crate::env::Env;
-use crate::metrics::Metrics;
-use crate::tls::Tls;
 
 /// What a member needs from its environment.
 pub trait MemberEnvironment: Send + Sync + 'static {
@@ -73,14 +72,14 @@ impl Process {
     /// # Errors
     /// If the certificates in the settings cannot be loaded.
     pub fn new(consensus: Spawner, settings: &Settings) -> anyhow::Result<Self> {
-        Ok(Self { consensus, tls: crate::tls::open(settings)? })
+        Ok(Self { consensus, tls: quorate_common::tls::open(settings)? })
     }
 }
 
 #[cfg(not(madsim))]
 impl MemberEnvironment for Process {
     fn env(&self) -> Arc<dyn Env> {
-        Arc::new(crate::env::SystemEnv)
+        Arc::new(quorate_common::env::SystemEnv)
     }
 
     fn consensus(&self) -> Spawner {
@@ -104,12 +103,12 @@ impl MemberEnvironment for Process {
     }
 
     fn start_backups(&self, group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {
-        crate::backup::schedule::start(group, settings, env, metrics);
+        quorate_shard::backup::schedule::start(group, settings, env, metrics);
     }
 
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {
-        let mut bounds = crate::admin::http::HttpConfig::new(settings.admin_token().map(|token| token.to_string()));
+        let mut bounds = quorate_admin::http::HttpConfig::new(settings.admin_token().map(|token| token.to_string()));
         bounds.tls = self.tls();
-        tokio::spawn(crate::admin::http::serve(port, admin, bounds, async move { stopped.notified().await }));
+        tokio::spawn(quorate_admin::http::serve(port, admin, bounds, async move { stopped.notified().await }));
     }
 }

@@ -8,6 +8,12 @@
 use std::io;
 
 use anyhow::{Context, bail};
+use quorate_admin::api::{AddMember, WantedRole};
+use quorate_admin::forming::{self, Formed};
+use quorate_admin::waiting::Waiting;
+use quorate_admin::{AddedView, join};
+use quorate_common::config::Settings;
+use quorate_common::env::Env;
 use quorate_raft::{Identity, Member, NodeError, Start as GroupStart};
 use quorate_storage::codec::{self, CodecError};
 use quorate_storage::disk::{read_file, write_file_atomically};
@@ -16,12 +22,6 @@ use quorate_storage::wal::Inspection;
 use uuid::Uuid;
 
 use super::{MemberEnvironment, Start};
-use crate::admin::api::{AddMember, WantedRole};
-use crate::admin::forming::{self, Formed};
-use crate::admin::waiting::Waiting;
-use crate::admin::{AddedView, join};
-use crate::config::Settings;
-use crate::env::Env;
 
 /// Flag: the bootstrap may not have reached the log yet.
 const BEGINNING: u64 = 1;

@@ -5,20 +5,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use quorate_common::acl::Users;
+use quorate_common::config::Settings;
+use quorate_common::env::Env;
+use quorate_common::metrics::Metrics;
+use quorate_frontend::dispatch::facts::{ClientFacts, ClientTotals, LoadingFacts, ServerFacts, StorageFacts};
+use quorate_frontend::dispatch::{BoxFuture, Call, ServerCx, ShutdownOptions};
+use quorate_frontend::session::registry::{Client, Clients, PauseKind};
+use quorate_frontend::session::{LOADING, ServerCxFactory};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{self as keyspace, Moment};
 use quorate_raft::{GroupStatus, LoadProgress};
+use quorate_shard::engine::Engine;
 
 use super::server_cx::{Stop, StopRequest};
-use crate::acl::Users;
-use crate::config::Settings;
-use crate::dispatch::facts::{ClientFacts, ClientTotals, LoadingFacts, ServerFacts, StorageFacts};
-use crate::dispatch::{BoxFuture, Call, ServerCx, ShutdownOptions};
-use crate::engine::Engine;
-use crate::env::Env;
-use crate::metrics::Metrics;
-use crate::session::registry::{Client, Clients, PauseKind};
-use crate::session::{LOADING, ServerCxFactory};
 
 /// State shared by the views.
 pub(super) struct Parts {

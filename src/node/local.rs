@@ -4,19 +4,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use quorate_admin::Local;
+use quorate_common::config::Settings;
+use quorate_common::env::Env;
+use quorate_common::hub::Hub;
+use quorate_common::metrics::Metrics;
+use quorate_common::metrics::text::Page;
+use quorate_frontend::dispatch::facts::StorageFacts;
+use quorate_frontend::session::registry::Clients;
 use quorate_keyspace::Level;
 use quorate_raft::{Member, Node};
+use quorate_shard::engine::Engine;
 use quorate_storage::wal::Buckets;
-
-use crate::admin::Local;
-use crate::config::Settings;
-use crate::dispatch::facts::StorageFacts;
-use crate::engine::Engine;
-use crate::env::Env;
-use crate::hub::Hub;
-use crate::metrics::Metrics;
-use crate::metrics::text::Page;
-use crate::session::registry::Clients;
 
 /// See [`Local`].
 pub(super) struct LocalProcess {

@@ -25,11 +25,28 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use anyhow::{Context, bail};
+use quorate_admin::backend::PEER_SERVICE;
+use quorate_admin::service::PeerService;
+use quorate_admin::waiting::{self, Waiting};
+use quorate_admin::{AdminService, LiveBackend, forming};
+use quorate_common::acl::Users;
+use quorate_common::config::{Appendfsync, Settings, TlsMode};
+use quorate_common::env::Env;
+use quorate_common::errors::with_causes;
+use quorate_common::hub::Hub;
+use quorate_common::metrics::Metrics;
+use quorate_frontend::dispatch::facts::{ServerFacts, node_id};
+use quorate_frontend::pubsub::{PubSub, reports};
+use quorate_frontend::server::catalog;
+use quorate_frontend::session::registry::Clients;
+use quorate_frontend::session::{self, Listener, Loaded, Shared, WritingScripts};
 use quorate_keyspace::{Keyspace, View};
 use quorate_raft::{
     BoxFuture, Event, Group, GroupId, Limits, Member, Node, NodeConfig, NodeError, PeerTls, RaftTimings, Skips,
     StateMachine,
 };
+use quorate_shard::engine::Engine;
+use quorate_shard::executor::{Executor, Router};
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::Disk;
 use quorate_storage::identity::DataDir;
@@ -37,23 +54,6 @@ use quorate_storage::wal::{SyncPolicy, WalConfig};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use crate::acl::Users;
-use crate::admin::backend::PEER_SERVICE;
-use crate::admin::service::PeerService;
-use crate::admin::waiting::{self, Waiting};
-use crate::admin::{AdminService, LiveBackend, forming};
-use crate::config::{Appendfsync, Settings, TlsMode};
-use crate::dispatch::facts::{ServerFacts, node_id};
-use crate::engine::Engine;
-use crate::env::Env;
-use crate::errors::with_causes;
-use crate::executor::{Executor, Router};
-use crate::hub::Hub;
-use crate::metrics::Metrics;
-use crate::pubsub::{PubSub, reports};
-use crate::server::catalog;
-use crate::session::registry::Clients;
-use crate::session::{self, Listener, Loaded, Shared, WritingScripts};
 pub use environment::MemberEnvironment;
 #[cfg(not(madsim))]
 pub use environment::Process;

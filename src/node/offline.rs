@@ -12,8 +12,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use quorate_common::env::SystemEnv;
+use quorate_common::errors::with_causes;
+use quorate_common::metrics::Metrics;
+use quorate_frontend::server::catalog;
 use quorate_keyspace::Keyspace;
 use quorate_raft::{Member, NewGroup, NodeDir, Survey, begin_group, survey};
+use quorate_shard::backup::{self, Facts};
+use quorate_shard::engine::{self, Engine};
 use quorate_storage::backup::Reader;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::{Disk as _, OsDisk};
@@ -24,12 +30,6 @@ use serde::Serialize;
 use super::FIRST_GROUP;
 use super::identity::{self, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
-use crate::backup::{self, Facts};
-use crate::engine::{self, Engine};
-use crate::env::SystemEnv;
-use crate::errors::with_causes;
-use crate::metrics::Metrics;
-use crate::server::catalog;
 
 const IDENTITY: &str = "IDENTITY";
 const CHECKPOINT: &str = "checkpoint";

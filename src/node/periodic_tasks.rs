@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_admin::AdminService;
+use quorate_admin::api::Request;
+use quorate_common::config::Settings;
+use quorate_common::env::Env;
+use quorate_common::metrics::Metrics;
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::{encode_create_unit, encode_setting_unit};
+use quorate_shard::executor::{ExecError, Executor, Router, Unit};
 use tokio::time::sleep;
 
 use super::server_cx;
-use crate::admin::AdminService;
-use crate::admin::api::Request;
-use crate::config::Settings;
-use crate::env::Env;
-use crate::executor::{ExecError, Executor, Router, Unit};
-use crate::metrics::Metrics;
 
 /// Interval for removing expired keys and sampling rates.
 const TICK: Duration = Duration::from_millis(100);

@@ -3,9 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use quorate_common::config::{Id, Settings};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::config::{Id, Settings};
 
 /// Number of file descriptors that `maxclients` leaves for files, other members and admin connections.
 const RESERVED: u64 = 512;

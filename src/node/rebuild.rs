@@ -12,6 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use quorate_admin::ApiError;
+use quorate_admin::join::{Access, JoinError};
+use quorate_admin::leave::{self, FormerSelf};
+use quorate_admin::waiting::{self, Waiting};
+use quorate_common::config::Settings;
+use quorate_common::errors::with_causes;
 use quorate_raft::NodeError;
 use quorate_storage::codec::CodecError;
 use quorate_storage::disk::{Disk, OsDisk};
@@ -20,12 +26,6 @@ use tokio::net::TcpListener;
 
 use super::MemberEnvironment;
 use super::identity::{self, LOG_DIR};
-use crate::admin::ApiError;
-use crate::admin::join::{Access, JoinError};
-use crate::admin::leave::{self, FormerSelf};
-use crate::admin::waiting::{self, Waiting};
-use crate::config::Settings;
-use crate::errors::with_causes;
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.

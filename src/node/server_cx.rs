@@ -7,6 +7,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_common::acl::Users;
+use quorate_common::config::{Id, REPLICATED, Settings, Spec, specs};
+use quorate_common::env::Env;
+use quorate_common::hub::caches::CacheFacts;
+use quorate_common::hub::{Hub, Kind};
+use quorate_common::metrics::Metrics;
+use quorate_common::resp::Command;
+use quorate_frontend::dispatch::facts::{ClientFacts, ClientTotals, ServerFacts, StorageFacts, host_port};
+use quorate_frontend::dispatch::{BoxFuture, Call, ServerCx, ShutdownOptions, admit};
+use quorate_frontend::pubsub::PubSub;
+use quorate_frontend::server::catalog;
+use quorate_frontend::session::ServerCxFactory;
+use quorate_frontend::session::registry::{Client, Clients, PauseKind};
 use quorate_keyspace::entry::{Bug, encode_bug_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
@@ -14,24 +27,11 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::{self as keyspace, LEVEL, Moment, encode_setting_unit};
 use quorate_raft::{ChangeError, GroupStatus, Node};
+use quorate_shard::executor::{ExecError, Executor, Router, ServerCommandRunner, Unit};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::local::LastCheckpoint;
-use crate::acl::Users;
-use crate::config::{Id, REPLICATED, Settings, Spec, specs};
-use crate::dispatch::facts::{ClientFacts, ClientTotals, ServerFacts, StorageFacts, host_port};
-use crate::dispatch::{BoxFuture, Call, ServerCx, ShutdownOptions, admit};
-use crate::env::Env;
-use crate::executor::{ExecError, Executor, Router, ServerCommandRunner, Unit};
-use crate::hub::caches::CacheFacts;
-use crate::hub::{Hub, Kind};
-use crate::metrics::Metrics;
-use crate::pubsub::PubSub;
-use crate::resp::Command;
-use crate::server::catalog;
-use crate::session::ServerCxFactory;
-use crate::session::registry::{Client, Clients, PauseKind};
 
 /// Options of a stop.
 #[derive(Clone, Copy, Debug, Default)]

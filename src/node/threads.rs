@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use quorate_common::background::KEEP_ALIVE;
 use quorate_raft::Spawner;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
-
-use crate::background::KEEP_ALIVE;
 
 /// How long the process waits at its end for a task in a blocking call.
 const TIMEOUT: Duration = Duration::from_millis(200);

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use quorate_admin::api::MembersView;
+
 use super::watch::Observation;
-use crate::admin::api::MembersView;
 
 /// Silence after which a member is reported.
 const SILENT: Duration = Duration::from_millis(1500);

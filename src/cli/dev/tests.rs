@@ -1,9 +1,10 @@
 use std::time::{Duration, Instant};
 
+use quorate_admin::api::{MembersView, StatusView};
+
 use super::dir::{DevDir, Shape};
 use super::monitor::GroupMonitor;
 use super::watch::Observation;
-use crate::admin::api::{MembersView, StatusView};
 
 fn status(id: u64, role: &str, term: u64) -> StatusView {
     serde_json::from_value(serde_json::json!({

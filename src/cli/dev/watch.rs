@@ -6,10 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use quorate_admin::api::{MembersView, StatusView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Message;
-use crate::admin::api::{MembersView, StatusView};
 use crate::cli::http::{self, Access, Client};
 
 const PAUSE: Duration = Duration::from_millis(100);

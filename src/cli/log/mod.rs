@@ -10,12 +10,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use quorate_common::errors::with_causes;
 use quorate_raft::inspect as raft;
 use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::{DataDir, IdentityError};
 use quorate_storage::wal::{Inspection, RecoveredGroup};
 
-use crate::errors::with_causes;
 use crate::node::FIRST_GROUP;
 
 /// Exit code: damage was found.

@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
+use quorate_common::metrics::{allocator, process};
 use tokio::runtime::Handle;
-
-use crate::metrics::{allocator, process};
 
 /// Time between two looks at the unused memory.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,600 @@
+//! Serves the admin service over HTTP on its own port, with axum and hyper. Every wait and every size is bounded.
+//!
+//! This layer adds only transport and access control. Health endpoints are open; everything else needs the token, if
+//! one is set. Without a token the port listens on loopback only, and requests that a foreign web page could have sent
+//! are rejected.
+
+use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{DefaultBodyLimit, Extension, Path, RawQuery, Request as HttpRequest, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, delete, get, post};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use quorate_common::acl::Attempts;
+use quorate_common::tls::{self, Tls};
+use quorate_raft::{Pending, Throttle, Unauthenticated};
+use quorate_shard::backup::Source;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+
+use crate::api::{AddMember, ApiError, Request, TransferTo};
+use crate::health::Report;
+use crate::service::AdminService;
+
+/// A connection past its maximum duration is closed once it has taken no data of a backup for this time.
+const STALLED: Duration = Duration::from_secs(60);
+
+/// Limits and the token.
+#[derive(Clone)]
+pub struct HttpConfig {
+    /// The token that `Authorization: Bearer` must contain.
+    pub token: Option<String>,
+    /// For HTTPS.
+    pub tls: Option<Arc<dyn Tls>>,
+    /// Maximum number of connections that have sent an authorized request, and of others. Health checks need no
+    /// authorization, and a connection beyond the limit replaces an older one.
+    pub connections: usize,
+    /// Timeout for the header of a request, and for an idle connection.
+    pub head_timeout: Duration,
+    /// Timeout for the response.
+    pub request_timeout: Duration,
+    /// Maximum duration of a connection.
+    pub connection_timeout: Duration,
+    /// Maximum size of a request body.
+    pub body_bytes: usize,
+}
+
+impl HttpConfig {
+    /// The default limits with this token.
+    pub fn new(token: Option<String>) -> Self {
+        Self {
+            token,
+            tls: None,
+            connections: 128,
+            head_timeout: Duration::from_secs(10),
+            request_timeout: Duration::from_secs(60),
+            connection_timeout: Duration::from_secs(15 * 60),
+            body_bytes: 64 << 10,
+        }
+    }
+}
+
+/// Every endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    Status,
+    Members,
+    Add,
+    Promote,
+    Remove,
+    Leader,
+    Snapshot,
+    Backup,
+    Check,
+    Skips,
+    Skip,
+    Livez,
+    Readyz,
+    Metrics,
+    OpenApi,
+}
+
+impl Route {
+    const ALL: &'static [Self] = &[
+        Self::Status,
+        Self::Members,
+        Self::Add,
+        Self::Promote,
+        Self::Remove,
+        Self::Leader,
+        Self::Snapshot,
+        Self::Backup,
+        Self::Check,
+        Self::Skips,
+        Self::Skip,
+        Self::Livez,
+        Self::Readyz,
+        Self::Metrics,
+        Self::OpenApi,
+    ];
+
+    const fn method_and_path(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Status => ("get", "/v1/status"),
+            Self::Members => ("get", "/v1/members"),
+            Self::Add => ("post", "/v1/members"),
+            Self::Promote => ("post", "/v1/members/{id}/promote"),
+            Self::Remove => ("delete", "/v1/members/{id}"),
+            Self::Leader => ("post", "/v1/leader"),
+            Self::Snapshot => ("post", "/v1/snapshot"),
+            Self::Backup => ("get", "/v1/backup"),
+            Self::Check => ("post", "/v1/check"),
+            Self::Skips => ("get", "/v1/skip"),
+            Self::Skip => ("post", "/v1/skip"),
+            Self::Livez => ("get", "/livez"),
+            Self::Readyz => ("get", "/readyz"),
+            Self::Metrics => ("get", "/metrics"),
+            Self::OpenApi => ("get", "/openapi.json"),
+        }
+    }
+
+    fn handler(self) -> MethodRouter<App> {
+        match self {
+            Self::Status => get(|app| ask(app, Request::Status)),
+            Self::Members => get(|app| ask(app, Request::Members)),
+            Self::Add => post(add),
+            Self::Promote => post(promote),
+            Self::Remove => delete(remove),
+            Self::Leader => post(transfer),
+            Self::Snapshot => post(|app| ask(app, Request::Snapshot)),
+            Self::Backup => get(backup),
+            Self::Check => post(|app| ask(app, Request::Check)),
+            Self::Skips => get(skips),
+            Self::Skip => post(skip),
+            Self::Livez => get(livez),
+            Self::Readyz => get(readyz),
+            Self::Metrics => get(metrics),
+            Self::OpenApi => get(async || json(StatusCode::OK, OPENAPI.to_owned())),
+        }
+    }
+}
+
+/// The OpenAPI description. A test compares it with the routes.
+pub const OPENAPI: &str = include_str!("openapi.json");
+
+#[derive(Clone)]
+struct App {
+    service: Arc<AdminService>,
+    config: Arc<HttpConfig>,
+    authorized: Arc<Semaphore>,
+    attempts: Arc<Attempts>,
+}
+
+/// All routes behind the access checks.
+fn router(service: Arc<AdminService>, config: HttpConfig) -> Router {
+    let body_bytes = config.body_bytes;
+    let authorized = Arc::new(Semaphore::new(config.connections));
+    let app = App { service, config: Arc::new(config), authorized, attempts: Arc::default() };
+    let routes =
+        Route::ALL.iter().fold(Router::new(), |router, route| router.route(route.method_and_path().1, route.handler()));
+    routes
+        .fallback(async || {
+            refuse(ApiError::new(404, "not_found", "unknown path", "GET /openapi.json describes all paths"))
+        })
+        .method_not_allowed_fallback(async || {
+            refuse(ApiError::new(
+                405,
+                "method_not_allowed",
+                "method not allowed for this path",
+                "GET /openapi.json describes all methods",
+            ))
+        })
+        .layer(DefaultBodyLimit::max(body_bytes))
+        .layer(middleware::from_fn_with_state(app.clone(), guard))
+        .with_state(app)
+}
+
+/// Serves until `stop` is notified, then gives running requests a moment to finish. The caller has bound and checked
+/// the address.
+pub async fn serve(
+    listener: TcpListener,
+    service: Arc<AdminService>,
+    config: HttpConfig,
+    stop: impl Future<Output = ()>,
+) {
+    let (limit, others) = (config.connections, Arc::new(Unauthenticated::default()));
+    let mut failures = Throttle::default();
+    let (head, lifetime, tls) = (config.head_timeout, config.connection_timeout, config.tls.clone());
+    let router = router(service, config);
+    let mut open = JoinSet::new();
+    tokio::pin!(stop);
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut stop => break,
+            Some(_) = open.join_next(), if !open.is_empty() => {}
+            accepted = listener.accept() => match accepted {
+                Ok((stream, address)) => {
+                    let (pending, replaced) = others.enter(address.ip(), limit);
+                    let state = Connection::new(address, pending);
+                    let served = connection(stream, tls.clone(), state, router.clone(), head, lifetime);
+                    open.spawn(async move {
+                        tokio::select! {
+                            biased;
+                            () = served => {}
+                            () = replaced => tracing::debug!(%address, "closed an admin connection: there are newer ones"),
+                        }
+                    });
+                }
+                Err(error) => {
+                    // Probably out of file descriptors; retrying at once would spin.
+                    if failures.is_due(error.kind()) {
+                        tracing::warn!(%error, "cannot accept a connection on the admin port");
+                    }
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            },
+        }
+    }
+    drop(listener);
+    let ended = async { while open.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(Duration::from_secs(1), ended).await;
+}
+
+async fn connection(
+    stream: TcpStream,
+    tls: Option<Arc<dyn Tls>>,
+    state: Connection,
+    router: Router,
+    head: Duration,
+    lifetime: Duration,
+) {
+    let _ = stream.set_nodelay(true);
+    let Ok(stream) = tls::accept_admin(tls.as_ref(), stream).await else { return };
+    let state = Arc::new(state);
+    let router = router.layer(Extension(state.clone()));
+    let served = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        // A client that has closed its sending side (`nc -N`) still gets its response.
+        .half_close(true)
+        .header_read_timeout(head)
+        .max_buf_size(64 << 10)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    // Errors here are caused by the client (invalid bytes, a closed connection, slowness) and affect no other
+    // connection.
+    tokio::select! {
+        biased;
+        served = served => {
+            if let Err(error) = served {
+                tracing::debug!(%error, "an admin connection ended");
+            }
+        }
+        () = outlived(&state, lifetime) => {}
+    }
+}
+
+/// The part of a connection's state that handlers see.
+#[derive(Debug)]
+struct Connection {
+    address: IpAddr,
+    place: Mutex<Place>,
+    /// Number of pieces of a backup that it has taken.
+    pieces: AtomicU64,
+}
+
+/// Which limit a connection counts against.
+#[derive(Debug)]
+enum Place {
+    Other { _pending: Pending },
+    Authorized { _permit: OwnedSemaphorePermit },
+}
+
+impl Connection {
+    fn new(address: SocketAddr, pending: Pending) -> Self {
+        let place = Mutex::new(Place::Other { _pending: pending });
+        Self { address: address.ip(), place, pieces: AtomicU64::new(0) }
+    }
+
+    /// Other connections cannot replace this one from now on.
+    fn authorize(&self, authorized: &Arc<Semaphore>) -> Result<(), ApiError> {
+        let mut place = self.place.lock();
+        if matches!(*place, Place::Other { .. }) {
+            let busy = || ApiError::new(503, "busy", "too many connections to the admin port", "try again in a moment");
+            let permit = authorized.clone().try_acquire_owned().map_err(|_| busy())?;
+            *place = Place::Authorized { _permit: permit };
+        }
+        Ok(())
+    }
+}
+
+/// Returns when the connection has exceeded its maximum duration. A backup may exceed it while data flows.
+async fn outlived(connection: &Connection, lifetime: Duration) {
+    tokio::time::sleep(lifetime).await;
+    let mut before = 0;
+    loop {
+        let now = connection.pieces.load(Relaxed);
+        if now == before {
+            return;
+        }
+        before = now;
+        tokio::time::sleep(STALLED).await;
+    }
+}
+
+/// Endpoints whose duration depends on the amount of data, and the factor for their timeout.
+const LONG: [&str; 2] = ["/v1/check", "/v1/snapshot"];
+const LONGER: u32 = 16;
+
+async fn guard(
+    State(app): State<App>,
+    Extension(connection): Extension<Arc<Connection>>,
+    request: HttpRequest,
+    next: Next,
+) -> Response {
+    let path = request.uri().path();
+    let factor = if LONG.contains(&path) { LONGER } else { 1 };
+    if path != "/livez" && path != "/readyz" {
+        let allowed = match &app.config.token {
+            Some(token) => {
+                let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
+                let attempt = app.attempts.begin(connection.address, given).await;
+                attempt.map_err(|_| too_many_attempts()).and_then(|attempt| {
+                    let checked = check_token(request.headers(), token);
+                    if checked.is_ok() {
+                        attempt.succeeded()
+                    } else {
+                        attempt.failed()
+                    }
+                    checked
+                })
+            }
+            None => check_origin(request.headers()),
+        };
+        if let Err(error) = allowed.and_then(|()| connection.authorize(&app.authorized)) {
+            return refuse(error);
+        }
+    }
+    let timeout = app.config.request_timeout * factor;
+    match tokio::time::timeout(timeout, next.run(request)).await {
+        Ok(response) => response,
+        Err(_) => refuse(ApiError::unknown_outcome("the request timed out")),
+    }
+}
+
+fn too_many_attempts() -> ApiError {
+    ApiError::new(
+        429,
+        "too_many_attempts",
+        "too many requests from this address had a missing or wrong admin token",
+        "use the right token, and try again in a few seconds",
+    )
+}
+
+fn check_token(headers: &HeaderMap, token: &str) -> Result<(), ApiError> {
+    let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes()).and_then(|value| {
+        let (scheme, token) = value.split_at_checked(7)?;
+        scheme.eq_ignore_ascii_case(b"bearer ").then_some(token.trim_ascii())
+    });
+    match given {
+        Some(given) if same(given, token.as_bytes()) => Ok(()),
+        _ => Err(ApiError::new(
+            401,
+            "unauthorized",
+            "missing or wrong admin token",
+            "send Authorization: Bearer TOKEN; on the command line, pass --token or set QUORATE_ADMIN_TOKEN",
+        )),
+    }
+}
+
+/// Compares in constant time, so that the duration reveals nothing about the token.
+fn same(given: &[u8], wanted: &[u8]) -> bool {
+    let mut differ = u8::from(given.len() != wanted.len());
+    for (at, byte) in given.iter().enumerate() {
+        differ |= byte ^ wanted.get(at % wanted.len().max(1)).copied().unwrap_or(0);
+    }
+    std::hint::black_box(differ) == 0
+}
+
+/// A web page in a local browser can reach loopback, too. Its requests have an `Origin` header, a `Sec-Fetch-Site` header
+/// that names another site, or, after DNS rebinding, a host name in `Host`.
+fn check_origin(headers: &HeaderMap) -> Result<(), ApiError> {
+    let host = headers.get(header::HOST).and_then(|h| h.to_str().ok()).unwrap_or("localhost");
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let name = name.trim_start_matches('[').trim_end_matches(']');
+    let direct = name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok();
+    let own = headers.get("sec-fetch-site").is_none_or(|site| site == "none" || site == "same-origin");
+    if direct && own && !headers.contains_key(header::ORIGIN) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        403,
+        "foreign_origin",
+        "without an admin token, requests must go to an IP address or localhost and must not come from a web page",
+        "set admin-token to allow other requests",
+    ))
+}
+
+async fn ask(State(app): State<App>, request: Request) -> Response {
+    answer(app.service.handle(request).await)
+}
+
+async fn add(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+    match read_body::<AddMember>(&headers, body, None) {
+        Ok(add) => answer(app.service.handle(Request::Add(add)).await),
+        Err(error) => refuse(error),
+    }
+}
+
+async fn transfer(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+    match read_body(&headers, body, Some(TransferTo::default())) {
+        Ok(to) => answer(app.service.handle(Request::Transfer(to)).await),
+        Err(error) => refuse(error),
+    }
+}
+
+fn no_skips() -> ApiError {
+    ApiError::new(404, "not_found", "this member keeps no records of failed units", "use another member")
+}
+
+async fn skips(State(app): State<App>) -> Response {
+    answer(app.service.backend().skips().map(|(skips, group)| json!(skips.view(group))).ok_or_else(no_skips))
+}
+
+async fn skip(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+    let take = async {
+        let (skips, group) = app.service.backend().skips().ok_or_else(no_skips)?;
+        skips.take_step(group, read_body(&headers, body, None)?).await.map(|()| json!({}))
+    };
+    answer(take.await)
+}
+
+/// Streams a backup, encoded as fast as the client reads it.
+async fn backup(
+    State(app): State<App>,
+    Extension(connection): Extension<Arc<Connection>>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let after = match query.as_deref().and_then(|query| query.strip_prefix("after=")) {
+        Some(number) => match number.parse() {
+            Ok(number) => Some(number),
+            Err(_) => {
+                let words = format!("{number:?} is not a log index");
+                return refuse(ApiError::bad_request(words, "GET /v1/status shows the log indexes of this member"));
+            }
+        },
+        None => None,
+    };
+    let source = match app.service.backend().backup(after).await {
+        Ok(source) => source,
+        Err(error) => return refuse(error.into()),
+    };
+    let body = Body::from_stream(futures_util::stream::unfold(source, move |source| {
+        let connection = connection.clone();
+        async move {
+            let (piece, source) = next_piece(source).await?;
+            connection.pieces.fetch_add(1, Relaxed);
+            Some((Ok::<_, std::io::Error>(piece), source))
+        }
+    }));
+    let kind = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
+    (StatusCode::OK, kind, body).into_response()
+}
+
+/// Encoding takes CPU time and must not delay other tasks.
+#[cfg(not(madsim))]
+async fn next_piece(mut source: Source) -> Option<(Bytes, Source)> {
+    tokio::task::spawn_blocking(move || source.next().map(|piece| (piece, source))).await.ok().flatten()
+}
+
+/// The simulator has only one thread.
+#[cfg(madsim)]
+async fn next_piece(mut source: Source) -> Option<(Bytes, Source)> {
+    source.next().map(|piece| (piece, source))
+}
+
+async fn promote(State(app): State<App>, Path(id): Path<String>) -> Response {
+    match read_id(&id) {
+        Ok(id) => answer(app.service.handle(Request::Promote { id }).await),
+        Err(error) => refuse(error),
+    }
+}
+
+async fn remove(State(app): State<App>, Path(id): Path<String>) -> Response {
+    match read_id(&id) {
+        Ok(id) => answer(app.service.handle(Request::Remove { id }).await),
+        Err(error) => refuse(error),
+    }
+}
+
+async fn livez(State(app): State<App>, RawQuery(query): RawQuery) -> Response {
+    let (verbose, exclude) = health_query(query.as_deref());
+    health(app.service.livez(verbose, &exclude).await)
+}
+
+async fn readyz(State(app): State<App>, RawQuery(query): RawQuery) -> Response {
+    let (verbose, exclude) = health_query(query.as_deref());
+    health(app.service.readyz(verbose, &exclude).await)
+}
+
+async fn metrics(State(app): State<App>) -> Response {
+    text(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", app.service.metrics().await)
+}
+
+fn read_id(id: &str) -> Result<u64, ApiError> {
+    id.parse().map_err(|_| ApiError::bad_request(format!("{id:?} is not a member id"), "GET /v1/members lists the ids"))
+}
+
+fn read_body<T: DeserializeOwned>(
+    headers: &HeaderMap,
+    body: Result<Bytes, BytesRejection>,
+    empty: Option<T>,
+) -> Result<T, ApiError> {
+    let body = body.map_err(|rejection| match rejection.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => {
+            ApiError::new(413, "too_large", "the request body is too large", "send at most 64 KiB")
+        }
+        _ => ApiError::bad_request("cannot read the request body", "send the complete body"),
+    })?;
+    if body.is_empty()
+        && let Some(empty) = empty
+    {
+        return Ok(empty);
+    }
+    let json = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|value| value.split(';').next().unwrap_or("").trim().eq_ignore_ascii_case("application/json"));
+    if !json {
+        return Err(ApiError::new(
+            415,
+            "not_json",
+            "the request body must be JSON",
+            "send Content-Type: application/json",
+        ));
+    }
+    serde_json::from_slice(&body).map_err(|error| {
+        ApiError::bad_request(format!("invalid request body: {error}"), "GET /openapi.json describes the body")
+    })
+}
+
+fn health_query(query: Option<&str>) -> (bool, Vec<String>) {
+    let mut verbose = false;
+    let mut exclude = Vec::new();
+    for pair in query.unwrap_or_default().split('&') {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        match key {
+            "verbose" => verbose = !matches!(value, "false" | "0"),
+            "exclude" => exclude.extend(value.split(',').map(str::to_owned)),
+            _ => {}
+        }
+    }
+    (verbose, exclude)
+}
+
+fn health(report: Report) -> Response {
+    let status = if report.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    text(status, "text/plain; charset=utf-8", report.text)
+}
+
+fn answer(result: Result<Value, ApiError>) -> Response {
+    match result {
+        Ok(value) => json(StatusCode::OK, value.to_string()),
+        Err(error) => refuse(error),
+    }
+}
+
+fn refuse(mut error: ApiError) -> Response {
+    let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    // The status line contains it; the documented body has three fields only.
+    error.status = 0;
+    json(status, serde_json::to_string(&error).unwrap_or_default())
+}
+
+fn json(status: StatusCode, body: String) -> Response {
+    text(status, "application/json", body)
+}
+
+fn text(status: StatusCode, kind: &'static str, body: String) -> Response {
+    (status, [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-store")], Body::from(body)).into_response()
+}
+
+#[cfg(test)]
+#[path = "http_tests.rs"]
+mod tests;

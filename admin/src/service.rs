@@ -1,0 +1,482 @@
+//! Answers admin [`Request`]s on any member, itself or through the leader.
+//!
+//! Invariants: it never forwards a request that came from a peer, and never repeats a change of unknown outcome.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_keyspace::level::required_version;
+use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, Trouble};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::api::{
+    AddMember, AddedView, ApiError, CheckView, MemberView, MembersView, ProgressView, Request, StatusView, WantedRole,
+    address_view,
+};
+use crate::backend::Backend;
+
+/// How long a request waits for a known leader, and the polling interval.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_POLL: Duration = Duration::from_millis(100);
+/// Timeout of a membership change, which needs one or two commits.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of a check, which reads all data on every member. The leader itself allows 15 minutes, and detects dead
+/// members much earlier.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15 * 60 + 30);
+/// Timeout for the status of another member.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// A member that lacks more entries than this counts as lagging.
+const LAGGING_ENTRIES: u64 = 1000;
+/// Maximum number of leaders to try, if each has just lost its leadership.
+const ATTEMPTS: usize = 3;
+
+/// The admin service of one member.
+pub struct AdminService {
+    backend: Arc<dyn Backend>,
+    stopping: AtomicBool,
+    forming: AtomicBool,
+    /// Whether the last readiness check found that this member keeps up with its group.
+    pub(super) keeps_up: AtomicBool,
+    /// Serializes additions, so that two requests cannot add the same address.
+    adding: tokio::sync::Mutex<()>,
+}
+
+/// A response between peers.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Answer {
+    Ok(Value),
+    Err(ApiError),
+}
+
+impl AdminService {
+    /// Creates the service over a backend.
+    pub fn new(backend: Arc<dyn Backend>) -> Arc<Self> {
+        Arc::new(Self {
+            backend,
+            stopping: AtomicBool::new(false),
+            forming: AtomicBool::new(false),
+            keeps_up: AtomicBool::new(false),
+            adding: tokio::sync::Mutex::new(()),
+        })
+    }
+
+    /// Marks this member as not ready because an orderly stop has begun.
+    pub fn set_stopping(&self) {
+        self.stopping.store(true, Ordering::Release);
+    }
+
+    /// True once an orderly stop has begun.
+    pub fn stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
+    /// Marks this member as not ready while too few of the initial members vote.
+    pub fn set_forming(&self, forming: bool) {
+        self.forming.store(forming, Ordering::Release);
+    }
+
+    pub(super) fn forming(&self) -> bool {
+        self.forming.load(Ordering::Acquire)
+    }
+
+    pub(super) fn backend(&self) -> &dyn Backend {
+        &*self.backend
+    }
+
+    /// Answers a request from a client.
+    pub async fn handle(&self, mut request: Request) -> Result<Value, ApiError> {
+        if let Request::Add(add) = &mut request {
+            self.check_secret(add)?;
+        }
+        if !request.needs_leader() {
+            return self.here(request).await;
+        }
+        let members_only = request == Request::Members;
+        match self.at_leader(request).await {
+            // Every member knows the membership, and operators need it most when there is no leader.
+            Err(_) if members_only => Ok(to_value(self.members_here(false).await)),
+            Err(error) if error.code == ApiError::NO_LEADER => {
+                Err(self.members_here(false).await.lost_majority().map_or(error, ApiError::from))
+            }
+            result => result,
+        }
+    }
+
+    /// Rejects a new member with a wrong secret, which could not connect to the others. Removes the proof, because an
+    /// older leader would reject it.
+    fn check_secret(&self, add: &mut AddMember) -> Result<(), ApiError> {
+        if add.fits(&self.backend.local().secret()) {
+            add.proof = None;
+            return Ok(());
+        }
+        Err(ApiError::new(
+            409,
+            "wrong_secret",
+            "the new member has another 'secret' than the group",
+            "nothing was changed: set the same 'secret' on all members",
+        ))
+    }
+
+    async fn at_leader(&self, request: Request) -> Result<Value, ApiError> {
+        let mut last = ApiError::no_leader();
+        let timeout = if request == Request::Members { LEADER_POLL } else { LEADER_TIMEOUT };
+        for _ in 0..ATTEMPTS {
+            let leader = self.find_leader(timeout).await?;
+            let result = match leader {
+                None => self.here(request.clone()).await,
+                Some(leader) => {
+                    let timeout = if request == Request::Check { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
+                    self.ask(leader, &request, timeout).await
+                }
+            };
+            match result {
+                // Both mean that nothing was done.
+                Err(error) if matches!(error.code.as_str(), "not_leader" | "unreachable") => {
+                    last = error;
+                    tokio::time::sleep(LEADER_POLL).await;
+                }
+                result => return result,
+            }
+        }
+        Err(last)
+    }
+
+    /// The current leader; `None` if this member leads.
+    async fn find_leader(&self, timeout: Duration) -> Result<Option<MemberId>, ApiError> {
+        let deadline = tokio::time::Instant::now() + timeout;
+        loop {
+            let status = self.backend.status().await;
+            if status.role == Role::Leader {
+                return Ok(None);
+            }
+            if let Some(silent) = status.cut_off {
+                return Err(ChangeError::NoMajority(silent).into());
+            }
+            if let Some(leader) = status.leader.filter(|leader| *leader != status.id) {
+                return Ok(Some(leader));
+            }
+            if tokio::time::Instant::now() >= deadline {
+                return Err(ApiError::no_leader());
+            }
+            tokio::time::sleep(LEADER_POLL).await;
+        }
+    }
+
+    /// Sends a request to another member, which answers it itself.
+    pub(super) async fn ask(&self, to: MemberId, request: &Request, timeout: Duration) -> Result<Value, ApiError> {
+        let body = Bytes::from(serde_json::to_vec(request).map_err(internal)?);
+        let answer = self.backend.call(to, body, timeout).await?;
+        match serde_json::from_slice(&answer).map_err(internal)? {
+            Answer::Ok(value) => Ok(value),
+            Answer::Err(error) => Err(error),
+        }
+    }
+
+    /// Answers a request from a peer. Never forwards it.
+    pub async fn handle_peer(&self, body: &[u8]) -> Bytes {
+        let result = match serde_json::from_slice::<Request>(body) {
+            Ok(request) => self.here(request).await,
+            Err(error) => Err(ApiError::bad_request(
+                format!("unknown request from another member: {error}"),
+                "the members may run incompatible versions",
+            )),
+        };
+        let answer = match result {
+            Ok(value) => Answer::Ok(value),
+            Err(error) => Answer::Err(error),
+        };
+        Bytes::from(serde_json::to_vec(&answer).unwrap_or_default())
+    }
+
+    async fn here(&self, request: Request) -> Result<Value, ApiError> {
+        match request {
+            Request::Status => Ok(to_value(self.status().await)),
+            Request::Members => {
+                let status = self.backend.status().await;
+                if status.role != Role::Leader {
+                    return Err(ApiError::not_leader());
+                }
+                Ok(to_value(self.members_here(true).await))
+            }
+            Request::Add(add) => Ok(to_value(self.add(add).await?)),
+            Request::Promote { id } => {
+                self.backend.promote(id).await?;
+                tracing::info!(member = id, "promotion requested");
+                Ok(json!({ "id": id }))
+            }
+            Request::Remove { id } => self.remove(id).await,
+            Request::Transfer(to) => {
+                let leader = self.backend.transfer(to.to).await?;
+                tracing::info!(leader, "leadership transferred on request");
+                Ok(json!({ "leader": leader }))
+            }
+            Request::Snapshot => {
+                let index = self.backend.checkpoint().await?;
+                Ok(json!({ "id": self.backend.status().await.id, "index": index }))
+            }
+            Request::Check => Ok(to_value(CheckView::from(self.backend.check().await?))),
+            Request::Barrier => {
+                self.backend.barrier().await?;
+                Ok(Value::Null)
+            }
+        }
+    }
+
+    /// The status of this member.
+    pub async fn status(&self) -> StatusView {
+        let status = self.backend.status().await;
+        let local = self.backend.local();
+        let addresses = local.addresses();
+        StatusView {
+            id: status.id,
+            group: local.group(),
+            role: status.role.as_str().to_owned(),
+            leader: status.leader,
+            term: status.term,
+            applied: status.applied.unwrap_or(0),
+            committed: status.committed.unwrap_or(0),
+            last_log: status.last_log.unwrap_or(0),
+            snapshot: status.checkpoint.unwrap_or(0),
+            purged: status.purged.unwrap_or(0),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: local.level(),
+            client: addresses.client,
+            peer: addresses.peer,
+            admin: addresses.admin,
+            uptime_seconds: local.started().elapsed().as_secs(),
+            pid: std::process::id(),
+            keys: local.keys(),
+            clock_skew_ms: status.members.iter().find(|m| m.id == status.id).and_then(|m| m.clock_skew_ms),
+            time_ahead_ms: status.time_ahead.as_millis() as u64,
+            failed: status.failed.or_else(|| local.disk_failure()),
+        }
+    }
+
+    /// All members as this one sees them. With `ask`, asks each for its last applied entry.
+    async fn members_here(&self, ask: bool) -> MembersView {
+        let status = self.backend.status().await;
+        let applied = if ask { self.ask_applied(&status).await } else { BTreeMap::new() };
+        let members = status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
+        MembersView {
+            members,
+            leader: status.leader,
+            term: status.term,
+            group: self.backend.local().group(),
+            // The last change that this member knows is its own removal, which it may not know to be committed.
+            changing: status.membership_changing && !status.removed,
+            removed: status.removed,
+        }
+    }
+
+    async fn ask_applied(&self, status: &GroupStatus) -> BTreeMap<MemberId, u64> {
+        let asked = status.members.iter().filter(|m| m.id != status.id && m.healthy != Some(false)).map(async |m| {
+            let answer = self.ask(m.id, &Request::Status, STATUS_TIMEOUT).await.ok()?;
+            Some((m.id, answer.get("applied")?.as_u64()?))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn add(&self, add: AddMember) -> Result<AddedView, ApiError> {
+        for (what, address) in [("peer", &add.peer), ("client", &add.client), ("admin", &add.admin)] {
+            check_address(what, address)?;
+        }
+        let _one_at_a_time = self.adding.lock().await;
+        let status = self.backend.status().await;
+        if status.role != Role::Leader {
+            return Err(ApiError::not_leader());
+        }
+        let level = self.backend.local().level();
+        if add.level < level {
+            return Err(ApiError::new(
+                409,
+                "too_old",
+                format!(
+                    "the group uses feature level {level}, which needs quorate {}, but the new member supports only levels \
+                     up to {}",
+                    required_version(level),
+                    add.level
+                ),
+                "nothing was changed: start the new member with the version of quorate that the group runs; a manual \
+                 request must contain the 'level' of the new member",
+            ));
+        }
+        if let Some(known) = status.members.iter().find(|m| m.member.peer == add.peer) {
+            return self.known_address(known, &status, &add);
+        }
+        let voter = add.role == WantedRole::Voter;
+        let member =
+            Member { peer: add.peer, client: add.client, admin: add.admin, wants_vote: voter, ..Member::default() };
+        let joined = self.backend.add_member(member, voter, add.level).await?;
+        // Every member logs the addition itself.
+        tracing::debug!(member = joined.id, voter, "member added on request");
+        Ok(AddedView {
+            id: joined.id,
+            group: joined.cluster.to_string(),
+            incarnation: joined.incarnation.to_string(),
+            members: joined.members.iter().map(|(id, m)| address_view(*id, m)).collect(),
+        })
+    }
+
+    /// Handles a new member with a known address. If the known member has never contacted the group, the first response
+    /// was lost: return it again. Otherwise that member has lost its disk, including its votes.
+    fn known_address(
+        &self,
+        known: &MemberStatus,
+        status: &GroupStatus,
+        add: &AddMember,
+    ) -> Result<AddedView, ApiError> {
+        let never_heard = !known.voter && known.matched.unwrap_or(0) == 0 && known.id != status.id;
+        let wants_the_same = known.member.wants_vote == (add.role == WantedRole::Voter);
+        if never_heard && wants_the_same && known.member.client == add.client && known.member.admin == add.admin {
+            return Ok(AddedView {
+                id: known.id,
+                group: self.backend.local().group(),
+                incarnation: known.member.incarnation.to_string(),
+                members: status.members.iter().map(|m| address_view(m.id, &m.member)).collect(),
+            });
+        }
+        Err(ApiError::new(
+            409,
+            ApiError::ADDRESS_IN_USE,
+            format!("member {} already has the peer address {}", known.id, add.peer),
+            format!(
+                "if its disk is lost, remove it (quorate member remove {}) and join again under a new id",
+                known.id
+            ),
+        ))
+    }
+
+    async fn remove(&self, id: MemberId) -> Result<Value, ApiError> {
+        let status = self.backend.status().await;
+        if status.role != Role::Leader {
+            return Err(ApiError::not_leader());
+        }
+        if let Some(lost) = self.members_here(false).await.lost_majority() {
+            return Err(lost.into());
+        }
+        removal_keeps_quorum(&status, id)?;
+        self.backend.remove(id).await?;
+        tracing::debug!(member = id, "member removed on request");
+        Ok(json!({ "id": id }))
+    }
+}
+
+/// Offers the service to peers.
+pub struct PeerService(pub Arc<AdminService>);
+
+impl Service for PeerService {
+    fn call(&self, _from: MemberId, body: Bytes) -> quorate_raft::BoxFuture<quorate_raft::Pieces> {
+        let service = self.0.clone();
+        Box::pin(async move { vec![service.handle_peer(&body).await] })
+    }
+}
+
+fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) -> MemberView {
+    let here = member.id == status.id;
+    let leads = status.role == Role::Leader;
+    let lag = if here && leads { Some(0) } else { member.lag };
+    let health = match member.healthy {
+        _ if member.trouble == Some(Trouble::LostData) => "lost data",
+        healthy if member.trouble == Some(Trouble::NoRoom) && (here || healthy != Some(false)) => "disk full",
+        _ if here && status.removed => "removed",
+        _ if here => "ok",
+        Some(false) => "unreachable",
+        Some(true) if member.snapshot.is_some() || lag.is_some_and(|lag| lag > LAGGING_ENTRIES) => "lagging",
+        Some(true) => "ok",
+        None => "unknown",
+    };
+    MemberView {
+        id: member.id,
+        role: member.role.as_str().to_owned(),
+        voter: member.voter && !(here && status.removed),
+        peer: member.member.peer.clone(),
+        client: member.member.client.clone(),
+        admin: member.member.admin.clone(),
+        applied: if here { Some(status.applied.unwrap_or(0)) } else { asked },
+        matched: if here && leads { status.last_log } else { member.matched },
+        lag,
+        health: health.to_owned(),
+        clock_skew_ms: member.clock_skew_ms,
+        encrypted: member.encrypted,
+        progress: member.snapshot.map(|s| ProgressView {
+            bytes: s.bytes_sent,
+            total: (s.bytes_sent * s.chunks_total).checked_div(s.chunks_done).unwrap_or(0).max(s.bytes_sent),
+        }),
+    }
+}
+
+/// Rejects a removal that would leave the group without a reachable majority.
+fn removal_keeps_quorum(status: &GroupStatus, id: MemberId) -> Result<(), ApiError> {
+    let Some(member) = status.members.iter().find(|m| m.id == id) else {
+        return Err(ChangeError::NoSuchMember(id).into());
+    };
+    if !member.voter {
+        return Ok(());
+    }
+    let rest: Vec<&MemberStatus> = status.members.iter().filter(|m| m.voter && m.id != id).collect();
+    if rest.is_empty() {
+        return Err(ApiError::new(
+            409,
+            "would_lose_quorum",
+            format!("member {id} is the only voter"),
+            "add another voter first, or stop the process to end the group",
+        ));
+    }
+    let alive = rest.iter().filter(|m| m.id == status.id || m.healthy != Some(false)).count();
+    let needed = rest.len() / 2 + 1;
+    if alive < needed {
+        return Err(ApiError::new(
+            409,
+            "would_lose_quorum",
+            format!(
+                "only {alive} of the {} remaining voters would be reachable, and a majority needs {needed}",
+                rest.len()
+            ),
+            "nothing was changed: restart the unreachable members first, or remove one of them instead",
+        ));
+    }
+    Ok(())
+}
+
+fn check_address(what: &str, address: &str) -> Result<(), ApiError> {
+    let bad = |why: &str| {
+        Err(ApiError::bad_request(
+            format!("the {what} address {address:?} {why}"),
+            "pass HOST:PORT at which clients and other members can reach the new member",
+        ))
+    };
+    let Some((host, port)) = address.rsplit_once(':') else {
+        return bad("has no port");
+    };
+    if port.parse::<u16>().map_or(true, |port| port == 0) {
+        return bad("has no usable port");
+    }
+    if host.is_empty()
+        || host.len() > 255
+        || !host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:[]%".contains(&b))
+    {
+        return bad("has no usable host");
+    }
+    if matches!(host, "0.0.0.0" | "::" | "[::]") {
+        return bad("is a wildcard address");
+    }
+    Ok(())
+}
+
+fn to_value<T: Serialize>(view: T) -> Value {
+    serde_json::to_value(view).unwrap_or(Value::Null)
+}
+
+fn internal(error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(500, "internal", error.to_string(), "this is a bug, or the members run incompatible versions")
+}
+
+#[cfg(test)]
+#[path = "service_tests.rs"]
+pub(crate) mod tests;

@@ -1,0 +1,25 @@
+//! What all parts of a process share. Nothing here knows a Raft group or a connection.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`config`] | settings |
+//! | [`metrics`] | counters for INFO and `/metrics` |
+//! | [`acl`] | users |
+//! | [`hub`] | notices to listening clients |
+//! | [`resp`] | the client protocol |
+//! | [`tls`] | encrypted connections |
+//! | [`wire`] | what the messages between members have in common |
+//! | [`mod@env`], [`background`] | time, randomness, and threads of low priority |
+//! | [`errors`] | text of errors for people |
+
+pub mod acl;
+#[cfg(not(madsim))]
+pub mod background;
+pub mod config;
+pub mod env;
+pub mod errors;
+pub mod hub;
+pub mod metrics;
+pub mod resp;
+pub mod tls;
+pub mod wire;

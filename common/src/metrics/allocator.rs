@@ -1,0 +1,153 @@
+//! The global allocator: mimalloc, with a count of the bytes in use.
+//!
+//! Each thread sums up its allocations and frees in a variable of its own, and adds the sum to the shared total only
+//! when it reaches `BATCH`, or when the thread ends.
+
+#![allow(unsafe_code, reason = "an allocator has no safe interface")]
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
+
+use mimalloc::MiMalloc;
+use quorate_raft::Applying;
+use tokio::sync::Notify;
+
+/// The total is accurate to this many bytes for each thread.
+const BATCH: usize = 64 << 10;
+
+static TOTAL: AtomicIsize = AtomicIsize::new(0);
+
+/// The part of the total that a thread has not added yet.
+struct Pending {
+    bytes: Cell<isize>,
+    /// [`BATCH`] while [`FlushAtExit`] is registered; before and after that 0, so that no byte is lost.
+    limit: Cell<usize>,
+}
+
+struct FlushAtExit;
+
+impl Drop for FlushAtExit {
+    fn drop(&mut self) {
+        PENDING.with(|pending| {
+            pending.limit.set(0);
+            TOTAL.fetch_add(pending.bytes.take(), Relaxed);
+        });
+    }
+}
+
+// The standard library guarantees that `thread_local!` never calls the global allocator.
+thread_local! {
+    static PENDING: Pending = const { Pending { bytes: Cell::new(0), limit: Cell::new(0) } };
+    static FLUSH_AT_EXIT: FlushAtExit = const { FlushAtExit };
+}
+
+#[inline(always)]
+fn count(change: isize) {
+    let is_due = PENDING.with(|pending| {
+        let bytes = pending.bytes.get().wrapping_add(change);
+        pending.bytes.set(bytes);
+        bytes.unsigned_abs() >= pending.limit.get()
+    });
+    if is_due {
+        flush();
+    }
+}
+
+/// Counts a new block, unless the allocation has failed.
+#[inline(always)]
+fn counted(block: *mut u8, change: isize) -> *mut u8 {
+    if block.is_null() {
+        // The process aborts next, and the unit that this thread applies is not to blame.
+        Applying::take_from_thread();
+    } else {
+        count(change);
+    }
+    block
+}
+
+#[cold]
+fn flush() {
+    let limit = FLUSH_AT_EXIT.try_with(|_| BATCH).unwrap_or(0);
+    PENDING.with(|pending| {
+        pending.limit.set(limit);
+        TOTAL.fetch_add(pending.bytes.take(), Relaxed);
+    });
+}
+
+/// The memory that a block takes: mimalloc has four sizes for each power of two, and untouched pages take none.
+#[inline(always)]
+fn rounded(size: usize) -> isize {
+    let step = 1 << ((size.wrapping_sub(1) | 64).ilog2() - 2).min(12);
+    (size.wrapping_add(step - 1) & !(step - 1)) as isize
+}
+
+/// The allocator of the server. Keys are small objects, so it determines the memory per key: see `Cargo.toml`.
+pub struct CountingAllocator;
+
+// Safety: each function passes its arguments and its result on unchanged. Counting neither allocates nor panics.
+unsafe impl GlobalAlloc for CountingAllocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        counted(unsafe { MiMalloc.alloc(layout) }, rounded(layout.size()))
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        counted(unsafe { MiMalloc.alloc_zeroed(layout) }, rounded(layout.size()))
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        count(rounded(layout.size()).wrapping_neg());
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        counted(unsafe { MiMalloc.realloc(block, layout, size) }, rounded(size).wrapping_sub(rounded(layout.size())))
+    }
+}
+
+/// Bytes that are allocated and not freed. 0 in a program with another global allocator.
+pub fn live_bytes() -> u64 {
+    TOTAL.load(Relaxed).max(0) as u64
+}
+
+/// MEMORY PURGE signals this to the task that makes all threads call [`collect`].
+pub static PURGE_REQUESTS: Notify = Notify::const_new();
+
+// Safety: this is the signature in `mimalloc.h`, and any thread may call the function at any time.
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+}
+
+/// Makes the calling thread take back the blocks that other threads have freed; no other thread can do that. With
+/// `purge`, also returns its unused pages to the system, and those that belong to no thread.
+pub fn collect(purge: bool) {
+    mi_collect(purge);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_rounded_to_the_classes_of_mimalloc() {
+        let sizes = [1, 16, 17, 100, 128, 129, 500, 513, 5000, 1 << 20, (1 << 20) + 1];
+        assert_eq!(sizes.map(rounded), [16, 16, 32, 112, 128, 160, 512, 640, 5120, 1 << 20, (1 << 20) + 4096]);
+    }
+
+    /// Only this test uses the allocator, so the total is exact.
+    #[test]
+    fn threads_that_end_leave_no_error_in_the_total() {
+        let layout = Layout::new::<[u8; 1024]>();
+        // Safety: the layout is not empty, and each block is freed once, with its layout.
+        let allocate = move || (0..10).map(|_| unsafe { CountingAllocator.alloc(layout) } as usize).collect::<Vec<_>>();
+        let free = move |block: usize| unsafe { CountingAllocator.dealloc(block as *mut u8, layout) };
+        let blocks: Vec<usize> = (0..20).flat_map(|_| std::thread::spawn(allocate).join().unwrap()).collect();
+        assert_eq!(live_bytes(), 200 * 1024);
+        std::thread::spawn(move || blocks.into_iter().for_each(free)).join().unwrap();
+        assert_eq!(TOTAL.load(Relaxed), 0);
+    }
+}

@@ -1,0 +1,15 @@
+//! The client port.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`session`] | client connections |
+//! | [`server`] | server commands |
+//! | [`dispatch`] | command look-up and the permission check |
+//! | [`pubsub`] | messages between members |
+//! | [`migrate`] | MIGRATE |
+
+pub mod dispatch;
+pub mod migrate;
+pub mod pubsub;
+pub mod server;
+pub mod session;

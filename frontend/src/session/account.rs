@@ -1,0 +1,103 @@
+//! Statistics about executed commands: calls, time, errors, and the slow log.
+//!
+//! Invariants: this never changes a reply, and no secret reaches the slow log.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_common::config::Settings;
+use quorate_keyspace::spec::flag;
+use smallvec::SmallVec;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
+
+use super::blocking::may_block;
+use super::{Session, split_replies};
+use crate::dispatch::{Admitted, Call, Permit};
+use crate::migrate::redact;
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Records a run of commands: calls, time, errors and slow commands.
+    pub(super) fn account(&mut self, run: Admitted<'_>, began: Instant, start: usize) {
+        let metrics = &self.shared.metrics;
+        let took = began.elapsed();
+        let nanos = took.as_nanos() as u64 / run.len() as u64;
+        if took >= Duration::from_millis(1) {
+            metrics.latency.record("command", took.as_millis() as u64, self.shared.env.wall_ms() / 1000);
+        }
+        self.note_slow(run.iter(), took);
+        let others = run.iter().filter(|permit| !permit.entry.runs_script && !may_block(permit));
+        self.show_to_monitors(others.map(|permit| (self.state.db, permit)));
+        let mut at = 0;
+        let indexes: SmallVec<[usize; 16]> = run.iter().map(|permit| permit.entry.index).collect();
+        while at < indexes.len() {
+            let same = indexes[at..].iter().take_while(|index| **index == indexes[at]).count();
+            metrics.commands.called(indexes[at], same as u64, nanos * same as u64);
+            at += same;
+        }
+        // A large run has already sent some of its replies; check the rest for errors.
+        let replies = self.out.bytes().get(start..).unwrap_or_default();
+        // Split the replies only if there may be an error.
+        if replies.first() == Some(&b'-') || memchr::memmem::find(replies, b"\r\n-").is_some() {
+            for (reply, index) in split_replies(replies).zip(&indexes) {
+                if let Some(line) = reply.strip_prefix(b"-") {
+                    metrics.commands.failed(*index);
+                    metrics.error_reply(line);
+                }
+            }
+        }
+    }
+
+    /// MONITOR: shows commands that have run, each with its database.
+    pub(super) fn show_to_monitors<'c>(&self, run: impl Iterator<Item = (u16, Permit<'c>)>) {
+        if !self.shared.hub.is_monitored() {
+            return;
+        }
+        let now_us = self.shared.env.wall_us();
+        // Redis shows scripts despite their flag, which only means that it shows them before they run.
+        let is_hidden = |call: &Call<'_>| call.entry.has(flag::SKIP_MONITOR | flag::ADMIN) && !call.entry.runs_script;
+        for (db, permit) in run.filter(|(_, permit)| !is_hidden(permit)) {
+            self.shared.hub.show_command(now_us, db, self.client.addr, &redacted(&permit));
+        }
+    }
+
+    /// Adds a slow run or transaction to the slow log. Its commands are timed together, so they get one entry, which
+    /// shows the first command without the `fast` flag and the number of the others.
+    pub(super) fn note_slow<'c>(&self, run: impl Iterator<Item = Permit<'c>> + Clone, took: Duration) {
+        let (slowlog, took_us) = (&self.shared.metrics.slowlog, took.as_micros() as u64);
+        if !slowlog.wants(took_us) {
+            return;
+        }
+        let mut run = run.filter(|permit| !permit.entry.has(flag::SKIP_SLOWLOG));
+        let suspect = run.clone().find(|permit| !permit.entry.has(flag::FAST)).or_else(|| run.clone().next());
+        let Some(suspect) = suspect else { return };
+        let others = run.by_ref().count() - 1;
+        let (addr, name) = (self.client.addr.to_string(), self.client.view().name);
+        slowlog.push(self.shared.env.wall_ms() / 1000, took_us, (&redacted(&suspect), others), addr, name);
+    }
+}
+
+/// The command without secrets, redacted like in Redis.
+fn redacted<'c>(call: &Call<'c>) -> Cow<'c, [Bytes]> {
+    let command = call.request;
+    let secret: SmallVec<[usize; 4]> = match call.entry.full_name.as_str() {
+        "auth" => (1..command.len()).collect(),
+        // Redact everything after AUTH, even if the name or the password is missing.
+        "hello" => match command.iter().skip(2).position(|word| word.eq_ignore_ascii_case(b"auth")) {
+            Some(at) => (at + 3..command.len().min(at + 5)).collect(),
+            None => SmallVec::new(),
+        },
+        "config|set" => {
+            let names = (2..command.len().saturating_sub(1)).step_by(2);
+            names.filter(|at| Settings::is_sensitive(&command[*at])).map(|at| at + 1).collect()
+        }
+        "migrate" => return redact(command.args()).into(),
+        _ => return command.args().into(),
+    };
+    let mut shown = command.args().to_vec();
+    for at in secret {
+        shown[at] = Bytes::from_static(b"(redacted)");
+    }
+    shown.into()
+}

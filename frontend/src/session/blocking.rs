@@ -1,0 +1,178 @@
+//! Blocking commands: BLPOP, XREAD with BLOCK and the like.
+//!
+//! The group's state holds the waiting call (`engine::calls`). The session only waits for the result. Meanwhile it
+//! sends notices. It also keeps reading from the socket, because this is the only way to detect that a client has
+//! disconnected. It parses the received data after the command.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use quorate_common::hub::Take;
+use quorate_keyspace::CallId;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::reply::ReplyBuf;
+use quorate_keyspace::spec::flag;
+use quorate_raft::Pieces;
+use quorate_shard::engine::CallOutcome;
+use quorate_shard::executor::{CallStart, ExecError, Executor, Unit};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, sleep_until};
+
+use super::Session;
+use super::registry::Client;
+use crate::dispatch::{Admitted, Call, Class, Permit, ServerCx};
+
+/// Effectively no limit, but safe to add to the current time.
+const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// The reply after CLIENT UNBLOCK ... ERROR.
+const UNBLOCKED: CmdError = CmdError::fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+
+/// How a blocking command ended.
+enum End {
+    Reply(Pieces),
+    Timeout,
+    /// CLIENT UNBLOCK ... ERROR
+    Unblocked,
+    Failed(ExecError),
+}
+
+/// Whether a call may wait.
+pub(super) fn may_block(call: &Call<'_>) -> bool {
+    if !call.entry.has(flag::BLOCKING) {
+        return call.entry.blocks();
+    }
+    let optional = call.entry.meta.args.iter().any(|arg| arg.token == Some("BLOCK"));
+    !optional || call.request.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(b"block"))
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Runs a blocking command.
+    pub(super) async fn blocking_call(&mut self, call: Admitted<'_>) {
+        let permit = call.first();
+        // Only a read that has to wait needs the log.
+        if permit.entry.class == Class::Read && !self.finds_nothing(call).await {
+            return;
+        }
+        let (proto, db, client) = (self.state.proto, self.state.db, self.client.clone());
+        let group = self.shared.router().of_call(&permit).clone();
+        let unit = |id| Unit::of_blocking_client(id, proto, db, permit);
+        let reads = permit.entry.class == Class::Read;
+        let cached = self.begin_read(&group, std::iter::once((db, permit)));
+        let end = self.unless_closed(run(&group, &client, reads, unit)).await;
+        self.state.written = group.acknowledged();
+        let seen = matches!(end, Some(End::Reply(_))).then_some(None);
+        match end {
+            None => self.state.closing = true,
+            Some(End::Reply(reply)) => self.answer(reply).await,
+            Some(End::Timeout) => self.out.null_array(),
+            Some(End::Unblocked) => self.out.fail(&UNBLOCKED),
+            Some(End::Failed(error)) => self.out.error(&error.to_string()),
+        }
+        self.end_read(cached, seen);
+    }
+
+    /// Runs a read without waiting. Returns whether it has found nothing, and then drops its reply.
+    async fn finds_nothing(&mut self, read: Admitted<'_>) -> bool {
+        let (mark, start) = (self.out.mark(), self.out.bytes().len());
+        self.reads_in_pieces(read).await;
+        let nothing = matches!(self.out.bytes().get(start..), Some(b"*-1\r\n" | b"_\r\n"));
+        if nothing {
+            self.out.truncate(mark);
+        }
+        nothing && !self.state.closing
+    }
+
+    /// Runs a server command that can wait as long as the client wants: WAIT.
+    pub(super) async fn server_blocking_call(&mut self, permit: Permit<'_>, cx: &dyn ServerCx) -> Result<(), CmdError> {
+        let client = self.client.clone();
+        let mut out = std::mem::replace(&mut self.out, ReplyBuf::muted());
+        let run = async {
+            let blocked = client.blocking.begin(true);
+            let request = tokio::select! {
+                biased;
+                done = permit.run(cx, &mut out) => return done,
+                request = blocked.requested() => request,
+            };
+            drop(blocked);
+            let _ = request.done.send(true);
+            // A client that is not blocked gets the present number at once.
+            if request.with_error { Err(UNBLOCKED) } else { permit.run(cx, &mut out).await }
+        };
+        let done = self.unless_closed(run).await;
+        self.out = out;
+        self.state.closing |= done.is_none();
+        done.unwrap_or(Ok(()))
+    }
+
+    /// Waits for a result, unless the client disconnects or is killed before.
+    pub(super) async fn unless_closed<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let mailbox = self.client.mailbox.clone();
+        let mut work = pin!(work);
+        loop {
+            let seen = self.socket.seen;
+            tokio::select! {
+                biased;
+                // First, so that a client that has gone takes no element.
+                read = self.socket.read() => match read {
+                    // Without reading on, nobody would notice that the client disconnects.
+                    Ok(true) if !self.over_query_limit(self.socket.stream.input.len()) => continue,
+                    _ => return None,
+                },
+                done = &mut work => return Some(done),
+                () = mailbox.beyond(seen) => {}
+            }
+            let mut sending = pin!(self.socket.send_notices(self.state.proto, Take::All));
+            let sent = tokio::select! {
+                biased;
+                // Release it now: other clients may wait for it, and this client may be slow to read.
+                done = &mut work => {
+                    // The reply must not interrupt a notice. A socket error shows when the reply is sent.
+                    let _ = sending.await;
+                    return Some(done);
+                }
+                sent = &mut sending => sent,
+            };
+            if self.client.is_killed() || sent.is_err() {
+                return None;
+            }
+        }
+    }
+}
+
+async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallId) -> Unit) -> End {
+    let began = Instant::now();
+    let ticket = group.engine().calls().enter(reads);
+    let limit = match group.begin_call(&ticket, &unit).await {
+        Ok(CallStart::Done(reply)) => return End::Reply(reply),
+        Ok(CallStart::Waiting(limit)) => limit,
+        Err(error) => return End::Failed(error),
+    };
+    let blocked = client.blocking.begin(limit.is_some());
+    let request = tokio::select! {
+        biased;
+        ended = group.end_call(&ticket, &unit) => return match ended {
+            Ok(reply) => reply.map_or(End::Timeout, End::Reply),
+            Err(error) => End::Failed(error),
+        },
+        request = blocked.requested() => Some(request),
+        () = sleep_until(began + limit.unwrap_or(LONGEST).min(LONGEST)) => None,
+    };
+    ticket.cancel();
+    let reply = match group.within_timeout(ticket.settled()).await {
+        Some(CallOutcome::Done(reply)) => Some(reply),
+        _ => None,
+    };
+    let with_error = request.as_ref().is_some_and(|request| request.with_error);
+    if let Some(request) = request {
+        let _ = request.done.send(reply.is_none());
+    }
+    match reply {
+        Some(reply) => End::Reply(vec![reply]),
+        // The group may have served the call, and this member does not know it yet. So do not reply as after a timeout,
+        // which would mean that the call took nothing.
+        None if !reads && !ticket.has_not_run() => End::Failed(ExecError::unsettled()),
+        None if with_error => End::Unblocked,
+        None => End::Timeout,
+    }
+}

@@ -1,0 +1,215 @@
+//! Conditions that delay, reject or redirect a command: CLIENT PAUSE, `maxmemory`, and `follower-mode redirect`.
+
+use quorate_common::config::FollowerMode;
+use quorate_common::resp::Command;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::spec::{self, flag};
+use smallvec::SmallVec;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Session;
+use super::state::Watches;
+use crate::dispatch::{Admitted, Class, Entry, Permit, Resolved, SessionOp, slices};
+use crate::server::catalog;
+
+/// Flags of the commands that CLIENT PAUSE WRITE delays.
+const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;
+/// Redis' error for commands that need data while it is loading.
+pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
+/// Redis allows this, and blocks all clients until the target has replied. Quorate serves other clients meanwhile, so
+/// MIGRATE cannot be part of an atomic transaction.
+const MIGRATE_IN_MULTI: CmdError =
+    CmdError::fixed("ERR MIGRATE is not allowed in a transaction, because it waits for another server");
+const MONITOR_IN_MULTI: CmdError = CmdError::fixed("ERR MONITOR isn't allowed for DENY BLOCKING client");
+/// Redis' error: it treats monitors like replicas.
+pub(super) const MONITORS: CmdError = CmdError::fixed("ERR Replica can't interact with the keyspace");
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Why a command is not allowed between MULTI and EXEC. Nothing may be queued while memory is exhausted, because
+    /// the queue itself needs memory.
+    pub(super) fn unfit_for_multi(&self, entry: &Entry) -> Option<CmdError> {
+        if entry.has(flag::NO_MULTI) {
+            return Some(CmdError::fixed("ERR Command not allowed inside a transaction"));
+        }
+        if entry.session_op() == Some(SessionOp::Monitor) {
+            return Some(MONITOR_IN_MULTI);
+        }
+        if entry.session_op() == Some(SessionOp::Migrate) {
+            return Some(MIGRATE_IN_MULTI);
+        }
+        (!entry.ends_multi() && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
+    }
+
+    /// Why a command is not allowed while the data is loading. As in Redis.
+    pub(super) fn unfit_while_loading(&self, entry: &Entry) -> Option<CmdError> {
+        let may = entry.has(flag::LOADING) && entry.class == Class::Server;
+        (!may && !self.shared.is_loaded()).then_some(LOADING)
+    }
+
+    /// Whether a command with any of these flags is queued for EXEC.
+    fn queued(&self, flags: u32) -> bool {
+        let multi = self.state.multi.iter();
+        multi.flat_map(|multi| &multi.queued).any(|queued| queued.flags & flags != 0)
+    }
+
+    /// Whether CLIENT PAUSE does not delay a command: CLIENT UNPAUSE, and what clients send when they connect. In
+    /// Redis, no client can end a pause that delays all commands.
+    pub(super) fn ignores_pause(entry: &Entry) -> bool {
+        use SessionOp::{Auth, ClientSetInfo, ClientSetName, ClientUnpause, Hello, Select};
+        matches!(entry.session_op(), Some(Auth | ClientSetInfo | ClientSetName | ClientUnpause | Hello | Select))
+            || entry.full_name.starts_with("command")
+    }
+
+    /// Waits while CLIENT PAUSE delays commands. Returns false if the connection was closed meanwhile; then nothing may
+    /// run.
+    pub(super) async fn unpaused(&mut self, writes: bool) -> bool {
+        if !self.shared.clients.has_pause() {
+            return true;
+        }
+        let shared = self.shared.clone();
+        // Otherwise paused connections would stay after their clients have gone, until no new one is accepted.
+        let unpaused = self.unless_closed(shared.clients.may_run(writes)).await;
+        self.state.closing |= unpaused.is_none();
+        unpaused.is_some()
+    }
+
+    /// Rejects EXEC if it needs memory and memory is exhausted.
+    pub(super) fn exec_out_of_memory(&self, entry: &Entry) -> Option<CmdError> {
+        let is_exec = entry.session_op() == Some(SessionOp::Exec);
+        (is_exec && self.queued(flag::DENYOOM) && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
+    }
+
+    /// The flags of a call. Those of a script depend on what it declares about itself.
+    pub(super) fn flags_of(&self, permit: Permit<'_>) -> u32 {
+        if !permit.entry.runs_script || !self.shared.is_loaded() {
+            return permit.entry.flags;
+        }
+        let view = self.shared.router().of_call(&permit).engine().current();
+        view.flags_of_call(permit.keyspace(), &slices(permit.request))
+    }
+
+    /// Whether CLIENT PAUSE WRITE delays a run. EXEC counts as the commands that it runs.
+    pub(super) fn may_change(&self, run: Admitted<'_>) -> bool {
+        self.shared.clients.has_pause()
+            && run.iter().any(|permit| {
+                self.flags_of(permit) & MAY_CHANGE != 0
+                    || permit.entry.session_op() == Some(SessionOp::Exec) && self.queued(MAY_CHANGE)
+            })
+    }
+
+    /// Whether to redirect the client to the leader (`follower-mode redirect`).
+    pub(super) fn must_redirect(&self, run: Admitted<'_>) -> bool {
+        let first = run.first();
+        self.shared.settings.follower_mode() == FollowerMode::Redirect
+            && !(self.state.read_only && first.entry.class != Class::Write)
+            && self.shared.is_loaded()
+            && !self.shared.router().of_call(&first).group().is_leader()
+    }
+
+    /// Replies with `-MOVED` if the client must go to the leader, which aborts an open transaction. Returns whether it
+    /// did.
+    pub(super) fn sends_away(&mut self, call: Admitted<'_>) -> bool {
+        let sent = self.must_redirect(call) && self.redirect(call);
+        if sent && let Some(multi) = &mut self.state.multi {
+            multi.broken = true;
+        }
+        sent
+    }
+
+    /// Waits until this member has applied all acknowledged writes, if `maxmemory` may reject the call: a follower may
+    /// be over its limit only because it has not applied a deletion yet.
+    pub(super) async fn see_deletions(&mut self, call: &Resolved<'_>) {
+        let Ok(call) = call else { return };
+        let needs_memory = call.entry.has(flag::DENYOOM) || call.entry.runs_script || self.state.multi.is_some();
+        if !needs_memory || !self.shared.is_loaded() || self.state.user.is_none() {
+            return;
+        }
+        let group = self.shared.router().of_call(call);
+        if !group.group().is_leader()
+            && let Ok(revision) = group.latest_revision().await
+        {
+            group.until_applied(revision).await;
+        }
+    }
+
+    /// Rejects a run of commands that may need more memory while `maxmemory` is exceeded. A run has other commands too
+    /// only if it was formed below the limit.
+    pub(super) fn out_of_memory(&mut self, run: Admitted<'_>) -> bool {
+        if !self.memory_is_used_up() || !run.iter().all(|permit| self.flags_of(permit) & flag::DENYOOM != 0) {
+            return false;
+        }
+        for permit in run.iter() {
+            self.out.fail(&CmdError::OUT_OF_MEMORY);
+            self.shared.metrics.commands.rejected(permit.entry.index);
+            self.shared.metrics.error_reply(CmdError::OUT_OF_MEMORY.text().as_bytes());
+        }
+        true
+    }
+
+    pub(super) fn memory_is_used_up(&self) -> bool {
+        self.shared.metrics.is_memory_used_up()
+    }
+
+    /// Replies with `-MOVED` to each command that names a key. Returns false if none does: then the leader must serve
+    /// the run.
+    pub(super) fn redirect(&mut self, run: Admitted<'_>) -> bool {
+        let slot = |permit: Permit<'_>| {
+            let args = slices(permit.request);
+            let (first, _) = *spec::keys_of(permit.entry.meta, &args)?.first()?;
+            Some(quorate_keyspace::slot_of(args[first]))
+        };
+        let keys: SmallVec<[Option<u16>; 16]> = run.iter().map(slot).collect();
+        if keys.iter().all(Option::is_none) {
+            return false;
+        }
+        for (key, permit) in keys.into_iter().zip(run.iter()) {
+            self.shared.metrics.commands.rejected(permit.entry.index);
+            let line = match (self.shared.router().of_call(&permit).group().leader(), key) {
+                (Some((_, leader)), slot) => format!("MOVED {} {}", slot.unwrap_or(0), leader.client),
+                (None, _) => "CLUSTERDOWN No leader is known; nothing was done".into(),
+            };
+            self.out.error(&line);
+            self.shared.metrics.error_reply(line.as_bytes());
+        }
+        true
+    }
+
+    /// Rejects a command before it runs. This aborts an open transaction, and a rejected EXEC ends it.
+    pub(super) fn refuse(&mut self, command: &Command, error: &CmdError, entry: Option<&Entry>) {
+        if let Some(multi) = &mut self.state.multi {
+            multi.broken = true;
+        }
+        // A command with a wrong number of arguments is still counted under its name.
+        if let Some(entry) = entry.or_else(|| catalog().of_line(&slices(command))) {
+            self.shared.metrics.commands.rejected(entry.index);
+        }
+        let line = if command[0].eq_ignore_ascii_case(b"exec") {
+            (self.state.multi, self.state.watches) = (None, Watches::default());
+            let why = error.text().trim_start_matches("ERR ");
+            format!("EXECABORT Transaction discarded because of: {why}").into_bytes()
+        } else if entry.is_none() && error.text().starts_with("ERR unknown command ") {
+            // Copy the bytes unchanged, because they may be invalid UTF-8.
+            CmdError::unknown_command_line(&slices(command))
+        } else {
+            error.text().as_bytes().to_vec()
+        };
+        self.shared.metrics.error_reply(&line);
+        self.out.raw(b"-");
+        self.out.raw(&line);
+        self.out.raw(b"\r\n");
+    }
+
+    /// Closes the connection without a reply, because a web page has probably made a browser connect to this port.
+    pub(super) fn hang_up(&mut self) {
+        if self.shared.clients.http_requests.lock().is_due(()) {
+            tracing::warn!(client = %self.client.addr, "closed the connection: HTTP request on the client port, possibly from a web page");
+        }
+        self.out.clear();
+        self.state.closing = true;
+    }
+}
+
+/// Words that begin a line of an HTTP request. GET is a Redis command, but an HTTP request continues with a Host line.
+pub(super) fn is_of_http(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
+}

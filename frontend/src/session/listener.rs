@@ -1,0 +1,148 @@
+//! The client port: accepts connections and starts a session for each.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_common::acl;
+use quorate_common::tls::Tls;
+use quorate_raft::{Stream, Throttle};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+
+use super::Shared;
+use super::registry::Client;
+
+/// Redis' error for a connection over `maxclients`.
+const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
+/// The error of protected mode. Clients know the prefix, which is Redis'.
+const PROTECTED: &[u8] = b"-DENIED This member runs in protected mode: it has no password and this connection does \
+    not come from its own machine. Set 'requirepass', or set 'protected-mode no' if the network is trusted, or connect \
+    from the same machine.\r\n";
+
+/// Maximum time to close a connection.
+const CLOSING: Duration = Duration::from_secs(1);
+
+/// A running client port.
+pub struct Listener {
+    /// The address that it listens on, with the actual port if 0 was requested.
+    pub addr: SocketAddr,
+    accepting: JoinHandle<()>,
+}
+
+impl Listener {
+    /// Stops accepting connections. Open ones continue.
+    pub fn stop(&self) {
+        self.accepting.abort();
+    }
+}
+
+/// Serves clients on an open port. With `tls`, all of them must use it.
+pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tls>>) -> Listener {
+    let addr = listener.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
+    let accepting = tokio::spawn(async move {
+        let mut failures = Throttle::default();
+        loop {
+            match listener.accept().await {
+                Ok((stream, peer)) => accept(&shared, stream, tls.clone(), peer, addr),
+                // Probably out of file descriptors; retrying at once would spin.
+                Err(error) => {
+                    if failures.is_due(error.kind()) {
+                        tracing::warn!(%error, "cannot accept a client connection");
+                    }
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    });
+    Listener { addr, accepting }
+}
+
+fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, peer: SocketAddr, local: SocketAddr) {
+    shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    shared.metrics.connections.inc();
+    if !shared.has_room() && !shared.clients.close_unauthenticated() {
+        shared.count_rejected();
+        // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes.
+        if tls.is_none() {
+            tokio::spawn(async move { refuse(&mut Stream::Plain(stream), TOO_MANY).await });
+        }
+        return;
+    }
+    prepare(&stream, shared);
+    let local = stream.local_addr().unwrap_or(local);
+    let client = shared.clients.open(peer, local);
+    // A TLS handshake takes time, too. Until it ends, the connection must be able to make room for others.
+    if tls.is_some() || shared.users.has_password() {
+        shared.clients.expect_authentication(&client, shared.settings.authentication_timeout());
+    }
+    let shared = shared.clone();
+    tokio::spawn(async move {
+        let _open = Open { shared: shared.clone(), client: client.clone() };
+        let mut stream = match tls {
+            None => Stream::Plain(stream),
+            Some(tls) => tokio::select! {
+                biased;
+                () = client.killed() => return,
+                accepted = tls.accept_client(stream) => match accepted {
+                    Ok(stream) => stream,
+                    Err(_) => return,
+                },
+            },
+        };
+        let settings = &shared.settings;
+        if settings.protected_mode() && settings.requirepass().is_none() && !peer.ip().to_canonical().is_loopback() {
+            shared.count_rejected();
+            refuse(&mut stream, PROTECTED).await;
+            return;
+        }
+        if !shared.users.has_password() {
+            client.authenticated(acl::DEFAULT);
+        }
+        super::serve(shared, stream, client).await;
+    });
+}
+
+async fn refuse(stream: &mut Stream, reason: &[u8]) {
+    let _ = stream.write_all(reason).await;
+    close(stream).await;
+}
+
+/// Closes a connection. On a TLS connection that means to send a last record, for which a client that reads nothing may
+/// leave no room.
+pub(super) async fn close(stream: &mut (impl AsyncWrite + Unpin)) {
+    let _ = tokio::time::timeout(CLOSING, stream.shutdown()).await;
+}
+
+/// Removes the connection from the registry when its task ends for any reason.
+struct Open {
+    shared: Arc<Shared>,
+    client: Arc<Client>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.shared.clients.close(&self.client);
+        if self.client.mailbox.in_use() {
+            while !self.shared.hub.leave(self.client.id) {}
+            while !self.shared.hub.untrack(self.client.id) {}
+        }
+        // Another client may have redirected its invalidations to this one.
+        self.client.kill();
+    }
+}
+
+#[cfg(not(madsim))]
+fn prepare(stream: &TcpStream, shared: &Shared) {
+    // Without these options the connection is only slower.
+    let _ = stream.set_nodelay(true);
+    if let Some(idle) = shared.settings.tcp_keepalive() {
+        let keepalive = socket2::TcpKeepalive::new().with_time(idle).with_interval(idle / 3).with_retries(3);
+        let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive);
+    }
+}
+
+/// The simulated network has no such options.
+#[cfg(madsim)]
+fn prepare(_stream: &TcpStream, _shared: &Shared) {}

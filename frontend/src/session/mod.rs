@@ -1,0 +1,664 @@
+//! A client connection.
+//!
+//! One task per connection reads the socket, parses all complete commands in its buffer, runs them in order, and writes
+//! their replies with one flush per batch. Adjacent reads, or adjacent writes, run as one unit, which costs one barrier
+//! or one proposal. A read after a write waits for it.
+//!
+//! A session never accesses the keyspace or consensus directly, but passes units to the group that the [`Router`] finds. It
+//! holds the output of at most one batch: the client must take the replies before the next batch runs.
+//!
+//! What the server sends without a request waits in the client's mailbox ([`quorate_common::hub`]). The session sends it between two
+//! replies: after each batch, while the client is idle, and while a command waits.
+
+mod account;
+mod blocking;
+mod client;
+mod gate;
+mod listener;
+#[cfg(test)]
+mod notice_tests;
+mod ops;
+mod output;
+pub mod registry;
+mod runs;
+mod scripts;
+mod socket;
+mod state;
+mod subscribe;
+mod tracking;
+mod transaction;
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use quorate_common::acl::Users;
+use quorate_common::config::{ReadMode, Settings};
+use quorate_common::env::Env;
+use quorate_common::hub::{Hub, Take};
+use quorate_common::metrics::Metrics;
+use quorate_common::resp::{Command, Limits, Parser, skip_reply};
+use quorate_common::tls::Tls;
+use quorate_keyspace::ReadRun;
+use quorate_keyspace::args::Args;
+use quorate_keyspace::base::deferred;
+use quorate_keyspace::entry::{UnitHead, UnitKind};
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
+use quorate_keyspace::spec::flag;
+use quorate_keyspace::{LEVEL, Level, Prefetch, View};
+use quorate_shard::executor::{ANSWER_BYTES, ExecError, Router, Unit};
+use smallvec::SmallVec;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use crate::dispatch::{Admitted, Call, Class, Permit, Place, Resolved, ServerCx, admit, slices};
+use crate::pubsub::PubSub;
+use crate::server::catalog;
+use blocking::may_block;
+pub use gate::LOADING;
+use gate::is_of_http;
+use registry::{Client, Clients};
+pub use scripts::WritingScripts;
+use socket::Socket;
+use state::{ReplyMode, State};
+use subscribe::{ends_subscriptions, is_confirmed};
+
+pub use listener::{Listener, listen};
+
+/// Maximum number of commands per batch, so that one client's pipeline does not block others.
+const BATCH_COMMANDS: usize = 1024;
+/// Maximum size of a batch in bytes; a single command may be larger.
+const BATCH_BYTES: usize = 1 << 20;
+/// Replies are sent once they reach this size, even in the middle of a batch.
+const FLUSH_BYTES: usize = ANSWER_BYTES;
+/// Maximum number of reads under one acquisition of the lock.
+const READ_COMMANDS: usize = 128;
+/// A larger output buffer is freed after use.
+const KEEP_OUTPUT_BYTES: usize = 64 << 10;
+
+/// Creates the context of server commands for a connection.
+pub trait ServerCxFactory: Send + Sync + 'static {
+    /// Creates it for one command of this connection.
+    fn for_client(&self, client: Arc<Client>, db: u16, call: &Call<'_>) -> Box<dyn ServerCx>;
+}
+
+/// State shared by all sessions of a member.
+pub struct Shared {
+    /// Set once the data is loaded.
+    pub loaded: OnceLock<Loaded>,
+    /// All connections.
+    pub clients: Arc<Clients>,
+    /// Delivers notices to listening clients.
+    pub hub: Arc<Hub>,
+    /// Counters.
+    pub metrics: Arc<Metrics>,
+    /// The clock.
+    pub env: Arc<dyn Env>,
+    /// Settings.
+    pub settings: Settings,
+    /// Who may connect.
+    pub users: Arc<Users>,
+    /// Encrypts connections to the targets of MIGRATE; `None` in the simulator.
+    pub tls: Option<Arc<dyn Tls>>,
+    /// The context of server commands until the data is loaded.
+    pub loading_cx: Arc<dyn ServerCxFactory>,
+    /// Scripts that need the log.
+    pub writing_scripts: WritingScripts,
+}
+
+/// The components that sessions need once the data is loaded.
+pub struct Loaded {
+    /// Finds the group that runs a command.
+    pub router: Arc<Router>,
+    /// Publishes messages.
+    pub pubsub: Arc<PubSub>,
+    /// The context of server commands.
+    pub server_cx: Arc<dyn ServerCxFactory>,
+}
+
+struct Session<S> {
+    shared: Arc<Shared>,
+    socket: Socket<S>,
+    client: Arc<Client>,
+    state: State,
+    out: ReplyBuf,
+    /// Unparsed bytes in the input buffer: before the current batch was removed, and after it.
+    unread: [usize; 2],
+}
+
+/// Serves a connection until either side closes it.
+pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(
+    shared: Arc<Shared>,
+    stream: S,
+    client: Arc<Client>,
+) {
+    let mut session = Session::new(shared, stream, client);
+    // A socket error ends only this connection.
+    let _ = session.run().await;
+    session.end_tracking().await;
+    if let Some(bytes) = session.client.mailbox.overflowed() {
+        session.socket.over_output_limit(bytes);
+    }
+    listener::close(&mut session.socket.stream.inner).await;
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    fn new(shared: Arc<Shared>, stream: S, client: Arc<Client>) -> Self {
+        let state = State::new(shared.users.initial());
+        let out = ReplyBuf::new(state.proto);
+        let socket = Socket::new(stream, shared.clone(), client.clone());
+        Self { shared, socket, client, state, out, unread: [0; 2] }
+    }
+
+    async fn run(&mut self) -> std::io::Result<()> {
+        let mut parser = Parser::default();
+        let mut batch: Vec<Command> = Vec::new();
+        loop {
+            if !self.read().await? {
+                return Ok(());
+            }
+            loop {
+                self.unread[0] = self.socket.stream.input.len();
+                let broken = self.parse(&mut parser, &mut batch);
+                self.unread[1] = self.socket.stream.input.len();
+                let none = batch.is_empty();
+                self.run_batch(&batch).await?;
+                batch.clear();
+                if let Some(error) = broken
+                    && !self.state.closing
+                {
+                    self.out.raw(&[b"-", &error[..], b"\r\n"].concat());
+                    self.shared.metrics.error_reply(&error);
+                    self.state.closing = true;
+                }
+                self.flush().await?;
+                if self.state.closing || self.client.is_killed() {
+                    return Ok(());
+                }
+                if none {
+                    if self.over_query_limit(self.socket.stream.input.len() + parser.list_bytes()) {
+                        return Ok(());
+                    }
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed.
+    async fn read(&mut self) -> std::io::Result<bool> {
+        loop {
+            if self.socket.stream.input.len() > self.unread[1] {
+                // They came while replies or notices were sent.
+                return Ok(true);
+            }
+            self.socket.stream.shrink_input();
+            // A client that only listens is not idle.
+            let mut idle = self.shared.settings.timeout().filter(|_| self.state.subscriptions == [0; 3]);
+            if self.state.user.is_none()
+                && let Some(until) = self.client.update(|view| view.authenticate_until)
+            {
+                let left = until.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    return Ok(false);
+                }
+                idle = Some(idle.map_or(left, |idle| idle.min(left)));
+            }
+            let seen = self.socket.seen;
+            tokio::select! {
+                biased;
+                // Read available data without registering for a wake-up. A kill is noticed after this batch.
+                read = read_in_time(&mut self.socket, idle) => return read,
+                () = self.client.mailbox.beyond(seen) => {}
+            }
+            if self.client.is_killed() {
+                return Ok(false);
+            }
+            // Let publishers that are ready run first, so that one write sends all their messages.
+            yield_now().await;
+            self.socket.send_notices(self.state.proto, Take::All).await?;
+        }
+    }
+
+    /// `client-query-buffer-limit`: returns whether an incomplete request is too large, together with the watched keys
+    /// and the commands queued for EXEC. (Redis 7.0 counts only the current argument, and stores earlier ones without a
+    /// limit.) An unauthenticated client never gets here, because the parser rejects more than ten small arguments.
+    fn over_query_limit(&self, unfinished: usize) -> bool {
+        let queued = self.state.multi.as_ref().map_or(0, |multi| multi.bytes) + self.state.watches.bytes();
+        let over = unfinished + queued > self.shared.settings.client_query_buffer_limit();
+        if over {
+            self.shared.metrics.query_limit_closed.inc();
+            tracing::warn!(
+                client = %self.client.addr,
+                unfinished,
+                queued,
+                "closed the connection: an incomplete request exceeds client-query-buffer-limit"
+            );
+        }
+        over
+    }
+
+    /// Parses complete commands up to the size of a batch. Returns a protocol error as its reply.
+    fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
+        let mut bytes = 0;
+        while batch.len() < BATCH_COMMANDS && bytes < BATCH_BYTES {
+            let limits = Limits {
+                max_bulk_bytes: self.shared.settings.proto_max_bulk_len(),
+                max_args: Limits::MAX_ARGS,
+                authenticated: self.state.user.is_some(),
+            };
+            match parser.next(&mut self.socket.stream.input, &limits) {
+                Ok(Some(command)) => {
+                    bytes += command.wire_bytes();
+                    // AUTH changes the limits for the following commands.
+                    let last = self.state.user.is_none();
+                    batch.push(command);
+                    if last {
+                        break;
+                    }
+                }
+                Ok(None) => break,
+                Err(error) => return Some(error.reply()),
+            }
+        }
+        None
+    }
+
+    async fn run_batch(&mut self, batch: &[Command]) -> std::io::Result<()> {
+        if batch.is_empty() {
+            self.client.update(|view| view.input_bytes = self.unread[1] as u64);
+            return Ok(());
+        }
+        if self.client.mailbox.in_use() {
+            self.await_invalidations().await;
+            // A message that was published before a request was sent arrives before its reply.
+            self.socket.send_waiting_notices(self.state.proto).await?;
+        }
+        let level = self.shared.level();
+        let calls: SmallVec<[Resolved<'_>; 16]> = batch.iter().map(|request| catalog().call(request, level)).collect();
+        let mut at = 0;
+        while at < calls.len() && !self.state.closing && !self.client.is_killed() {
+            if self.shared.clients.has_pause()
+                || calls[at].as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call))
+            {
+                // The client must not wait for earlier replies until this command has an answer. The last messages of a
+                // subscription come before its end.
+                self.flush().await?;
+            }
+            if self.memory_is_used_up() {
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.see_deletions(&calls[at])).await;
+            }
+            let caching = self.state.caching;
+            match self.next_run(&calls[at..]) {
+                Some(run) => {
+                    self.keyspace_run(run).await;
+                    at += run.len();
+                }
+                None => {
+                    self.one(&batch[at], &calls[at]).await;
+                    at += 1;
+                }
+            }
+            if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
+                self.state.caching = false;
+            }
+            // Notices may be sent while the next command waits, and must not overtake replies.
+            let listens = self.client.mailbox.in_use() && self.state.reply == ReplyMode::On;
+            if self.out.bytes().len() >= FLUSH_BYTES || listens {
+                self.flush().await?;
+            }
+        }
+        let last = calls.iter().rev().find_map(|call| call.as_ref().ok()).map(|call| call.entry.full_name.as_str());
+        let (state, unread) = (&self.state, self.unread[1] as u64);
+        self.client.update(|view| {
+            view.db = state.db;
+            view.proto = state.proto;
+            view.multi = state.multi.as_ref().map(|multi| multi.queued.len());
+            view.watching = state.watches.len();
+            view.read_only = state.read_only;
+            view.input_bytes = unread;
+            view.active = Instant::now();
+            if let Some(last) = last {
+                view.last_command = last;
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns the adjacent commands of the pipeline that can run together. `None`: the next command runs alone.
+    fn next_run<'a>(&self, calls: &'a [Resolved<'a>]) -> Option<Admitted<'a>> {
+        let class = calls[0].as_ref().ok()?.entry.class;
+        let plain = self.shared.is_loaded() && self.state.multi.is_none() && self.state.reply == ReplyMode::On;
+        if !plain || class == Class::Server || self.is_restricted() || self.state.monitor {
+            return None;
+        }
+        // CLIENT CACHING applies to exactly one command.
+        let end = if self.state.caching { 1 } else { self.run_end(calls, class) };
+        admit(self.state.user.as_deref(), &calls[..end]).ok()
+    }
+
+    /// Runs a single command in any state of the connection.
+    async fn one(&mut self, request: &Command, call: &Resolved<'_>) {
+        let mark = self.out.mark();
+        let skipped = self.state.reply;
+        self.one_in_any_state(request, call).await;
+        // CLIENT REPLY OFF and SKIP suppress the reply, including that of CLIENT REPLY itself. The command that turns
+        // replies on is answered. Subscriptions are confirmed in any case.
+        if skipped != ReplyMode::On && self.state.reply != ReplyMode::On && !call.as_ref().is_ok_and(is_confirmed) {
+            self.out.truncate(mark);
+        }
+        self.state.reply = match (skipped, self.state.reply) {
+            (ReplyMode::Skip, ReplyMode::Skip) => ReplyMode::On,
+            (_, ReplyMode::SkipNext) => ReplyMode::Skip,
+            (_, mode) => mode,
+        };
+    }
+
+    async fn one_in_any_state(&mut self, request: &Command, call: &Resolved<'_>) {
+        let entry = match call {
+            Ok(call) => call.entry,
+            Err(_) if is_of_http(&request[0]) => return self.hang_up(),
+            Err(error) => return self.refuse(request, error, None),
+        };
+        let admitted = match admit(self.state.user.as_deref(), std::slice::from_ref(call)) {
+            Ok(admitted) => admitted,
+            Err(error) => return self.refuse(request, &error, Some(entry)),
+        };
+        if let Some(error) = self.unfit_for_subscriber(entry) {
+            return self.refuse(request, &error, Some(entry));
+        }
+        if self.state.monitor && entry.class != Class::Server {
+            return self.refuse(request, &gate::MONITORS, Some(entry));
+        }
+        if let Some(error) = self.unfit_while_loading(entry) {
+            return self.refuse(request, &error, Some(entry));
+        }
+        if self.state.multi.is_some()
+            && let Some(error) = self.unfit_for_multi(entry)
+        {
+            return self.refuse(request, &error, Some(entry));
+        }
+        if let Some(error) = self.exec_out_of_memory(entry) {
+            return self.refuse(request, &error, Some(entry));
+        }
+        if !Self::ignores_pause(entry) && !self.unpaused(self.may_change(admitted)).await {
+            return;
+        }
+        if self.state.multi.is_some() && !entry.runs_in_multi() {
+            return self.queue(admitted);
+        }
+        match entry.class {
+            // MEMORY USAGE and WATCH have keys, too.
+            Class::Server if self.sends_away(admitted) => {}
+            Class::Server => self.local(admitted).await,
+            _ => self.keyspace_run(admitted).await,
+        }
+    }
+
+    /// Runs adjacent keyspace commands of one class.
+    async fn keyspace_run(&mut self, run: Admitted<'_>) {
+        let class = run.first().entry.class;
+        if class != Class::Publish && self.must_redirect(run) && self.redirect(run) {
+            return;
+        }
+        if class == Class::Write && self.out_of_memory(run) {
+            return;
+        }
+        if !self.unpaused(self.may_change(run)).await {
+            return;
+        }
+        if run.first().entry.runs_script || may_block(&run.first()) {
+            // Monitors must see a script before the commands that it calls, and a blocking command before it waits.
+            self.show_to_monitors(run.iter().map(|permit| (self.state.db, permit)));
+        }
+        let mut began = Instant::now();
+        let start = self.out.bytes().len();
+        if run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await {
+            // The script has written nothing, and its reply is in the output.
+        } else if may_block(&run.first()) {
+            self.blocking_call(run).await;
+            // The time that a blocking command waits does not count.
+            began = Instant::now();
+        } else if class == Class::Publish {
+            self.publish(run).await;
+        } else if class == Class::Write || run.first().entry.runs_script {
+            let mut left = run.len();
+            while left > 0 {
+                left = self.writes(run.range(run.len() - left..run.len())).await;
+            }
+        } else {
+            self.reads_in_pieces(run).await;
+        }
+        self.account(run, began, start);
+    }
+
+    /// Runs commands through the log. Returns how many at their end have not run, because scripts before them took long.
+    async fn writes(&mut self, run: Admitted<'_>) -> usize {
+        // Scripts can publish messages.
+        let publishes = run.iter().any(|permit| permit.entry.has(flag::MAY_REPLICATE));
+        self.state.has_published |= publishes;
+        if publishes {
+            self.report_own_subscriptions().await;
+        }
+        let group = self.shared.router().of_call(&run.first());
+        let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
+        // Messages that a script publishes come after its reply.
+        let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
+        let mut replies = self.socket.meanwhile(notices, group.write(unit)).await;
+        let left = replies.as_deref_mut().map_or(0, deferred::take);
+        self.state.written = group.acknowledged();
+        if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
+            self.state.see_writes(group).await;
+        }
+        match replies {
+            Ok(replies) => self.answer(replies).await,
+            Err(error) => run.iter().for_each(|_| self.out.error(&error.to_string())),
+        }
+        left
+    }
+
+    /// Runs the reads of a run in steps with a limited number of commands and reply bytes, so that a client cannot make
+    /// the member buffer the replies to a pipeline of large values. A socket error shows at the next flush.
+    pub(super) async fn reads_in_pieces(&mut self, run: Admitted<'_>) {
+        let mut at = 0;
+        while at < run.len() {
+            let end = run.len().min(at + READ_COMMANDS);
+            let mut cut_short = false;
+            match self.reads(run.range(at..end)).await {
+                Ok(done) => {
+                    at += done;
+                    cut_short = at < end;
+                }
+                Err(error) => {
+                    for _ in at..end {
+                        self.out.error(&error.to_string());
+                    }
+                    at = end;
+                }
+            }
+            // Replies that CLIENT REPLY suppresses must not be sent early. The next read may take long, and only a
+            // write reveals that the client has disconnected.
+            let heard = self.state.reply == ReplyMode::On;
+            let due = cut_short || self.out.bytes().len() >= FLUSH_BYTES;
+            if heard && due && self.flush().await.is_err() {
+                self.state.closing = true;
+            }
+            if self.state.closing || self.client.is_killed() {
+                return;
+            }
+        }
+    }
+
+    /// Runs reads. Returns how many were answered, at least one.
+    async fn reads(&mut self, run: Admitted<'_>) -> Result<usize, ExecError> {
+        let db = self.state.db;
+        let (mode, proto) = (self.read_mode(), self.state.proto);
+        let notices = self.may_notify(Take::BeforeInvalidation);
+        let group = self.shared.router().of_call(&run.first());
+        if mode == ReadMode::Local {
+            self.state.see_writes(group).await;
+        }
+        let cached = self.begin_read(group, run.iter().map(|permit| (db, permit)));
+        let reading = group.read(
+            mode,
+            &mut self.out,
+            |keyspace, moment, budget, out| {
+                let mut reads = ReadRun::begin(budget, out);
+                let mut ahead = Prefetch::new(keyspace);
+                run.iter().filter_map(|permit| permit.request.get(1)).for_each(|key| ahead.add(db, key));
+                ahead.fetch();
+                for permit in run.iter() {
+                    if !reads.allows(permit.request.len()) {
+                        break;
+                    }
+                    let args = slices(permit.request);
+                    let args = Args::new(&args, permit.first_arg);
+                    if !reads.read(keyspace, moment, db, permit.keyspace(), args, out) {
+                        break;
+                    }
+                }
+                reads.end(out)
+            },
+            || batch(proto, db, run),
+        );
+        let answered = self.socket.meanwhile(notices, reading).await;
+        let seen = answered.as_ref().ok().map(|answered| answered.revision);
+        let commands = match answered {
+            Ok(answered) => {
+                self.answer(answered.replies).await;
+                Ok(run.len().min(answered.commands as usize).max(1))
+            }
+            Err(error) => Err(error),
+        };
+        self.end_read(cached, seen);
+        commands
+    }
+
+    fn read_mode(&self) -> ReadMode {
+        if self.state.read_only { ReadMode::Local } else { self.shared.settings.read_mode() }
+    }
+
+    /// A server command, or one of the session's own.
+    async fn local(&mut self, call: Admitted<'_>) {
+        let began = Instant::now();
+        let start = self.out.bytes().len();
+        let mark = self.out.mark();
+        let permit = call.first();
+        let done = match permit.entry.session_op() {
+            Some(op) => self.session_op(op, permit).await,
+            None => self.server_command(permit).await,
+        };
+        if let Err(error) = done {
+            self.out.truncate(mark);
+            self.out.fail(&error);
+        }
+        let start = start.min(self.out.bytes().len());
+        self.account(call, began, start);
+    }
+
+    async fn server_command(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
+        if permit.place() == Place::Leader && self.shared.is_loaded() && self.read_mode() != ReadMode::Local {
+            let (proto, db) = (self.state.proto, self.state.db);
+            match self.shared.router().of_call(&permit).run_on_leader(proto, db, permit.request.args()).await {
+                Ok(None) => {}
+                Ok(Some(reply)) => {
+                    self.out.raw(&reply);
+                    return Ok(());
+                }
+                Err(error) => return Err(CmdError::new(error.to_string())),
+            }
+        }
+        // INFO and others report this member's state, which must include the writes of all its clients.
+        if self.shared.is_loaded() && !permit.entry.has(flag::FAST) {
+            let group = self.shared.router().of_call(&permit);
+            group.until_applied(group.acknowledged()).await;
+        }
+        let cx = self.shared.server_cx().for_client(self.client.clone(), self.state.db, &permit);
+        let notices = self.may_notify(Take::All);
+        // Some commands have a long reply to each argument.
+        self.out.bound(self.out.written().saturating_add(LARGEST));
+        let done = if permit.entry.blocks() && !self.state.in_exec {
+            self.server_blocking_call(permit, &*cx).await
+        } else {
+            self.socket.meanwhile(notices, permit.run(&*cx, &mut self.out)).await
+        };
+        self.out.bound(usize::MAX);
+        if self.out.take_overflow().is_some() { Err(CmdError::reply_too_large(LARGEST)) } else { done }
+    }
+}
+
+/// Encodes a run as one unit.
+fn batch(proto: Proto, db: u16, run: Admitted<'_>) -> Unit {
+    let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
+    Unit::of_client(head, run.iter().map(|permit| (db, permit)))
+}
+
+/// Splits a sequence of replies.
+fn split_replies(mut replies: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let end = skip_reply(replies)?;
+        let (reply, rest) = replies.split_at(end);
+        replies = rest;
+        Some(reply)
+    })
+}
+
+/// Reads available data. A client that is idle for too long ends like one that has closed.
+async fn read_in_time<S: AsyncRead + AsyncWrite + Unpin + Send>(
+    socket: &mut Socket<S>,
+    idle: Option<Duration>,
+) -> std::io::Result<bool> {
+    match idle {
+        None => socket.read().await,
+        Some(idle) => tokio::time::timeout(idle, socket.read()).await.unwrap_or(Ok(false)),
+    }
+}
+
+impl Shared {
+    fn is_loaded(&self) -> bool {
+        self.loaded.get().is_some()
+    }
+
+    /// The group's feature level. While the data is loading, no command can run that depends on it.
+    fn level(&self) -> Level {
+        self.loaded.get().map_or(LEVEL, |loaded| loaded.router.level())
+    }
+
+    /// How many long replies were refused for lack of memory.
+    fn refused_replies(&self) -> u64 {
+        self.loaded.get().map_or(0, |loaded| loaded.router.all().map(|group| group.refused_replies()).sum())
+    }
+
+    /// Returns the router. Panics while the data is loading: commands that need it are rejected before.
+    fn router(&self) -> &Router {
+        &self.loaded.get().expect("only what may run while data is loaded runs then").router
+    }
+
+    /// Returns the publisher of messages. Panics while the data is loading, like [`Shared::router`].
+    fn pubsub(&self) -> &PubSub {
+        &self.loaded.get().expect("only what may run while data is loaded runs then").pubsub
+    }
+
+    fn server_cx(&self) -> &dyn ServerCxFactory {
+        self.loaded.get().map_or(&*self.loading_cx, |loaded| &*loaded.server_cx)
+    }
+
+    /// The number of databases. A new member learns it from the group.
+    fn databases(&self) -> u16 {
+        let loaded = self.loaded.get();
+        loaded.map_or_else(|| self.settings.databases(), |loaded| loaded.router.main().engine().with(View::databases))
+    }
+
+    /// Whether another connection is allowed.
+    fn has_room(&self) -> bool {
+        (self.clients.count() as u64) < self.settings.maxclients()
+    }
+
+    fn count_rejected(&self) {
+        self.clients.rejected.fetch_add(1, Ordering::Relaxed);
+        self.metrics.connections_rejected.inc();
+    }
+}

@@ -1,0 +1,300 @@
+//! Commands that concern the connection itself.
+
+use bytes::Bytes;
+use quorate_common::acl;
+use quorate_common::config::FollowerMode;
+use quorate_common::hub::Take;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::number::parse_int;
+use quorate_keyspace::reply::Proto;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Session;
+use super::state::{State, Watches};
+use crate::dispatch::{Permit, SessionOp};
+use crate::migrate::{Migration, Outcome, Plan};
+use crate::server::REDIS_VERSION;
+
+const WRONG_PASSWORD: CmdError = CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
+
+const TOO_MANY_ATTEMPTS: CmdError = CmdError::fixed(
+    "ERR Too many failed authentication attempts from this address; the password was not checked. Try again in a few \
+     seconds",
+);
+
+const NOT_AN_INT: CmdError =
+    CmdError::fixed("ERR value is out of range, value must between -2147483648 and 2147483647");
+
+/// Parses the number of an existing database. Returns SELECT's error otherwise.
+pub(super) fn parse_db(arg: &[u8], databases: u16) -> Result<u16, CmdError> {
+    let db = i32::try_from(parse_int(arg).ok_or(CmdError::NOT_INTEGER)?).map_err(|_| NOT_AN_INT)?;
+    u16::try_from(db).ok().filter(|db| *db < databases).ok_or(CmdError::DB_RANGE)
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Runs one of the session's own commands. On an error, the caller discards the output and writes the error.
+    pub(super) async fn session_op(&mut self, op: SessionOp, permit: Permit<'_>) -> Result<(), CmdError> {
+        let command = permit.request;
+        let args = &command[permit.first_arg..];
+        match op {
+            SessionOp::Ping => self.ping(args),
+            SessionOp::Echo => {
+                self.out.bulk(&args[0]);
+                Ok(())
+            }
+            SessionOp::Quit => {
+                self.state.closing = true;
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::Select => {
+                self.state.db = parse_db(&args[0], self.shared.databases())?;
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::Auth => self.auth(args).await,
+            SessionOp::Hello => self.hello(args).await,
+            SessionOp::Reset => {
+                self.end_tracking().await;
+                self.set_monitor(false);
+                self.reset().await;
+                Ok(())
+            }
+            SessionOp::Subscribe(kind) => self.subscribe(kind, args),
+            SessionOp::Unsubscribe(kind) => {
+                self.unsubscribe(kind, args).await;
+                Ok(())
+            }
+            SessionOp::ReadOnly => {
+                self.state.read_only = true;
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::ReadWrite => {
+                self.state.read_only = false;
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::Asking => {
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::Monitor => {
+                self.shared.hub.monitor(self.client.id, &self.client.mailbox);
+                self.set_monitor(true);
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::Multi => self.multi(),
+            SessionOp::Discard => self.discard(),
+            SessionOp::Exec => self.exec().await,
+            SessionOp::Watch => self.watch(args).await,
+            SessionOp::Migrate => self.migrate(permit).await,
+            SessionOp::Unwatch => {
+                self.state.watches = Watches::default();
+                self.out.ok();
+                Ok(())
+            }
+            SessionOp::ClientPause | SessionOp::ClientUnblock if args.len() > 2 => {
+                Err(CmdError::subcommand_syntax("CLIENT", &command[1]))
+            }
+            SessionOp::ClientUnblock => self.unblock(args).await,
+            SessionOp::ClientTracking => self.set_tracking(args).await,
+            SessionOp::ClientInfo | SessionOp::ClientList => {
+                self.publish_view(&permit.entry.full_name);
+                self.client_op(op, args)
+            }
+            _ => self.client_op(op, args),
+        }
+    }
+
+    fn set_monitor(&mut self, on: bool) {
+        self.state.monitor = on;
+        self.client.update(|view| view.monitor = on);
+    }
+
+    /// Runs MIGRATE. If the connection closes, it is cancelled, and the keys stay here.
+    async fn migrate(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
+        let plan = Plan::parse(permit.request.args())?;
+        let (shared, client) = (self.shared.clone(), self.client.clone());
+        let mut migration = Migration::new(shared.router().of_call(&permit), shared.tls.as_ref(), self.state.db, &plan);
+        let sent = async {
+            tokio::select! {
+                biased;
+                () = client.killed() => false,
+                () = migration.send() => true,
+            }
+        };
+        let notices = self.may_notify(Take::All);
+        if !self.socket.meanwhile(notices, sent).await {
+            return Ok(());
+        }
+        // CLIENT PAUSE may have started meanwhile.
+        if !self.unpaused(true).await {
+            return Ok(());
+        }
+        let finished = migration.finish().await;
+        self.state.written = shared.router().of_call(&permit).acknowledged();
+        match finished? {
+            Outcome::Moved => self.out.ok(),
+            Outcome::NoKey => self.out.simple("NOKEY"),
+        }
+        Ok(())
+    }
+
+    fn ping(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
+        match args {
+            [_, _, ..] => return Err(CmdError::arity("ping")),
+            // A subscriber must be able to tell the reply from a message.
+            _ if self.is_restricted() => {
+                self.out.array(2);
+                self.out.bulk(b"pong");
+                self.out.bulk(args.first().map_or(&b""[..], |text| text));
+            }
+            [] => self.out.simple("PONG"),
+            [text] => self.out.bulk(text),
+        }
+        Ok(())
+    }
+
+    /// Checks user name and password. Counts failures and returns the error.
+    async fn check_password(&mut self, user: &[u8], password: &[u8]) -> Result<(), CmdError> {
+        let users = &self.shared.users;
+        // Do not throttle if there is no password to guess, or if the client has already authenticated.
+        let attempt = match users.has_password() && self.state.user.is_none() {
+            true => tokio::select! {
+                biased;
+                attempt = users.attempts.begin(self.client.addr.ip(), password) => {
+                    Some(attempt.map_err(|_| TOO_MANY_ATTEMPTS)?)
+                }
+                () = self.client.killed() => return Err(TOO_MANY_ATTEMPTS),
+            },
+            false => None,
+        };
+        let Some(user) = users.authenticate(user, password) else {
+            if let Some(attempt) = attempt {
+                attempt.failed();
+            }
+            self.shared.metrics.auth_failures.inc();
+            return Err(WRONG_PASSWORD);
+        };
+        if let Some(attempt) = attempt {
+            attempt.succeeded();
+        }
+        self.client.authenticated(user.name());
+        self.state.user = Some(user);
+        Ok(())
+    }
+
+    async fn auth(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
+        match args {
+            [password] => {
+                if !self.shared.users.has_password() {
+                    return Err(CmdError::fixed(
+                        "ERR AUTH <password> called without any password configured for the default user. Are you \
+                         sure your configuration is correct?",
+                    ));
+                }
+                self.check_password(acl::DEFAULT.as_bytes(), password).await?;
+            }
+            [user, password] => self.check_password(user, password).await?,
+            _ => return Err(CmdError::SYNTAX),
+        }
+        self.out.ok();
+        Ok(())
+    }
+
+    async fn hello(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
+        let mut proto = self.state.proto;
+        let mut rest = args;
+        if let Some((version, more)) = args.split_first() {
+            proto = match parse_int(version) {
+                Some(2) => Proto::Resp2,
+                Some(3) => Proto::Resp3,
+                Some(_) => return Err(CmdError::fixed("NOPROTO unsupported protocol version")),
+                None => {
+                    return Err(CmdError::fixed("ERR Protocol version is not an integer or out of range"));
+                }
+            };
+            rest = more;
+        }
+        let mut name: Option<&Bytes> = None;
+        let mut user: Option<(&Bytes, &Bytes)> = None;
+        loop {
+            match rest {
+                [] => break,
+                [word, who, password, more @ ..] if word.eq_ignore_ascii_case(b"auth") => {
+                    user = Some((who, password));
+                    rest = more;
+                }
+                [word, wanted, more @ ..] if word.eq_ignore_ascii_case(b"setname") => {
+                    super::client::check_name(wanted)?;
+                    name = Some(wanted);
+                    rest = more;
+                }
+                [word, ..] => {
+                    let word = String::from_utf8_lossy(word);
+                    return Err(CmdError::new(format!("ERR Syntax error in HELLO option '{word}'")));
+                }
+            }
+        }
+        if let Some((who, password)) = user {
+            self.check_password(who, password).await?;
+        }
+        if self.state.user.is_none() {
+            return Err(CmdError::fixed(
+                "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
+                 <user> <pass> option can be used to authenticate the client and select the RESP protocol version at \
+                 the same time",
+            ));
+        }
+        if let Some(name) = name {
+            self.set_name(name);
+        }
+        self.state.proto = proto;
+        self.out.set_proto(proto);
+        self.hello_reply();
+        Ok(())
+    }
+
+    fn hello_reply(&mut self) {
+        let settings = &self.shared.settings;
+        let leads = self.shared.is_loaded() && self.shared.router().main().group().is_leader();
+        let out = &mut self.out;
+        out.map(7);
+        out.bulk(b"server");
+        out.bulk(b"redis");
+        out.bulk(b"version");
+        out.bulk(REDIS_VERSION.as_bytes());
+        out.bulk(b"proto");
+        out.int(if self.state.proto == Proto::Resp3 { 3 } else { 2 });
+        out.bulk(b"id");
+        out.int(self.client.id as i64);
+        out.bulk(b"mode");
+        out.bulk(if settings.follower_mode() == FollowerMode::Redirect { b"cluster" } else { b"standalone" });
+        out.bulk(b"role");
+        out.bulk(if settings.is_master(leads) { b"master" } else { b"replica" });
+        out.bulk(b"modules");
+        out.array(0);
+    }
+
+    async fn reset(&mut self) {
+        while !self.shared.hub.leave(self.client.id) {
+            tokio::task::yield_now().await;
+        }
+        self.send_last_messages().await;
+        self.state = State::new(self.shared.users.initial());
+        self.out.set_proto(self.state.proto);
+        self.client.update(|view| {
+            view.name.clear();
+            acl::DEFAULT.clone_into(&mut view.user);
+            view.subscriptions = [0; 3];
+            view.no_evict = false;
+            view.no_touch = false;
+        });
+        if self.state.user.is_none() {
+            self.shared.clients.expect_authentication(&self.client, self.shared.settings.authentication_timeout());
+        }
+        self.out.simple("RESET");
+    }
+}

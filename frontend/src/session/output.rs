@@ -1,0 +1,74 @@
+//! Sends replies to the client.
+
+use std::io::Result;
+
+use bytes::Bytes;
+use quorate_common::hub::Take;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_raft::Pieces;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::state::ReplyMode;
+use super::{FLUSH_BYTES, KEEP_OUTPUT_BYTES, Session};
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Sends the pending replies and returns when the client's socket has taken all of them. Clears the buffer after an
+    /// error, so that closing the connection does not send again.
+    pub(super) async fn flush(&mut self) -> Result<()> {
+        self.flush_with(Take::All).await
+    }
+
+    /// Like [`Session::flush`], but sends only the notices that `take` selects.
+    async fn flush_with(&mut self, take: Take) -> Result<()> {
+        let sent = self.flush_all(take).await;
+        if sent.is_err() {
+            self.out.clear();
+        }
+        sent
+    }
+
+    async fn flush_all(&mut self, take: Take) -> Result<()> {
+        let bytes = self.out.bytes().len();
+        if bytes == 0 {
+            return self.socket.send_notices(self.state.proto, take).await.map(drop);
+        }
+        // The pending output does not change while it is sent.
+        let mut out = std::mem::replace(&mut self.out, ReplyBuf::muted());
+        let sent = if bytes > KEEP_OUTPUT_BYTES {
+            let sent = self.socket.send_large(bytes, [out.bytes()]).await;
+            out = ReplyBuf::new(self.state.proto);
+            sent
+        } else {
+            self.shared.metrics.net_out.add(bytes as u64);
+            let sent = self.socket.send(out.bytes(), 0, None).await;
+            out.clear();
+            sent
+        };
+        self.out = out;
+        sent?;
+        self.socket.send_notices(self.state.proto, take).await.map(drop)
+    }
+
+    /// Returns how notices may be sent while a command runs: none leaves the mailbox unless all earlier replies are
+    /// sent, which is not the case within the reply to EXEC.
+    pub(super) fn may_notify(&self, take: Take) -> Option<(Proto, Take)> {
+        let take = if self.out.bytes().is_empty() { take } else { Take::Nothing };
+        self.client.mailbox.in_use().then_some((self.state.proto, take))
+    }
+
+    /// Sends complete replies. Does not copy long ones, because this would double their memory. A socket error closes
+    /// the connection.
+    pub(super) async fn answer(&mut self, replies: Pieces) {
+        let bytes = replies.iter().map(Bytes::len).sum();
+        // Replies that CLIENT REPLY suppresses must not be sent early.
+        if bytes < FLUSH_BYTES || self.state.reply != ReplyMode::On {
+            return self.out.raw_pieces(replies);
+        }
+        // The replies may contain outdated values, so their invalidations must follow them.
+        let sent = match self.flush_with(Take::BeforeInvalidation).await {
+            Ok(()) => self.socket.send_large(bytes, replies).await,
+            Err(error) => Err(error),
+        };
+        self.state.closing |= sent.is_err();
+    }
+}

@@ -1,0 +1,476 @@
+//! All connections of this member, for CLIENT LIST, CLIENT KILL and CLIENT PAUSE.
+//!
+//! Each session owns its state; the registry holds only the part that other connections can read or change. Locks are
+//! held only for a copy.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_common::acl;
+use quorate_common::hub::Mailbox;
+use quorate_common::hub::caches::Tracking;
+use quorate_keyspace::reply::Proto;
+use quorate_raft::{Pending, Throttle, Unauthenticated};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use crate::dispatch::facts::{ClientFacts, ClientTotals};
+
+/// The public state of a connection. Its session updates it once per batch.
+#[derive(Clone, Debug)]
+pub struct ClientView {
+    /// CLIENT SETNAME.
+    pub name: String,
+    /// The name of its user; `default` before it has authenticated, as in Redis.
+    pub user: String,
+    /// CLIENT SETINFO LIB-NAME.
+    pub lib_name: String,
+    /// CLIENT SETINFO LIB-VER.
+    pub lib_ver: String,
+    /// Selected database.
+    pub db: u16,
+    /// RESP version.
+    pub proto: Proto,
+    /// Number of commands queued in MULTI; `None` outside.
+    pub multi: Option<usize>,
+    /// Number of watched keys.
+    pub watching: usize,
+    /// Number of subscriptions of each [`Kind`](quorate_common::hub::Kind).
+    pub subscriptions: [usize; 3],
+    /// CLIENT NO-EVICT.
+    pub no_evict: bool,
+    /// CLIENT NO-TOUCH.
+    pub no_touch: bool,
+    /// MONITOR.
+    pub monitor: bool,
+    /// CLIENT TRACKING.
+    pub tracking: Option<Arc<Tracking>>,
+    /// Whether READONLY was sent.
+    pub read_only: bool,
+    /// The last command, `client|list` for a subcommand.
+    pub last_command: &'static str,
+    /// Bytes in the input buffer.
+    pub input_bytes: u64,
+    /// Bytes of unsent replies, if there are many.
+    pub output_bytes: u64,
+    /// Time of the last command.
+    pub active: Instant,
+    /// When the connection is closed if the client has not authenticated.
+    pub authenticate_until: Option<Instant>,
+}
+
+/// A request of CLIENT UNBLOCK.
+#[derive(Debug)]
+pub struct Unblock {
+    /// Whether the client gets an error instead of the reply after a timeout.
+    pub with_error: bool,
+    /// Whether the client has stopped waiting without a result.
+    pub done: oneshot::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+enum BlockingState {
+    #[default]
+    Free,
+    Blocked,
+    Requested(Unblock),
+}
+
+/// Whether a client waits in a blocking command.
+#[derive(Debug, Default)]
+pub struct Blocking {
+    state: Mutex<BlockingState>,
+    has_timeout: AtomicBool,
+    on_request: Notify,
+}
+
+/// The client counts as blocked while this exists.
+pub struct BlockedGuard<'a>(&'a Blocking);
+
+impl Blocking {
+    /// Returns whether the client waits in a blocking command.
+    pub fn is_blocked(&self) -> bool {
+        !matches!(*self.state.lock(), BlockingState::Free)
+    }
+
+    /// Returns whether the client waits in a blocking command with a timeout.
+    pub fn has_timeout(&self) -> bool {
+        self.is_blocked() && self.has_timeout.load(Ordering::Relaxed)
+    }
+
+    /// The client begins to wait.
+    pub fn begin(&self, has_timeout: bool) -> BlockedGuard<'_> {
+        self.has_timeout.store(has_timeout, Ordering::Relaxed);
+        *self.state.lock() = BlockingState::Blocked;
+        BlockedGuard(self)
+    }
+
+    /// Ends the wait. Returns false if the client does not wait, or has got a result meanwhile.
+    pub async fn unblock(&self, with_error: bool) -> bool {
+        let (done, answer) = oneshot::channel();
+        match &mut *self.state.lock() {
+            state @ BlockingState::Blocked => *state = BlockingState::Requested(Unblock { with_error, done }),
+            BlockingState::Free | BlockingState::Requested(_) => return false,
+        }
+        self.on_request.notify_one();
+        answer.await.unwrap_or(false)
+    }
+}
+
+impl BlockedGuard<'_> {
+    /// Waits for a request to end the wait.
+    pub async fn requested(&self) -> Unblock {
+        loop {
+            {
+                let mut state = self.0.state.lock();
+                match std::mem::replace(&mut *state, BlockingState::Blocked) {
+                    BlockingState::Requested(request) => return request,
+                    before => *state = before,
+                }
+            }
+            self.0.on_request.notified().await;
+        }
+    }
+}
+
+impl Drop for BlockedGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.state.lock() = BlockingState::Free;
+    }
+}
+
+/// One connection.
+#[derive(Debug)]
+pub struct Client {
+    /// Unique while the process runs.
+    pub id: u64,
+    /// Remote address.
+    pub addr: SocketAddr,
+    /// Local address.
+    pub local: SocketAddr,
+    /// Time of the accept.
+    pub since: Instant,
+    view: Mutex<ClientView>,
+    /// The notices for this client, and the request to close the connection.
+    pub mailbox: Arc<Mailbox>,
+    /// The client's blocking command, if there is one, and requests to end it.
+    pub blocking: Blocking,
+    /// Set until the client has authenticated.
+    pending: Mutex<Option<Pending>>,
+}
+
+impl Client {
+    /// The client has authenticated as this user.
+    pub fn authenticated(&self, user: &str) {
+        self.update(|view| {
+            user.clone_into(&mut view.user);
+            view.authenticate_until = None;
+        });
+        *self.pending.lock() = None;
+    }
+
+    /// A copy of the public state.
+    pub fn view(&self) -> ClientView {
+        self.view.lock().clone()
+    }
+
+    /// Changes the public state.
+    pub fn update<T>(&self, change: impl FnOnce(&mut ClientView) -> T) -> T {
+        change(&mut self.view.lock())
+    }
+
+    /// Asks the session to close the connection.
+    pub fn kill(&self) {
+        self.mailbox.close();
+    }
+
+    /// Whether the session was asked to close the connection.
+    pub fn is_killed(&self) -> bool {
+        self.mailbox.is_closed()
+    }
+
+    /// Waits until the session is asked to close the connection.
+    pub async fn killed(&self) {
+        self.mailbox.closed().await;
+    }
+
+    /// The facts about the connection that server commands can read.
+    pub fn facts(&self, db: u16) -> ClientFacts {
+        let view = self.view();
+        ClientFacts { id: self.id, db, name: view.name, user: view.user, addr: Some(self.addr) }
+    }
+
+    /// The field `flags` in CLIENT LIST.
+    pub(super) fn flags(&self, view: &ClientView) -> String {
+        let mut flags = String::new();
+        if view.monitor {
+            flags.push('O');
+        }
+        if view.subscriptions != [0; 3] {
+            flags.push('P');
+        }
+        if view.multi.is_some() {
+            flags.push('x');
+        }
+        if self.blocking.is_blocked() {
+            flags.push('b');
+        }
+        if let Some(tracking) = &view.tracking {
+            flags.push('t');
+            if tracking.broken.load(Ordering::Relaxed) {
+                flags.push('R');
+            }
+            if tracking.prefixes.is_some() {
+                flags.push('B');
+            }
+        }
+        if view.read_only {
+            flags.push('r');
+        }
+        if view.no_evict {
+            flags.push('e');
+        }
+        if view.no_touch {
+            flags.push('T');
+        }
+        if flags.is_empty() {
+            flags.push('N');
+        }
+        flags
+    }
+
+    /// The connection's line in CLIENT LIST, without the newline.
+    pub fn line(&self, now: Instant) -> String {
+        let view = self.view();
+        let (notices, notice_bytes) = self.mailbox.size();
+        let output_bytes = view.output_bytes + notice_bytes;
+        let flags = self.flags(&view);
+        let proto = match view.proto {
+            Proto::Resp2 => 2,
+            Proto::Resp3 => 3,
+        };
+        let [channels, patterns, shard_channels] = view.subscriptions;
+        format!(
+            "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} \
+             qbuf={} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll={notices} omem={} tot-mem={} events=r cmd={} \
+             user={} redir={} resp={} lib-name={} lib-ver={}",
+            self.id,
+            self.addr,
+            self.local,
+            view.name,
+            now.duration_since(self.since).as_secs(),
+            now.duration_since(view.active).as_secs(),
+            flags,
+            view.db,
+            view.multi.map_or(-1, |queued| queued as i64),
+            view.input_bytes,
+            output_bytes,
+            view.input_bytes + output_bytes,
+            view.last_command,
+            view.user,
+            view.tracking.as_ref().map_or(-1, |tracking| tracking.redirected_to()),
+            proto,
+            view.lib_name,
+            view.lib_ver,
+        )
+    }
+}
+
+/// Which commands CLIENT PAUSE delays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PauseKind {
+    /// Only writes.
+    Write,
+    /// All commands.
+    All,
+}
+
+/// Counts a connection while it is delayed, even if the wait is cancelled.
+struct Held<'a>(&'a AtomicU64);
+
+impl<'a> Held<'a> {
+    fn new(count: &'a AtomicU64) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// All connections of this member.
+#[derive(Debug, Default)]
+pub struct Clients {
+    next_id: AtomicU64,
+    open: Mutex<BTreeMap<u64, Arc<Client>>>,
+    unauthenticated: Arc<Unauthenticated>,
+    /// Limits how often HTTP requests are logged.
+    pub http_requests: Mutex<Throttle<()>>,
+    pause: Mutex<Option<(PauseKind, Instant)>>,
+    /// Whether `pause` may be set; checked for every command.
+    has_pause: AtomicBool,
+    unpaused: Notify,
+    /// Number of connections delayed by a pause.
+    held_back: AtomicU64,
+    /// Connections accepted since the start (INFO `total_connections_received`).
+    pub accepted: AtomicU64,
+    /// Connections rejected because of `maxclients` (INFO `rejected_connections`).
+    pub rejected: AtomicU64,
+}
+
+impl Clients {
+    /// Registers a new connection.
+    pub fn open(&self, addr: SocketAddr, local: SocketAddr) -> Arc<Client> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let now = Instant::now();
+        let client = Arc::new(Client {
+            id,
+            addr,
+            local,
+            since: now,
+            view: Mutex::new(ClientView {
+                name: String::new(),
+                user: acl::DEFAULT.to_owned(),
+                lib_name: String::new(),
+                lib_ver: String::new(),
+                db: 0,
+                proto: Proto::Resp2,
+                multi: None,
+                watching: 0,
+                subscriptions: [0; 3],
+                no_evict: false,
+                no_touch: false,
+                monitor: false,
+                tracking: None,
+                read_only: false,
+                last_command: "NULL",
+                input_bytes: 0,
+                output_bytes: 0,
+                active: now,
+                authenticate_until: None,
+            }),
+            mailbox: Arc::default(),
+            blocking: Blocking::default(),
+            pending: Mutex::default(),
+        });
+        self.open.lock().insert(id, client.clone());
+        client
+    }
+
+    /// The client has to authenticate within this time. Until then, its connection may be closed to make room for others.
+    pub fn expect_authentication(&self, client: &Client, timeout: Option<Duration>) {
+        let mailbox = client.mailbox.clone();
+        let pending = self.unauthenticated.add(client.addr.ip(), move || mailbox.close());
+        *client.pending.lock() = Some(pending);
+        client.update(|view| view.authenticate_until = timeout.map(|timeout| Instant::now() + timeout));
+    }
+
+    /// Closes a connection that has not authenticated. Returns false if there is none.
+    pub fn close_unauthenticated(&self) -> bool {
+        self.unauthenticated.close_one()
+    }
+
+    /// Removes a closed connection.
+    pub fn close(&self, client: &Client) {
+        self.open.lock().remove(&client.id);
+        *client.pending.lock() = None;
+    }
+
+    /// All connections, oldest first.
+    pub fn list(&self) -> Vec<Arc<Client>> {
+        self.open.lock().values().cloned().collect()
+    }
+
+    /// The connection with this id.
+    pub fn get(&self, id: i64) -> Option<Arc<Client>> {
+        self.open.lock().get(&u64::try_from(id).ok()?).cloned()
+    }
+
+    /// Number of open connections.
+    pub fn count(&self) -> usize {
+        self.open.lock().len()
+    }
+
+    /// Totals for INFO.
+    pub fn totals(&self) -> ClientTotals {
+        let mut totals = ClientTotals { blocked: self.held_back.load(Ordering::Relaxed), ..ClientTotals::default() };
+        for client in self.open.lock().values() {
+            let view = client.view.lock();
+            totals.connected += 1;
+            totals.blocked += u64::from(client.blocking.is_blocked());
+            totals.with_timeout += u64::from(client.blocking.has_timeout());
+            totals.watching += u64::from(view.watching > 0);
+            let output = view.output_bytes + client.mailbox.size().1;
+            totals.buffers += view.input_bytes + output;
+            totals.max_input = totals.max_input.max(view.input_bytes);
+            totals.max_output = totals.max_output.max(output);
+        }
+        totals
+    }
+
+    /// CLIENT PAUSE. As in Redis, the later end and the stricter kind win.
+    pub fn pause(&self, kind: PauseKind, time: Duration) {
+        let now = Instant::now();
+        let mut pause = self.pause.lock();
+        let (mut new_kind, mut until) = (kind, now + time);
+        if let Some((old_kind, old_until)) = *pause
+            && old_until > now
+        {
+            until = until.max(old_until);
+            if old_kind == PauseKind::All {
+                new_kind = PauseKind::All;
+            }
+        }
+        *pause = Some((new_kind, until));
+        self.has_pause.store(true, Ordering::SeqCst);
+    }
+
+    /// CLIENT UNPAUSE.
+    pub fn unpause(&self) {
+        let mut pause = self.pause.lock();
+        *pause = None;
+        self.has_pause.store(false, Ordering::SeqCst);
+        drop(pause);
+        self.unpaused.notify_waiters();
+    }
+
+    /// Whether a pause may be active.
+    pub fn has_pause(&self) -> bool {
+        self.has_pause.load(Ordering::SeqCst)
+    }
+
+    /// The active pause, if any.
+    pub fn paused(&self) -> Option<(PauseKind, Instant)> {
+        let mut pause = self.pause.lock();
+        if pause.is_some_and(|(_, until)| until <= Instant::now()) {
+            *pause = None;
+            self.has_pause.store(false, Ordering::SeqCst);
+        }
+        *pause
+    }
+
+    /// Waits until commands may run. `write` means that they may write.
+    pub async fn may_run(&self, write: bool) {
+        loop {
+            let woken = self.unpaused.notified();
+            match self.paused() {
+                Some((kind, until)) if write || kind == PauseKind::All => {
+                    let _held = Held::new(&self.held_back);
+                    tokio::select! {
+                        biased;
+                        () = woken => {}
+                        () = tokio::time::sleep_until(until) => {}
+                    }
+                }
+                _ => return,
+            }
+        }
+    }
+}

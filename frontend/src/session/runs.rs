@@ -1,0 +1,103 @@
+//! Decides which commands of a batch run together.
+//!
+//! Larger runs need fewer locks and log round trips, but a client must not make the member hold a pipeline of large
+//! replies.
+
+use quorate_keyspace::spec::{self, flag};
+use quorate_shard::executor::ANSWER_BYTES;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::blocking::may_block;
+use super::{READ_COMMANDS, Session};
+use crate::dispatch::{Call, Class, Resolved, slices};
+
+/// Maximum number of commands in a unit of writes that return values.
+const UNIT_VALUES: usize = 64;
+
+/// Maximum number of scripts in a unit. Below feature level 4, they share `script-work-limit`.
+const UNIT_SCRIPTS: usize = 16;
+
+/// Whether the reply can be as long as a value. That of SET can only with its GET option.
+fn returns_value(call: &Call<'_>) -> bool {
+    let has_get = || call.request.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get"));
+    call.entry.class == Class::Read
+        || call.entry.has(flag::RETURNS_VALUE) && (call.entry.full_name != "set" || has_get())
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Returns the end of the run that starts with the first call: the next command of another class. A few quick reads
+    /// between writes run together with the writes, because each switch between reads and writes costs a log round
+    /// trip.
+    ///
+    /// All commands of a run belong to one group. With several groups, a run also ends at the next command whose keys
+    /// another group holds.
+    pub(super) fn run_end(&self, calls: &[Resolved<'_>], class: Class) -> usize {
+        // Monitors see a script before the commands that it calls.
+        let is_shown = |call: &Call<'_>| call.entry.runs_script && self.shared.hub.is_monitored();
+        let runs_alone = |call: &Call<'_>| may_block(call) || self.may_only_read(call) || is_shown(call);
+        let skip = |mut at: usize, class: Class, flags: u32| {
+            while at < calls.len()
+                && calls[at].as_ref().is_ok_and(|call| {
+                    call.entry.class == class && call.entry.flags & flags == flags && !runs_alone(call)
+                })
+            {
+                at += 1;
+            }
+            at
+        };
+        if calls[0].as_ref().is_ok_and(runs_alone) {
+            return 1;
+        }
+        let mut end = skip(1, class, 0);
+        if class != Class::Write {
+            return end;
+        }
+        if self.memory_is_used_up() {
+            // A run is rejected as a whole, so commands that need memory do not share it with others. Whether a script
+            // does depends on the script.
+            let needs_memory = |call: &Resolved<'_>| {
+                call.as_ref().ok().filter(|call| !call.entry.runs_script).map(|call| call.entry.has(flag::DENYOOM))
+            };
+            let first = needs_memory(&calls[0]);
+            let alike = calls[..end].iter().take_while(|call| first.is_some() && needs_memory(call) == first);
+            return self.bounded(&calls[..alike.count().max(1)]);
+        }
+        loop {
+            let reads = skip(end, Class::Read, flag::FAST);
+            let writes = skip(reads, Class::Write, 0);
+            if self.state.read_only || writes == reads || reads > READ_COMMANDS {
+                break;
+            }
+            end = writes;
+        }
+        let mut scripts =
+            calls[..end].iter().enumerate().filter(|(_, call)| call.as_ref().is_ok_and(|call| call.entry.runs_script));
+        let end = scripts.nth(UNIT_SCRIPTS).map_or(end, |(at, _)| at);
+        self.bounded(&calls[..end])
+    }
+
+    /// Limits a run of writes that return values. The replies of a unit are built and held together, so such commands
+    /// share a unit only while the values are small. The sizes may change until the unit is applied, so their number is
+    /// limited, too.
+    fn bounded(&self, run: &[Resolved<'_>]) -> usize {
+        let value_calls = || run.iter().flatten().enumerate().filter(|(_, call)| returns_value(call));
+        if value_calls().nth(1).is_none() {
+            return run.len();
+        }
+        let Some(Ok(first)) = run.first() else { return run.len() };
+        let engine = self.shared.router().of_call(first).engine();
+        let db = self.state.db;
+        engine.with(|keyspace| {
+            let mut bytes = 0;
+            for (count, (nth, call)) in value_calls().enumerate() {
+                let args = slices(call.request);
+                let keys = spec::keys_of(call.entry.meta, &args).unwrap_or_default();
+                bytes += keys.iter().map(|(key, _)| keyspace.string_len(db, args[*key])).sum::<usize>();
+                if count > 0 && (bytes > ANSWER_BYTES || count >= UNIT_VALUES) {
+                    return nth;
+                }
+            }
+            run.len()
+        })
+    }
+}

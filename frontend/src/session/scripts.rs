@@ -1,0 +1,102 @@
+//! Scripts that write nothing run as reads, without the log.
+//!
+//! A script may write unless the call or the script declares that it does not. So each script first runs as a read.
+//! When it calls a write, it stops before anything has changed, and runs again through the log. From then on, it runs
+//! through the log at once.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_common::config::ReadMode;
+use quorate_common::hub::Take;
+use quorate_keyspace::spec::Group;
+use quorate_keyspace::{NEEDS_LOG, WRITES, encode_script_unit};
+use quorate_shard::executor::Unit;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Session;
+use crate::dispatch::{Admitted, Call, Class, Permit, slices};
+
+/// The scripts that are known to write. A new script can evict another, which then runs as a read again the next time.
+pub struct WritingScripts([AtomicU64; 1024]);
+
+impl Default for WritingScripts {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; 1024])
+    }
+}
+
+impl WritingScripts {
+    fn place(&self, call: &Call<'_>) -> (&AtomicU64, u64) {
+        let mut hasher = DefaultHasher::new();
+        call.request[1].hash(&mut hasher);
+        let hash = hasher.finish();
+        (&self.0[(hash % self.0.len() as u64) as usize], hash)
+    }
+
+    fn contains(&self, call: &Call<'_>) -> bool {
+        let (place, hash) = self.place(call);
+        place.load(Ordering::Relaxed) == hash
+    }
+
+    fn add(&self, call: &Call<'_>) {
+        let (place, hash) = self.place(call);
+        place.store(hash, Ordering::Relaxed);
+    }
+}
+
+/// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because sessions
+/// look up scripts and their flags in the member's own state.
+pub(super) fn manages_scripts(call: &Call<'_>) -> bool {
+    call.entry.meta.group == Group::Scripting && !call.entry.runs_script
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Whether a call runs a script that is to be tried as a read. Such a call runs alone. When memory is exhausted,
+    /// this also applies to known writers, because a read rejects the commands that need memory.
+    pub(super) fn may_only_read(&self, call: &Call<'_>) -> bool {
+        let may_write = || call.entry.class != Class::Read && self.shared.writing_scripts.contains(call);
+        call.entry.runs_script && (!may_write() || self.memory_is_used_up())
+    }
+
+    /// Runs a script as a read. Returns false, without a reply, if it has to run through the log.
+    pub(super) async fn script_as_read(&mut self, call: Admitted<'_>) -> bool {
+        if self.tracks_scripts() {
+            return false;
+        }
+        let (mark, start) = (self.out.mark(), self.out.bytes().len());
+        if let Err(error) = self.reads(call).await {
+            self.out.error(&error.to_string());
+            return true;
+        }
+        let reply = self.out.bytes().get(start..).unwrap_or_default();
+        let (writes, needs_log) = (reply == WRITES, reply == NEEDS_LOG);
+        if writes {
+            self.shared.writing_scripts.add(&call.first());
+        }
+        if writes || needs_log {
+            self.out.truncate(mark);
+            return false;
+        }
+        self.cache_script(call.first()).await;
+        true
+    }
+
+    /// Adds the script of an EVAL or EVAL_RO to the cache after it has run as a read.
+    async fn cache_script(&mut self, call: Permit<'_>) {
+        // A local read must not wait for a group that may be out of reach.
+        if self.read_mode() == ReadMode::Local && call.entry.class == Class::Read {
+            return;
+        }
+        let group = self.shared.router().of_call(&call);
+        let args = slices(call.request);
+        let source = group.engine().with(|view| view.uncached_script(call.keyspace(), &args));
+        if let Some(source) = source {
+            // If it fails, EVALSHA returns NOSCRIPT, and clients then send EVAL again.
+            let (notices, unit) = (self.may_notify(Take::Nothing), Unit::of_member(encode_script_unit(source)));
+            let _ = self.socket.meanwhile(notices, group.write(unit)).await;
+            self.state.written = group.acknowledged();
+            self.state.see_writes(group).await;
+        }
+    }
+}

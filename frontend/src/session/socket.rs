@@ -1,0 +1,279 @@
+//! The socket of a client. Sends replies and notices, and disconnects slow readers.
+
+use std::future::poll_fn;
+use std::io::{ErrorKind, Result};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use quorate_common::hub::Take;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::Instant;
+
+use super::registry::Client;
+use super::{KEEP_OUTPUT_BYTES, Shared};
+
+/// Approximate size of the notices in one write.
+const NOTICE_BYTES: usize = 16 << 10;
+
+/// Free space in the read buffer before each read.
+const READ_BYTES: usize = 16 << 10;
+/// A read buffer that has held more is freed when it is empty.
+const KEEP_INPUT_BYTES: usize = 64 << 10;
+
+/// A connection with its read buffer.
+pub(super) struct BufferedStream<S> {
+    pub(super) inner: S,
+    /// What the client has sent, and what is not parsed yet.
+    pub(super) input: BytesMut,
+    /// The largest size of `input` since it was allocated.
+    largest_input: usize,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
+    fn poll_read(&mut self, shared: &Shared, cx: &mut Context<'_>) -> Poll<Result<bool>> {
+        self.input.reserve(READ_BYTES);
+        let read = ready!(pin!(self.inner.read_buf(&mut self.input)).poll(cx))?;
+        shared.metrics.net_in.add(read as u64);
+        shared.metrics.socket_reads.inc();
+        self.largest_input = self.largest_input.max(self.input.len());
+        Poll::Ready(Ok(read > 0))
+    }
+
+    /// Writes some bytes. Reads requests as long as the client takes none, up to `client-query-buffer-limit`: many clients
+    /// send a whole pipeline before they read a reply.
+    async fn write(&mut self, shared: &Shared, bytes: &[u8]) -> Result<usize> {
+        let mut has_ended = false;
+        poll_fn(|cx| {
+            loop {
+                if let Poll::Ready(written) = Pin::new(&mut self.inner).poll_write(cx, bytes) {
+                    shared.metrics.socket_writes.inc();
+                    return Poll::Ready(written);
+                }
+                if has_ended || self.input.len() >= shared.settings.client_query_buffer_limit() {
+                    return Poll::Pending;
+                }
+                // A client that has closed its side can still take replies.
+                has_ended = !ready!(self.poll_read(shared, cx))?;
+            }
+        })
+        .await
+    }
+
+    /// Frees a large read buffer that is empty.
+    pub(super) fn shrink_input(&mut self) {
+        if self.input.is_empty() && self.largest_input > KEEP_INPUT_BYTES {
+            (self.input, self.largest_input) = (BytesMut::new(), 0);
+        }
+    }
+}
+
+pub(super) struct Socket<S> {
+    pub(super) stream: BufferedStream<S>,
+    shared: Arc<Shared>,
+    client: Arc<Client>,
+    /// The mailbox's arrivals when it was last emptied.
+    pub(super) seen: u64,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
+    pub(super) fn new(stream: S, shared: Arc<Shared>, client: Arc<Client>) -> Self {
+        let input = BytesMut::with_capacity(READ_BYTES);
+        Self { stream: BufferedStream { inner: stream, input, largest_input: 0 }, shared, client, seen: 0 }
+    }
+
+    /// Waits for data and reads it. Returns false if the client has closed the connection.
+    pub(super) async fn read(&mut self) -> Result<bool> {
+        poll_fn(|cx| self.stream.poll_read(&self.shared, cx)).await
+    }
+
+    /// Sends some notices from the mailbox. Returns false if there was none. Call it only between two replies.
+    pub(super) async fn send_notices(&mut self, proto: Proto, take: Take) -> Result<bool> {
+        let mailbox = &self.client.mailbox;
+        let arrivals = mailbox.arrivals();
+        if arrivals == self.seen {
+            return Ok(false);
+        }
+        let mut out = ReplyBuf::new(proto);
+        let is_empty = mailbox.take(take, NOTICE_BYTES, &mut out);
+        let bytes = out.bytes().len();
+        if bytes == 0 {
+            if is_empty {
+                self.seen = arrivals;
+            }
+            return Ok(false);
+        }
+        self.shared.metrics.net_out.add(bytes as u64);
+        self.send(out.bytes(), 0, None).await.map(|()| true)
+    }
+
+    /// Sends the notices that wait now. Call it only between two replies. Later notices stay queued, so that they
+    /// cannot delay the client's requests.
+    pub(super) async fn send_waiting_notices(&mut self, proto: Proto) -> Result<()> {
+        let (notices, bytes) = self.client.mailbox.size();
+        let mut steps = if notices == 0 { 0 } else { bytes as usize / NOTICE_BYTES + 1 };
+        while steps > 0 && self.send_notices(proto, Take::All).await? {
+            steps -= 1;
+        }
+        Ok(())
+    }
+
+    /// Waits for the result of a command. Meanwhile sends notices if that is allowed.
+    ///
+    /// Invalidations that have to follow the reply are also sent ahead of it after `election-timeout-ms`. Otherwise a slow
+    /// command would let the client use outdated values for longer than `node::cached_values` promises.
+    pub(super) async fn meanwhile<T>(&mut self, notices: Option<(Proto, Take)>, work: impl Future<Output = T>) -> T {
+        let Some((proto, take)) = notices else { return work.await };
+        let mailbox = self.client.mailbox.clone();
+        let mut work = pin!(work);
+        let (mut seen, mut copy_at) = (self.seen, None);
+        loop {
+            let take = tokio::select! {
+                biased;
+                done = &mut work => return done,
+                () = tokio::time::sleep_until(copy_at.unwrap_or_else(Instant::now)), if copy_at.is_some() => Take::Copies,
+                () = mailbox.beyond(seen) => take,
+            };
+            let arrivals = mailbox.arrivals();
+            let delay = self.shared.settings.election_timeout().0;
+            let mut sending = pin!(self.send_notices(proto, take));
+            let sent = tokio::select! {
+                biased;
+                done = &mut work => {
+                    // The reply must not interrupt a notice. A socket error shows when the reply is sent.
+                    let _ = sending.await;
+                    return done;
+                }
+                sent = &mut sending => sent,
+            };
+            match sent {
+                Ok(true) => {}
+                Ok(false) if take == Take::Copies => copy_at = None,
+                Ok(false) => {
+                    seen = arrivals;
+                    copy_at.get_or_insert_with(|| Instant::now() + delay);
+                }
+                Err(_) => return work.await,
+            }
+        }
+    }
+
+    /// Sends `bytes` bytes, and frees each piece when it is sent.
+    pub(super) async fn send_large(
+        &mut self,
+        bytes: usize,
+        pieces: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<()> {
+        let limit = self.shared.settings.client_output_buffer_limits()[0];
+        if limit.hard_bytes > 0 && bytes as u64 > limit.hard_bytes {
+            return Err(self.over_output_limit(bytes as u64));
+        }
+        self.shared.metrics.net_out.add(bytes as u64);
+        self.client.update(|view| view.output_bytes = bytes as u64);
+        let soft_until = Instant::now() + Duration::from_secs(limit.soft_seconds.max(1));
+        let soft = (limit.soft_bytes > 0).then_some((limit.soft_bytes, soft_until));
+        let mut behind = bytes;
+        for piece in pieces {
+            behind -= piece.as_ref().len();
+            self.send(piece.as_ref(), behind, soft).await?;
+        }
+        self.client.update(|view| view.output_bytes = 0);
+        Ok(())
+    }
+
+    /// Sends piece by piece, to observe how much the client takes. Like Redis, closes the connection if the client
+    /// takes nothing for `timeout`, or leaves more than the soft limit waiting for that limit's time. `behind` is the
+    /// number of bytes that follow; `soft` holds the limit and the end of its time.
+    pub(super) async fn send(&mut self, bytes: &[u8], behind: usize, soft: Option<(u64, Instant)>) -> Result<()> {
+        let began = Instant::now();
+        // Like in Redis, only the limits of buffers close subscribers.
+        let (subscribes, authenticate_until) =
+            self.client.update(|view| (view.subscriptions != [0; 3], view.authenticate_until));
+        let idle_end = || {
+            let idle = self.shared.settings.timeout().filter(|_| !subscribes).map(|idle| Instant::now() + idle);
+            [idle, authenticate_until].into_iter().flatten().min()
+        };
+        let mut idle_until = idle_end();
+        let large = bytes.len() + behind > KEEP_OUTPUT_BYTES;
+        let mut stalled = large.then(|| Stalled::begin(&self.shared));
+        let mut sent = 0;
+        loop {
+            let rest = &bytes[sent..];
+            let waiting = (rest.len() + behind) as u64;
+            let soft_until = soft.filter(|(bytes, _)| waiting > *bytes).map(|(_, until)| until);
+            // The notices in the mailbox count too.
+            let check_at = self.client.mailbox.check_soft_limit();
+            let stalled_until = stalled.as_ref().map(|stalled| stalled.until);
+            let until = [soft_until, idle_until, check_at, stalled_until].into_iter().flatten().min();
+            let step = async {
+                match rest {
+                    [] => self.stream.inner.flush().await.map(|()| 0),
+                    rest => self.stream.write(&self.shared, rest).await,
+                }
+            };
+            let took = tokio::select! {
+                biased;
+                took = step => took?,
+                () = self.client.killed() => return Err(ErrorKind::ConnectionAborted.into()),
+                () = tokio::time::sleep_until(until.unwrap_or(began)), if until.is_some() => {
+                    if until == soft_until {
+                        return Err(self.over_output_limit((rest.len() + behind) as u64));
+                    }
+                    if until == stalled_until {
+                        if stalled.is_some_and(|stalled| stalled.costs_others(&self.shared)) {
+                            tracing::warn!(client = %self.client.addr, "closed the connection: the client reads no replies, and other clients need their memory");
+                            return Err(ErrorKind::TimedOut.into());
+                        }
+                        stalled = Some(Stalled::begin(&self.shared));
+                    }
+                    if until != idle_until {
+                        continue;
+                    }
+                    tracing::debug!(client = %self.client.addr, "closed the connection: the client has read no replies for too long");
+                    return Err(ErrorKind::TimedOut.into());
+                }
+            };
+            match (rest.len(), took) {
+                (0, _) => return Ok(()),
+                (_, 0) => return Err(ErrorKind::WriteZero.into()),
+                (_, took) => sent += took,
+            }
+            idle_until = idle_end();
+            stalled = large.then(|| Stalled::begin(&self.shared));
+        }
+    }
+
+    /// Closes the connection because of `client-output-buffer-limit`, as Redis does.
+    pub(super) fn over_output_limit(&self, bytes: u64) -> std::io::Error {
+        self.shared.metrics.output_limit_closed.inc();
+        tracing::warn!(
+            client = self.client.id,
+            bytes,
+            "closed the connection: unread replies exceed client-output-buffer-limit"
+        );
+        ErrorKind::ConnectionAborted.into()
+    }
+}
+
+/// How long a client may leave a large reply unread while other clients get none for lack of memory.
+const STALLED: Duration = Duration::from_secs(30);
+
+/// The client has taken nothing since this began.
+struct Stalled {
+    until: Instant,
+    /// The number of replies for which there was no memory.
+    refused: u64,
+}
+
+impl Stalled {
+    fn begin(shared: &Shared) -> Self {
+        Self { until: Instant::now() + STALLED, refused: shared.refused_replies() }
+    }
+
+    fn costs_others(&self, shared: &Shared) -> bool {
+        shared.refused_replies() != self.refused
+    }
+}

@@ -1,0 +1,156 @@
+//! The state of a connection between commands.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_common::acl::User;
+use quorate_common::hub::caches::Tracking;
+use quorate_common::resp::Command;
+use quorate_keyspace::entry::Watch;
+use quorate_keyspace::reply::Proto;
+use quorate_shard::executor::Executor;
+
+/// CLIENT REPLY.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReplyMode {
+    /// Every command gets a reply.
+    #[default]
+    On,
+    /// No command gets a reply.
+    Off,
+    /// The next command gets no reply.
+    SkipNext,
+    /// The current command gets no reply.
+    Skip,
+}
+
+/// An open transaction.
+#[derive(Debug, Default)]
+pub struct Multi {
+    /// The queued commands.
+    pub queued: Vec<Queued>,
+    /// Their size in bytes.
+    pub bytes: usize,
+    /// A command was rejected, so EXEC will fail.
+    pub broken: bool,
+    /// The database selected inside the transaction.
+    pub db: u16,
+}
+
+/// A command queued for EXEC.
+#[derive(Debug)]
+pub struct Queued {
+    /// The database that it uses.
+    pub db: u16,
+    /// Its flags.
+    pub flags: u32,
+    /// The command.
+    pub command: Command,
+}
+
+/// Approximate memory of a watched key in addition to its name.
+const WATCH_BYTES: usize = 128;
+
+/// Watched keys with their revisions.
+#[derive(Debug, Default)]
+pub struct Watches {
+    keys: BTreeMap<(u16, Bytes), u64>,
+    bytes: usize,
+}
+
+impl Watches {
+    /// Number of keys.
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Approximate memory.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether the key is already watched.
+    pub fn contains(&self, db: u16, key: &Bytes) -> bool {
+        self.keys.contains_key(&(db, key.clone()))
+    }
+
+    /// Adds a key. The revision of one that is already watched stays.
+    pub fn add(&mut self, db: u16, key: Bytes, revision: u64) {
+        let bytes = WATCH_BYTES + key.len();
+        self.keys.entry((db, key)).or_insert_with(|| {
+            self.bytes += bytes;
+            revision
+        });
+    }
+
+    /// Returns the keys for the log.
+    pub fn into_list(self) -> Vec<Watch> {
+        self.keys.into_iter().map(|((db, key), revision)| Watch { db, key, revision }).collect()
+    }
+}
+
+/// The state of a connection. RESET restores its initial value.
+#[derive(Debug)]
+pub struct State {
+    /// RESP version of the replies.
+    pub proto: Proto,
+    /// The selected database.
+    pub db: u16,
+    /// The client's user; `None` before it has authenticated.
+    pub user: Option<Arc<User>>,
+    /// The open transaction.
+    pub multi: Option<Multi>,
+    /// WATCHed keys.
+    pub watches: Watches,
+    /// CLIENT REPLY.
+    pub reply: ReplyMode,
+    /// CLIENT TRACKING.
+    pub tracking: Option<Arc<Tracking>>,
+    /// MONITOR.
+    pub monitor: bool,
+    /// CLIENT CACHING was called for the next command.
+    pub caching: bool,
+    /// READONLY: reads are served by this member, even if it does not lead.
+    pub read_only: bool,
+    /// Number of subscriptions of each [`Kind`](quorate_common::hub::Kind).
+    pub subscriptions: [usize; 3],
+    /// The client may have published a message with its last write to the log.
+    pub has_published: bool,
+    /// A revision that includes the client's acknowledged writes, if this member may not have applied them yet; otherwise 0.
+    pub written: u64,
+    /// EXEC runs its server commands, and none of them may wait.
+    pub in_exec: bool,
+    /// Close the connection after the pending replies.
+    pub closing: bool,
+}
+
+impl State {
+    /// The state of a new connection.
+    pub fn new(user: Option<Arc<User>>) -> Self {
+        Self {
+            proto: Proto::Resp2,
+            db: 0,
+            user,
+            multi: None,
+            watches: Watches::default(),
+            reply: ReplyMode::On,
+            tracking: None,
+            monitor: false,
+            caching: false,
+            read_only: false,
+            subscriptions: [0; 3],
+            has_published: false,
+            written: 0,
+            in_exec: false,
+            closing: false,
+        }
+    }
+
+    /// Waits until this member has applied the client's writes. Call it before a local read.
+    pub async fn see_writes(&mut self, group: &Executor) {
+        if self.written > 0 {
+            group.until_applied(std::mem::take(&mut self.written)).await;
+        }
+    }
+}

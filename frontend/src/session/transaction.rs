@@ -1,0 +1,288 @@
+//! MULTI, EXEC, DISCARD, WATCH, UNWATCH.
+//!
+//! A transaction is one unit and therefore part of one log entry: it is applied completely or not at all, without other
+//! commands in between. WATCH stores the revisions of keys. They are compared when the transaction is applied, so a
+//! change of the leader does not matter. A read-only transaction runs under the shared lock, without the log.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_common::config::ReadMode;
+use quorate_common::hub::{Kind, Take};
+use quorate_keyspace::args::Args;
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::spec::flag;
+use quorate_raft::Pieces;
+use quorate_shard::executor::{ExecError, Unit};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
+
+use super::state::{Multi, Queued, ReplyMode, Watches};
+use super::{Session, split_replies};
+use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit, slices};
+use crate::server::catalog;
+
+/// The revision of keys watched while the data is loading. No key ever has it, so EXEC returns null and the client
+/// retries.
+const UNKNOWN_REVISION: u64 = u64::MAX;
+/// Number of keys that WATCH reads at a time, so that others need not wait for many.
+const WATCH_KEYS: usize = 4096;
+/// As in Redis, which allows SUBSCRIBE.
+const SSUBSCRIBE_IN_MULTI: CmdError = CmdError::fixed("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+/// The reply to a queued command if its user is no longer permitted to run it at EXEC.
+const DENIED_SINCE: CmdError = CmdError::fixed(
+    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no \
+     longer allowed for the following reason: no permission to execute the command or subcommand",
+);
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Queues a command for EXEC.
+    pub(super) fn queue(&mut self, call: Admitted<'_>) {
+        if self.sends_away(call) {
+            return;
+        }
+        let permit = call.first();
+        let (command, entry, flags) = (permit.request, permit.entry, self.flags_of(permit));
+        if let Some(multi) = &mut self.state.multi {
+            multi.bytes += command.wire_bytes();
+            multi.queued.push(Queued { db: multi.db, flags, command: command.clone() });
+            // SELECT affects the following queued commands; EXEC reports whether it is valid.
+            if entry.session_op() == Some(SessionOp::Select)
+                && let Ok(db) = super::ops::parse_db(&command[1], self.shared.databases())
+            {
+                multi.db = db;
+            }
+        }
+        self.out.simple("QUEUED");
+    }
+
+    pub(super) fn multi(&mut self) -> Result<(), CmdError> {
+        if self.state.multi.is_some() {
+            return Err(CmdError::fixed("ERR MULTI calls can not be nested"));
+        }
+        self.state.multi = Some(Multi { db: self.state.db, ..Multi::default() });
+        self.out.ok();
+        Ok(())
+    }
+
+    pub(super) fn discard(&mut self) -> Result<(), CmdError> {
+        if self.state.multi.take().is_none() {
+            return Err(CmdError::fixed("ERR DISCARD without MULTI"));
+        }
+        self.state.watches = Watches::default();
+        self.out.ok();
+        Ok(())
+    }
+
+    pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Result<(), CmdError> {
+        if self.state.multi.is_some() {
+            return Err(CmdError::fixed("ERR WATCH inside MULTI is not allowed"));
+        }
+        let db = self.state.db;
+        let mut found = Vec::new();
+        for keys in keys.chunks(WATCH_KEYS) {
+            let fresh = keys.iter().filter(|key| !self.state.watches.contains(db, key));
+            // Copy the keys, because slices would keep the whole request in memory.
+            let fresh: Vec<(u16, Bytes)> = fresh.map(|key| (db, Bytes::copy_from_slice(key))).collect();
+            let revisions = if self.shared.is_loaded() && !fresh.is_empty() {
+                // All watched keys belong to the group that runs the transaction.
+                let group = self.shared.router().of_key(&keys[0]);
+                let notices = self.may_notify(Take::All);
+                let revisions = self.socket.meanwhile(notices, group.revisions(&fresh)).await;
+                revisions.map_err(|error| CmdError::new(error.to_string()))?
+            } else {
+                vec![UNKNOWN_REVISION; fresh.len()]
+            };
+            found.extend(fresh.into_iter().zip(revisions));
+        }
+        for ((db, key), revision) in found {
+            self.state.watches.add(db, key, revision);
+        }
+        self.out.ok();
+        Ok(())
+    }
+
+    /// EXEC. It always ends the transaction.
+    pub(super) async fn exec(&mut self) -> Result<(), CmdError> {
+        let Some(multi) = self.state.multi.take() else {
+            return Err(CmdError::fixed("ERR EXEC without MULTI"));
+        };
+        let watches = std::mem::take(&mut self.state.watches).into_list();
+        if multi.broken {
+            return Err(CmdError::fixed("EXECABORT Transaction discarded because of previous errors."));
+        }
+        if multi.queued.is_empty() && !self.shared.is_loaded() {
+            self.out.array(0);
+            return Ok(());
+        }
+        let level = self.shared.level();
+        let calls: Vec<Resolved<'_>> =
+            multi.queued.iter().map(|queued| catalog().call(&queued.command, level)).collect();
+        let user = self.state.user.as_deref();
+        // The rules may have changed since the command was queued.
+        let admitted = |call| {
+            let admitted = admit(user, std::slice::from_ref(call)).map_err(|_| DENIED_SINCE)?;
+            match admitted.first().entry.session_op() {
+                Some(SessionOp::Subscribe(Kind::ShardChannel)) => Err(SSUBSCRIBE_IN_MULTI),
+                _ => Ok(admitted),
+            }
+        };
+        let steps: Vec<Step<'_>> = multi
+            .queued
+            .iter()
+            .zip(&calls)
+            .map(|(queued, call)| Step { db: queued.db, call: admitted(call) })
+            .collect();
+        // Messages that the transaction publishes come after its reply.
+        let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
+        let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
+        let plan = Plan { steps: &steps, watches: &watches, notices };
+        let calls_op =
+            |op| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.session_op() == Some(op));
+        // The keyspace commands run before CLIENT CACHING and CLIENT TRACKING, so the client may cache more than it asks for.
+        let opts_in = self.state.tracking.as_ref().is_some_and(|tracking| tracking.opt_in);
+        self.state.caching |= opts_in && calls_op(SessionOp::ClientCaching);
+        let began = Instant::now();
+        let start = self.out.bytes().len();
+        let done = if plan.keyspace().count() == steps.len() {
+            let mut out = std::mem::replace(&mut self.out, ReplyBuf::muted());
+            let done = self.run_plan(&plan, &mut out).await;
+            self.out = out;
+            done
+        } else {
+            self.run_mixed(&plan).await.map(|()| Vec::new())
+        };
+        self.state.caching = false;
+        let replies = done.map_err(|error| CmdError::new(error.to_string()))?;
+        // A null or an error means that nothing has run.
+        let begin = replies.first().map_or(&self.out.bytes()[start..], |piece| &piece[..]);
+        if let [b'*', b'0'..=b'9', ..] = begin {
+            self.count(&plan, began.elapsed());
+        }
+        self.answer(replies).await;
+        if self.state.tracking.is_some() && calls_op(SessionOp::ClientTracking) {
+            // The keys that the transaction has read are not tracked.
+            self.shared.hub.flush_client(self.client.id);
+        }
+        Ok(())
+    }
+
+    /// Counts the keyspace commands. Server commands are counted individually where they run.
+    fn count(&self, plan: &Plan<'_>, took: Duration) {
+        let Some(share) = took.as_nanos().checked_div(plan.steps.len() as u128) else { return };
+        for (_, permit) in plan.keyspace() {
+            self.shared.metrics.commands.called(permit.entry.index, 1, share as u64);
+        }
+        self.note_slow(plan.keyspace().map(|(_, permit)| permit), took);
+        self.show_to_monitors(plan.keyspace());
+    }
+
+    /// Runs the keyspace part of a transaction. The reply is one array, or null if a watched key has changed; it is in
+    /// `out` or returned.
+    async fn run_plan(&mut self, plan: &Plan<'_>, out: &mut ReplyBuf) -> Result<Pieces, ExecError> {
+        let proto = out.proto();
+        let unit = || {
+            let head = UnitHead { kind: UnitKind::Transaction, proto, watches: plan.watches };
+            Unit::of_client(head, plan.keyspace())
+        };
+        let group = match plan.keyspace().next() {
+            Some((_, permit)) => self.shared.router().of_call(&permit),
+            None => self.shared.router().main(),
+        };
+        let needs_log = plan
+            .keyspace()
+            .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
+        if needs_log {
+            if plan.keyspace().any(|(_, permit)| permit.entry.has(flag::MAY_REPLICATE)) {
+                self.state.has_published = true;
+                self.report_own_subscriptions().await;
+            }
+            let unit = unit().sent_by(self.sender(plan.keyspace().map(|(_, permit)| permit)));
+            let replies = self.socket.meanwhile(plan.notices, group.write(unit)).await;
+            self.state.written = group.acknowledged();
+            return replies;
+        }
+        let cached = self.begin_read(group, plan.keyspace());
+        let mode = self.read_mode();
+        if mode == ReadMode::Local {
+            self.state.see_writes(group).await;
+        }
+        let reading = group.read(
+            mode,
+            out,
+            |keyspace, moment, budget, out| {
+                if !plan.keyspace().all(|(_, permit)| budget.allows(permit.request.len())) {
+                    return 0;
+                }
+                let lines: Vec<_> = plan.keyspace().map(|(db, permit)| (db, permit, slices(permit.request))).collect();
+                let commands =
+                    lines.iter().map(|(db, permit, args)| (*db, permit.keyspace(), Args::new(args, permit.first_arg)));
+                u32::from(keyspace.read_transaction(moment, plan.watches, commands, budget, out))
+            },
+            unit,
+        );
+        let answered = self.socket.meanwhile(plan.notices, reading).await;
+        self.end_read(cached, answered.as_ref().ok().map(|answered| answered.revision));
+        answered.map(|answered| answered.replies)
+    }
+
+    /// Runs a transaction that mixes keyspace commands with those of the session or the server. The keyspace commands
+    /// run first, as one unit; then all replies are put into order.
+    async fn run_mixed(&mut self, plan: &Plan<'_>) -> Result<(), ExecError> {
+        let mut replies = ReplyBuf::new(self.state.proto);
+        if plan.keyspace().next().is_some() || !plan.watches.is_empty() {
+            let rest = self.run_plan(plan, &mut replies).await?;
+            replies.raw_pieces(rest);
+        } else {
+            replies.array(0);
+        }
+        let replies = replies.take();
+        let Some(head) = replies.strip_prefix(b"*").filter(|rest| !rest.starts_with(b"-")) else {
+            self.out.raw(&replies);
+            return Ok(());
+        };
+        let body = memchr::memchr(b'\n', head).map_or(&b""[..], |end| &head[end + 1..]);
+        let mut answered = split_replies(body);
+        self.out.array(plan.steps.len());
+        self.state.in_exec = true;
+        for step in plan.steps {
+            let (mark, silent) = (self.out.mark(), self.state.reply == ReplyMode::Off);
+            match &step.call {
+                Err(denied) => self.out.fail(denied),
+                Ok(call) if call.first().entry.class == Class::Server => Box::pin(self.local(*call)).await,
+                Ok(_) => self.out.raw(answered.next().unwrap_or(b"-ERR a reply is missing\r\n")),
+            }
+            // After CLIENT REPLY OFF nothing more is sent, as in Redis, which leaves an incomplete array.
+            if silent && self.state.reply == ReplyMode::Off {
+                self.out.truncate(mark);
+            }
+        }
+        self.state.in_exec = false;
+        Ok(())
+    }
+}
+
+/// A queued command when EXEC runs it.
+struct Step<'a> {
+    db: u16,
+    /// The command, or an error reply if its user is no longer permitted to run it.
+    call: Result<Admitted<'a>, CmdError>,
+}
+
+#[derive(Clone, Copy)]
+struct Plan<'a> {
+    steps: &'a [Step<'a>],
+    watches: &'a [Watch],
+    /// See [`Session::may_notify`].
+    notices: Option<(Proto, Take)>,
+}
+
+impl<'a> Plan<'a> {
+    /// The commands of the keyspace, each with its database.
+    fn keyspace(&self) -> impl Iterator<Item = (u16, Permit<'a>)> + Clone {
+        let permits = self.steps.iter().filter_map(|step| Some((step.db, step.call.as_ref().ok()?.first())));
+        permits.filter(|(_, permit)| permit.entry.class != Class::Server)
+    }
+}

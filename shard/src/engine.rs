@@ -1,0 +1,546 @@
+//! The keyspace as the group's state machine, with its lock, its clock and the random seeds of its entries.
+//!
+//! Applying an entry needs no clock, because the entry contains the time. This module uses no socket or file.
+//!
+//! The lock is held only briefly, except for a long entry. A separate thread applies such an entry, and reads see the
+//! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
+
+mod calls;
+mod freeing;
+#[cfg(not(madsim))]
+mod loader;
+mod scripts;
+#[cfg(test)]
+mod tests;
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, RwLock};
+use quorate_common::env::Env;
+use quorate_common::hub::Hub;
+use quorate_common::metrics::Metrics;
+use quorate_keyspace::effects::event;
+use quorate_keyspace::entry::{Stamp, encode_entry_at, without_unit};
+use quorate_keyspace::snapshot as keyspace_view;
+use quorate_keyspace::work::EntryWork;
+use quorate_keyspace::{
+    Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Interests, Keyspace, Level, LocalFailure, Moment,
+    ShowView,
+};
+use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, StateMachine, View};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use tokio::time::Instant;
+
+pub use self::calls::{CallOutcome, Calls, Fate, SentWrite, Step, Ticket, UndeliveredReply};
+use self::freeing::FreedInBackground;
+pub use self::scripts::RunningScripts;
+
+fn failed(error: Corrupt) -> ApplyError {
+    ApplyError { words: error.to_string(), of_other_version: error.is_of_other_version(), panicked: false }
+}
+
+/// An entry estimated to take longer is not applied on the consensus thread, which also sends heartbeats.
+const LONG_ENTRY: Duration = Duration::from_millis(3);
+/// A read estimated to take longer does not run under the lock.
+const LONG_READ: Duration = Duration::from_micros(250);
+/// Nor does a read with a longer reply.
+const LONG_REPLY: usize = 1 << 20;
+/// How long the consensus thread or a session waits for the lock before it uses an alternative.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(1);
+/// Polling interval while waiting until this member has applied an entry.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Cost of an argument, and of a kilobyte of an entry, in addition to the estimated steps.
+const ARGUMENT_NS: u64 = 170;
+const KILOBYTE_NS: u64 = 100;
+
+/// The keyspace and its lock.
+pub struct Engine {
+    keyspace: RwLock<Keyspace>,
+    /// The state before a long entry, while that is applied.
+    before: Arc<Mutex<Option<keyspace_view::View>>>,
+    /// Sets `before`.
+    show: ShowView,
+    env: Arc<dyn Env>,
+    metrics: Arc<Metrics>,
+    clock: Arc<GroupClock>,
+    /// The group's feature level, readable without the lock.
+    level: AtomicU8,
+    /// See [`Engine::applied`].
+    applied: AtomicU64,
+    /// The highest level that this member supports.
+    known_level: Level,
+    /// The listeners on this member, once the log is replayed.
+    hub: OnceLock<Arc<Hub>>,
+    calls: Arc<Calls>,
+    scripts: RunningScripts,
+    applying: Arc<Applying>,
+}
+
+impl Engine {
+    /// Creates the engine.
+    ///
+    /// `keyspace` has a new secret hash seed; a member that joins or restarts takes the group's seed from a snapshot.
+    pub fn new(keyspace: Keyspace, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Self {
+        let (wall, level, known_level) = (env.clone(), AtomicU8::new(keyspace.level()), keyspace.known_level());
+        let clock = Arc::new(GroupClock::new(move || wall.wall_us()));
+        let applied = AtomicU64::new(keyspace.revision());
+        let keyspace = RwLock::new(keyspace);
+        let before = Arc::<Mutex<_>>::default();
+        let shown = before.clone();
+        Self {
+            keyspace,
+            before,
+            show: Arc::new(move |view| *shown.lock() = Some(view)),
+            env,
+            metrics,
+            clock,
+            level,
+            applied,
+            known_level,
+            hub: OnceLock::new(),
+            calls: Arc::default(),
+            scripts: RunningScripts::default(),
+            applying: Arc::default(),
+        }
+    }
+
+    /// Reports the effects of entries from now on: to the hub, and the outcomes of this member's blocking calls to
+    /// [`Engine::calls`]. `incarnation` is this member's.
+    pub fn report_to(&self, hub: Arc<Hub>, incarnation: u128) {
+        self.calls.begin(incarnation);
+        let hub = self.hub.get_or_init(|| hub);
+        // Without this, PUBLISH would wait for the effects of a transaction from before the restart.
+        hub.skip(self.with(keyspace_view::View::revision));
+    }
+
+    /// Waits until listeners have got the effects of all writes up to a revision, at most for `timeout`.
+    pub async fn reported(&self, revision: u64, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        while self.hub.get().map_or(0, |hub| hub.delivered()) < revision && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The latest revision that reads see, and whose invalidations are in the clients' mailboxes.
+    pub fn applied(&self) -> u64 {
+        self.applied.load(Ordering::Acquire)
+    }
+
+    /// The blocking calls of this member's clients.
+    pub fn calls(&self) -> &Arc<Calls> {
+        &self.calls
+    }
+
+    /// The scripts that run on this member.
+    pub fn scripts(&self) -> &RunningScripts {
+        &self.scripts
+    }
+
+    /// The unit that is being applied.
+    pub fn applying(&self) -> &Arc<Applying> {
+        &self.applying
+    }
+
+    /// The members with blocking calls. `None` while a long entry is applied.
+    pub fn call_owners(&self) -> Option<Vec<CallOwner>> {
+        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.call_owners())
+    }
+
+    /// See [`Keyspace::closed_call_owners`]. Empty while a long entry is applied.
+    pub fn closed_call_owners(&self) -> Vec<u128> {
+        self.keyspace.try_read_for(LOCK_TIMEOUT).map_or_else(Vec::new, |keyspace| keyspace.closed_call_owners())
+    }
+
+    /// A view that, unlike [`Engine::current`], never contains a part of an entry. `None` while a long entry is applied.
+    pub fn between_entries(&self) -> Option<keyspace_view::View> {
+        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.view())
+    }
+
+    /// The group's feature level.
+    pub fn level(&self) -> Level {
+        self.level.load(Ordering::Relaxed)
+    }
+
+    /// The highest feature level that this member supports.
+    pub fn known_level(&self) -> Level {
+        self.known_level
+    }
+
+    /// Reads the latest state that is visible to clients, usually under the shared lock. `look` must be short, because
+    /// it delays entries. Never waits for a long entry.
+    pub fn with<T>(&self, look: impl FnOnce(&keyspace_view::View) -> T) -> T {
+        if let Some(keyspace) = self.keyspace.try_read() {
+            return look(&keyspace);
+        }
+        loop {
+            let before = self.before.lock().clone();
+            if let Some(view) = before {
+                return look(&view);
+            }
+            if let Some(keyspace) = self.keyspace.try_read_for(LOCK_TIMEOUT) {
+                return look(&keyspace);
+            }
+        }
+    }
+
+    /// A view of the latest state. Reading it blocks nothing.
+    pub fn current(&self) -> keyspace_view::View {
+        self.with(keyspace_view::View::clone)
+    }
+
+    /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied.
+    pub fn due(&self, now_ms: u64, limit: usize) -> Option<Vec<(u16, Bytes)>> {
+        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.due(now_ms, limit))
+    }
+
+    /// Whether `maxmemory` lets this member's clients call commands that need memory.
+    pub fn has_memory(&self) -> bool {
+        !self.metrics.is_memory_used_up()
+    }
+
+    /// The budget of reads that run together under the lock, with about `bytes` bytes of replies.
+    pub fn quick(&self, bytes: usize, may_need_memory: bool) -> Budget {
+        let steps = LONG_READ.as_nanos() as u64 / self.env.step_ns();
+        let budget = Budget { steps, bytes, first_bytes: LONG_REPLY, must: false, may_need_memory };
+        #[cfg(madsim)]
+        if mutants::on(Mutant::SlowWorkInline) {
+            return Budget { steps: u64::MAX, first_bytes: usize::MAX, must: true, ..budget };
+        }
+        budget
+    }
+
+    /// Reports the duration of blocking work to the environment.
+    pub fn worked(&self, steps: u64) {
+        if steps > 0 {
+            self.env.was_busy(self.time_of(steps));
+        }
+    }
+
+    /// The approximate duration of this many steps.
+    pub fn time_of(&self, steps: u64) -> Duration {
+        Duration::from_nanos(steps.saturating_mul(self.env.step_ns()))
+    }
+
+    /// See [`Keyspace::damage`].
+    pub fn damage(&self, db: u16, key: &[u8]) -> bool {
+        self.keyspace.write().damage(db, key)
+    }
+
+    /// Group time. Consensus needs the same clock, and adjusts it.
+    pub fn clock(&self) -> &Arc<GroupClock> {
+        &self.clock
+    }
+
+    /// Group time in milliseconds since 1970: the time of reads and of new entries.
+    pub fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    /// Allocates the next epoch of this member's blocking calls. It is greater than all earlier ones, including those
+    /// of the previous process. Also returns whether calls that already wait keep waiting.
+    pub fn next_epoch(&self) -> (u64, bool) {
+        let of_this_member = |owner: CallOwner| (self.calls.owner() == Some(owner.id)).then_some(owner.epoch + 1);
+        let applied = self.call_owners().into_iter().flatten().find_map(of_this_member);
+        let now = self.now_ms() << 20 | self.env.random() >> 44;
+        self.calls.next_epoch(now.max(applied.unwrap_or(0)))
+    }
+
+    /// The time and randomness for a batch of reads.
+    pub fn moment(&self) -> Moment {
+        self.at(self.now_ms())
+    }
+
+    /// Like [`Engine::moment`], but with the time of the last applied entry: keys expired by then stay expired under
+    /// any later leader.
+    pub fn applied_moment(&self) -> Moment {
+        self.at(0)
+    }
+
+    fn at(&self, now_ms: u64) -> Moment {
+        let mut moment = Moment::new(now_ms, self.env.random());
+        let interests = self.hub.get().map_or(Interests::NONE, |hub| hub.interests());
+        if interests.meets(Interests::events(event::MISS)) {
+            moment = moment.with_misses();
+        }
+        if interests.meets(Interests::SCRIPT_CALLS) {
+            moment = moment.with_monitor();
+        }
+        moment
+    }
+
+    /// Publishes `keymiss` events for reads, and counts the commands that scripts have called.
+    pub fn report_reads(&self, moment: &Moment) {
+        moment.take_scripts().iter().for_each(|script| self.report_script(script));
+        let missed = moment.take_missed();
+        if let Some(hub) = self.hub.get().filter(|_| !missed.is_empty()) {
+            let events = missed.into_iter().map(|(db, key)| Effect::Event { db, key, event: Event::MISSED });
+            self.metrics.messages_lost.add(hub.announce(&events.collect::<Vec<_>>(), 0) as u64);
+        }
+    }
+}
+
+/// The estimated duration of applying an entry.
+struct Estimate {
+    whole: Duration,
+    /// At least one command takes long enough to delay other clients.
+    long_command: bool,
+}
+
+impl Engine {
+    fn estimate(&self, entry: &[u8], work: EntryWork) -> Estimate {
+        let arguments = |count: u64| Duration::from_nanos(count.saturating_mul(ARGUMENT_NS));
+        let steps = self.time_of(work.steps);
+        let scripts = if work.runs_script { Duration::MAX } else { Duration::ZERO };
+        let bytes = Duration::from_nanos(entry.len() as u64 / 1024 * KILOBYTE_NS);
+        Estimate {
+            whole: steps.saturating_add(arguments(work.arguments)).saturating_add(bytes).saturating_add(scripts),
+            long_command: steps.max(arguments(work.most_arguments)) > LONG_ENTRY,
+        }
+    }
+
+    /// Applies an entry. With `timeout`, returns `None` and changes nothing if the entry is long, or if the lock is not
+    /// available in time.
+    fn apply_within(
+        &self,
+        entry: &Bytes,
+        replies: bool,
+        timeout: Option<Duration>,
+        guard: bool,
+    ) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        let began = Instant::now();
+        let mut keyspace = match timeout {
+            Some(timeout) => self.keyspace.try_write_for(timeout)?,
+            None => self.keyspace.write(),
+        };
+        let effects = self.hub.get().map_or(Interests::NONE, |hub| hub.interests());
+        let awaits = |number| self.calls.awaits(number);
+        let (owner, show) = (self.calls.owner(), Some(&self.show));
+        let options = ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None };
+        // Damaged bytes are reported when they are applied.
+        let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
+        let estimate = self.estimate(entry, work);
+        if timeout.is_some() && estimate.whole > LONG_ENTRY {
+            return None;
+        }
+        let shown = OldStateGuard(&self.before);
+        let options = if estimate.long_command {
+            (self.show)(keyspace.view());
+            ApplyOptions { show: None, ..options }
+        } else {
+            options
+        };
+        let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
+        let writing = work.runs_script.then(|| self.scripts.write());
+        let before_unit = |unit| {
+            self.applying.begin_unit(unit);
+            #[cfg(madsim)]
+            if work.runs_script {
+                self.env.map_script_memory();
+            }
+        };
+        let options = ApplyOptions { before_unit: Some(&before_unit), ..options };
+        let applied = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options)));
+        self.applying.end_entry(matches!(applied, Ok(Ok(_))));
+        let applied = match applied {
+            Ok(applied) => applied,
+            Err(panic) => {
+                // Never release the lock of a half-applied state: the process is about to end.
+                std::mem::forget((keyspace, shown));
+                if let Some(LocalFailure(reason)) = panic.downcast_ref() {
+                    self.env.stop(reason);
+                    return Some(Err(ApplyError::new(reason)));
+                }
+                return Some(Err(ApplyError::panicked()));
+            }
+        };
+        drop(writing);
+        self.clock.observe(keyspace.now_ms());
+        self.level.store(keyspace.level(), Ordering::Relaxed);
+        let (garbage, revision, footprint) = (keyspace.take_garbage(), keyspace.revision(), keyspace.footprint());
+        self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
+        self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
+        drop(shown);
+        drop(keyspace);
+        if let Some(garbage) = garbage {
+            freeing::free_values(garbage, self.metrics.clone());
+        }
+        self.metrics.note_data(footprint);
+        if timeout.is_some() {
+            self.worked(work.steps);
+        }
+        self.metrics.apply.record(began.elapsed().as_nanos() as u64);
+        Some(applied.map_err(failed).map(|applied| self.report(applied, effects, revision)))
+    }
+
+    /// Hands the effects of an entry to the hub, once reads see the entry and before any reply leaves.
+    fn report(&self, applied: Applied, wanted: Interests, revision: u64) -> Vec<Bytes> {
+        for effect in &applied.effects {
+            if let Effect::Script(script) = effect {
+                self.report_script(script);
+            }
+        }
+        if let Some(hub) = self.hub.get() {
+            self.calls.apply(&applied.effects, revision);
+            self.metrics.messages_lost.add(hub.publish(&applied.effects, wanted, revision) as u64);
+        }
+        self.applied.store(revision, Ordering::Release);
+        if applied.panicked > 0 {
+            self.metrics.panics.add(applied.panicked as u64);
+            tracing::error!(
+                units = applied.panicked,
+                "commands that caused a panic were not applied: please report this bug"
+            );
+        }
+        applied.replies
+    }
+}
+
+/// While this exists, reads can see a state before the entry is applied. Invariant: it is dropped before the lock is released
+/// and before any client gets a reply to the entry.
+struct OldStateGuard<'a>(&'a Mutex<Option<keyspace_view::View>>);
+
+impl Drop for OldStateGuard<'_> {
+    fn drop(&mut self) {
+        // The view may be the last owner of everything that the entry replaced.
+        if let Some(view) = self.0.lock().take() {
+            freeing::free(view);
+        }
+    }
+}
+
+impl StateMachine for Engine {
+    fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
+        let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
+        encode_entry_at(self.level(), stamp, units, out);
+    }
+
+    fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
+        self.apply_within(entry, want_replies, None, false).expect("it does not give up")
+    }
+
+    fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::SlowWorkInline) {
+            let options = ApplyOptions { replies: want_replies, ..ApplyOptions::default() };
+            let work = self.keyspace.read().work_of_entry(entry, options).unwrap_or_default();
+            self.worked(work.steps);
+            return Some(self.apply(entry, want_replies));
+        }
+        self.apply_within(entry, want_replies, Some(LOCK_TIMEOUT), false)
+    }
+
+    fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
+        self.apply_within(entry, want_replies, None, true).expect("it does not give up")
+    }
+
+    fn without_unit(&self, entry: &Bytes, unit: usize) -> Bytes {
+        // Damaged bytes are reported when they are applied.
+        without_unit(entry, unit).unwrap_or_else(|_| entry.clone())
+    }
+
+    fn view(&self) -> Arc<dyn View> {
+        Arc::new(KeyspaceView::new(self.current()))
+    }
+
+    fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
+        let restore = keyspace_view::Restore::with_known_level(self.known_level, header).map_err(failed)?;
+        // The simulator has only one thread.
+        #[cfg(not(madsim))]
+        if fast {
+            return loader::restore(restore);
+        }
+        let _ = fast;
+        Ok(Box::new(KeyspaceRestore(FreedInBackground::new(restore))))
+    }
+
+    fn install(&self, view: Arc<dyn View>) {
+        let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
+        let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
+        self.clock.observe(keyspace.now_ms());
+        self.metrics.note_data(keyspace.footprint());
+        // Freeing millions of keys takes a while.
+        let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
+        freeing::free(old);
+        // The former level shows whether the skipped entries have kept their outcomes.
+        self.calls.replaced(&view.0, self.level());
+        self.level.store(view.0.level(), Ordering::Relaxed);
+        if let Some(hub) = self.hub.get() {
+            hub.everything_changed();
+            hub.skip(view.0.revision());
+        }
+        self.applied.store(view.0.revision(), Ordering::Release);
+    }
+}
+
+/// The number of keys in each database of an engine's view.
+pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
+    let view = view.as_any().downcast_ref::<KeyspaceView>();
+    view.map_or_else(Vec::new, |view| view.0.keys_by_database().collect())
+}
+
+/// A view in the form that consensus uses.
+pub(crate) struct KeyspaceView(pub(crate) FreedInBackground<keyspace_view::View>);
+
+impl KeyspaceView {
+    pub(crate) fn new(view: keyspace_view::View) -> Self {
+        Self(FreedInBackground::new(view))
+    }
+}
+
+impl View for KeyspaceView {
+    fn header(&self) -> Vec<u8> {
+        self.0.header()
+    }
+
+    fn chunks(&self) -> Box<dyn Iterator<Item = (u128, u64)> + '_> {
+        Box::new(self.0.chunks())
+    }
+
+    fn revision(&self) -> u64 {
+        self.0.revision()
+    }
+
+    fn writes(&self) -> u64 {
+        self.0.writes()
+    }
+
+    fn changes(&self, since: u64) -> Box<dyn Iterator<Item = Change> + '_> {
+        Box::new(self.0.changes(since).map(|change| Change { ids: change.ids, chunks: change.chunks }))
+    }
+
+    fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
+        self.0.encode(chunk, out);
+    }
+
+    fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
+        self.0.encode(chunk, buffer);
+        keyspace_view::digest_of(buffer)
+    }
+
+    fn release(&mut self, upto: u128) {
+        self.0.release(upto);
+    }
+
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}
+
+struct KeyspaceRestore(FreedInBackground<keyspace_view::Restore>);
+
+impl Restore for KeyspaceRestore {
+    fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
+        self.0.add(chunk, bytes).map_err(failed)
+    }
+
+    fn finish(self: Box<Self>) -> Result<Arc<dyn View>, ApplyError> {
+        let view = self.0.into_inner().finish().map_err(failed)?;
+        Ok(Arc::new(KeyspaceView::new(view)))
+    }
+}

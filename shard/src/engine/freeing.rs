@@ -1,0 +1,103 @@
+//! Frees removed state on its own thread.
+//!
+//! Freeing millions of elements takes seconds of CPU time, on all members at once. Much of this cost falls on the
+//! threads that allocated the memory: their next allocation reclaims everything that another thread has freed. So one
+//! `DEL` could delay consensus by hundreds of milliseconds. Small steps with pauses spread the work.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use quorate_common::metrics::Metrics;
+use quorate_common::metrics::memory::Hold;
+use quorate_keyspace::Garbage;
+
+/// Frees removed state in the background.
+pub(super) fn free(garbage: impl Into<Garbage>) {
+    free_then(garbage.into(), || ());
+}
+
+/// Frees the values that commands have removed in the background, and counts them for INFO.
+pub(super) fn free_values(garbage: Garbage, metrics: Arc<Metrics>) {
+    let values = garbage.values();
+    metrics.lazyfree_pending.add(values);
+    free_then(garbage, move || {
+        metrics.lazyfreed.add(values);
+        metrics.lazyfree_pending.subtract(values);
+    });
+}
+
+#[cfg(not(madsim))]
+fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
+    use std::sync::LazyLock;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+    use std::time::Instant;
+
+    use quorate_common::background::BackgroundThreads;
+
+    /// Elements per step. A step takes about 0.2 ms.
+    const STEP: usize = 1000;
+    /// If no more garbage waits, a pause takes this many times as long as the step before it.
+    const PAUSE: u32 = 7;
+    static THREAD: LazyLock<BackgroundThreads> = LazyLock::new(|| BackgroundThreads::new("freeing", 1));
+    /// Garbage that waits for the thread, or is being freed.
+    static PENDING: AtomicU32 = AtomicU32::new(0);
+
+    PENDING.fetch_add(1, Relaxed);
+    let hold = Hold::default();
+    THREAD.spawn(move || {
+        let mut began = Instant::now();
+        while garbage.free(STEP) {
+            // The more garbage waits, the shorter the pauses, so that memory does not pile up.
+            std::thread::sleep(began.elapsed() * (PAUSE / PENDING.load(Relaxed).max(1)));
+            began = Instant::now();
+        }
+        drop((garbage, hold));
+        PENDING.fetch_sub(1, Relaxed);
+        done();
+    });
+}
+
+/// The simulator has one thread.
+#[cfg(madsim)]
+fn free_then(garbage: Garbage, done: impl FnOnce()) {
+    drop(garbage);
+    done();
+}
+
+/// A state that may be the last owner of its keys: it is freed in the background when this is dropped.
+pub(crate) struct FreedInBackground<T: Into<Garbage>> {
+    state: Option<T>,
+    _hold: Hold,
+}
+
+impl<T: Into<Garbage>> FreedInBackground<T> {
+    pub(super) fn new(state: T) -> Self {
+        Self { state: Some(state), _hold: Hold::default() }
+    }
+
+    pub(super) fn into_inner(mut self) -> T {
+        self.state.take().expect("it is taken once")
+    }
+}
+
+impl<T: Into<Garbage>> Drop for FreedInBackground<T> {
+    fn drop(&mut self) {
+        if let Some(state) = self.state.take() {
+            free(state);
+        }
+    }
+}
+
+impl<T: Into<Garbage>> Deref for FreedInBackground<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.state.as_ref().expect("it is taken only when it ends")
+    }
+}
+
+impl<T: Into<Garbage>> DerefMut for FreedInBackground<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.state.as_mut().expect("it is taken only when it ends")
+    }
+}

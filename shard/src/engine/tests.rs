@@ -1,0 +1,53 @@
+//! What an engine reports to the rest of the process.
+
+use quorate_common::config::Settings;
+use quorate_common::env::SystemEnv;
+use quorate_common::hub::{Mailbox, Take};
+use quorate_keyspace::entry::{UnitHead, UnitKind, encode_unit};
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+
+use super::*;
+
+fn read(mailbox: &Mailbox) -> String {
+    let mut out = ReplyBuf::new(Proto::Resp3);
+    mailbox.take(Take::All, usize::MAX, &mut out);
+    String::from_utf8_lossy(out.bytes()).replace("\r\n", " ")
+}
+
+#[test]
+fn an_engine_reports_entries_however_they_are_applied_but_not_those_that_are_replayed() {
+    let hub = Arc::new(Hub::new(Settings::default()));
+    let mailbox = Arc::new(Mailbox::default());
+    let engine = Engine::new(Keyspace::new(1, [1, 2]), Arc::new(SystemEnv), Arc::new(Metrics::new(Vec::new())));
+    hub.track(1, &mailbox, Arc::default());
+    let cache = || {
+        let reading = hub.begin_read(1, [(0, "k".into())].into(), || engine.with(quorate_keyspace::View::revision));
+        hub.end_read(1, reading, Some(None));
+    };
+    cache();
+    let entry = |line: &str| {
+        let args: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+        let mut entry = bytes::BytesMut::new();
+        engine.encode_batch(&[encode_unit(head, [(0, &args[..])].into_iter())], &mut entry);
+        entry.freeze()
+    };
+    engine.apply(&entry("SET k replayed"), false).unwrap();
+    engine.report_to(hub.clone(), 7);
+    let revision = engine.with(quorate_keyspace::View::revision);
+    assert_eq!((revision > 0, hub.delivered()), (true, revision), "nobody has to wait for what was replayed");
+    assert_eq!(read(&mailbox), "");
+    engine.apply(&entry("SET k 1"), false).unwrap();
+    assert_eq!(read(&mailbox), ">2 $10 invalidate *1 $1 k ");
+    cache();
+    engine.apply_quickly(&entry("SET k 2"), true).expect("a quick entry").unwrap();
+    assert_eq!(read(&mailbox), ">2 $10 invalidate *1 $1 k ");
+    cache();
+    engine.apply_guarded(&entry("DEL k"), false).unwrap();
+    assert_eq!(read(&mailbox), ">2 $10 invalidate *1 $1 k ");
+    cache();
+    engine.apply(&entry("SET other 1"), true).unwrap();
+    assert_eq!(read(&mailbox), "");
+    engine.install(engine.view());
+    assert_eq!(read(&mailbox), ">2 $10 invalidate _ ");
+}

@@ -1,0 +1,147 @@
+//! Runs long reads, for example KEYS, BITCOUNT of a long string, or reads with a long reply.
+//!
+//! They run on a view of their own, without the keyspace's lock, on a few threads of low priority. Each client can have
+//! one such command running and then queues again, so no client can occupy the threads permanently. A read is skipped
+//! if its client has disconnected.
+//!
+//! The read is linearizable if this member led when it took the view, however long the read takes. So a long read is
+//! never repeated because a lease expires.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+#[cfg(not(madsim))]
+use quorate_common::background::BackgroundThreads;
+use quorate_common::config::ReadMode;
+use quorate_keyspace::error::Corrupt;
+use quorate_keyspace::reply::{LARGEST, ReplyBuf};
+use quorate_keyspace::{Budget, Moment};
+use quorate_raft::Group;
+use tokio::time::Instant;
+
+use super::reply_memory::Reservation;
+use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
+use crate::engine::Engine;
+
+/// Work budget for quick commands that follow a long read in the same unit.
+const MORE_STEPS: u64 = 1000;
+
+/// The result of a read on a view.
+struct Read {
+    answered: Result<ReadReplies, Corrupt>,
+    moment: Moment,
+    /// The term in which this member led when the view was taken.
+    term: Option<u64>,
+}
+
+/// Takes a view and reads. Returns `None` if this member may no longer lead and `confirmed` is false.
+fn read(
+    engine: &Engine,
+    group: &Group,
+    unit: &[u8],
+    confirmed: bool,
+    may_need_memory: bool,
+    memory: Arc<Reservation>,
+) -> Option<Read> {
+    let (moment, term) = (engine.moment().with_switch(engine.scripts().begin()), group.leading_term());
+    let view = engine.current();
+    if !confirmed && !group.lease_ready() {
+        return None;
+    }
+    let (steps, bytes, first_bytes) = (MORE_STEPS, ANSWER_BYTES, LARGEST);
+    let budget = Budget { steps, bytes, first_bytes, must: true, may_need_memory };
+    let mut out = ReplyBuf::asking(memory.grant());
+    let answered = view.read_unit_into(&moment, unit, budget, &mut out);
+    let answered =
+        answered.map(|commands| ReadReplies { commands, replies: memory.with_all(out.take_pieces()), revision: None });
+    Some(Read { answered, moment, term })
+}
+
+impl Executor {
+    /// Runs the first commands of a unit of reads, at least one.
+    pub(super) async fn read_long(
+        &self,
+        mode: ReadMode,
+        unit: Bytes,
+        may_need_memory: bool,
+        deadline: Instant,
+    ) -> Attempt<Result<ReadReplies, Corrupt>> {
+        let mut confirmed = mode == ReadMode::Local;
+        if mode == ReadMode::Quorum {
+            if let Some(nothing) = self.barrier(deadline).await {
+                return nothing;
+            }
+            confirmed = true;
+        }
+        loop {
+            let (engine, group, unit) = (self.engine.clone(), self.group.clone(), unit.clone());
+            let memory = self.reply_memory.begin();
+            let run = move || read(&engine, &group, &unit, confirmed, may_need_memory, memory);
+            let Some(done) = self.long_reads.run(run).await else {
+                return Attempt::Done(Err(ExecError::NotDone(
+                    "ERR the command failed on this member; see its log".into(),
+                )));
+            };
+            let Some(Read { answered, moment, term }) = done else {
+                if let Some(nothing) = self.barrier(self.deadline()).await {
+                    return nothing;
+                }
+                confirmed = true;
+                continue;
+            };
+            // The simulator has no such thread, so simulate the duration here.
+            #[cfg(madsim)]
+            tokio::time::sleep(self.engine.time_of(moment.steps())).await;
+            if mode != ReadMode::Local && moment.hidden() > 0 {
+                match self.advance_time(self.deadline()).await {
+                    // If no other leader was elected since, no client can have read the keys that this read treats as
+                    // expired.
+                    Ok(()) if self.group.leading_term() == term => {}
+                    Ok(()) => return Attempt::Again,
+                    Err(nothing) => return nothing,
+                }
+            }
+            self.count(&moment);
+            return Attempt::Done(Ok(answered));
+        }
+    }
+}
+
+/// The threads for long reads.
+pub(super) struct LongReads {
+    #[cfg(not(madsim))]
+    threads: BackgroundThreads,
+}
+
+#[cfg(not(madsim))]
+impl LongReads {
+    pub(super) fn new() -> Self {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4);
+        Self { threads: BackgroundThreads::new("long-reads", threads) }
+    }
+
+    /// Runs the work when a thread is free. Returns `None` if it panicked.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (answer, answered) = tokio::sync::oneshot::channel();
+        self.threads.spawn(move || {
+            // Skip the work if the client has disconnected.
+            if !answer.is_closed() {
+                let _ = answer.send(work());
+            }
+        });
+        answered.await.ok()
+    }
+}
+
+/// The simulator has only one thread.
+#[cfg(madsim)]
+impl LongReads {
+    pub(super) fn new() -> Self {
+        Self {}
+    }
+
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        tokio::task::yield_now().await;
+        Some(work())
+    }
+}

@@ -1,0 +1,156 @@
+//! Reads the keys for MIGRATE behind a barrier, in pieces of bounded size.
+//!
+//! This module only reads. The code that sends and removes the keys holds no lock, and at most one piece in memory.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_common::wire::{Malformed, get_bytes, put_bytes};
+use quorate_keyspace::Moment;
+use tokio::time::Instant;
+
+use super::wire::Request;
+use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies};
+
+/// A response ends after the key with which it reaches this size. A single value may be longer, and is never split.
+const PIECE_BYTES: usize = 1 << 20;
+/// Encodes a key without a TTL.
+const NO_TTL: u64 = u64::MAX;
+
+/// A key with its state at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Portable {
+    /// Its revision, as for WATCH.
+    pub revision: u64,
+    /// Its remaining TTL; `None` if it never expires.
+    pub left_ms: Option<u64>,
+    /// Its value in the format of DUMP.
+    pub payload: Bytes,
+}
+
+impl Executor {
+    /// Reads the first of these keys at one moment; `None` for missing keys. Returns at least one result; call again
+    /// for the rest.
+    pub async fn portables(&self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
+        let deadline = self.begin()?;
+        loop {
+            let attempt = match self.leader_elsewhere() {
+                None => self.portables_here(db, keys, deadline).await,
+                Some(leader) => {
+                    let request = Request::Portables { db, keys: keys.to_vec() };
+                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined)
+                }
+            };
+            if let Some(result) = self.end_of(attempt, deadline).await {
+                return decode(result?).map_err(|error: Malformed| ExecError::NotDone(format!("ERR {error}")));
+            }
+        }
+    }
+
+    pub(super) async fn portables_here(&self, db: u16, keys: &[Bytes], deadline: Instant) -> Attempt<Bytes> {
+        let look = |moment: &Moment| -> Vec<_> {
+            let keyspace = self.engine.current();
+            keys.iter().map(|key| keyspace.portable(moment, db, key)).collect()
+        };
+        self.fresh(deadline, look).await.map(|found| encode(&found))
+    }
+}
+
+/// Encodes revision (0 for a missing key), TTL and value of each key.
+fn encode(found: &[Option<quorate_keyspace::Portable>]) -> Bytes {
+    let mut out = BytesMut::new();
+    for key in found {
+        match key {
+            None => out.put_u64(0),
+            Some(key) => {
+                out.put_u64(key.revision());
+                out.put_u64(key.left_ms().unwrap_or(NO_TTL));
+                put_bytes(&mut out, &key.payload());
+            }
+        }
+        if out.len() >= PIECE_BYTES {
+            break;
+        }
+    }
+    out.freeze()
+}
+
+fn decode(mut bytes: Bytes) -> Result<Vec<Option<Portable>>, Malformed> {
+    let mut found = Vec::new();
+    while bytes.has_remaining() {
+        let revision = bytes.try_get_u64().map_err(|_| Malformed)?;
+        if revision == 0 {
+            found.push(None);
+            continue;
+        }
+        let left_ms = bytes.try_get_u64().map_err(|_| Malformed)?;
+        let payload = get_bytes(&mut bytes)?;
+        found.push(Some(Portable { revision, left_ms: (left_ms != NO_TTL).then_some(left_ms), payload }));
+    }
+    // The caller continues after the last returned key.
+    if found.is_empty() { Err(Malformed) } else { Ok(found) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use quorate_keyspace::{Keyspace, Moment, Stamp, UnitHead, UnitKind, encode_entry, encode_unit};
+
+    use super::*;
+
+    fn keyspace(lines: &[&[&[u8]]]) -> Keyspace {
+        let mut keyspace = Keyspace::new(16, [1, 2]);
+        let head = UnitHead { kind: UnitKind::Batch, proto: quorate_keyspace::Proto::Resp2, watches: &[] };
+        let unit = encode_unit(head, lines.iter().map(|line| (0, *line)));
+        let mut entry = BytesMut::new();
+        encode_entry(Stamp { time_ms: 1000, seed: 1 }, &[unit], &mut entry);
+        keyspace.apply(&entry, false).unwrap();
+        keyspace
+    }
+
+    fn read(keyspace: &Keyspace, now_ms: u64, db: u16, keys: &[&[u8]]) -> (Vec<Option<Portable>>, u64) {
+        let moment = Moment::new(now_ms, 0);
+        let found: Vec<_> = keys.iter().map(|key| keyspace.portable(&moment, db, key)).collect();
+        (decode(encode(&found)).unwrap(), moment.hidden())
+    }
+
+    #[test]
+    fn a_key_is_read_with_its_revision_ttl_and_value() {
+        let keyspace =
+            keyspace(&[&[b"SET", b"a", b"1"], &[b"SET", b"b", b"", b"PXAT", b"1500"], &[b"HSET", b"h", b"f", b"v"]]);
+        let (found, hidden) = read(&keyspace, 1100, 0, &[b"a", b"nothing", b"b", b"h"]);
+        assert_eq!((found.len(), hidden), (4, 0));
+        assert!(found[1].is_none());
+        let left: Vec<_> = found.iter().flatten().map(|key| key.left_ms).collect();
+        assert_eq!(left, [None, Some(400), None]);
+        for (key, name) in found.iter().flatten().zip([b"a", b"b", b"h"]) {
+            assert_eq!(key.revision, keyspace.revision_of(&Moment::new(1100, 0), 0, name));
+            assert!(!key.payload.is_empty());
+        }
+        // Expired: reported as missing, but only after it has been removed.
+        assert_eq!(read(&keyspace, 1500, 0, &[b"b"]), (vec![None], 1));
+        assert_eq!(read(&keyspace, 1100, 1, &[b"a"]), (vec![None], 0));
+        assert_eq!(read(&keyspace, 1100, 16, &[b"a"]), (vec![None], 0));
+    }
+
+    #[test]
+    fn an_answer_ends_where_it_is_long_enough() {
+        // Incompressible bytes.
+        let mut state = 1u32;
+        let long: Vec<u8> = std::iter::repeat_with(|| {
+            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            (state >> 24) as u8
+        })
+        .take(PIECE_BYTES)
+        .collect();
+        let keyspace = keyspace(&[&[b"SET", b"a", b"1"], &[b"SET", b"long", &long], &[b"SET", b"z", b"1"]]);
+        assert_eq!(read(&keyspace, 1000, 0, &[b"a", b"long", b"z"]).0.len(), 2);
+        assert_eq!(read(&keyspace, 1000, 0, &[b"long", b"long"]).0.len(), 1, "one at least");
+        assert_eq!(read(&keyspace, 1000, 0, &[b"z", b"nothing", b"a"]).0.len(), 3);
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_decoded_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let _ = decode(Bytes::from(bytes));
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Units: the commands that the log applies atomically.
+
+use bytes::Bytes;
+use quorate_keyspace::entry::{UnitHead, encode_unit};
+use quorate_keyspace::{CallId, Origin, Proto, encode_call_unit, encode_waiting_call_unit};
+
+/// A command of a client.
+pub trait ClientCommand<'a> {
+    /// The name and the arguments.
+    fn args(&self) -> &'a [Bytes];
+}
+
+/// A command that has passed the permission check. Only the permits of `quorate_frontend::dispatch` implement this.
+pub trait Permitted<'a>: ClientCommand<'a> {}
+
+/// A unit of the log (`quorate_keyspace::entry`). A client's command needs its permit to become part of a unit.
+#[derive(Clone, Debug)]
+pub struct Unit {
+    pub(super) bytes: Bytes,
+    /// The client's id, if the log entry must contain it.
+    client: Option<u64>,
+    /// The unit is a blocking command.
+    pub(super) is_call: bool,
+}
+
+impl Unit {
+    /// Commands of a client, each with its database.
+    pub fn of_client<'a>(head: UnitHead<'_>, commands: impl Iterator<Item = (u16, impl Permitted<'a>)>) -> Self {
+        Self::of_member(encode_unit(head, commands.map(|(db, permit)| (db, permit.args()))))
+    }
+
+    /// A blocking command of a client.
+    pub fn of_blocking_client<'a>(id: CallId, proto: Proto, db: u16, permit: impl Permitted<'a>) -> Self {
+        Self::of_call(id, proto, db, permit.args())
+    }
+
+    /// A blocking command that was already admitted.
+    pub(super) fn of_call<A: AsRef<[u8]>>(id: CallId, proto: Proto, db: u16, args: &[A]) -> Self {
+        Self { is_call: true, ..Self::of_member(encode_call_unit(id, proto, db, args)) }
+    }
+
+    /// The same, for a call that has waited before.
+    pub(super) fn of_waiting_call(id: CallId, call: &[u8]) -> Self {
+        let unit = encode_waiting_call_unit(id, call).expect("a call that this process has encoded");
+        Self { is_call: true, ..Self::of_member(unit) }
+    }
+
+    /// Names the client that has sent the commands, so that the changes that they make name it too ([`Origin::client`]).
+    pub fn sent_by(self, client: Option<u64>) -> Self {
+        Self { client, ..self }
+    }
+
+    /// The unit's origin, if it can have one.
+    pub(super) fn origin(&self, owner: u128) -> Option<Origin> {
+        Origin::fits(&self.bytes).then_some(Origin { owner, once: None, client: self.client })
+    }
+
+    /// A unit that the member writes itself: settings, levels, or a part of a command that was already admitted.
+    pub fn of_member(unit: Bytes) -> Self {
+        Self { bytes: unit, client: None, is_call: false }
+    }
+}

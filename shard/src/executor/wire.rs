@@ -1,0 +1,303 @@
+//! The messages with which members run commands for each other's clients.
+//!
+//! Each request is one service call of the peer transport. The receiver answers it itself and never forwards it, so
+//! members that disagree about the leader cannot send it in circles.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
+use quorate_keyspace::reply::Proto;
+use quorate_raft::Pieces;
+
+/// The id of this service on the peer transport.
+pub const SERVICE: u8 = 1;
+/// Size of the header before the replies.
+const DONE_BYTES: usize = 1 + 4;
+
+/// A request to the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Proposes this unit.
+    Write(Bytes),
+    /// Runs a unit of reads after a barrier.
+    Read {
+        /// The unit, in the log's encoding.
+        unit: Bytes,
+        /// Whether to confirm leadership with a majority even if the lease is valid.
+        quorum: bool,
+        /// Whether the response should have a revision. Builds below feature level 3 know neither this nor the next flag.
+        revision: bool,
+        /// Whether scripts may not call commands that need memory, because `maxmemory` of the client's member is exceeded.
+        no_memory: bool,
+    },
+    /// The revisions of these keys (WATCH). Without keys, that of the keyspace.
+    Revisions(Vec<(u16, Bytes)>),
+    /// Reads keys for MIGRATE: as many of the first ones as fit into one response.
+    Portables {
+        /// Their database.
+        db: u16,
+        /// The keys.
+        keys: Vec<Bytes>,
+    },
+    /// Runs a server command whose reply depends on the latest keys.
+    Server {
+        /// RESP version of the client.
+        proto: Proto,
+        /// The client's database.
+        db: u16,
+        /// The command.
+        args: Vec<Bytes>,
+    },
+    /// The highest feature level that the member supports, as one byte. Any member answers it.
+    Level,
+    /// The index of the last committed entry, that of the last applied one, and the position of the running unit in the next
+    /// entry, as big-endian numbers.
+    Position,
+    /// A [`CallReport`](quorate_keyspace::snapshot::CallReport) for the sender.
+    Calls {
+        /// The sender's incarnation.
+        owner: u128,
+        /// It knows the outcomes up to this revision.
+        seen: u64,
+        /// It has no connection to the leader, so this request is its only sign of life.
+        is_relayed: bool,
+    },
+}
+
+/// The response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// Executed.
+    Done {
+        /// For a unit of reads: the number of executed commands, counted from the first. Request the others again.
+        answered: u32,
+        /// For writes: a revision that includes them. For reads, on request: a lower bound for the revision that they
+        /// have seen. 0 if unknown.
+        revision: u64,
+        /// The replies in the client's format. (For [`Request::Revisions`]: big-endian numbers; for
+        /// [`Request::Portables`]: the encoding of `executor::portable`.)
+        replies: Pieces,
+    },
+    /// Certainly not executed: this member does not lead.
+    NotLeader,
+    /// Certainly not executed, for this reason (an error line).
+    Refused(String),
+    /// The outcome is unknown.
+    Unknown(String),
+}
+
+impl Request {
+    /// Encodes [`Request::Write`]. `origin` are the first bytes of the unit.
+    pub fn encode_write(origin: &[u8], unit: &[u8]) -> Bytes {
+        [&[0][..], origin, unit].concat().into()
+    }
+
+    /// Encodes the request.
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        match self {
+            Request::Write(unit) => return Self::encode_write(&[], unit),
+            Request::Read { unit, quorum, revision, no_memory } => {
+                out.reserve(unit.len() + 2);
+                out.put_u8(1);
+                out.put_u8(u8::from(*quorum) | u8::from(*revision) << 1 | u8::from(*no_memory) << 2);
+                out.put_slice(unit);
+            }
+            Request::Revisions(keys) => {
+                out.put_u8(2);
+                for (db, key) in keys {
+                    out.put_u16(*db);
+                    put_bytes(&mut out, key);
+                }
+            }
+            Request::Server { proto, db, args } => {
+                out.put_u8(3);
+                out.put_u8(match proto {
+                    Proto::Resp2 => 2,
+                    Proto::Resp3 => 3,
+                });
+                out.put_u16(*db);
+                for arg in args {
+                    put_bytes(&mut out, arg);
+                }
+            }
+            Request::Portables { db, keys } => {
+                out.put_u8(4);
+                out.put_u16(*db);
+                for key in keys {
+                    put_bytes(&mut out, key);
+                }
+            }
+            Request::Level => out.put_u8(5),
+            Request::Position => out.put_u8(6),
+            Request::Calls { owner, seen, is_relayed } => {
+                out.put_u8(7);
+                out.put_u128(*owner);
+                out.put_u64(*seen);
+                out.put_u8(u8::from(*is_relayed));
+            }
+        }
+        out.freeze()
+    }
+
+    /// Decodes a request.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+        match get_u8(&mut bytes)? {
+            0 => Ok(Request::Write(bytes)),
+            1 => {
+                let flags = get_u8(&mut bytes)?;
+                if flags > 7 {
+                    return Err(Malformed);
+                }
+                let is_set = |flag: u8| flags & flag != 0;
+                Ok(Request::Read { unit: bytes, quorum: is_set(1), revision: is_set(2), no_memory: is_set(4) })
+            }
+            2 => {
+                let mut keys = Vec::new();
+                while bytes.has_remaining() {
+                    let db = bytes.try_get_u16().map_err(|_| Malformed)?;
+                    keys.push((db, get_bytes(&mut bytes)?));
+                }
+                Ok(Request::Revisions(keys))
+            }
+            3 => {
+                let proto = match get_u8(&mut bytes)? {
+                    2 => Proto::Resp2,
+                    3 => Proto::Resp3,
+                    _ => return Err(Malformed),
+                };
+                let db = bytes.try_get_u16().map_err(|_| Malformed)?;
+                let args = get_all(bytes)?;
+                if args.is_empty() {
+                    return Err(Malformed);
+                }
+                Ok(Request::Server { proto, db, args })
+            }
+            4 => {
+                let db = bytes.try_get_u16().map_err(|_| Malformed)?;
+                Ok(Request::Portables { db, keys: get_all(bytes)? })
+            }
+            5 if bytes.is_empty() => Ok(Request::Level),
+            6 if bytes.is_empty() => Ok(Request::Position),
+            7 if bytes.len() == 16 + 8 + 1 => {
+                Ok(Request::Calls { owner: bytes.get_u128(), seen: bytes.get_u64(), is_relayed: bytes.get_u8() != 0 })
+            }
+            _ => Err(Malformed),
+        }
+    }
+}
+
+impl Response {
+    /// A response to a request that was executed completely.
+    pub fn done(replies: Bytes) -> Self {
+        Self::Done { answered: u32::MAX, revision: 0, replies: vec![replies] }
+    }
+
+    /// Adds a revision to the response.
+    #[must_use]
+    pub fn at(self, revision: u64) -> Self {
+        match self {
+            Self::Done { answered, replies, .. } => Self::Done { answered, revision, replies },
+            other => other,
+        }
+    }
+
+    /// Encodes the response without copying the replies.
+    pub fn encode(self) -> Pieces {
+        let line = |kind: u8, text: &str| vec![[&[kind][..], text.as_bytes()].concat().into()];
+        match self {
+            Response::Done { answered, revision, mut replies } => {
+                let mut head = BytesMut::with_capacity(DONE_BYTES + 8);
+                head.put_u8(if revision > 0 { 4 } else { 0 });
+                head.put_u32(answered);
+                if revision > 0 {
+                    head.put_u64(revision);
+                }
+                replies.insert(0, head.freeze());
+                replies
+            }
+            Response::NotLeader => line(1, ""),
+            Response::Refused(text) => line(2, &text),
+            Response::Unknown(why) => line(3, &why),
+        }
+    }
+
+    /// Decodes a response from any pieces, as long as the first one contains the whole header.
+    pub fn decode(mut pieces: Pieces) -> Result<Self, Malformed> {
+        let first = pieces.first_mut().ok_or(Malformed)?;
+        let kind = get_u8(first)?;
+        if kind == 0 || kind == 4 {
+            let answered = first.try_get_u32().map_err(|_| Malformed)?;
+            let revision = if kind == 0 { 0 } else { first.try_get_u64().map_err(|_| Malformed)? };
+            return Ok(Response::Done { answered, revision, replies: pieces });
+        }
+        let text = || String::from_utf8(pieces.concat()).map_err(|_| Malformed);
+        match kind {
+            1 => Ok(Response::NotLeader),
+            2 => Ok(Response::Refused(text()?)),
+            3 => Ok(Response::Unknown(text()?)),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+fn get_u8(bytes: &mut Bytes) -> Result<u8, Malformed> {
+    bytes.try_get_u8().map_err(|_| Malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn messages_round_trip() {
+        let requests = [
+            Request::Write(Bytes::from_static(b"unit")),
+            Request::Read { unit: Bytes::from_static(b"unit"), quorum: true, revision: false, no_memory: true },
+            Request::Read { unit: Bytes::from_static(b"unit"), quorum: false, revision: true, no_memory: false },
+            Request::Revisions(vec![(0, Bytes::from_static(b"a")), (15, Bytes::new())]),
+            Request::Server { proto: Proto::Resp3, db: 9, args: vec![Bytes::from_static(b"memory")] },
+            Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
+            Request::Level,
+            Request::Position,
+            Request::Calls { owner: u128::MAX, seen: 7, is_relayed: true },
+        ];
+        for request in requests {
+            assert_eq!(Request::decode(request.encode()).unwrap(), request);
+        }
+        let responses = [Response::NotLeader, Response::Refused("ERR no".into()), Response::Unknown("why".into())];
+        for response in responses {
+            assert_eq!(Response::decode(response.clone().encode()).unwrap(), response);
+        }
+    }
+
+    #[test]
+    fn replies_survive_any_split_between_frames() {
+        let replies = [&b"$5\r\nfirst\r\n"[..], b"$6\r\nsecond\r\n"].map(Bytes::from_static);
+        let whole = replies.concat();
+        for (seen, head) in [(0, DONE_BYTES), (7, DONE_BYTES + 8)] {
+            let sent = Response::Done { answered: 2, revision: seen, replies: replies.to_vec() }.encode().concat();
+            for cut in head..=sent.len() {
+                let came = [&sent[..cut], &sent[cut..]].map(Bytes::copy_from_slice);
+                let Response::Done { answered, revision, replies } = Response::decode(came.to_vec()).unwrap() else {
+                    panic!()
+                };
+                assert_eq!((answered, revision, replies.concat()), (2, seen, whole.clone()));
+            }
+        }
+        assert!(Response::decode(vec![Bytes::from_static(&[0, 0, 0])]).is_err());
+        assert!(Response::decode(Vec::new()).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_decoded_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let bytes = Bytes::from(bytes);
+            if let Ok(request) = Request::decode(bytes.clone()) {
+                prop_assert_eq!(Request::decode(request.encode()).unwrap(), request);
+            }
+            let _ = Response::decode(vec![bytes]);
+        }
+    }
+}
