@@ -128,7 +128,7 @@ impl Side {
         let of = |process: &Process| process.cpu_time().unwrap_or_default();
         match self {
             Side::Redis { primary, replicas, .. } => {
-                of(&primary.process) + replicas.iter().map(|replica| of(&replica.process)).sum()
+                of(&primary.process) + replicas.iter().map(|replica| of(&replica.process)).sum::<Duration>()
             }
             Side::Ours(cluster) => cluster.members.iter_mut().map(|member| of(member.process())).sum(),
         }
