@@ -9,9 +9,9 @@ use quorate_storage::checkpoint::CheckpointError;
 use tokio::sync::broadcast;
 
 use crate::events::Event;
-use crate::histogram::Histogram;
 use crate::runtime::Instant;
 use crate::throttle::Throttle;
+use quorate_storage::histogram::Histogram;
 
 /// Number of events that a slow listener may lag behind.
 const EVENTS: usize = 256;

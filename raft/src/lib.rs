@@ -21,11 +21,11 @@ mod counters;
 mod error;
 mod events;
 mod group;
-mod histogram;
 pub mod inspect;
 mod node;
 mod offline;
 mod runtime;
+mod signal;
 mod skips;
 mod stream;
 #[cfg(test)]
@@ -45,14 +45,15 @@ pub use group::comparison::{CheckReport, Comparison};
 pub use group::membership::Joined;
 pub use group::status::{CheckStatus, GroupStatus, MemberStatus, Role};
 pub use group::{Capture, Group};
-pub use histogram::{Histogram, HistogramSnapshot};
 pub use node::{Node, Stores};
 pub use offline::{NewGroup, NodeDir, Survey, begin_group, has_begun, survey};
+pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 pub use runtime::Spawner;
 #[cfg(not(madsim))]
 pub use runtime::lower_priority;
 #[cfg(madsim)]
 pub use runtime::{run_openrafts_suite, set_clock_rate};
+pub use signal::Signal;
 pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};
 pub use throttle::{RejectionThrottle, Throttle};

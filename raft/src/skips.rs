@@ -184,7 +184,7 @@ impl Skips {
     }
 
     /// The position of the state machine.
-    pub fn applying(&self) -> &Applying {
+    pub fn applying(&self) -> &Arc<Applying> {
         &self.applying
     }
 

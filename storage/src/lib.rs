@@ -18,6 +18,7 @@ pub mod backup;
 pub mod checkpoint;
 pub mod codec;
 pub mod disk;
+pub mod histogram;
 pub mod identity;
 pub mod memdisk;
 #[cfg(madsim)]

@@ -56,12 +56,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
+pub use crate::histogram::Buckets;
 pub use driver::WalDriver;
 pub use error::WalError;
 pub use inspect::{Damage, Inspection, LostEntries};
 pub use recovery::Recovered;
 pub use state::RecoveredGroup;
-pub use stats::{BYTES_BOUNDS, Buckets, LATENCY_BOUNDS_US, OPS_BOUNDS, WalStats};
+pub use stats::{BYTES_BOUNDS, LATENCY_BOUNDS_US, OPS_BOUNDS, WalStats};
 pub use sync::SyncPolicy;
 
 use crate::disk::Disk;

@@ -17,15 +17,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use crate::consensus::lease::LastContact;
 use crate::consensus::state_machine::RaftHandle;
 use crate::error::ReadError;
-use crate::runtime::Instant;
+use crate::runtime::{self, Instant};
 use crate::types::{MemberId, Vote};
 
 /// Maximum number of concurrent rounds.
 const ROUNDS: usize = 4;
 /// Maximum number of waiting callers.
 const QUEUE: usize = 65_536;
-/// After openraft has confirmed a round: the pause between two checks whether a majority has answered.
-const POLL_EVERY: Duration = Duration::from_millis(1);
 
 type Outcome = Result<(), ReadError>;
 
@@ -96,9 +94,10 @@ impl Confirmer {
     /// Waits until a majority has answered requests that were sent after `began`, all in the same term. Usually it
     /// already has.
     async fn confirmed(&self, vote: Vote, began: Instant) -> Outcome {
+        let mut metrics = self.raft.metrics();
         loop {
+            let answered = self.last_contact.answered.next();
             {
-                let metrics = self.raft.metrics();
                 let now = metrics.borrow_watched();
                 if now.vote != vote || !now.state.is_leader() {
                     return Err(ReadError::NotLeader { leader: None });
@@ -108,10 +107,12 @@ impl Confirmer {
                     return Ok(());
                 }
             }
-            if began.elapsed() >= self.timeout {
-                return Err(ReadError::NoQuorum);
+            tokio::select! {
+                biased;
+                () = runtime::sleep(self.timeout.saturating_sub(began.elapsed())) => return Err(ReadError::NoQuorum),
+                () = answered => {}
+                changed = metrics.changed() => changed.map_err(|_| ReadError::Stopped)?,
             }
-            tokio::time::sleep(POLL_EVERY).await;
         }
     }
 }

@@ -9,7 +9,6 @@
 //! like a group without data.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 #[cfg(madsim)]
@@ -17,10 +16,8 @@ use quorate_storage::mutants::{self, Mutant};
 
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::runtime::{self, Instant};
+use crate::signal::Signal;
 use crate::types::{LogId, MemberId, Vote};
-
-/// The pause before a waiting reader checks again.
-const POLL_EVERY: Duration = Duration::from_millis(2);
 
 /// Tracks whether this member has applied everything that was committed when it first heard from a leader after its
 /// start.
@@ -28,13 +25,14 @@ pub(crate) struct CatchUp {
     done: AtomicBool,
     /// One more than the commit index that a leader has reported; 0: none has.
     committed: AtomicU64,
+    reported: Signal,
     /// Readers wait no longer than this. If no leader can be found, a stale state is better than none.
     deadline: Instant,
 }
 
 impl CatchUp {
     pub(crate) fn new(deadline: Instant) -> Self {
-        Self { done: AtomicBool::new(false), committed: AtomicU64::new(0), deadline }
+        Self { done: AtomicBool::new(false), committed: AtomicU64::new(0), reported: Signal::default(), deadline }
     }
 
     /// A leader has reported its commit index. It covers what earlier leaders have committed only if that entry is of
@@ -45,6 +43,7 @@ impl CatchUp {
             && !self.done.load(Relaxed)
         {
             self.committed.fetch_max(id.index() + 1, Relaxed);
+            self.reported.notify();
         }
     }
 
@@ -55,12 +54,19 @@ impl CatchUp {
             return true;
         }
         while !self.done.load(Relaxed) {
+            let (mut metrics, reported) = (raft.metrics(), self.reported.next());
+            drop(metrics.borrow_and_update());
             if self.is_done(me, raft, machine) {
                 self.done.store(true, Relaxed);
             } else if self.is_late() {
                 return false;
             } else {
-                runtime::sleep(POLL_EVERY).await;
+                tokio::select! {
+                    biased;
+                    () = runtime::sleep(self.deadline - Instant::now()) => {}
+                    () = reported => {}
+                    Ok(()) = metrics.changed() => {}
+                }
             }
         }
         true

@@ -22,27 +22,33 @@ use parking_lot::Mutex;
 use quorate_storage::mutants::{self, Mutant};
 
 use crate::runtime::Instant;
+use crate::signal::Signal;
 use crate::types::{MemberId, Metrics, Vote};
 
 /// For each member, when the last request that it answered was sent, and in which term.
 #[derive(Clone, Default)]
-pub(crate) struct LastContact(Arc<Mutex<BTreeMap<MemberId, (Vote, Instant)>>>);
+pub(crate) struct LastContact {
+    sent: Arc<Mutex<BTreeMap<MemberId, (Vote, Instant)>>>,
+    pub(crate) answered: Arc<Signal>,
+}
 
 impl LastContact {
     /// Records that a member has answered a request that was sent at `sent`.
     pub(crate) fn record(&self, member: MemberId, under: Vote, sent: Instant) {
-        let mut all = self.0.lock();
+        let mut all = self.sent.lock();
         match all.get_mut(&member) {
             Some((vote, at)) if *vote == under => *at = sent.max(*at),
             _ => {
                 all.insert(member, (under, sent));
             }
         }
+        drop(all);
+        self.answered.notify();
     }
 
     /// Returns the latest time such that a majority of each configuration has answered requests sent since then.
     pub(crate) fn by_majorities(&self, configs: &[BTreeSet<MemberId>], me: MemberId, under: &Vote) -> Option<Instant> {
-        let (all, now) = (self.0.lock(), Instant::now());
+        let (all, now) = (self.sent.lock(), Instant::now());
         let since = |voters: &BTreeSet<MemberId>| {
             let sent_at = |id: &MemberId| match all.get(id) {
                 _ if *id == me => Some(now),

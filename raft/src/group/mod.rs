@@ -34,10 +34,8 @@ use crate::api::{ServiceId, View};
 use crate::error::{ChangeError, ProposeError, ReadError};
 use crate::events::{Event, Events};
 use crate::runtime::Instant;
+use crate::signal::Signal;
 use crate::types::{GroupId, LeaderId, Member, MemberId};
-
-/// The pause between two checks where there is nothing to wait on.
-const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// A consistent, committed state of a group, and its position in the log.
 pub struct Capture {
@@ -111,10 +109,12 @@ impl Group {
     pub async fn propose_with_retries(&self, unit: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
         let deadline = Instant::now() + timeout;
         loop {
+            let changed = self.leadership().next();
             match self.propose(unit.clone()).await {
                 Err(ProposeError::NotLeader { leader: None }) if Instant::now() < deadline => {
-                    let left = deadline - Instant::now();
-                    let _ = tokio::time::timeout(left.min(POLL_EVERY), self.replica.leader_changed.notified()).await;
+                    // A transfer that fails changes no leader.
+                    let left = (deadline - Instant::now()).min(self.replica.timings.heartbeat);
+                    let _ = tokio::time::timeout(left, changed).await;
                 }
                 outcome => return outcome,
             }
@@ -181,19 +181,12 @@ impl Group {
 
     /// Waits until a leader is known, at most for `timeout`.
     pub async fn wait_leader(&self, timeout: Duration) -> Option<(MemberId, Member)> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            let changed = self.replica.leader_changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            if let Some(leader) = self.leader() {
-                return Some(leader);
-            }
-            let left = deadline - Instant::now();
-            if left.is_zero() || tokio::time::timeout(left, changed).await.is_err() {
-                return self.leader();
-            }
-        }
+        tokio::time::timeout(timeout, self.leadership().find(|| self.leader())).await.ok()
+    }
+
+    /// Signals that [`Group::leader`], [`Group::cut_off`] or [`Group::is_removed`] may have changed.
+    pub fn leadership(&self) -> &Signal {
+        &self.replica.leader_changed
     }
 
     /// Returns why no request that needs a leader can succeed on this member: it reaches neither a majority nor a
@@ -204,18 +197,13 @@ impl Group {
 
     /// Waits until an answer of this leader can no longer be expected, and returns the reason.
     pub async fn lost(&self, leader: MemberId) -> String {
-        loop {
-            let changed = self.replica.leader_changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
+        let reason = || {
             if self.leader().is_some_and(|(id, _)| id != leader) {
-                return format!("another member leads now, and member {leader} did not respond");
+                return Some(format!("another member leads now, and member {leader} did not respond"));
             }
-            if let Some(reason) = self.cut_off() {
-                return format!("member {leader} did not respond, and no majority can be reached: {reason}");
-            }
-            changed.await;
-        }
+            Some(format!("member {leader} did not respond, and no majority can be reached: {}", self.cut_off()?))
+        };
+        self.leadership().find(reason).await
     }
 
     /// Returns the members in order of their ids, and whether each votes.
@@ -253,8 +241,10 @@ impl Group {
             if synced >= wanted || late || !leads {
                 return if leads { synced } else { 0 };
             }
-            let left = deadline.map_or(POLL_EVERY * 10, |at| (at - Instant::now()).min(POLL_EVERY * 10));
-            let _ = tokio::time::timeout(left, metrics.changed()).await;
+            let left = deadline.map_or(Duration::from_secs(3600), |at| at - Instant::now());
+            if let Ok(Err(_stopped)) = tokio::time::timeout(left, metrics.changed()).await {
+                return synced;
+            }
         }
     }
 
@@ -272,16 +262,13 @@ impl Group {
     /// Returns a view of this member's state once it has applied `after` (`None`: at once). Waits at most for
     /// `timeout`. Drop the view soon: as long as it exists, it keeps in memory what later entries replace.
     pub async fn capture(&self, after: Option<u64>, timeout: Duration) -> Result<Capture, ChangeError> {
-        let deadline = Instant::now() + timeout;
-        while self.applied_index() < after {
-            if Instant::now() >= deadline {
-                return Err(ChangeError::Refused(format!(
-                    "this member has applied {} of {} entries and did not get further in time",
-                    self.applied_index().unwrap_or(0),
-                    after.unwrap_or(0)
-                )));
-            }
-            tokio::time::sleep(POLL_EVERY).await;
+        if self.replica.consensus.wait_for(Instant::now() + timeout, |_| self.applied_index() >= after).await.is_none()
+        {
+            return Err(ChangeError::Refused(format!(
+                "this member has applied {} of {} entries and did not get further in time",
+                self.applied_index().unwrap_or(0),
+                after.unwrap_or(0)
+            )));
         }
         // The snapshot comes out of the same queue as the entries, so view and position belong together.
         let snapshot = self.replica.consensus.raft.get_snapshot().await.map_err(|_| ChangeError::Stopped)?;

@@ -13,6 +13,7 @@ use crate::config::{Identity, Limits, RaftTimings};
 use crate::consensus::Consensus;
 use crate::error::ChangeError;
 use crate::events::Event;
+use crate::signal::Signal;
 use crate::transport::{GroupView, Refusal, Transport};
 use crate::types::{GroupId, Member, MemberId, Membership, Metrics};
 
@@ -39,8 +40,8 @@ pub(crate) struct Replica {
     pub(crate) transport: Transport,
     pub(crate) clocks: Clocks,
     pub(crate) leader: Mutex<LeaderInfo>,
-    /// Also notified when this member is cut off.
-    pub(crate) leader_changed: Notify,
+    /// Also notified when this member is cut off or removed.
+    pub(crate) leader_changed: Signal,
     pub(crate) cut_off: CutOff,
     /// Held during each change of the membership or the leadership, so that there is one at a time.
     pub(crate) changing: tokio::sync::Mutex<()>,
@@ -111,6 +112,7 @@ impl Replica {
         tracing::debug!(group = self.id, "this member was removed from the group");
         self.consensus.lease.end();
         self.consensus.raft.runtime_config().elect(false);
+        self.leader_changed.notify();
         self.consensus.counters.emit(Event::Removed);
     }
 

@@ -37,7 +37,7 @@ impl Group {
             transport,
             clocks: Clocks::new(config.clock.clone()),
             leader: Mutex::new(LeaderInfo::default()),
-            leader_changed: Notify::new(),
+            leader_changed: crate::signal::Signal::default(),
             cut_off: CutOff::default(),
             changing: tokio::sync::Mutex::new(()),
             stop: Notify::new(),

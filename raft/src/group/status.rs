@@ -8,9 +8,9 @@ use super::Group;
 use super::replica::Replica;
 use crate::consensus::Consensus;
 use crate::consensus::followers::{SnapshotProgress, Trouble};
-use crate::histogram::HistogramSnapshot;
 use crate::runtime::Instant;
 use crate::types::{Member, MemberId, Metrics};
+use quorate_storage::histogram::HistogramSnapshot;
 
 /// A member's role in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -109,7 +109,7 @@ impl Replica {
             _ => return,
         }
         self.cut_off.begin(why);
-        self.leader_changed.notify_waiters();
+        self.leader_changed.notify();
         self.consensus.proposer.abandon();
         while self.cut_off.reason().is_some() && !self.is_stopping() && !self.removed.load(SeqCst) {
             let hears_leader = self.other_leader().is_some_and(|(id, _)| self.hears(id));

@@ -113,7 +113,7 @@ impl Watch {
             replica.cut_off.end();
         }
         self.maintenance.run_soon();
-        replica.leader_changed.notify_waiters();
+        replica.leader_changed.notify();
         let leader = now.leader.as_ref().map(|(id, _)| *id);
         if before.is_self && !now.is_self {
             tracing::debug!(group = replica.id, term = now.term, "this member no longer leads");

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use crate::histogram::{Buckets, Histogram};
+
 /// Bucket bounds for the latency of a sync in microseconds; the last bucket has no bound.
 pub const LATENCY_BOUNDS_US: [u64; 14] =
     [50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 409_600, 1_638_400];
@@ -13,25 +15,6 @@ pub const BYTES_BOUNDS: [u64; 10] =
 
 /// Bucket bounds for the number of operations per batch; the last bucket has no bound.
 pub const OPS_BOUNDS: [u64; 9] = [1, 2, 4, 8, 16, 32, 64, 128, 512];
-
-/// A snapshot of a histogram. `counts` has one more element than `bounds` and is not cumulative.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Buckets {
-    /// Inclusive upper bounds.
-    pub bounds: &'static [u64],
-    /// Number of values in each bucket.
-    pub counts: Vec<u64>,
-    /// Sum of all values.
-    pub sum: u64,
-}
-
-impl Buckets {
-    /// Number of values.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.counts.iter().sum()
-    }
-}
 
 /// Counters since the log was opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -70,37 +53,12 @@ pub struct WalStats {
     pub entries: u64,
 }
 
-#[derive(Debug)]
-pub(crate) struct Histogram<const N: usize> {
-    bounds: &'static [u64; N],
-    counts: [AtomicU64; N],
-    over: AtomicU64,
-    sum: AtomicU64,
-}
-
-impl<const N: usize> Histogram<N> {
-    pub(crate) fn new(bounds: &'static [u64; N]) -> Self {
-        Self { bounds, counts: [const { AtomicU64::new(0) }; N], over: AtomicU64::new(0), sum: AtomicU64::new(0) }
-    }
-
-    pub(crate) fn add(&self, value: u64) {
-        let bucket = self.bounds.iter().position(|bound| value <= *bound);
-        bucket.map_or(&self.over, |at| &self.counts[at]).fetch_add(1, Relaxed);
-        self.sum.fetch_add(value, Relaxed);
-    }
-
-    pub(crate) fn read(&self) -> Buckets {
-        let counts = self.counts.iter().chain([&self.over]).map(|count| count.load(Relaxed)).collect();
-        Buckets { bounds: self.bounds, counts, sum: self.sum.load(Relaxed) }
-    }
-}
-
 /// The live counters behind [`WalStats`].
 #[derive(Debug)]
 pub(crate) struct Counters {
-    sync_us: Histogram<14>,
-    batch_bytes: Histogram<10>,
-    batch_ops: Histogram<9>,
+    sync_us: Histogram,
+    batch_bytes: Histogram,
+    batch_ops: Histogram,
     pub(crate) sync_failures: AtomicU64,
     pub(crate) unsynced_batches: AtomicU64,
     pub(crate) delayed_syncs: AtomicU64,
@@ -117,9 +75,9 @@ impl Counters {
     pub(crate) fn new() -> Self {
         let zero = || AtomicU64::new(0);
         Self {
-            sync_us: Histogram::new(&LATENCY_BOUNDS_US),
-            batch_bytes: Histogram::new(&BYTES_BOUNDS),
-            batch_ops: Histogram::new(&OPS_BOUNDS),
+            sync_us: Histogram::with_bounds(&LATENCY_BOUNDS_US),
+            batch_bytes: Histogram::with_bounds(&BYTES_BOUNDS),
+            batch_ops: Histogram::with_bounds(&OPS_BOUNDS),
             sync_failures: zero(),
             unsynced_batches: zero(),
             delayed_syncs: zero(),
@@ -134,20 +92,20 @@ impl Counters {
     }
 
     pub(crate) fn synced(&self, took: Duration) {
-        self.sync_us.add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        self.sync_us.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
     pub(crate) fn wrote(&self, bytes: u64, ops: u64) {
-        self.batch_bytes.add(bytes);
-        self.batch_ops.add(ops);
+        self.batch_bytes.record(bytes);
+        self.batch_ops.record(ops);
     }
 
     /// Reads all fields but those under the log's lock.
     pub(crate) fn read(&self) -> WalStats {
         WalStats {
-            sync_us: self.sync_us.read(),
-            batch_bytes: self.batch_bytes.read(),
-            batch_ops: self.batch_ops.read(),
+            sync_us: self.sync_us.buckets(),
+            batch_bytes: self.batch_bytes.buckets(),
+            batch_ops: self.batch_ops.buckets(),
             sync_failures: self.sync_failures.load(Relaxed),
             unsynced_batches: self.unsynced_batches.load(Relaxed),
             delayed_syncs: self.delayed_syncs.load(Relaxed),
