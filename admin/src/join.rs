@@ -22,6 +22,8 @@ pub type Identity = AddedView;
 
 /// Maximum size of a response; it has a few hundred bytes per member.
 const ANSWER_BYTES: u64 = 4 << 20;
+/// Maximum number of header lines in a request or a response, as in hyper.
+pub(super) const HEADERS: usize = 100;
 /// Timeout of one attempt: a membership change may have to wait for an election.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(30);
 const CONNECT: Duration = Duration::from_secs(3);
@@ -276,14 +278,10 @@ impl Target {
 
 /// Splits a response into status and body. Our server always sends a length, so chunked encoding is not supported.
 fn split_answer(answer: &[u8]) -> Option<(u16, Vec<u8>)> {
-    let head_end = answer.windows(4).position(|w| w == b"\r\n\r\n")?;
-    let head = std::str::from_utf8(&answer[..head_end]).ok()?;
-    let mut words = head.split(' ');
-    if !words.next()?.starts_with("HTTP/1.") {
-        return None;
-    }
-    let status = words.next()?.get(..3)?.parse().ok()?;
-    Some((status, answer[head_end + 4..].to_vec()))
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS];
+    let mut response = httparse::Response::new(&mut headers);
+    let httparse::Status::Complete(head) = response.parse(answer).ok()? else { return None };
+    Some((response.code?, answer[head..].to_vec()))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::api::{ApiError, Candidate, NotJoined};
+use crate::join::HEADERS;
 
 /// Maximum number of connections; further ones replace older ones.
 const CONNECTIONS: usize = 64;
@@ -96,15 +97,15 @@ pub async fn answer(port: &TcpListener, tls: Option<Arc<dyn Tls>>, waiting: &Arc
 async fn one(stream: TcpStream, tls: Option<Arc<dyn Tls>>, waiting: &Waiting) -> std::io::Result<()> {
     let mut stream = tls::accept_admin(tls.as_ref(), stream).await?;
     let mut request = Vec::new();
-    while !is_complete(&request) && request.len() < REQUEST_BYTES {
+    while path_of(&request).is_none() && request.len() < REQUEST_BYTES {
         if stream.read_buf(&mut request).await? == 0 {
             return Ok(());
         }
     }
-    let words = waiting.words();
-    let (status, kind, body) = if request.starts_with(b"GET /livez") {
+    let (words, path) = (waiting.words(), path_of(&request).unwrap_or_default());
+    let (status, kind, body) = if path.starts_with("/livez") {
         ("200 OK", "text/plain", "ok\n".to_owned())
-    } else if request.starts_with(b"GET /readyz") {
+    } else if path.starts_with("/readyz") {
         ("503 Service Unavailable", "text/plain", format!("[-]joined failed: {words}\nreadyz check failed\n"))
     } else {
         let error = ApiError::new(503, "joining", words, "use a member of the group");
@@ -120,12 +121,20 @@ async fn one(stream: TcpStream, tls: Option<Arc<dyn Tls>>, waiting: &Waiting) ->
     stream.shutdown().await
 }
 
-/// True if header and body are complete. Closing with unread bytes would discard the response.
-fn is_complete(request: &[u8]) -> bool {
-    let Some(end) = request.windows(4).position(|four| four == b"\r\n\r\n") else { return false };
-    let head = String::from_utf8_lossy(&request[..end]).to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
-    request.len() >= end + 4 + length.unwrap_or(0)
+/// The path of a GET request, and an empty one for anything else. `None` while head or body are incomplete: closing with
+/// unread bytes would discard the response.
+fn path_of(bytes: &[u8]) -> Option<&str> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS];
+    let mut request = httparse::Request::new(&mut headers);
+    let head = match request.parse(bytes) {
+        Ok(httparse::Status::Complete(head)) => head,
+        Ok(httparse::Status::Partial) => return None,
+        Err(_) => return Some(""),
+    };
+    let length = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
+    let length: Option<usize> = length.and_then(|header| str::from_utf8(header.value).ok()?.parse().ok());
+    let path = request.path.filter(|_| request.method == Some("GET"));
+    (bytes.len() - head >= length.unwrap_or(0)).then(|| path.unwrap_or_default())
 }
 
 #[cfg(test)]
