@@ -2,16 +2,18 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_common::metrics::text::Page;
 use quorate_keyspace::Level;
 use quorate_raft::{
-    CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, Node, ReadError, Restart, Skips,
+    CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, ReadError, Restart, Skips,
 };
 use quorate_shard::backup::Source;
+use quorate_shard::executor::Executor;
+use quorate_shard::process::ProcessCx;
 
 use crate::skip::SkipService;
 
@@ -48,6 +50,46 @@ pub trait Local: Send + Sync + 'static {
     }
     /// Adds the metrics that are counted outside the group.
     fn metrics(&self, page: &mut Page);
+    /// The group that represents the member, once it is open.
+    fn main(&self) -> Option<&Executor> {
+        None
+    }
+}
+
+impl Local for ProcessCx {
+    fn group(&self) -> String {
+        self.facts().group.clone()
+    }
+    fn addresses(&self) -> Member {
+        ProcessCx::addresses(self)
+    }
+    fn secret(&self) -> Arc<str> {
+        self.settings.secret()
+    }
+    fn now_ms(&self) -> u64 {
+        self.env.wall_ms()
+    }
+    fn started(&self) -> Instant {
+        self.facts().started
+    }
+    fn keys(&self) -> u64 {
+        self.main().map_or(0, |main| main.engine().with(quorate_keyspace::View::keys))
+    }
+    fn level(&self) -> Level {
+        self.main().map_or(0, |main| main.engine().level())
+    }
+    fn disk_failure(&self) -> Option<String> {
+        (self.main()?.node().wal_stats().sync_failures > 0).then(|| "a sync of the log failed".to_owned())
+    }
+    fn memory_warning(&self) -> Option<String> {
+        self.metrics.memory_warning()
+    }
+    fn metrics(&self, page: &mut Page) {
+        crate::metrics::process_metrics(page, self);
+    }
+    fn main(&self) -> Option<&Executor> {
+        self.router().map(|router| &**router.main())
+    }
 }
 
 /// A member as the admin service uses it.
@@ -89,15 +131,14 @@ pub trait Backend: Send + Sync + 'static {
 /// The real implementation. Little information is available until the member is open.
 pub struct LiveBackend {
     id: MemberId,
-    open: OnceLock<(Node, Group)>,
     local: Arc<dyn Local>,
     skips: Option<SkipService>,
 }
 
 impl LiveBackend {
-    /// Creates the backend of a member that is not open yet.
+    /// Creates the backend of a member, which need not be open yet.
     pub fn new(id: MemberId, local: Arc<dyn Local>) -> Self {
-        Self { id, open: OnceLock::new(), local, skips: None }
+        Self { id, local, skips: None }
     }
 
     /// Adds the records for `/v1/skip`.
@@ -106,15 +147,9 @@ impl LiveBackend {
         Self { skips: Some(SkipService { id: self.id, group: self.local.group(), skips, restart }), ..self }
     }
 
-    /// Sets the node and the group once the data is loaded.
-    pub fn open(&self, node: Node, group: Group) {
-        // There is one group, and it opens once.
-        let _ = self.open.set((node, group));
-    }
-
     fn group(&self) -> Result<&Group, ChangeError> {
         let loading = || ChangeError::Refused("this member is still loading its data: try again later".into());
-        self.open.get().map(|(_, group)| group).ok_or_else(loading)
+        self.local.main().map(Executor::group).ok_or_else(loading)
     }
 }
 
@@ -131,7 +166,7 @@ impl Backend for LiveBackend {
         })
     }
     fn loading(&self) -> bool {
-        self.open.get().is_none()
+        self.local.main().is_none()
     }
     fn skips(&self) -> Option<(&SkipService, Option<&Group>)> {
         Some((self.skips.as_ref()?, self.group().ok()))
@@ -179,7 +214,7 @@ impl Backend for LiveBackend {
     }
     fn call(&self, to: MemberId, body: Bytes, timeout: Duration) -> BoxFuture<'_, Result<Bytes, CallError>> {
         Box::pin(async move {
-            match self.open.get() {
+            match self.local.main().map(|main| (main.node(), main.group())) {
                 Some((node, group)) => {
                     let never = std::future::pending();
                     let answer = node.call_unless(to, group.service(PEER_SERVICE), body, timeout, never).await?;

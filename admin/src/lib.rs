@@ -19,6 +19,7 @@ pub mod health;
 pub mod http;
 pub mod join;
 pub mod leave;
+mod metrics;
 pub mod service;
 pub mod skip;
 pub mod waiting;

@@ -20,9 +20,10 @@ use crate::api::{
 };
 use crate::backend::Backend;
 
-/// How long a request waits for a known leader, and the polling interval.
+/// How long a request waits for a known leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-const LEADER_POLL: Duration = Duration::from_millis(100);
+/// Pause before a leader is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Timeout of a membership change, which needs one or two commits.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of a check, which reads all data on every member. The leader itself allows 15 minutes, and detects dead
@@ -125,7 +126,7 @@ impl AdminService {
 
     async fn at_leader(&self, request: Request) -> Result<Value, ApiError> {
         let mut last = ApiError::no_leader();
-        let timeout = if request == Request::Members { LEADER_POLL } else { LEADER_TIMEOUT };
+        let timeout = if request == Request::Members { RETRY_PAUSE } else { LEADER_TIMEOUT };
         for _ in 0..ATTEMPTS {
             let leader = self.find_leader(timeout).await?;
             let result = match leader {
@@ -139,7 +140,7 @@ impl AdminService {
                 // Both mean that nothing was done.
                 Err(error) if matches!(error.code.as_str(), "not_leader" | "unreachable") => {
                     last = error;
-                    tokio::time::sleep(LEADER_POLL).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 result => return result,
             }
@@ -151,6 +152,7 @@ impl AdminService {
     async fn find_leader(&self, timeout: Duration) -> Result<Option<MemberId>, ApiError> {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
+            let changed = self.backend.local().main().map(|main| main.group().leadership().next());
             let status = self.backend.status().await;
             if status.role == Role::Leader {
                 return Ok(None);
@@ -161,10 +163,13 @@ impl AdminService {
             if let Some(leader) = status.leader.filter(|leader| *leader != status.id) {
                 return Ok(Some(leader));
             }
-            if tokio::time::Instant::now() >= deadline {
-                return Err(ApiError::no_leader());
+            let left = deadline.saturating_duration_since(tokio::time::Instant::now());
+            match changed {
+                _ if left.is_zero() => return Err(ApiError::no_leader()),
+                Some(changed) => drop(tokio::time::timeout(left, changed).await),
+                // The member is still loading its data.
+                None => tokio::time::sleep(RETRY_PAUSE).await,
             }
-            tokio::time::sleep(LEADER_POLL).await;
         }
     }
 

@@ -10,6 +10,7 @@
 //! | [`tls`] | encrypted connections |
 //! | [`wire`] | what the messages between members have in common |
 //! | [`mod@env`], [`background`] | time, randomness, and threads of low priority |
+//! | [`stop`] | the request to stop |
 //! | [`errors`] | text of errors for people |
 
 pub mod acl;
@@ -21,5 +22,6 @@ pub mod errors;
 pub mod hub;
 pub mod metrics;
 pub mod resp;
+pub mod stop;
 pub mod tls;
 pub mod wire;

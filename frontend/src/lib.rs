@@ -5,9 +5,12 @@
 //! | [`session`] | client connections |
 //! | [`server`] | server commands |
 //! | [`dispatch`] | command look-up and the permission check |
+//! | [`connection`] | the state of connections |
 //! | [`pubsub`] | messages between members |
 //! | [`migrate`] | MIGRATE |
 
+pub mod connection;
+mod context;
 pub mod dispatch;
 pub mod migrate;
 pub mod pubsub;

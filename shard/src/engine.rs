@@ -32,7 +32,7 @@ use quorate_keyspace::{
     Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Interests, Keyspace, Level, LocalFailure, Moment,
     ShowView,
 };
-use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, Signal, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -53,8 +53,6 @@ const LONG_READ: Duration = Duration::from_micros(250);
 const LONG_REPLY: usize = 1 << 20;
 /// How long the consensus thread or a session waits for the lock before it uses an alternative.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(1);
-/// Polling interval while waiting until this member has applied an entry.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Cost of an argument, and of a kilobyte of an entry, in addition to the estimated steps.
 const ARGUMENT_NS: u64 = 170;
 const KILOBYTE_NS: u64 = 100;
@@ -73,6 +71,7 @@ pub struct Engine {
     level: AtomicU8,
     /// See [`Engine::applied`].
     applied: AtomicU64,
+    progress: Signal,
     /// The highest level that this member supports.
     known_level: Level,
     /// The listeners on this member, once the log is replayed.
@@ -102,12 +101,19 @@ impl Engine {
             clock,
             level,
             applied,
+            progress: Signal::default(),
             known_level,
             hub: OnceLock::new(),
             calls: Arc::default(),
             scripts: RunningScripts::default(),
             applying: Arc::default(),
         }
+    }
+
+    /// Uses the clock and the record of the running unit that the node has.
+    #[must_use]
+    pub fn sharing(self, clock: Arc<GroupClock>, applying: Arc<Applying>) -> Self {
+        Self { clock, applying, ..self }
     }
 
     /// Reports the effects of entries from now on: to the hub, and the outcomes of this member's blocking calls to
@@ -117,14 +123,26 @@ impl Engine {
         let hub = self.hub.get_or_init(|| hub);
         // Without this, PUBLISH would wait for the effects of a transaction from before the restart.
         hub.skip(self.with(keyspace_view::View::revision));
+        self.share_settings();
     }
 
     /// Waits until listeners have got the effects of all writes up to a revision, at most for `timeout`.
     pub async fn reported(&self, revision: u64, timeout: Duration) {
-        let deadline = Instant::now() + timeout;
-        while self.hub.get().map_or(0, |hub| hub.delivered()) < revision && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        if let Some(hub) = self.hub.get().filter(|hub| hub.delivered() < revision) {
+            let _ = tokio::time::timeout(timeout, hub.until_delivered(revision)).await;
         }
+    }
+
+    /// Until the keyspace is created, the process keeps its own settings, because they may become those of the group.
+    fn share_settings(&self) {
+        if let Some(hub) = self.hub.get() {
+            self.with(|keyspace| keyspace.is_created().then(|| hub.adopt_settings(keyspace)));
+        }
+    }
+
+    /// Signals that an entry was applied or a snapshot installed.
+    pub fn progress(&self) -> &Signal {
+        &self.progress
     }
 
     /// The latest revision that reads see, and whose invalidations are in the clients' mailboxes.
@@ -147,19 +165,24 @@ impl Engine {
         &self.applying
     }
 
+    /// Reads the keyspace between two entries. `None` while a long entry is applied.
+    fn unless_busy<T>(&self, look: impl FnOnce(&Keyspace) -> T) -> Option<T> {
+        Some(look(&*self.keyspace.try_read_for(LOCK_TIMEOUT)?))
+    }
+
     /// The members with blocking calls. `None` while a long entry is applied.
     pub fn call_owners(&self) -> Option<Vec<CallOwner>> {
-        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.call_owners())
+        self.unless_busy(Keyspace::call_owners)
     }
 
     /// See [`Keyspace::closed_call_owners`]. Empty while a long entry is applied.
     pub fn closed_call_owners(&self) -> Vec<u128> {
-        self.keyspace.try_read_for(LOCK_TIMEOUT).map_or_else(Vec::new, |keyspace| keyspace.closed_call_owners())
+        self.unless_busy(Keyspace::closed_call_owners).unwrap_or_default()
     }
 
     /// A view that, unlike [`Engine::current`], never contains a part of an entry. `None` while a long entry is applied.
     pub fn between_entries(&self) -> Option<keyspace_view::View> {
-        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.view())
+        self.unless_busy(Keyspace::view)
     }
 
     /// The group's feature level.
@@ -196,7 +219,7 @@ impl Engine {
 
     /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied.
     pub fn due(&self, now_ms: u64, limit: usize) -> Option<Vec<(u16, Bytes)>> {
-        Some(self.keyspace.try_read_for(LOCK_TIMEOUT)?.due(now_ms, limit))
+        self.unless_busy(|keyspace| keyspace.due(now_ms, limit))
     }
 
     /// Whether `maxmemory` lets this member's clients call commands that need memory.
@@ -381,8 +404,10 @@ impl Engine {
     /// Hands the effects of an entry to the hub, once reads see the entry and before any reply leaves.
     fn report(&self, applied: Applied, wanted: Interests, revision: u64) -> Vec<Bytes> {
         for effect in &applied.effects {
-            if let Effect::Script(script) = effect {
-                self.report_script(script);
+            match effect {
+                Effect::Script(script) => self.report_script(script),
+                Effect::Settings => self.share_settings(),
+                _ => {}
             }
         }
         if let Some(hub) = self.hub.get() {
@@ -390,6 +415,7 @@ impl Engine {
             self.metrics.messages_lost.add(hub.publish(&applied.effects, wanted, revision) as u64);
         }
         self.applied.store(revision, Ordering::Release);
+        self.progress.notify();
         if applied.panicked > 0 {
             self.metrics.panics.add(applied.panicked as u64);
             tracing::error!(
@@ -474,7 +500,9 @@ impl StateMachine for Engine {
             hub.everything_changed();
             hub.skip(view.0.revision());
         }
+        self.share_settings();
         self.applied.store(view.0.revision(), Ordering::Release);
+        self.progress.notify();
     }
 }
 

@@ -1,11 +1,20 @@
-//! What exists once for each Raft group.
+//! What exists once for each Raft group, and the context of the process in which the groups are registered.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`engine`] | the keyspace as the group's state machine |
 //! | [`executor`] | routing of commands to the leader and back |
+//! | [`process`] | what exists once per process, and the registry of groups |
+//! | [`tasks`] | periodic tasks of a group |
 //! | [`backup`] | backups |
+//!
+//! [`Shard`] opens and closes all parts of a group.
 
 pub mod backup;
 pub mod engine;
 pub mod executor;
+pub mod process;
+mod shard;
+pub mod tasks;
+
+pub use shard::{Shard, ShardConfig};

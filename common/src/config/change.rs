@@ -4,6 +4,7 @@ use thiserror::Error;
 
 use super::settings::Settings;
 use super::spec::{FIXED, INERT, PINNED, PROTECTED, REPLICATED, Value};
+use super::table::Id;
 
 /// Why CONFIG SET fails; the texts are Redis'.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -82,6 +83,18 @@ impl Settings {
         Ok(change)
     }
 
+    /// Runs `update` now, and whenever one of these settings changes.
+    pub fn follow(&self, ids: &[Id], update: impl Fn(&Settings) + Clone + Send + Sync + 'static) {
+        update(self);
+        for id in ids {
+            let update = update.clone();
+            self.on_change(*id, move |settings| {
+                update(settings);
+                Ok(())
+            });
+        }
+    }
+
     /// Why this setting can never change.
     fn refusal(&self, index: usize) -> Option<&'static str> {
         let spec = self.spec_at(index);
@@ -144,7 +157,7 @@ impl Settings {
         let Ok(value) = self.spec_at(index).read(&self.text_at(index), value) else {
             return false;
         };
-        // The log is read repeatedly, so the value is often the same.
+        // All settings are copied when one has changed.
         if *value.text != *self.text_at(index) {
             self.store(index, value);
             self.hooks_of(index).iter().for_each(|hook| drop(hook(self)));

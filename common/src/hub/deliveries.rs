@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use parking_lot::Mutex;
 use quorate_keyspace::Effect;
+use quorate_raft::Signal;
 use tokio::sync::Notify;
 
 /// Maximum memory of the effects that wait. Above it, the effects of further entries are lost: entries cannot wait.
@@ -36,6 +37,7 @@ pub(super) struct Deliveries {
     wake: Notify,
     /// The revision whose effects are delivered.
     delivered: AtomicU64,
+    pub(super) advanced: Signal,
 }
 
 fn bytes(effect: &Effect) -> usize {
@@ -62,6 +64,7 @@ impl Deliveries {
             Some(last) if effects.is_empty() => last.revision = last.revision.max(revision),
             None if effects.is_empty() => {
                 self.delivered.fetch_max(revision, SeqCst);
+                self.advanced.notify();
             }
             _ => {
                 queue.bytes += bytes;
@@ -84,6 +87,7 @@ impl Deliveries {
         if let Some(batch) = queue.batches.pop_front() {
             queue.bytes -= batch.bytes;
             self.delivered.fetch_max(batch.revision, SeqCst);
+            self.advanced.notify();
         }
     }
 

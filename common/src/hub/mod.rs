@@ -27,7 +27,7 @@ use deliveries::Deliveries;
 use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
-use quorate_keyspace::{Effect, Interests, glob};
+use quorate_keyspace::{Effect, Interests, View, glob};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::Notify;
@@ -549,6 +549,20 @@ impl Hub {
     /// The revision of the keyspace up to which listeners have got all effects.
     pub fn delivered(&self) -> u64 {
         self.deliveries.delivered()
+    }
+
+    /// Waits until listeners have got all effects up to this revision.
+    pub async fn until_delivered(&self, revision: u64) {
+        self.deliveries.advanced.until(|| self.delivered() >= revision).await;
+    }
+
+    /// Copies the group's settings into those of this process.
+    pub fn adopt_settings(&self, keyspace: &View) {
+        for (name, _) in self.settings.replicated() {
+            if let Some(value) = keyspace.get_setting(name) {
+                self.settings.set_replicated(name, &value.to_string());
+            }
+        }
     }
 
     /// Marks the effects of entries up to this revision as delivered, because no listener needs them.

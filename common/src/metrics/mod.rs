@@ -92,6 +92,10 @@ pub struct Metrics {
     /// Nanoseconds that reads waited for their barrier.
     pub barrier: Histogram,
 
+    /// Unix time in seconds of the last checkpoint; that of the start if there was none since, as in Redis.
+    pub last_checkpoint_s: Gauge,
+    /// The writes in that checkpoint, counted as `View::writes` does.
+    pub checkpoint_writes: Gauge,
     /// This member's periodic backups.
     pub backups: Backups,
 
@@ -148,6 +152,8 @@ impl Metrics {
             messages_lost: Counter::new(),
             auth_failures: Counter::new(),
             panics: Counter::new(),
+            last_checkpoint_s: Gauge::new(),
+            checkpoint_writes: Gauge::new(),
             propose: Histogram::new(),
             apply: Histogram::new(),
             barrier: Histogram::new(),

@@ -15,7 +15,7 @@ use quorate_shard::executor::{ClientCommand, Permitted};
 use smallvec::SmallVec;
 
 use super::catalog::{Catalog, Class, Code, Entry};
-use super::cx::{Place, ServerCx, ServerHandler};
+use super::cx::{ClientCx, Place, ServerCx, ServerHandler};
 
 const NOAUTH: CmdError = CmdError::fixed("NOAUTH Authentication required.");
 
@@ -173,18 +173,28 @@ impl<'a> Permit<'a> {
         }
     }
 
+    /// Runs a command for which [`Entry::concerns_client`] is true.
+    pub async fn run_for(self, cx: &mut ClientCx<'_>) -> Result<(), CmdError> {
+        let args = &self.request[self.first_arg..];
+        match self.entry.code {
+            Code::Server(spec::Command { handler: ServerHandler::Client(run), .. }) => run(cx, args),
+            Code::Server(spec::Command { handler: ServerHandler::ClientLater(run), .. }) => run(cx, args).await,
+            _ => Err(CmdError::SYNTAX),
+        }
+    }
+
     /// Runs a server command on this member. On an error it discards the handler's output.
     ///
     /// # Errors
     /// The handler's error, or a syntax error for commands that run elsewhere.
-    pub async fn run(self, cx: &dyn ServerCx, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    pub async fn run(self, cx: &ServerCx<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
         let Code::Server(command) = self.entry.code else { return Err(CmdError::SYNTAX) };
         let args = slices(self.request);
         let mark = out.mark();
         let done = match command.handler {
             ServerHandler::Now(_, run) => run(cx, &mut Args::new(&args, self.first_arg), out),
             ServerHandler::Later(_, run) | ServerHandler::Blocking(run) => run(cx, &args, out).await,
-            ServerHandler::Session(_) | ServerHandler::Container => Err(CmdError::SYNTAX),
+            _ => Err(CmdError::SYNTAX),
         };
         if done.is_err() {
             out.truncate(mark);

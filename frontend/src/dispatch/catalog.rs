@@ -72,6 +72,12 @@ impl Entry {
         matches!(self.code, Code::Server(Command { handler: ServerHandler::Blocking(_), .. }))
     }
 
+    /// Whether its handler needs the state of the connection.
+    pub fn concerns_client(&self) -> bool {
+        use ServerHandler::{Client, ClientLater};
+        matches!(self.code, Code::Server(Command { handler: Client(_) | ClientLater(_), .. }))
+    }
+
     /// Which of the session's own commands it is, if any.
     pub fn session_op(&self) -> Option<SessionOp> {
         match self.code {

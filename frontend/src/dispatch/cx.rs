@@ -1,31 +1,25 @@
-//! The interface between the server commands and the rest of the process.
-//!
-//! A server command sees only a [`ServerCx`]: no socket, Raft group or session. `node` implements the trait, and tests
-//! implement it in a few lines. Operations that may wait (disk, consensus, another member) are futures, so handlers
-//! that never wait stay plain functions.
+//! What the handler of a server command sees: a [`ServerCx`], or a [`ClientCx`] if it concerns the calling connection.
+//! Neither has a socket. Handlers that may wait return a future; all others are plain functions.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::acl::Users;
 use quorate_common::hub::Kind;
-use quorate_common::hub::caches::CacheFacts;
-use quorate_common::metrics::Metrics;
-use quorate_keyspace::Moment;
-use quorate_keyspace::View;
+use quorate_common::resp::Command as Request;
 use quorate_keyspace::args::Args;
-use quorate_keyspace::entry::Bug;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Command, Handler, Meta, ReadFn};
-
+use quorate_keyspace::{Keyspace, View};
 use quorate_raft::GroupStatus;
+use quorate_shard::executor::{ClientCommand, Executor};
 
-use super::facts::{ClientFacts, ClientTotals, ServerFacts, StorageFacts};
+use super::facts::{ClientFacts, LoadingFacts, StorageFacts};
+use crate::connection::registry::Client;
+use crate::connection::state::State;
+use crate::context::{LOADING, Shared};
 
 /// A boxed future, as trait objects need it.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -33,11 +27,17 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// A server command that never waits.
 ///
 /// If it returns an `Err`, the caller discards its output and writes an error reply.
-pub type NowFn = fn(&dyn ServerCx, &mut Args<'_>, &mut ReplyBuf) -> Result<(), CmdError>;
+pub type NowFn = fn(&ServerCx<'_>, &mut Args<'_>, &mut ReplyBuf) -> Result<(), CmdError>;
 
 /// A server command that may wait. `args` is the whole command, including its name.
 pub type LaterFn =
-    for<'a> fn(&'a dyn ServerCx, &'a [&'a [u8]], &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>>;
+    for<'a> fn(&'a ServerCx<'_>, &'a [&'a [u8]], &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>>;
+
+/// A command about the calling connection. It gets its own arguments.
+pub type ClientFn = fn(&mut ClientCx<'_>, &[Bytes]) -> Result<(), CmdError>;
+
+/// The same for a command that may wait.
+pub type ClientLaterFn = for<'a> fn(&'a mut ClientCx<'_>, &'a [Bytes]) -> BoxFuture<'a, Result<(), CmdError>>;
 
 /// Which member answers a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,8 +51,12 @@ pub enum Place {
 /// How a server command runs.
 #[derive(Clone, Copy)]
 pub enum ServerHandler {
-    /// The session runs the command, because it changes the state of the connection.
+    /// The session runs the command, because it changes how the session works.
     Session(SessionOp),
+    /// The handler reads or changes the state of the connection.
+    Client(ClientFn),
+    /// The same, asynchronously.
+    ClientLater(ClientLaterFn),
     /// The handler returns the reply immediately.
     Now(Place, NowFn),
     /// The handler is asynchronous.
@@ -65,7 +69,7 @@ pub enum ServerHandler {
 
 /// The commands that concern the connection. Their rows are in the server's table, and the session runs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(missing_docs, reason = "each is the command or subcommand of that name")]
+#[allow(missing_docs, reason = "each is the command of that name")]
 pub enum SessionOp {
     Auth,
     Hello,
@@ -86,24 +90,6 @@ pub enum SessionOp {
     Migrate,
     Subscribe(Kind),
     Unsubscribe(Kind),
-    ClientCaching,
-    ClientGetName,
-    ClientGetRedir,
-    ClientHelp,
-    ClientId,
-    ClientInfo,
-    ClientKill,
-    ClientList,
-    ClientNoEvict,
-    ClientNoTouch,
-    ClientPause,
-    ClientReply,
-    ClientSetInfo,
-    ClientSetName,
-    ClientTracking,
-    ClientTrackingInfo,
-    ClientUnblock,
-    ClientUnpause,
 }
 
 /// The options of SHUTDOWN.
@@ -117,125 +103,115 @@ pub struct ShutdownOptions {
     pub force: bool,
 }
 
-/// Everything that a server command can see and do.
-///
-/// The returned facts are cheap snapshots that hold no lock.
-pub trait ServerCx: Send + Sync {
+/// The member as one server command sees it. Dereferences to what all sessions share.
+pub struct ServerCx<'a> {
+    shared: &'a Shared,
+    /// The connection that has sent the command; `None` if another member has forwarded it.
+    pub caller: Option<&'a Client>,
+    /// The selected database.
+    pub db: u16,
+    /// The group that the command concerns; `None` while the data is loading.
+    executor: Option<&'a Arc<Executor>>,
+    /// Lets a test show a larger group than the one that it runs.
+    #[cfg(test)]
+    pub(crate) shown: Option<GroupStatus>,
+}
+
+impl std::ops::Deref for ServerCx<'_> {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        self.shared
+    }
+}
+
+impl<'a> ServerCx<'a> {
+    /// The context of a command.
+    pub fn new<'c>(shared: &'a Shared, caller: Option<&'a Client>, db: u16, call: &impl ClientCommand<'c>) -> Self {
+        let router = if caller.is_some() { shared.ready() } else { shared.router() };
+        Self {
+            shared,
+            caller,
+            db,
+            executor: router.map(|router| router.of_call(call)),
+            #[cfg(test)]
+            shown: None,
+        }
+    }
+
+    /// The group that the command concerns, or the error for a member that is loading.
+    pub fn executor(&self) -> Result<&'a Arc<Executor>, CmdError> {
+        self.executor.ok_or(LOADING)
+    }
+
     /// The connection that sent the command.
-    fn client(&self) -> ClientFacts;
-    /// Totals of all connections of this member.
-    fn clients(&self) -> ClientTotals;
-    /// The number of keys that these connections have cached (CLIENT TRACKING).
-    fn caches(&self) -> CacheFacts {
-        CacheFacts::default()
+    pub fn client(&self) -> ClientFacts {
+        self.caller.map(|client| client.facts(self.db)).unwrap_or_else(|| {
+            let user = self.users.member().name().to_owned();
+            ClientFacts { id: 0, db: self.db, name: String::new(), user, addr: None }
+        })
     }
-    /// Number of channels, patterns and shard channels that clients of this member subscribe to. This and the next three
-    /// return nothing while the data is loading.
-    fn subscriptions(&self) -> [usize; 3] {
-        [0; 3]
-    }
-    /// The names that clients of any member subscribe to, in their order.
-    fn subscribed_names(&self, _kind: Kind) -> BoxFuture<'_, BTreeSet<Bytes>> {
-        Box::pin(std::future::ready(BTreeSet::new()))
-    }
-    /// The number of different patterns that clients of any member subscribe to.
-    fn subscribed_patterns(&self) -> BoxFuture<'_, usize> {
-        Box::pin(std::future::ready(0))
-    }
-    /// The number of subscribers of each name, on all members.
-    fn subscribers(&self, _kind: Kind, names: Vec<Bytes>) -> BoxFuture<'_, Vec<usize>> {
-        Box::pin(std::future::ready(vec![0; names.len()]))
-    }
-    /// Constant facts about this process.
-    fn server(&self) -> &ServerFacts;
-    /// Whether clients see this member as a master; `leads` says whether it is the leader. See [`Settings::is_master`].
-    ///
-    /// [`Settings::is_master`]: quorate_common::config::Settings::is_master
-    fn is_master(&self, leads: bool) -> bool;
+
     /// The state of the Raft group as this member sees it.
-    fn group(&self) -> BoxFuture<'_, GroupStatus>;
+    pub async fn group(&self) -> GroupStatus {
+        #[cfg(test)]
+        if let Some(status) = &self.shown {
+            return status.clone();
+        }
+        match self.executor {
+            Some(executor) => executor.group().status().await,
+            None => GroupStatus::loading(self.facts().member),
+        }
+    }
+
+    /// A view of this member's current keyspace, for statistics; empty while it is loading. Reading it blocks nothing.
+    pub fn keyspace(&self) -> View {
+        let empty = || Keyspace::new(self.settings.databases(), [0, 0]).view();
+        self.executor.map_or_else(empty, |executor| executor.engine().current())
+    }
+
     /// Facts about the log and the checkpoint.
-    fn storage(&self) -> StorageFacts;
-    /// The users of this member and their permissions.
-    fn users(&self) -> &Users;
-    /// Counters, the slow log and the latency monitor.
-    fn metrics(&self) -> &Arc<Metrics>;
+    pub fn storage(&self) -> StorageFacts {
+        let Some(executor) = self.executor else {
+            let loading = Some(LoadingFacts::of(self));
+            return StorageFacts { loading, has_room: true, ..StorageFacts::default() };
+        };
+        StorageFacts::of(executor.node(), &self.metrics)
+    }
 
-    /// This machine's wall clock in microseconds since 1970. Never use it for expiry.
-    fn now_us(&self) -> u64;
-    /// Group time in milliseconds since 1970, by which keys expire.
-    fn group_time_ms(&self) -> u64;
-    /// A random number.
-    fn random(&self) -> u64;
-    /// A view of this member's current keyspace, for statistics. Reading it blocks nothing.
-    fn keyspace(&self) -> View;
-    /// Reads this member's keys at one moment of group time: a key that it reports as expired stays expired. May call
-    /// `look` twice; only the result of the last call is valid.
-    fn read_keys<'a>(&'a self, look: &'a mut (dyn FnMut(&View, &Moment) + Send))
-    -> BoxFuture<'a, Result<(), CmdError>>;
+    /// Whether followers reply with `-MOVED` instead of forwarding to the leader, so that clients see a cluster.
+    pub fn redirects(&self) -> bool {
+        self.settings.follower_mode() == quorate_common::config::FollowerMode::Redirect
+    }
+}
 
-    /// The value of a setting as CONFIG GET shows it.
-    fn setting(&self, name: &str) -> Option<String>;
-    /// Whether followers reply with `-MOVED` instead of forwarding to the leader, so that clients see a cluster. May
-    /// change at any time.
-    fn redirects(&self) -> bool {
-        self.setting("follower-mode").is_some_and(|mode| mode == "redirect")
-    }
-    /// Names and values of the settings that match any of the glob patterns, each once.
-    fn settings_matching(&self, patterns: &[&[u8]]) -> Vec<(String, String)>;
-    /// Sets all pairs or none (CONFIG SET). Group settings go through the log.
-    fn set_settings<'a>(&'a self, pairs: &'a [(&'a [u8], &'a [u8])]) -> BoxFuture<'a, Result<(), CmdError>>;
-    /// Writes the settings back to the configuration file (CONFIG REWRITE).
-    fn rewrite_settings(&self) -> BoxFuture<'_, Result<(), CmdError>>;
-
-    /// Takes a checkpoint and waits until it is on disk.
-    fn checkpoint(&self) -> BoxFuture<'_, Result<(), CmdError>>;
-    /// Requests a checkpoint and returns at once (BGSAVE).
-    fn checkpoint_soon(&self);
-    /// Waits until `voters` other voters have this connection's writes on disk, or until the timeout (`None`: no
-    /// limit). Returns how many have them.
-    fn wait_replicated(&self, voters: u64, timeout: Option<Duration>) -> BoxFuture<'_, Result<u64, CmdError>>;
-    /// Syncs this member's log whatever `appendfsync` says. Returns false on a timeout.
-    fn sync_log(&self, timeout: Option<Duration>) -> BoxFuture<'_, bool>;
-    /// Transfers leadership to that member, or to the most up-to-date one.
-    fn transfer_leader(&self, to: Option<u64>) -> BoxFuture<'_, Result<(), CmdError>>;
-    /// Starts an orderly stop without waiting for its end.
-    fn shutdown(&self, options: ShutdownOptions) -> BoxFuture<'_, Result<(), CmdError>>;
-    /// Cancels a stop that has not closed any connection yet. Returns false if there was none.
-    fn abort_shutdown(&self) -> bool;
-    /// Enables or disables active expiry (DEBUG SET-ACTIVE-EXPIRE).
-    fn set_active_expire(&self, on: bool);
-    /// Damages a string in this member's memory only (DEBUG DAMAGE-MEMORY). Returns false if the key does not exist.
-    fn damage(&self, db: u16, key: &[u8]) -> bool;
-    /// Stops the scripts that run on this member (SCRIPT KILL).
-    fn kill_scripts(&self) -> Result<(), CmdError> {
-        Err(CmdError::fixed("NOTBUSY No scripts in execution right now."))
-    }
-    /// Makes every member panic while it applies an entry that sets this key (DEBUG PANIC-APPLY).
-    fn panic_in_apply<'a>(&'a self, key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
-        self.fail_in_apply(Bug::Panic, key)
-    }
-    /// The same for any kind of failure.
-    fn fail_in_apply<'a>(&'a self, _bug: Bug, _key: &'a [u8]) -> BoxFuture<'a, Result<(), CmdError>> {
-        Box::pin(async { Err(CmdError::fixed("ERR there is no log here")) })
-    }
-    /// Blocks all commands of this member for that time (DEBUG SLEEP).
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()>;
+/// The calling connection, as a subcommand of CLIENT sees it.
+pub struct ClientCx<'a> {
+    /// What all sessions share.
+    pub shared: &'a Shared,
+    /// The part of the connection that others see.
+    pub client: &'a Client,
+    /// The state that its session owns.
+    pub state: &'a mut State,
+    /// The whole command.
+    pub request: &'a Request,
+    /// The reply.
+    pub out: &'a mut ReplyBuf,
 }
 
 /// Runs a keyspace read that is not a keyspace command. `first` is the index of its first argument in `args`.
 pub async fn read(
-    cx: &dyn ServerCx,
+    cx: &ServerCx<'_>,
     run: ReadFn,
     args: &[&[u8]],
     first: usize,
     out: &mut ReplyBuf,
 ) -> Result<(), CmdError> {
     let command = Command { meta: Meta::BASE, handler: Handler::Read(run), subcommands: &[] };
-    let (db, mark) = (cx.client().db, out.mark());
-    cx.read_keys(&mut |keyspace, moment| {
+    let (db, mark) = (cx.db, out.mark());
+    let mut look = |keyspace: &View, moment: &quorate_keyspace::Moment| {
         out.truncate(mark);
         keyspace.read_at(moment, moment.seed, db, &command, Args::new(args, first), out);
-    })
-    .await
+    };
+    Ok(cx.executor()?.inspect(&mut look).await?)
 }

@@ -1,65 +1,14 @@
-//! Facts about the process, the connection and the disk for INFO and the admin service. (`quorate_raft` provides those
+//! Facts about the process, the connection and the disk for INFO. (`quorate_raft` provides those
 //! about the group.) They are copies, so holding them blocks nothing.
 
-use std::net::SocketAddr;
-use std::time::Instant;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// Facts that do not change while the process runs.
-#[derive(Clone, Debug)]
-pub struct ServerFacts {
-    /// 40 hex digits, different at every start.
-    pub run_id: String,
-    /// The [`node_id`] of this member.
-    pub node_id: String,
-    /// When the process started.
-    pub started: Instant,
-    /// The group's UUID.
-    pub group: String,
-    /// This member's id.
-    pub member: u64,
-    /// Port that clients connect to.
-    pub port: u16,
-    /// The data directory.
-    pub dir: String,
-    /// Path of the binary.
-    pub executable: String,
-    /// Path of the configuration file, empty if there is none.
-    pub config_file: String,
-}
+use quorate_common::metrics::Metrics;
+use quorate_raft::Node;
+use quorate_shard::process::ProcessCx;
+pub use quorate_shard::process::{ServerFacts, node_id};
 
-/// The connection that sent the command.
-#[derive(Clone, Debug)]
-pub struct ClientFacts {
-    /// Its id.
-    pub id: u64,
-    /// Its selected database.
-    pub db: u16,
-    /// Its name, empty if it has none.
-    pub name: String,
-    /// The name of its user.
-    pub user: String,
-    /// Its remote address.
-    pub addr: Option<SocketAddr>,
-}
-
-/// Totals of all connections of this member.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ClientTotals {
-    /// Open connections.
-    pub connected: u64,
-    /// Connections waiting in a blocking command.
-    pub blocked: u64,
-    /// Connections waiting in a blocking command with a timeout.
-    pub with_timeout: u64,
-    /// Connections with a WATCH.
-    pub watching: u64,
-    /// Bytes in all input and output buffers.
-    pub buffers: u64,
-    /// Bytes in the largest input buffer.
-    pub max_input: u64,
-    /// Bytes in the largest output buffer.
-    pub max_output: u64,
-}
+pub use crate::connection::registry::{ClientFacts, ClientTotals};
 
 /// Progress of loading the data.
 #[derive(Clone, Copy, Debug, Default)]
@@ -70,6 +19,14 @@ pub struct LoadingFacts {
     pub total: u64,
     /// Bytes loaded.
     pub loaded: u64,
+}
+
+impl LoadingFacts {
+    pub(super) fn of(process: &ProcessCx) -> Self {
+        let (total, loaded) = (process.progress.total.load(Relaxed), process.progress.loaded.load(Relaxed));
+        let since_s = (process.env.wall_ms() / 1000).saturating_sub(process.facts().started.elapsed().as_secs());
+        Self { since_s, total, loaded }
+    }
 }
 
 /// The log and the checkpoint of this member.
@@ -103,10 +60,25 @@ pub struct StorageFacts {
     pub failed: bool,
 }
 
-/// The id of a member in the format of a Redis node id: 40 hex digits, the same on every member and after restarts.
-pub fn node_id(group: &str, member: u64) -> String {
-    let group: String = group.chars().filter(char::is_ascii_hexdigit).collect();
-    format!("{:0>24}{member:016x}", &group[..group.len().min(24)])
+impl StorageFacts {
+    pub(super) fn of(node: &Node, metrics: &Metrics) -> Self {
+        let wal = node.wal_stats();
+        Self {
+            log_bytes: wal.live_bytes,
+            log_segments: wal.live_segments,
+            fsyncs: wal.sync_us.count(),
+            fsync_us: wal.sync_us.sum,
+            log_cache_bytes: wal.cache_bytes,
+            log_queue_bytes: wal.queue_bytes,
+            sync_pending: wal.unsynced_batches > 0,
+            delayed_fsyncs: wal.delayed_syncs,
+            last_checkpoint_s: metrics.last_checkpoint_s.get(),
+            checkpoint_writes: metrics.checkpoint_writes.get(),
+            has_room: node.has_room(),
+            failed: wal.sync_failures > 0,
+            loading: None,
+        }
+    }
 }
 
 /// The id of a group in the format of a Redis shard or replication id.

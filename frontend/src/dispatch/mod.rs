@@ -1,8 +1,7 @@
 //! The way from a request to the code that runs it.
 //!
 //! [`Catalog`] contains all commands by name. [`admit`] checks that a user may run a command, and is the only source of
-//! a [`Permit`], which every handler needs. A server command sees a [`ServerCx`] and its arguments, never a socket or a
-//! Raft group.
+//! a [`Permit`], which every handler needs. A server command sees a [`ServerCx`] and its arguments, never a socket.
 
 mod admit;
 mod catalog;
@@ -11,4 +10,4 @@ pub mod facts;
 
 pub use admit::{Admitted, Call, Permit, Resolved, admit, denial, slices};
 pub use catalog::{Catalog, Class, Entry};
-pub use cx::{BoxFuture, LaterFn, NowFn, Place, ServerCx, ServerHandler, SessionOp, ShutdownOptions, read};
+pub use cx::{BoxFuture, ClientCx, LaterFn, NowFn, Place, ServerCx, ServerHandler, SessionOp, ShutdownOptions, read};

@@ -11,7 +11,6 @@
 //! of the client's next transaction first.
 
 mod outbox;
-pub mod reports;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +21,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_common::hub::{Hub, Kind, Message};
-use quorate_common::metrics::Metrics;
 use quorate_common::wire::get_all;
-use quorate_raft::{BoxFuture, Group, MemberId, Node, Pieces, Service};
+use quorate_raft::{BoxFuture, MemberId, Pieces, Service};
 use quorate_shard::engine::Engine;
+use quorate_shard::executor::{Executor, Router};
+use quorate_shard::process::ProcessCx;
 
 use outbox::{ANSWER_TIMEOUT, Outbox};
+pub use quorate_shard::tasks::subscribers as reports;
 use wire::{
     PUBLISH_HEADER, Request, SERVICE, decode_counts, digest, encode_counts, encode_digests, encode_messages,
     encode_names, encoded_len,
@@ -47,31 +48,40 @@ pub struct TooLarge {
 
 /// Publishes messages to the members of a group. See the module's documentation.
 pub struct PubSub {
-    hub: Arc<Hub>,
-    engine: Arc<Engine>,
-    metrics: Arc<Metrics>,
-    node: Node,
-    group: Group,
+    process: Arc<ProcessCx>,
     outboxes: Mutex<BTreeMap<MemberId, Arc<Outbox>>>,
 }
 
 impl PubSub {
-    /// Starts to deliver the messages of other members.
-    pub fn new(node: Node, group: Group, hub: Arc<Hub>, engine: Arc<Engine>, metrics: Arc<Metrics>) -> Arc<Self> {
-        let for_peers = ForPeers { hub: hub.clone(), engine: engine.clone(), delivering: Mutex::default() };
-        node.serve(group.service(SERVICE), Arc::new(for_peers));
-        Arc::new(Self { hub, engine, metrics, node, group, outboxes: Mutex::default() })
+    /// The publisher of a process. Until that is ready, it knows only this member's subscribers.
+    pub fn of_process(process: Arc<ProcessCx>) -> Self {
+        Self { process, outboxes: Mutex::default() }
+    }
+
+    /// Starts to deliver the messages of other members, once the group is open.
+    pub fn serve_peers(&self) {
+        if let Some(main) = self.process.router().map(Router::main) {
+            let (hub, engine) = (self.process.hub.clone(), main.engine().clone());
+            let for_peers = ForPeers { hub, engine, delivering: Mutex::default() };
+            main.node().serve(main.group().service(SERVICE), Arc::new(for_peers));
+        }
+    }
+
+    /// The group whose members get the messages.
+    fn main(&self) -> Option<&Executor> {
+        self.process.ready().map(|router| &**router.main())
     }
 
     /// The outboxes of all other members.
     fn others(&self) -> Vec<(MemberId, Arc<Outbox>)> {
-        let members = self.group.members();
-        let me = self.group.member_id();
-        let ids = members.iter().map(|(id, _, _)| *id).filter(|id| *id != me);
+        let Some(main) = self.main() else { return Vec::new() };
+        let (group, metrics) = (main.group(), &self.process.metrics);
+        let members = group.members();
+        let ids = members.iter().map(|(id, _, _)| *id).filter(|id| *id != group.member_id());
         let mut outboxes = self.outboxes.lock();
         let others: Vec<_> = ids
             .map(|id| {
-                let start = || Outbox::start(self.node.clone(), id, self.group.service(SERVICE), self.metrics.clone());
+                let start = || Outbox::start(main.node().clone(), id, group.service(SERVICE), metrics.clone());
                 (id, outboxes.entry(id).or_insert_with(start).clone())
             })
             .collect();
@@ -94,7 +104,10 @@ impl PubSub {
     /// For each message that is too large for the other members. No subscriber has received it.
     pub async fn publish(&self, messages: &[Message], after: u64) -> Vec<Result<usize, TooLarge>> {
         let others = self.others();
-        let limit = if others.is_empty() { usize::MAX } else { self.node.largest_call() - PUBLISH_HEADER };
+        let limit = self
+            .main()
+            .filter(|_| !others.is_empty())
+            .map_or(usize::MAX, |main| main.node().largest_call() - PUBLISH_HEADER);
         let mut published = Vec::with_capacity(messages.len());
         while published.len() < messages.len() {
             let rest = &messages[published.len()..];
@@ -120,8 +133,10 @@ impl PubSub {
             let encoded = encode_messages(messages);
             waiting.extend(others.iter().filter_map(|(_, outbox)| outbox.push(encoded.clone(), messages.len(), after)));
         }
-        self.engine.reported(after, LAG).await;
-        let mut receivers = self.hub.deliver(messages).await;
+        if let Some(main) = self.main() {
+            main.engine().reported(after, LAG).await;
+        }
+        let mut receivers = self.process.hub.deliver(messages).await;
         for answer in waiting {
             add(&mut receivers, answer.await.unwrap_or_default());
         }
@@ -130,10 +145,11 @@ impl PubSub {
 
     /// Sends a request to all other members, and returns the responses that arrive in time.
     async fn ask(&self, request: Request) -> Vec<Bytes> {
-        let (body, service) = (request.encode(), self.group.service(SERVICE));
+        let Some(main) = self.main() else { return Vec::new() };
+        let (body, service) = (request.encode(), main.group().service(SERVICE));
         let others = self.others();
         let others = others.iter().filter(|(_, outbox)| !outbox.is_silent());
-        let answers = others.map(|(id, _)| self.node.call(*id, service, body.clone(), ANSWER_TIMEOUT));
+        let answers = others.map(|(id, _)| main.node().call(*id, service, body.clone(), ANSWER_TIMEOUT));
         join_all(answers).await.into_iter().flatten().collect()
     }
 
@@ -141,19 +157,19 @@ impl PubSub {
     pub async fn names(&self, kind: Kind) -> BTreeSet<Bytes> {
         let others = self.ask(Request::Names(kind)).await;
         let others = others.into_iter().flat_map(|answer| get_all(answer).unwrap_or_default());
-        self.hub.names(kind).into_iter().chain(others).collect()
+        self.process.hub.names(kind).into_iter().chain(others).collect()
     }
 
     /// Returns the number of different patterns that clients of any member subscribe to.
     pub async fn patterns(&self) -> usize {
         let others = self.ask(Request::Patterns).await;
         let others = others.iter().flat_map(|answer| answer.as_chunks::<8>().0).copied();
-        self.hub.names(Kind::Pattern).iter().map(digest).chain(others).collect::<BTreeSet<_>>().len()
+        self.process.hub.names(Kind::Pattern).iter().map(digest).chain(others).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the number of subscribers of each name in the whole group.
     pub async fn subscribers(&self, kind: Kind, names: Vec<Bytes>) -> Vec<usize> {
-        let mut total: Vec<_> = names.iter().map(|name| self.hub.subscribers(kind, name)).collect();
+        let mut total: Vec<_> = names.iter().map(|name| self.process.hub.subscribers(kind, name)).collect();
         for answer in self.ask(Request::Subscribers(kind, names)).await {
             add(&mut total, decode_counts(&answer));
         }

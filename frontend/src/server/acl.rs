@@ -12,14 +12,14 @@ use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 use super::catalog;
 use crate::dispatch::{Place, ServerCx, ServerHandler, denial};
 
-fn whoami(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn whoami(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.bulk(cx.client().user.as_bytes());
     Ok(())
 }
 
-fn users(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.array(cx.users().all().len());
-    for user in cx.users().all() {
+fn users(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.array(cx.users.all().len());
+    for user in cx.users.all() {
         out.bulk(user.name().as_bytes());
     }
     Ok(())
@@ -31,24 +31,24 @@ fn command_rules(user: &User) -> String {
     denied.fold("+@all".to_owned(), |rules, command| format!("{rules} -{command}"))
 }
 
-fn list(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn list(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     // Redis shows the digest of the password here; Quorate does not.
-    let password = if cx.users().has_password() { "" } else { " nopass" };
-    out.array(cx.users().all().len());
-    for user in cx.users().all() {
+    let password = if cx.users.has_password() { "" } else { " nopass" };
+    out.array(cx.users.all().len());
+    for user in cx.users.all() {
         let (name, commands) = (user.name(), command_rules(user));
         out.bulk(format!("user {name} on{password} sanitize-payload ~* &* {commands}").as_bytes());
     }
     Ok(())
 }
 
-fn getuser(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let Some(user) = cx.users().get(args.next()?) else {
+fn getuser(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let Some(user) = cx.users.get(args.next()?) else {
         out.null();
         return Ok(());
     };
     let flags: &[&str] =
-        if cx.users().has_password() { &["on", "sanitize-payload"] } else { &["on", "nopass", "sanitize-payload"] };
+        if cx.users.has_password() { &["on", "sanitize-payload"] } else { &["on", "nopass", "sanitize-payload"] };
     out.map(6);
     out.bulk(b"flags");
     out.set(flags.len());
@@ -67,9 +67,9 @@ fn getuser(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
 }
 
 /// Runs the permission check, but not the command.
-fn dryrun(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn dryrun(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (name, line) = (args.next()?, args.rest());
-    let Some(user) = cx.users().get(name) else {
+    let Some(user) = cx.users.get(name) else {
         return Err(CmdError::new(format!("ERR User '{}' not found", String::from_utf8_lossy(name))));
     };
     if catalog().of_line(line).is_none() {
@@ -83,7 +83,7 @@ fn dryrun(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     Ok(())
 }
 
-fn cat(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn cat(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let Some(category) = args.optional() else {
         out.array(acl::NAMES.len());
         for (_, name) in acl::NAMES {
@@ -103,7 +103,7 @@ fn cat(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
     Ok(())
 }
 
-fn genpass(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn genpass(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     const RANGE: CmdError = CmdError::fixed(
         "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
     );
@@ -111,13 +111,13 @@ fn genpass(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     let digits = usize::try_from((bits + 3) / 4).unwrap_or(64);
     let mut password = String::new();
     while password.len() < digits {
-        password.push_str(&format!("{:016x}", cx.random()));
+        password.push_str(&format!("{:016x}", cx.env.random()));
     }
     out.bulk(&password.as_bytes()[..digits]);
     Ok(())
 }
 
-fn acl_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn acl_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help(
         "ACL",
         &[

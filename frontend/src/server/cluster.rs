@@ -18,14 +18,14 @@ use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
 /// The number of hash slots.
 const SLOTS: i64 = 16_384;
 
-fn enabled(cx: &dyn ServerCx) -> Result<(), CmdError> {
+fn enabled(cx: &ServerCx<'_>) -> Result<(), CmdError> {
     if cx.redirects() {
         return Ok(());
     }
     Err(CmdError::fixed("ERR This instance has cluster support disabled"))
 }
 
-fn info<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         enabled(cx)?;
         let status = cx.group().await;
@@ -44,15 +44,15 @@ fn info<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
     })
 }
 
-fn myid(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn myid(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     enabled(cx)?;
-    out.bulk(cx.server().node_id.as_bytes());
+    out.bulk(cx.facts().node_id.as_bytes());
     Ok(())
 }
 
-fn myshardid(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn myshardid(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     enabled(cx)?;
-    out.bulk(shard_id(&cx.server().group).as_bytes());
+    out.bulk(shard_id(&cx.facts().group).as_bytes());
     Ok(())
 }
 
@@ -63,7 +63,7 @@ fn in_order(status: &GroupStatus) -> Vec<&MemberStatus> {
     members
 }
 
-fn slots<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn slots<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         enabled(cx)?;
         let status = cx.group().await;
@@ -81,14 +81,14 @@ fn slots<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> 
             out.array(4);
             out.bulk(host.as_bytes());
             out.int(i64::from(port));
-            out.bulk(node_id(&cx.server().group, member.id).as_bytes());
+            out.bulk(node_id(&cx.facts().group, member.id).as_bytes());
             out.array(0);
         }
         Ok(())
     })
 }
 
-fn shards<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn shards<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         enabled(cx)?;
         let status = cx.group().await;
@@ -108,7 +108,7 @@ fn shards<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) ->
     })
 }
 
-fn write_shard_node(cx: &dyn ServerCx, status: &GroupStatus, member: &MemberStatus, out: &mut ReplyBuf) {
+fn write_shard_node(cx: &ServerCx<'_>, status: &GroupStatus, member: &MemberStatus, out: &mut ReplyBuf) {
     let (host, port) = host_port(&member.member.client);
     let leads = status.leader == Some(member.id);
     let position = if member.id == status.id { status.applied } else { member.matched };
@@ -117,7 +117,7 @@ fn write_shard_node(cx: &dyn ServerCx, status: &GroupStatus, member: &MemberStat
         out.bulk(name.as_bytes());
         out.bulk(value);
     };
-    field("id", node_id(&cx.server().group, member.id).as_bytes());
+    field("id", node_id(&cx.facts().group, member.id).as_bytes());
     field("ip", host.as_bytes());
     field("endpoint", host.as_bytes());
     field("role", if leads { b"master" } else { b"replica" });
@@ -128,11 +128,11 @@ fn write_shard_node(cx: &dyn ServerCx, status: &GroupStatus, member: &MemberStat
     out.int(position.unwrap_or(0) as i64);
 }
 
-fn nodes<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn nodes<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         enabled(cx)?;
         let status = cx.group().await;
-        let group = &cx.server().group;
+        let group = &cx.facts().group;
         let master = status.leader.map_or_else(|| "-".to_owned(), |id| node_id(group, id));
         let mut text = String::new();
         for member in in_order(&status) {
@@ -155,13 +155,13 @@ fn nodes<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> 
     })
 }
 
-fn links(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn links(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     enabled(cx)?;
     out.array(0);
     Ok(())
 }
 
-fn keyslot(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn keyslot(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     enabled(cx)?;
     out.int(i64::from(slot_of(args.next()?)));
     Ok(())
@@ -190,7 +190,7 @@ fn keys_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 }
 
 fn read_slot<'a>(
-    cx: &'a dyn ServerCx,
+    cx: &'a ServerCx<'_>,
     run: ReadFn,
     args: &'a [&'a [u8]],
     out: &'a mut ReplyBuf,
@@ -201,7 +201,7 @@ fn read_slot<'a>(
     })
 }
 
-fn cluster_help(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn cluster_help(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     enabled(cx)?;
     out.help(
         "CLUSTER",

@@ -19,7 +19,7 @@ const HIDDEN: u32 = flag::MAY_REPLICATE
     | flag::TOUCHES_ARBITRARY_KEYS
     | flag::RETURNS_VALUE;
 
-fn all(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn all(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.array(catalog().commands().count());
     for entry in catalog().commands() {
         write_info(entry, out);
@@ -27,12 +27,12 @@ fn all(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
     Ok(())
 }
 
-fn count(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn count(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.int(catalog().commands().count() as i64);
     Ok(())
 }
 
-fn info(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn info(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     if args.is_empty() {
         return all(cx, args, out);
     }
@@ -46,7 +46,7 @@ fn info(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
     Ok(())
 }
 
-fn docs(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn docs(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let entries: Vec<&Entry> = if args.is_empty() {
         catalog().commands().collect()
     } else {
@@ -60,7 +60,7 @@ fn docs(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
     Ok(())
 }
 
-fn list(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn list(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let mut wanted: Box<dyn Fn(&Entry) -> bool + '_> = Box::new(|_| true);
     // As in Redis, the last of several filters applies.
     while !args.is_empty() {
@@ -87,7 +87,7 @@ fn list(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
     Ok(())
 }
 
-fn getkeys(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn getkeys(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let line = args.rest();
     let keys = find_keys(line)?;
     out.array(keys.len());
@@ -97,7 +97,7 @@ fn getkeys(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     Ok(())
 }
 
-fn getkeysandflags(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn getkeysandflags(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let line = args.rest();
     let keys = find_keys(line)?;
     out.array(keys.len());
@@ -206,7 +206,7 @@ fn write_typed(kind: &str, numbers: &[(&str, i32)], keyword: Option<&str>, out: 
     }
 }
 
-fn command_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn command_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help(
         "COMMAND",
         &[

@@ -1,50 +1,103 @@
-//! CONFIG: reads and changes settings through the context. `quorate_common::config` defines them.
+//! CONFIG: reads and changes settings. [`quorate_common::config`] defines them.
 
+use std::time::Duration;
+
+use quorate_common::config::{REPLICATED, SetError, specs};
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
+use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
+use quorate_keyspace::{View, encode_setting_unit};
+use quorate_shard::executor::Unit;
 
+use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
-fn get(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let found = cx.settings_matching(args.rest());
+/// How long CONFIG SET waits until this member has applied a group setting.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The value of a setting as CONFIG GET shows it.
+pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
+    let spec = specs().find(|spec| spec.name.eq_ignore_ascii_case(name) || spec.alias.eq_ignore_ascii_case(name))?;
+    let of_group = cx.executor().ok().and_then(|executor| match spec.name {
+        "databases" => Some(executor.engine().with(View::databases).to_string()),
+        "replicaof" => {
+            let group = executor.group();
+            let master = group.leader().filter(|_| !cx.settings.is_master(group.is_leader()));
+            Some(master.map_or_else(String::new, |(_, leader)| {
+                let (host, port) = host_port(&leader.client);
+                format!("{host} {port}")
+            }))
+        }
+        name if spec.has(REPLICATED) => Some(executor.engine().with(|view| view.get_setting(name))?.to_string()),
+        _ => None,
+    });
+    of_group.or_else(|| cx.settings.get(name))
+}
+
+/// Sets all pairs or none. Group settings go through the log.
+async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdError> {
+    let failed = |error: SetError| CmdError::new(error.to_string());
+    let change = cx.settings.plan(pairs).map_err(failed)?;
+    for (name, _) in change.replicated() {
+        if GroupSettings::level_of(name) > cx.executor()?.engine().level() {
+            let problem = "not all members run a version that supports this setting".to_owned();
+            return Err(failed(SetError::Failed { name: (*name).to_owned(), problem }));
+        }
+    }
+    for (name, text) in change.replicated() {
+        let (executor, value) = (cx.executor()?, text.parse().map_err(|_| CmdError::NOT_INTEGER)?);
+        executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
+        // The client must see its new setting here. Leaders of the first release report no revision to wait for. The
+        // wait has a timeout, because another client may have changed the setting again.
+        let is_applied = || executor.engine().with(|view| view.get_setting(name)) == Some(value);
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, executor.engine().progress().until(is_applied)).await;
+        cx.settings.set_replicated(name, text);
+    }
+    cx.settings.apply(&change).map_err(failed)?;
+    cx.hub.follow_settings();
+    Ok(())
+}
+
+fn get(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let found = cx.settings.matching(args.rest());
     out.map(found.len());
     for (name, value) in found {
         out.bulk(name.as_bytes());
-        out.bulk(value.as_bytes());
+        out.bulk(setting(cx, &name).unwrap_or(value).as_bytes());
     }
     Ok(())
 }
 
-fn set<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn set<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let words = &args[2..];
         if !words.len().is_multiple_of(2) {
             return Err(CmdError::arity("config|set"));
         }
         let pairs: Vec<(&[u8], &[u8])> = words.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
-        cx.set_settings(&pairs).await?;
+        set_all(cx, &pairs).await?;
         out.ok();
         Ok(())
     })
 }
 
-fn resetstat(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    cx.metrics().reset();
+fn resetstat(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    cx.metrics.reset();
     out.ok();
     Ok(())
 }
 
-fn rewrite<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn rewrite<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        cx.rewrite_settings().await?;
+        cx.settings.rewrite().map_err(|error| CmdError::new(error.to_string()))?;
         out.ok();
         Ok(())
     })
 }
 
-fn config_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn config_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help(
         "CONFIG",
         &[

@@ -4,21 +4,25 @@
 //! member.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_keyspace::args::{Args, is};
 use quorate_keyspace::cx::ReadCx;
-use quorate_keyspace::entry::Bug;
+use quorate_keyspace::entry::{Bug, encode_bug_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::item::Item;
 use quorate_keyspace::number::parse_double;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, flag};
 use quorate_keyspace::trie::Keyed;
+use quorate_shard::executor::Unit;
 
+use super::durability::checkpoint;
+use crate::connection::registry::PauseKind;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
 
-fn debug<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         allowed(cx)?;
         let sub = String::from_utf8_lossy(args[1]).to_ascii_lowercase();
@@ -26,29 +30,30 @@ fn debug<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
             ("help", []) => debug_help(out),
             ("sleep", [seconds]) => {
                 let seconds = parse_double(seconds).unwrap_or(0.0).clamp(0.0, 3600.0);
-                cx.sleep(Duration::from_secs_f64(seconds)).await;
+                cx.clients.pause(PauseKind::All, Duration::from_secs_f64(seconds));
+                tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
                 out.ok();
             }
             ("set-active-expire", [on]) => {
-                cx.set_active_expire(*on != b"0");
+                cx.active_expire.store(*on != b"0", Ordering::Relaxed);
                 out.ok();
             }
             ("damage-memory", [key]) => {
-                if !cx.damage(cx.client().db, key) {
+                if !cx.executor()?.engine().damage(cx.db, key) {
                     return Err(CmdError::NO_SUCH_KEY);
                 }
                 out.ok();
             }
             ("panic-apply", [key]) => {
-                cx.panic_in_apply(key).await?;
+                fail_in_apply(cx, Bug::Panic, key).await?;
                 out.ok();
             }
             ("panic-apply", [key, how]) if is(how, "crash") || is(how, "hang") => {
-                cx.fail_in_apply(if is(how, "crash") { Bug::Crash } else { Bug::Hang }, key).await?;
+                fail_in_apply(cx, if is(how, "crash") { Bug::Crash } else { Bug::Hang }, key).await?;
                 out.ok();
             }
             ("reload", _) => {
-                cx.checkpoint().await?;
+                checkpoint(cx).await?;
                 out.ok();
             }
             ("object", [_, ..]) => read(cx, object, args, 2, out).await?,
@@ -78,9 +83,19 @@ fn debug<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
     })
 }
 
-fn allowed(cx: &dyn ServerCx) -> Result<(), CmdError> {
+/// Makes every member fail while it applies an entry that sets this key.
+async fn fail_in_apply(cx: &ServerCx<'_>, bug: Bug, key: &[u8]) -> Result<(), CmdError> {
+    let executor = cx.executor()?;
+    if executor.engine().level() < bug.level() {
+        return Err(CmdError::fixed("ERR not all members run a version that can recover from this; nothing was done"));
+    }
+    executor.write(Unit::of_member(encode_bug_unit(bug, key))).await?;
+    Ok(())
+}
+
+fn allowed(cx: &ServerCx<'_>) -> Result<(), CmdError> {
     let local = || cx.client().addr.is_none_or(|addr| addr.ip().is_loopback());
-    match cx.setting("enable-debug-command").as_deref() {
+    match cx.settings.get("enable-debug-command").as_deref() {
         Some("yes") => Ok(()),
         Some("local") if local() => Ok(()),
         _ => Err(CmdError::fixed(
@@ -132,7 +147,7 @@ fn table_stats(elements: u64) -> String {
     format!("Hash table 0 stats (main hash table):\n table size: {elements}\n number of elements: {elements}\n")
 }
 
-fn htstats(cx: &dyn ServerCx, db: &[u8], out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn htstats(cx: &ServerCx<'_>, db: &[u8], out: &mut ReplyBuf) -> Result<(), CmdError> {
     let db = parse_double(db).filter(|db| *db >= 0.0 && *db < f64::from(cx.keyspace().databases()));
     let db = db.ok_or(CmdError::fixed("ERR Out of range database"))? as u16;
     let info = cx.keyspace().keyspace_info(db, 0);

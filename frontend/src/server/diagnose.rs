@@ -10,13 +10,13 @@ use super::catalog;
 use crate::dispatch::Entry;
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
-fn slowlog_get(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn slowlog_get(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     const TOO_LOW: CmdError = CmdError::fixed("ERR count should be greater than or equal to -1");
     let count = match args.is_empty() {
         true => 10,
         false => args.int_in(-1, i64::MAX, TOO_LOW).map_err(|_| TOO_LOW)?,
     };
-    let entries = cx.metrics().slowlog.newest(usize::try_from(count).unwrap_or(usize::MAX));
+    let entries = cx.metrics.slowlog.newest(usize::try_from(count).unwrap_or(usize::MAX));
     out.array(entries.len());
     for entry in entries {
         out.array(6);
@@ -33,18 +33,18 @@ fn slowlog_get(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Re
     Ok(())
 }
 
-fn slowlog_len(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.int(cx.metrics().slowlog.len() as i64);
+fn slowlog_len(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.int(cx.metrics.slowlog.len() as i64);
     Ok(())
 }
 
-fn slowlog_reset(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    cx.metrics().slowlog.reset();
+fn slowlog_reset(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    cx.metrics.slowlog.reset();
     out.ok();
     Ok(())
 }
 
-fn slowlog_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn slowlog_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help(
         "SLOWLOG",
         &[
@@ -60,8 +60,8 @@ fn slowlog_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) ->
     Ok(())
 }
 
-fn latency_latest(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let events = cx.metrics().latency.events();
+fn latency_latest(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let events = cx.metrics.latency.events();
     out.array(events.len());
     for (name, event) in events {
         let (at, took) = event.samples.back().copied().unwrap_or_default();
@@ -74,9 +74,9 @@ fn latency_latest(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -
     Ok(())
 }
 
-fn latency_history(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn latency_history(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let name = String::from_utf8_lossy(args.next()?).to_ascii_lowercase();
-    let samples = cx.metrics().latency.event(&name).unwrap_or_default().samples;
+    let samples = cx.metrics.latency.event(&name).unwrap_or_default().samples;
     out.array(samples.len());
     for (at, took) in samples {
         out.array(2);
@@ -86,10 +86,10 @@ fn latency_history(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -
     Ok(())
 }
 
-fn latency_graph(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn latency_graph(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let asked = String::from_utf8_lossy(args.next()?).into_owned();
     let name = asked.to_ascii_lowercase();
-    let Some(event) = cx.metrics().latency.event(&name) else {
+    let Some(event) = cx.metrics.latency.event(&name) else {
         return Err(CmdError::new(format!("ERR No samples available for event '{asked}'")));
     };
     const STEPS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -102,17 +102,17 @@ fn latency_graph(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> 
     Ok(())
 }
 
-fn latency_reset(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn latency_reset(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let names: Vec<&str> = args.rest().iter().filter_map(|name| std::str::from_utf8(name).ok()).collect();
     // Invalid UTF-8 matches no event. It must not be treated like a missing name, which means all events.
-    let forgotten = if names.is_empty() && !args.is_empty() { 0 } else { cx.metrics().latency.reset(&names) };
+    let forgotten = if names.is_empty() && !args.is_empty() { 0 } else { cx.metrics.latency.reset(&names) };
     out.int(forgotten as i64);
     Ok(())
 }
 
-fn latency_doctor(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let events = cx.metrics().latency.events();
-    let threshold = cx.setting("latency-monitor-threshold").unwrap_or_default();
+fn latency_doctor(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let events = cx.metrics.latency.events();
+    let threshold = cx.settings.get("latency-monitor-threshold").unwrap_or_default();
     let mut text = String::new();
     if threshold == "0" {
         text.push_str(
@@ -137,7 +137,7 @@ fn latency_doctor(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -
 }
 
 /// For each command that was called: the number of calls, and how many took at most 1, 2, 4, … microseconds.
-fn latency_histogram(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn latency_histogram(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let mut wanted: Vec<&Entry> = Vec::new();
     if args.is_empty() {
         wanted.extend(catalog().entries());
@@ -148,7 +148,7 @@ fn latency_histogram(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf)
             wanted.extend(entry.subcommands.iter().map(|at| &catalog().entries()[*at]));
         }
     }
-    let stats = &cx.metrics().commands;
+    let stats = &cx.metrics.commands;
     let found: Vec<(&Entry, u64, &Histogram)> = wanted
         .into_iter()
         .filter_map(|entry| stats.get(entry.index).and_then(|s| Some((entry, s.calls(), s.latency()?))))
@@ -185,7 +185,7 @@ fn histogram_steps(histogram: &Histogram) -> Vec<(u64, u64)> {
     steps
 }
 
-fn latency_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn latency_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help(
         "LATENCY",
         &[

@@ -5,52 +5,100 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use quorate_common::config::Appendfsync;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_keyspace::reply::ReplyBuf;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
+use tokio::time::Instant;
 
+use super::group::refused;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
-fn save<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+/// Effectively no limit, but safe to add to the current time.
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// Takes a checkpoint and waits until it is on disk.
+pub(super) async fn checkpoint(cx: &ServerCx<'_>) -> Result<(), CmdError> {
+    cx.executor()?.group().checkpoint().await.map(drop).map_err(refused)
+}
+
+/// Waits until `voters` other voters have this connection's writes on disk, or until the timeout (`None`: no limit).
+/// Returns how many have them.
+async fn wait_replicated(cx: &ServerCx<'_>, voters: u64, timeout: Option<Duration>) -> Result<u64, CmdError> {
+    let until = Instant::now() + timeout.unwrap_or(FOREVER).min(FOREVER);
+    // Within EXEC, no command waits. A forwarded one waits for one step, and its sender repeats it.
+    let repeats = cx.caller.is_some_and(|client| client.blocking.is_blocked());
+    let may_wait = repeats || cx.caller.is_none();
+    // After `write-timeout`, the sender takes the leader for dead.
+    let longest = if may_wait { cx.settings.write_timeout() / 2 } else { Duration::ZERO };
+    loop {
+        let left = until.saturating_duration_since(Instant::now());
+        let held = wait_on_leader(cx, voters, left.min(longest)).await?;
+        if held >= voters || !repeats || left <= longest {
+            return Ok(held);
+        }
+    }
+}
+
+/// Asks the leader how many other voters have all writes of now, and lets it wait for `voters` of them.
+async fn wait_on_leader(cx: &ServerCx<'_>, voters: u64, timeout: Duration) -> Result<u64, CmdError> {
+    let executor = cx.executor()?;
+    // A forwarded command is on the leader already. At least 1 ms, because 0 stands for no limit.
+    if cx.caller.is_some() {
+        let args = ["WAIT".to_owned(), voters.to_string(), timeout.as_millis().max(1).to_string()].map(Bytes::from);
+        if let Some(reply) = executor.run_on_leader(Proto::Resp2, 0, &args).await? {
+            let number = reply.strip_prefix(b":").and_then(|reply| parse_int(reply.trim_ascii_end()));
+            return number.map(|number| number as u64).ok_or_else(|| {
+                CmdError::new(String::from_utf8_lossy(reply.trim_ascii_end()).trim_start_matches('-').to_owned())
+            });
+        }
+    }
+    let wanted = usize::try_from(voters).unwrap_or(usize::MAX);
+    Ok(executor.group().wait_synced(wanted, Some(timeout)).await as u64)
+}
+
+fn save<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        cx.checkpoint().await?;
+        checkpoint(cx).await?;
         out.ok();
         Ok(())
     })
 }
 
-fn bgsave(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn bgsave(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     args.keyword("schedule");
     args.end()?;
-    cx.checkpoint_soon();
+    let group = cx.executor()?.group().clone();
+    tokio::spawn(async move { group.checkpoint_soon().await });
     out.simple("Background saving started");
     Ok(())
 }
 
-fn bgrewriteaof(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn bgrewriteaof(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.simple("Background append only file rewriting started");
     Ok(())
 }
 
-fn lastsave(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn lastsave(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.int(cx.storage().last_checkpoint_s as i64);
     Ok(())
 }
 
-fn wait<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn wait<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let wanted = parse_int(args[1]).ok_or(CmdError::NOT_INTEGER)?;
         let timeout = timeout(args[2])?;
-        let held = cx.wait_replicated(wanted.max(0) as u64, timeout).await?;
+        let held = wait_replicated(cx, wanted.max(0) as u64, timeout).await?;
         out.int(held as i64);
         Ok(())
     })
 }
 
 fn waitaof<'a>(
-    cx: &'a dyn ServerCx,
+    cx: &'a ServerCx<'_>,
     args: &'a [&'a [u8]],
     out: &'a mut ReplyBuf,
 ) -> BoxFuture<'a, Result<(), CmdError>> {
@@ -65,15 +113,16 @@ fn waitaof<'a>(
             return Err(CmdError::NOT_POSITIVE);
         }
         let timeout = timeout(args[3])?;
-        let held = cx.wait_replicated(wanted as u64, timeout).await?;
-        let synced_first = cx.setting("appendfsync").is_none_or(|policy| policy == "always");
+        let held = wait_replicated(cx, wanted as u64, timeout).await?;
+        let synced_first = cx.settings.appendfsync() == Appendfsync::Always;
         out.array(2);
         if synced_first {
             // This member has all acknowledged writes in its log.
             out.int(1);
             out.int(held as i64);
         } else {
-            out.int(i64::from(local == 1 && cx.sync_log(timeout).await));
+            let sync = tokio::time::timeout(timeout.unwrap_or(FOREVER).min(FOREVER), cx.executor()?.node().sync_log());
+            out.int(i64::from(local == 1 && matches!(sync.await, Ok(Ok(())))));
             // With this policy, the other members also acknowledge entries without a sync.
             out.int(0);
         }

@@ -5,16 +5,16 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, acl, flag};
-use quorate_raft::{GroupStatus, MemberStatus, Role};
+use quorate_raft::{ChangeError, GroupStatus, MemberStatus, Role};
 
 use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
 /// A master replies with its replicas, a replica with its master; offsets are log indexes.
-fn role<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn role<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let status = cx.group().await;
-        if cx.is_master(status.role == Role::Leader) {
+        if cx.settings.is_master(status.role == Role::Leader) {
             role_of_master(&status, out);
         } else {
             role_of_replica(&status, out);
@@ -55,7 +55,7 @@ fn role_of_replica(status: &GroupStatus, out: &mut ReplyBuf) {
     out.int(status.applied.unwrap_or(0) as i64);
 }
 
-fn replicaof(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn replicaof(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     if is(args.next()?, "no") && is(args.next()?, "one") {
         out.ok();
         return Ok(());
@@ -68,7 +68,7 @@ fn replicaof(_cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 
 /// FAILOVER [TO host port [FORCE]] [ABORT] [TIMEOUT ms]: transfers leadership.
 fn failover<'a>(
-    cx: &'a dyn ServerCx,
+    cx: &'a ServerCx<'_>,
     args: &'a [&'a [u8]],
     out: &'a mut ReplyBuf,
 ) -> BoxFuture<'a, Result<(), CmdError>> {
@@ -90,10 +90,15 @@ fn failover<'a>(
             None => None,
             Some((host, port)) => Some(find_member(&cx.group().await, host, port)?),
         };
-        cx.transfer_leader(target).await?;
+        cx.executor()?.group().transfer(target).await.map_err(refused)?;
         out.ok();
         Ok(())
     })
+}
+
+/// The reply if the group refuses a change.
+pub(super) fn refused(error: ChangeError) -> CmdError {
+    CmdError::new(format!("ERR {error}"))
 }
 
 fn find_member(status: &GroupStatus, host: &[u8], port: &[u8]) -> Result<u64, CmdError> {

@@ -29,7 +29,7 @@ struct Section {
 
 /// The input of all sections.
 struct Facts<'a> {
-    cx: &'a dyn ServerCx,
+    cx: &'a ServerCx<'a>,
     group: GroupStatus,
 }
 
@@ -60,7 +60,7 @@ static SECTIONS: &[Section] = &[
     section("keyspace", "Keyspace", true, keyspace),
 ];
 
-fn info<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let wanted: Vec<String> =
             args[1..].iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
@@ -98,9 +98,9 @@ macro_rules! fields {
 }
 
 fn server(facts: &Facts<'_>, out: &mut String) {
-    let server = facts.cx.server();
+    let server = facts.cx.facts();
     let uptime = server.started.elapsed().as_secs();
-    let now_us = facts.cx.now_us();
+    let now_us = facts.cx.env.wall_us();
     fields!(out,
         "redis_version" => REDIS_VERSION,
         "quorate_version" => env!("CARGO_PKG_VERSION"),
@@ -131,7 +131,7 @@ fn server(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn clients(facts: &Facts<'_>, out: &mut String) {
-    let totals = facts.cx.clients();
+    let totals = facts.cx.clients.totals();
     // The call of a client that has disconnected stays in the keyspace until the log has cancelled it.
     let own = facts.group.members.iter().find(|member| member.id == facts.group.id).filter(|_| totals.blocked > 0);
     let (blocking_keys, on_removal) =
@@ -143,7 +143,7 @@ fn clients(facts: &Facts<'_>, out: &mut String) {
         "client_recent_max_input_buffer" => totals.max_input,
         "client_recent_max_output_buffer" => totals.max_output,
         "blocked_clients" => totals.blocked,
-        "tracking_clients" => facts.cx.caches().clients,
+        "tracking_clients" => facts.cx.hub.cache_facts().clients,
         "watching_clients" => totals.watching,
         "clients_in_timeout_table" => totals.with_timeout,
         "total_blocking_keys" => blocking_keys,
@@ -152,7 +152,7 @@ fn clients(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn setting(facts: &Facts<'_>, name: &str) -> String {
-    facts.cx.setting(name).unwrap_or_default()
+    super::config::setting(facts.cx, name).unwrap_or_default()
 }
 
 fn memory(facts: &Facts<'_>, out: &mut String) {
@@ -212,14 +212,14 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "mem_aof_buffer" => memory.log_queue,
         "mem_allocator" => "mimalloc",
         "active_defrag_running" => 0,
-        "lazyfree_pending_objects" => facts.cx.metrics().lazyfree_pending.get(),
-        "lazyfreed_objects" => facts.cx.metrics().lazyfreed.get(),
+        "lazyfree_pending_objects" => facts.cx.metrics.lazyfree_pending.get(),
+        "lazyfreed_objects" => facts.cx.metrics.lazyfreed.get(),
     );
 }
 
 fn persistence(facts: &Facts<'_>, out: &mut String) {
     let storage = facts.cx.storage();
-    let backups = &facts.cx.metrics().backups;
+    let backups = &facts.cx.metrics.backups;
     let policy = setting(facts, "appendfsync");
     let status = |failed: bool| if failed { "err" } else { "ok" };
     let seconds = |time: Option<Duration>| time.map_or(-1, |time| time.as_secs().cast_signed());
@@ -282,7 +282,7 @@ fn persistence(facts: &Facts<'_>, out: &mut String) {
 /// Fields that Redis shows only while it is loading.
 fn loading_fields(facts: &Facts<'_>, loading: &LoadingFacts, out: &mut String) {
     let LoadingFacts { since_s, total, loaded } = *loading;
-    let elapsed = (facts.cx.now_us() / 1_000_000).saturating_sub(since_s);
+    let elapsed = (facts.cx.env.wall_us() / 1_000_000).saturating_sub(since_s);
     // Redis shows 1 while the duration is unknown.
     let eta = match loaded {
         0 => 1,
@@ -299,10 +299,10 @@ fn loading_fields(facts: &Facts<'_>, loading: &LoadingFacts, out: &mut String) {
 }
 
 fn stats(facts: &Facts<'_>, out: &mut String) {
-    let metrics = facts.cx.metrics();
+    let metrics = &facts.cx.metrics;
     let (ops, bytes_in, bytes_out) = metrics.rates();
-    let caches = facts.cx.caches();
-    let [channels, patterns, shard_channels] = facts.cx.subscriptions();
+    let caches = facts.cx.hub.cache_facts();
+    let [channels, patterns, shard_channels] = facts.cx.hub.totals();
     let (total_over_limit_ms, over_limit_ms) = metrics.time_over_memory_limit();
     let kbps = |bytes: u64| format!("{:.2}", bytes as f64 / 1024.0);
     fields!(out,
@@ -369,7 +369,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
 fn replication(facts: &Facts<'_>, out: &mut String) {
     let group = &facts.group;
     let offset = group.applied.unwrap_or(0);
-    let master = facts.cx.is_master(group.role == Role::Leader);
+    let master = facts.cx.settings.is_master(group.role == Role::Leader);
     fields!(out, "role" => if master { "master" } else { "slave" });
     if !master {
         let leader = group.members.iter().find(|m| Some(m.id) == group.leader);
@@ -403,7 +403,7 @@ fn replication(facts: &Facts<'_>, out: &mut String) {
     }
     fields!(out,
         "master_failover_state" => "no-failover",
-        "master_replid" => shard_id(&facts.cx.server().group),
+        "master_replid" => shard_id(&facts.cx.facts().group),
         "master_replid2" => "0".repeat(40),
         "master_repl_offset" => offset,
         "second_repl_offset" => -1,
@@ -418,7 +418,7 @@ fn raft(facts: &Facts<'_>, out: &mut String) {
     let group = &facts.group;
     let level = facts.cx.keyspace().level();
     fields!(out,
-        "raft_group" => facts.cx.server().group,
+        "raft_group" => facts.cx.facts().group,
         "raft_feature_level" => level,
         "raft_member" => group.id,
         "raft_role" => group.role.as_str(),
@@ -489,7 +489,7 @@ fn cpu(_facts: &Facts<'_>, out: &mut String) {
 fn modules(_facts: &Facts<'_>, _out: &mut String) {}
 
 fn commandstats(facts: &Facts<'_>, out: &mut String) {
-    let metrics = facts.cx.metrics();
+    let metrics = &facts.cx.metrics;
     for (index, stat) in metrics.commands.iter().filter(|(_, s)| s.calls() + s.rejected() + s.failed() > 0) {
         let usec = stat.nanos() / 1000;
         let _ = write!(
@@ -505,7 +505,7 @@ fn commandstats(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn errorstats(facts: &Facts<'_>, out: &mut String) {
-    for (kind, count) in facts.cx.metrics().error_kinds() {
+    for (kind, count) in facts.cx.metrics.error_kinds() {
         // The prefix may come from a client's script.
         let kind: String = kind.chars().map(|c| if c == ':' || c.is_control() { '?' } else { c }).collect();
         let _ = write!(out, "errorstat_{kind}:count={count}\r\n");
@@ -519,7 +519,7 @@ fn latencystats(facts: &Facts<'_>, out: &mut String) {
     let percentiles = setting(facts, "latency-tracking-info-percentiles");
     let percentiles: Vec<(&str, f64)> =
         percentiles.split_whitespace().filter_map(|text| Some((text, text.parse().ok()?))).collect();
-    let metrics = facts.cx.metrics();
+    let metrics = &facts.cx.metrics;
     for (index, stat) in metrics.commands.iter() {
         let Some(histogram) = stat.latency().filter(|_| !percentiles.is_empty()) else { continue };
         let values: Vec<String> = percentiles
@@ -535,7 +535,7 @@ fn cluster(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn keyspace(facts: &Facts<'_>, out: &mut String) {
-    let now_ms = facts.cx.group_time_ms();
+    let now_ms = facts.cx.clock.now_ms();
     let keyspace = facts.cx.keyspace();
     for db in 0..keyspace.databases() {
         let info = keyspace.keyspace_info(db, now_ms);

@@ -12,7 +12,7 @@ use crate::dispatch::{Place, ServerCx, ServerHandler};
 const SIZES: std::ops::RangeInclusive<i64> = 3..=160;
 
 /// Draws random logs of a group that agree up to a line and then differ.
-fn lolwut(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn lolwut(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     if args.keyword("version") {
         args.int()?;
     }
@@ -21,7 +21,7 @@ fn lolwut(cx: &dyn ServerCx, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     };
     let columns = size(48)?;
     let rows = size(5)?;
-    let mut chance = cx.random() | 1;
+    let mut chance = cx.env.random() | 1;
     let mut draw = |sides: u64| {
         // xorshift is good enough for a picture.
         chance ^= chance << 13;

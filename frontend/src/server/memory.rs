@@ -9,7 +9,7 @@ use quorate_keyspace::spec::{Arg, Command, Group, KeySpec, Meta, flag, key};
 
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
-fn usage<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+fn usage<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let mut args = Args::new(args, 2);
         let key = args.next()?;
@@ -20,9 +20,9 @@ fn usage<'a>(cx: &'a dyn ServerCx, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
             // Collections keep their size up to date, so nothing is sampled; the count is only validated.
             args.int_in(0, i64::MAX, CmdError::SYNTAX)?;
         }
-        let db = cx.client().db;
+        let db = cx.db;
         let mut bytes = None;
-        cx.read_keys(&mut |keyspace, moment| bytes = keyspace.memory_usage(moment, db, key)).await?;
+        cx.executor()?.inspect(&mut |keyspace, moment| bytes = keyspace.memory_usage(moment, db, key)).await?;
         match bytes {
             Some(bytes) => out.int(bytes as i64),
             None => out.null(),
@@ -52,8 +52,8 @@ pub(super) struct MemoryUse {
 }
 
 impl MemoryUse {
-    pub(super) fn of(cx: &dyn ServerCx) -> Self {
-        let (metrics, storage) = (cx.metrics(), cx.storage());
+    pub(super) fn of(cx: &ServerCx<'_>) -> Self {
+        let (metrics, storage) = (&cx.metrics, cx.storage());
         let total = metrics.refresh_memory();
         let [.., scripts, libraries] = cx.keyspace().script_counts();
         Self {
@@ -63,7 +63,7 @@ impl MemoryUse {
             heap: anonymous_bytes(),
             peak: metrics.memory_peak.get().max(total),
             startup: metrics.memory_at_start.get().min(total),
-            clients: cx.clients().buffers,
+            clients: cx.clients.totals().buffers,
             log_cache: storage.log_cache_bytes,
             log_queue: storage.log_queue_bytes,
             scripts: [scripts, libraries].map(|bytes| bytes as u64),
@@ -127,12 +127,12 @@ fn percentage(part: u64, whole: u64) -> f64 {
     part as f64 * 100.0 / whole.max(1) as f64
 }
 
-fn doctor(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn doctor(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     /// Less unused memory is not worth a report.
     const NOTABLE_BYTES: i64 = 64 << 20;
     let (memory, machine) = (MemoryUse::of(cx), machine_bytes());
     let mut findings = Vec::new();
-    findings.extend(cx.metrics().memory_warning().map(|warning| format!("Warning: {warning}.")));
+    findings.extend(cx.metrics.memory_warning().map(|warning| format!("Warning: {warning}.")));
     if machine > 0 && memory.resident > machine / 10 * 8 {
         findings.push(
             "The process uses more than 80% of the machine's memory: set maxmemory or use a larger machine.".to_owned(),
@@ -158,7 +158,7 @@ fn doctor(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     Ok(())
 }
 
-fn stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn stats(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let memory = MemoryUse::of(cx);
     let keys = cx.keyspace().keys();
     let numbers = [
@@ -206,20 +206,20 @@ fn stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     Ok(())
 }
 
-fn purge(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn purge(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     PURGE_REQUESTS.notify_one();
     out.ok();
     Ok(())
 }
 
-fn malloc_stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let (allocated, resident) = (cx.metrics().refresh_memory(), resident_bytes());
+fn malloc_stats(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let (allocated, resident) = (cx.metrics.refresh_memory(), resident_bytes());
     let text = format!("Allocator: mimalloc. Allocated: {allocated} bytes. Resident memory: {resident} bytes.\n");
     out.verbatim("txt", text.as_bytes());
     Ok(())
 }
 
-fn memory_help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn memory_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help(
         "MEMORY",
         &[

@@ -2,8 +2,8 @@
 //! the commands that the session runs itself.
 //!
 //! Each file ends with the table of its commands, like the keyspace's command files. [`catalog()`] combines the tables of
-//! both crates; use it to find a command by name. A handler sees a [`ServerCx`](crate::dispatch::ServerCx) and its
-//! arguments, never a socket or a Raft group.
+//! both crates; use it to find a command by name. A handler sees a [`ServerCx`] and its
+//! arguments, never a socket.
 
 pub mod docs_page;
 
@@ -27,11 +27,18 @@ mod process;
 mod pubsub;
 mod scripts;
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
+use bytes::Bytes;
+use quorate_common::resp::Command as Request;
+use quorate_keyspace::LEVEL;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::Command;
+use quorate_shard::executor::ServerCommandRunner;
 
-use crate::dispatch::{Catalog, ServerHandler};
+use crate::context::Shared;
+use crate::dispatch::{Catalog, ServerCx, ServerHandler, admit};
+pub(crate) use client::check_name;
 
 /// The version of Redis whose commands and replies Quorate implements.
 pub const REDIS_VERSION: &str = "7.2.5";
@@ -63,5 +70,28 @@ pub fn catalog() -> &'static Catalog {
     &CATALOG
 }
 
+/// Runs the server commands that other members forward to the leader.
+pub struct Forwarded(pub Arc<Shared>);
+
+impl ServerCommandRunner for Forwarded {
+    fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> quorate_raft::BoxFuture<Bytes> {
+        let shared = self.0.clone();
+        Box::pin(async move {
+            let (request, mut out) = (Request::from_args(args), ReplyBuf::new(proto));
+            let call = [catalog().call(&request, LEVEL)];
+            let done = match admit(Some(shared.users.member()), &call).map(|call| call.first()) {
+                Ok(permit) => permit.run(&ServerCx::new(&shared, None, db, &permit), &mut out).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = done {
+                out.fail(&error);
+            }
+            out.take()
+        })
+    }
+}
+
+#[cfg(test)]
+mod test_member;
 #[cfg(test)]
 mod tests;

@@ -7,12 +7,12 @@ use quorate_keyspace::spec::{Command, Group, Meta, flag};
 
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
-fn list(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn list(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.array(0);
     Ok(())
 }
 
-fn help(_cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.help("MODULE", &["LIST", "    Return an empty list: Quorate does not support modules."]);
     Ok(())
 }

@@ -1,14 +1,16 @@
 //! TIME, MONITOR and SHUTDOWN.
 
+use quorate_common::stop::StopRequest;
 use quorate_keyspace::args::{Args, is};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 
+use super::durability::checkpoint;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, SessionOp, ShutdownOptions};
 
-fn time(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let now = cx.now_us();
+fn time(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let now = cx.env.wall_us();
     out.array(2);
     out.bulk_int((now / 1_000_000) as i64);
     out.bulk_int((now % 1_000_000) as i64);
@@ -17,9 +19,9 @@ fn time(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 /// Replies only if the stop was refused; otherwise the connection just closes.
 fn shutdown<'a>(
-    cx: &'a dyn ServerCx,
+    cx: &'a ServerCx<'_>,
     args: &'a [&'a [u8]],
-    out: &'a mut ReplyBuf,
+    _out: &'a mut ReplyBuf,
 ) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let mut options = ShutdownOptions::default();
@@ -38,16 +40,18 @@ fn shutdown<'a>(
         if !abort {
             // A leader always transfers its leadership first, unless it is to stop now.
             options.now &= !failover;
-            return cx.shutdown(options).await;
+            // While the data is loading, there is nothing to save.
+            if options.save == Some(true) && !options.force && cx.executor().is_ok() {
+                checkpoint(cx).await?;
+            }
+            cx.stop.request(StopRequest { now: options.now });
+            return Ok(());
         }
         if failover || options != ShutdownOptions::default() {
             return Err(CmdError::SYNTAX);
         }
-        if !cx.abort_shutdown() {
-            return Err(CmdError::fixed("ERR No shutdown in progress."));
-        }
-        out.ok();
-        Ok(())
+        // A shutdown starts at once, so it can never be aborted.
+        Err(CmdError::fixed("ERR No shutdown in progress."))
     })
 }
 

@@ -15,7 +15,7 @@ use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, SessionOp};
 type Done<'a> = BoxFuture<'a, Result<(), CmdError>>;
 
 /// PUBSUB CHANNELS and SHARDCHANNELS.
-fn names<'a>(cx: &'a dyn ServerCx, kind: Kind, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
+fn names<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
     Box::pin(async move {
         let pattern = match args[2..] {
             [] => None,
@@ -24,7 +24,7 @@ fn names<'a>(cx: &'a dyn ServerCx, kind: Kind, args: &'a [&'a [u8]], out: &'a mu
                 return Err(CmdError::subcommand_syntax("PUBSUB", args[1]));
             }
         };
-        let mut names = cx.subscribed_names(kind).await;
+        let mut names = cx.pubsub.names(kind).await;
         if let Some(pattern) = pattern {
             let (mut fitting, mut steps) = (BTreeSet::new(), 0);
             for name in names {
@@ -47,10 +47,10 @@ fn names<'a>(cx: &'a dyn ServerCx, kind: Kind, args: &'a [&'a [u8]], out: &'a mu
 }
 
 /// PUBSUB NUMSUB and SHARDNUMSUB.
-fn subscribers<'a>(cx: &'a dyn ServerCx, kind: Kind, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
+fn subscribers<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
     Box::pin(async move {
         let names: Vec<_> = args[2..].iter().map(|name| Bytes::copy_from_slice(name)).collect();
-        let counts = cx.subscribers(kind, names).await;
+        let counts = cx.pubsub.subscribers(kind, names).await;
         out.array(2 * counts.len());
         for (name, count) in args[2..].iter().zip(counts) {
             out.bulk(name);
@@ -60,9 +60,9 @@ fn subscribers<'a>(cx: &'a dyn ServerCx, kind: Kind, args: &'a [&'a [u8]], out: 
     })
 }
 
-fn numpat<'a>(cx: &'a dyn ServerCx, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
+fn numpat<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
     Box::pin(async move {
-        out.int(cx.subscribed_patterns().await as i64);
+        out.int(cx.pubsub.patterns().await as i64);
         Ok(())
     })
 }

@@ -9,13 +9,13 @@ use quorate_keyspace::spec::{Command, Group, Meta, acl, flag};
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
 /// Stops the scripts that run on this member.
-fn kill(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    cx.kill_scripts()?;
+fn kill(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    cx.executor()?.engine().scripts().kill()?;
     out.ok();
     Ok(())
 }
 
-fn function_stats(cx: &dyn ServerCx, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn function_stats(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let [_, libraries, functions, ..] = cx.keyspace().script_counts();
     out.map(2);
     out.bulk(b"running_script");

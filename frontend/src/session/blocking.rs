@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
 use super::Session;
-use super::registry::Client;
+use crate::connection::registry::Client;
 use crate::dispatch::{Admitted, Call, Class, Permit, ServerCx};
 
 /// Effectively no limit, but safe to add to the current time.
@@ -55,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return;
         }
         let (proto, db, client) = (self.state.proto, self.state.db, self.client.clone());
-        let group = self.shared.router().of_call(&permit).clone();
+        let group = self.shared.groups().of_call(&permit).clone();
         let unit = |id| Unit::of_blocking_client(id, proto, db, permit);
         let reads = permit.entry.class == Class::Read;
         let cached = self.begin_read(&group, std::iter::once((db, permit)));
@@ -84,7 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Runs a server command that can wait as long as the client wants: WAIT.
-    pub(super) async fn server_blocking_call(&mut self, permit: Permit<'_>, cx: &dyn ServerCx) -> Result<(), CmdError> {
+    pub(super) async fn server_blocking_call(&mut self, permit: Permit<'_>, cx: &ServerCx<'_>) -> Result<(), CmdError> {
         let client = self.client.clone();
         let mut out = std::mem::replace(&mut self.out, ReplyBuf::muted());
         let run = async {

@@ -8,14 +8,13 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use super::state::Watches;
+use crate::connection::state::Watches;
+use crate::context::LOADING;
 use crate::dispatch::{Admitted, Class, Entry, Permit, Resolved, SessionOp, slices};
 use crate::server::catalog;
 
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
 const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;
-/// Redis' error for commands that need data while it is loading.
-pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
 /// Redis allows this, and blocks all clients until the target has replied. Quorate serves other clients meanwhile, so
 /// MIGRATE cannot be part of an atomic transaction.
 const MIGRATE_IN_MULTI: CmdError =
@@ -55,8 +54,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Whether CLIENT PAUSE does not delay a command: CLIENT UNPAUSE, and what clients send when they connect. In
     /// Redis, no client can end a pause that delays all commands.
     pub(super) fn ignores_pause(entry: &Entry) -> bool {
-        use SessionOp::{Auth, ClientSetInfo, ClientSetName, ClientUnpause, Hello, Select};
-        matches!(entry.session_op(), Some(Auth | ClientSetInfo | ClientSetName | ClientUnpause | Hello | Select))
+        ["auth", "client|setinfo", "client|setname", "client|unpause", "hello", "select"].contains(&&*entry.full_name)
             || entry.full_name.starts_with("command")
     }
 
@@ -84,7 +82,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !permit.entry.runs_script || !self.shared.is_loaded() {
             return permit.entry.flags;
         }
-        let view = self.shared.router().of_call(&permit).engine().current();
+        let view = self.shared.groups().of_call(&permit).engine().current();
         view.flags_of_call(permit.keyspace(), &slices(permit.request))
     }
 
@@ -103,7 +101,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.shared.settings.follower_mode() == FollowerMode::Redirect
             && !(self.state.read_only && first.entry.class != Class::Write)
             && self.shared.is_loaded()
-            && !self.shared.router().of_call(&first).group().is_leader()
+            && !self.shared.groups().of_call(&first).group().is_leader()
     }
 
     /// Replies with `-MOVED` if the client must go to the leader, which aborts an open transaction. Returns whether it
@@ -124,7 +122,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !needs_memory || !self.shared.is_loaded() || self.state.user.is_none() {
             return;
         }
-        let group = self.shared.router().of_call(call);
+        let group = self.shared.groups().of_call(call);
         if !group.group().is_leader()
             && let Ok(revision) = group.latest_revision().await
         {
@@ -164,7 +162,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         for (key, permit) in keys.into_iter().zip(run.iter()) {
             self.shared.metrics.commands.rejected(permit.entry.index);
-            let line = match (self.shared.router().of_call(&permit).group().leader(), key) {
+            let line = match (self.shared.groups().of_call(&permit).group().leader(), key) {
                 (Some((_, leader)), slot) => format!("MOVED {} {}", slot.unwrap_or(0), leader.client),
                 (None, _) => "CLUSTERDOWN No leader is known; nothing was done".into(),
             };

@@ -11,8 +11,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-use super::Shared;
-use super::registry::Client;
+use crate::connection::registry::Client;
+use crate::context::Shared;
 
 /// Redis' error for a connection over `maxclients`.
 const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
@@ -62,8 +62,8 @@ pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tl
 fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, peer: SocketAddr, local: SocketAddr) {
     shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     shared.metrics.connections.inc();
-    if !shared.has_room() && !shared.clients.close_unauthenticated() {
-        shared.count_rejected();
+    if shared.clients.count() as u64 >= shared.settings.maxclients() && !shared.clients.close_unauthenticated() {
+        count_rejected(shared);
         // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes.
         if tls.is_none() {
             tokio::spawn(async move { refuse(&mut Stream::Plain(stream), TOO_MANY).await });
@@ -73,6 +73,7 @@ fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, pe
     prepare(&stream, shared);
     let local = stream.local_addr().unwrap_or(local);
     let client = shared.clients.open(peer, local);
+    shared.metrics.clients.inc();
     // A TLS handshake takes time, too. Until it ends, the connection must be able to make room for others.
     if tls.is_some() || shared.users.has_password() {
         shared.clients.expect_authentication(&client, shared.settings.authentication_timeout());
@@ -93,7 +94,7 @@ fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, pe
         };
         let settings = &shared.settings;
         if settings.protected_mode() && settings.requirepass().is_none() && !peer.ip().to_canonical().is_loopback() {
-            shared.count_rejected();
+            count_rejected(&shared);
             refuse(&mut stream, PROTECTED).await;
             return;
         }
@@ -102,6 +103,11 @@ fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, pe
         }
         super::serve(shared, stream, client).await;
     });
+}
+
+fn count_rejected(shared: &Shared) {
+    shared.clients.rejected.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    shared.metrics.connections_rejected.inc();
 }
 
 async fn refuse(stream: &mut Stream, reason: &[u8]) {
@@ -123,6 +129,7 @@ struct Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
+        self.shared.metrics.clients.dec();
         self.shared.clients.close(&self.client);
         if self.client.mailbox.in_use() {
             while !self.shared.hub.leave(self.client.id) {}

@@ -4,7 +4,8 @@
 //! their replies with one flush per batch. Adjacent reads, or adjacent writes, run as one unit, which costs one barrier
 //! or one proposal. A read after a write waits for it.
 //!
-//! A session never accesses the keyspace or consensus directly, but passes units to the group that the [`Router`] finds. It
+//! A session changes the keyspace only through units, which it passes to the executor of the command's group. Its reads run
+//! inside that executor. It looks at this member's state directly only for hints, such as the flags of a script. It
 //! holds the output of at most one batch: the client must take the replies before the next batch runs.
 //!
 //! What the server sends without a request waits in the client's mailbox ([`quorate_common::hub`]). The session sends it between two
@@ -12,33 +13,26 @@
 
 mod account;
 mod blocking;
-mod client;
 mod gate;
 mod listener;
 #[cfg(test)]
 mod notice_tests;
 mod ops;
 mod output;
-pub mod registry;
 mod runs;
 mod scripts;
 mod socket;
-mod state;
 mod subscribe;
 mod tracking;
 mod transaction;
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_common::acl::Users;
-use quorate_common::config::{ReadMode, Settings};
-use quorate_common::env::Env;
-use quorate_common::hub::{Hub, Take};
-use quorate_common::metrics::Metrics;
+use quorate_common::config::ReadMode;
+use quorate_common::hub::Take;
 use quorate_common::resp::{Command, Limits, Parser, skip_reply};
-use quorate_common::tls::Tls;
+use quorate_keyspace::Prefetch;
 use quorate_keyspace::ReadRun;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::deferred;
@@ -46,23 +40,21 @@ use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::spec::flag;
-use quorate_keyspace::{LEVEL, Level, Prefetch, View};
-use quorate_shard::executor::{ANSWER_BYTES, ExecError, Router, Unit};
+use quorate_shard::executor::{ANSWER_BYTES, ExecError, Unit};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::dispatch::{Admitted, Call, Class, Permit, Place, Resolved, ServerCx, admit, slices};
-use crate::pubsub::PubSub;
+pub use crate::connection::registry;
+use crate::connection::registry::Client;
+use crate::connection::state::{ReplyMode, State};
+pub use crate::context::{LOADING, Shared, WritingScripts};
+use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, ServerCx, admit, slices};
 use crate::server::catalog;
 use blocking::may_block;
-pub use gate::LOADING;
 use gate::is_of_http;
-use registry::{Client, Clients};
-pub use scripts::WritingScripts;
 use socket::Socket;
-use state::{ReplyMode, State};
 use subscribe::{ends_subscriptions, is_confirmed};
 
 pub use listener::{Listener, listen};
@@ -77,46 +69,6 @@ const FLUSH_BYTES: usize = ANSWER_BYTES;
 const READ_COMMANDS: usize = 128;
 /// A larger output buffer is freed after use.
 const KEEP_OUTPUT_BYTES: usize = 64 << 10;
-
-/// Creates the context of server commands for a connection.
-pub trait ServerCxFactory: Send + Sync + 'static {
-    /// Creates it for one command of this connection.
-    fn for_client(&self, client: Arc<Client>, db: u16, call: &Call<'_>) -> Box<dyn ServerCx>;
-}
-
-/// State shared by all sessions of a member.
-pub struct Shared {
-    /// Set once the data is loaded.
-    pub loaded: OnceLock<Loaded>,
-    /// All connections.
-    pub clients: Arc<Clients>,
-    /// Delivers notices to listening clients.
-    pub hub: Arc<Hub>,
-    /// Counters.
-    pub metrics: Arc<Metrics>,
-    /// The clock.
-    pub env: Arc<dyn Env>,
-    /// Settings.
-    pub settings: Settings,
-    /// Who may connect.
-    pub users: Arc<Users>,
-    /// Encrypts connections to the targets of MIGRATE; `None` in the simulator.
-    pub tls: Option<Arc<dyn Tls>>,
-    /// The context of server commands until the data is loaded.
-    pub loading_cx: Arc<dyn ServerCxFactory>,
-    /// Scripts that need the log.
-    pub writing_scripts: WritingScripts,
-}
-
-/// The components that sessions need once the data is loaded.
-pub struct Loaded {
-    /// Finds the group that runs a command.
-    pub router: Arc<Router>,
-    /// Publishes messages.
-    pub pubsub: Arc<PubSub>,
-    /// The context of server commands.
-    pub server_cx: Arc<dyn ServerCxFactory>,
-}
 
 struct Session<S> {
     shared: Arc<Shared>,
@@ -137,7 +89,7 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(
     let mut session = Session::new(shared, stream, client);
     // A socket error ends only this connection.
     let _ = session.run().await;
-    session.end_tracking().await;
+    session.state.end_tracking(&session.shared.hub, &session.client).await;
     if let Some(bytes) = session.client.mailbox.overflowed() {
         session.socket.over_output_limit(bytes);
     }
@@ -312,20 +264,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
         }
         let last = calls.iter().rev().find_map(|call| call.as_ref().ok()).map(|call| call.entry.full_name.as_str());
-        let (state, unread) = (&self.state, self.unread[1] as u64);
+        self.show_state(last, self.unread[1]);
+        Ok(())
+    }
+
+    /// Updates what CLIENT LIST shows.
+    fn show_state(&self, last: Option<&'static str>, unread: usize) {
+        let state = &self.state;
         self.client.update(|view| {
             view.db = state.db;
             view.proto = state.proto;
             view.multi = state.multi.as_ref().map(|multi| multi.queued.len());
             view.watching = state.watches.len();
             view.read_only = state.read_only;
-            view.input_bytes = unread;
+            view.input_bytes = unread as u64;
             view.active = Instant::now();
             if let Some(last) = last {
                 view.last_command = last;
             }
         });
-        Ok(())
     }
 
     /// Returns the adjacent commands of the pipeline that can run together. `None`: the next command runs alone.
@@ -384,7 +341,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if let Some(error) = self.exec_out_of_memory(entry) {
             return self.refuse(request, &error, Some(entry));
         }
-        if !Self::ignores_pause(entry) && !self.unpaused(self.may_change(admitted)).await {
+        if self.shared.clients.has_pause()
+            && !Self::ignores_pause(entry)
+            && !self.unpaused(self.may_change(admitted)).await
+        {
             return;
         }
         if self.state.multi.is_some() && !entry.runs_in_multi() {
@@ -443,7 +403,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if publishes {
             self.report_own_subscriptions().await;
         }
-        let group = self.shared.router().of_call(&run.first());
+        let group = self.shared.groups().of_call(&run.first());
         let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
@@ -497,7 +457,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let db = self.state.db;
         let (mode, proto) = (self.read_mode(), self.state.proto);
         let notices = self.may_notify(Take::BeforeInvalidation);
-        let group = self.shared.router().of_call(&run.first());
+        let group = self.shared.groups().of_call(&run.first());
         if mode == ReadMode::Local {
             self.state.see_writes(group).await;
         }
@@ -549,6 +509,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let permit = call.first();
         let done = match permit.entry.session_op() {
             Some(op) => self.session_op(op, permit).await,
+            None if permit.entry.concerns_client() => {
+                self.show_state(Some(&permit.entry.full_name), self.unread[0]);
+                let (shared, client) = (&*self.shared, &*self.client);
+                permit
+                    .run_for(&mut ClientCx {
+                        shared,
+                        client,
+                        request: permit.request,
+                        state: &mut self.state,
+                        out: &mut self.out,
+                    })
+                    .await
+            }
             None => self.server_command(permit).await,
         };
         if let Err(error) = done {
@@ -562,28 +535,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn server_command(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         if permit.place() == Place::Leader && self.shared.is_loaded() && self.read_mode() != ReadMode::Local {
             let (proto, db) = (self.state.proto, self.state.db);
-            match self.shared.router().of_call(&permit).run_on_leader(proto, db, permit.request.args()).await {
+            match self.shared.groups().of_call(&permit).run_on_leader(proto, db, permit.request.args()).await {
                 Ok(None) => {}
                 Ok(Some(reply)) => {
                     self.out.raw(&reply);
                     return Ok(());
                 }
-                Err(error) => return Err(CmdError::new(error.to_string())),
+                Err(error) => return Err(error.into()),
             }
         }
         // INFO and others report this member's state, which must include the writes of all its clients.
         if self.shared.is_loaded() && !permit.entry.has(flag::FAST) {
-            let group = self.shared.router().of_call(&permit);
+            let group = self.shared.groups().of_call(&permit);
             group.until_applied(group.acknowledged()).await;
         }
-        let cx = self.shared.server_cx().for_client(self.client.clone(), self.state.db, &permit);
+        let (shared, client) = (self.shared.clone(), self.client.clone());
+        let cx = ServerCx::new(&shared, Some(&client), self.state.db, &permit);
         let notices = self.may_notify(Take::All);
         // Some commands have a long reply to each argument.
         self.out.bound(self.out.written().saturating_add(LARGEST));
         let done = if permit.entry.blocks() && !self.state.in_exec {
-            self.server_blocking_call(permit, &*cx).await
+            self.server_blocking_call(permit, &cx).await
         } else {
-            self.socket.meanwhile(notices, permit.run(&*cx, &mut self.out)).await
+            self.socket.meanwhile(notices, permit.run(&cx, &mut self.out)).await
         };
         self.out.bound(usize::MAX);
         if self.out.take_overflow().is_some() { Err(CmdError::reply_too_large(LARGEST)) } else { done }
@@ -614,51 +588,5 @@ async fn read_in_time<S: AsyncRead + AsyncWrite + Unpin + Send>(
     match idle {
         None => socket.read().await,
         Some(idle) => tokio::time::timeout(idle, socket.read()).await.unwrap_or(Ok(false)),
-    }
-}
-
-impl Shared {
-    fn is_loaded(&self) -> bool {
-        self.loaded.get().is_some()
-    }
-
-    /// The group's feature level. While the data is loading, no command can run that depends on it.
-    fn level(&self) -> Level {
-        self.loaded.get().map_or(LEVEL, |loaded| loaded.router.level())
-    }
-
-    /// How many long replies were refused for lack of memory.
-    fn refused_replies(&self) -> u64 {
-        self.loaded.get().map_or(0, |loaded| loaded.router.all().map(|group| group.refused_replies()).sum())
-    }
-
-    /// Returns the router. Panics while the data is loading: commands that need it are rejected before.
-    fn router(&self) -> &Router {
-        &self.loaded.get().expect("only what may run while data is loaded runs then").router
-    }
-
-    /// Returns the publisher of messages. Panics while the data is loading, like [`Shared::router`].
-    fn pubsub(&self) -> &PubSub {
-        &self.loaded.get().expect("only what may run while data is loaded runs then").pubsub
-    }
-
-    fn server_cx(&self) -> &dyn ServerCxFactory {
-        self.loaded.get().map_or(&*self.loading_cx, |loaded| &*loaded.server_cx)
-    }
-
-    /// The number of databases. A new member learns it from the group.
-    fn databases(&self) -> u16 {
-        let loaded = self.loaded.get();
-        loaded.map_or_else(|| self.settings.databases(), |loaded| loaded.router.main().engine().with(View::databases))
-    }
-
-    /// Whether another connection is allowed.
-    fn has_room(&self) -> bool {
-        (self.clients.count() as u64) < self.settings.maxclients()
-    }
-
-    fn count_rejected(&self) {
-        self.clients.rejected.fetch_add(1, Ordering::Relaxed);
-        self.metrics.connections_rejected.inc();
     }
 }

@@ -1,27 +1,20 @@
 //! Notices on real connections: between replies, to waiting and idle clients, and to clients that do not read.
 
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use quorate_common::config::Settings;
 use quorate_common::env::SystemEnv;
 use quorate_common::hub::{Message, Topic};
 use quorate_keyspace::Interests;
+use quorate_shard::process::ProcessCx;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::server::catalog;
-
-struct NoServerCx;
-
-impl ServerCxFactory for NoServerCx {
-    fn for_client(&self, _client: Arc<Client>, _db: u16, _call: &Call<'_>) -> Box<dyn ServerCx> {
-        panic!("no test runs a server command")
-    }
-}
 
 struct Server {
     shared: Arc<Shared>,
@@ -33,18 +26,8 @@ impl Server {
         let pairs: Vec<_> = settings.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
         let settings = Settings::default();
         settings.apply(&settings.plan(&pairs).unwrap()).unwrap();
-        let shared = Arc::new(Shared {
-            writing_scripts: WritingScripts::default(),
-            loaded: OnceLock::new(),
-            clients: Arc::default(),
-            hub: Arc::new(Hub::new(settings.clone())),
-            metrics: Arc::new(Metrics::new(catalog().names())),
-            env: Arc::new(SystemEnv),
-            users: Arc::new(Users::new(settings.clone())),
-            settings,
-            tls: None,
-            loading_cx: Arc::new(NoServerCx),
-        });
+        let shared =
+            Shared::new(ProcessCx::new(settings, Arc::new(SystemEnv), None, Arc::default(), catalog().names()));
         let listener = listen(shared.clone(), TcpListener::bind("127.0.0.1:0").await.unwrap(), None);
         Self { shared, listener }
     }

@@ -10,10 +10,10 @@ use quorate_keyspace::reply::Proto;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use super::state::{State, Watches};
+use crate::connection::state::{State, Watches};
 use crate::dispatch::{Permit, SessionOp};
 use crate::migrate::{Migration, Outcome, Plan};
-use crate::server::REDIS_VERSION;
+use crate::server::{REDIS_VERSION, check_name};
 
 const WRONG_PASSWORD: CmdError = CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
 
@@ -34,8 +34,7 @@ pub(super) fn parse_db(arg: &[u8], databases: u16) -> Result<u16, CmdError> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Runs one of the session's own commands. On an error, the caller discards the output and writes the error.
     pub(super) async fn session_op(&mut self, op: SessionOp, permit: Permit<'_>) -> Result<(), CmdError> {
-        let command = permit.request;
-        let args = &command[permit.first_arg..];
+        let args = &permit.request[permit.first_arg..];
         match op {
             SessionOp::Ping => self.ping(args),
             SessionOp::Echo => {
@@ -55,7 +54,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             SessionOp::Auth => self.auth(args).await,
             SessionOp::Hello => self.hello(args).await,
             SessionOp::Reset => {
-                self.end_tracking().await;
+                self.state.end_tracking(&self.shared.hub, &self.client).await;
                 self.set_monitor(false);
                 self.reset().await;
                 Ok(())
@@ -95,16 +94,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.out.ok();
                 Ok(())
             }
-            SessionOp::ClientPause | SessionOp::ClientUnblock if args.len() > 2 => {
-                Err(CmdError::subcommand_syntax("CLIENT", &command[1]))
-            }
-            SessionOp::ClientUnblock => self.unblock(args).await,
-            SessionOp::ClientTracking => self.set_tracking(args).await,
-            SessionOp::ClientInfo | SessionOp::ClientList => {
-                self.publish_view(&permit.entry.full_name);
-                self.client_op(op, args)
-            }
-            _ => self.client_op(op, args),
         }
     }
 
@@ -117,7 +106,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn migrate(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         let plan = Plan::parse(permit.request.args())?;
         let (shared, client) = (self.shared.clone(), self.client.clone());
-        let mut migration = Migration::new(shared.router().of_call(&permit), shared.tls.as_ref(), self.state.db, &plan);
+        let mut migration = Migration::new(shared.groups().of_call(&permit), shared.tls.as_ref(), self.state.db, &plan);
         let sent = async {
             tokio::select! {
                 biased;
@@ -134,7 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return Ok(());
         }
         let finished = migration.finish().await;
-        self.state.written = shared.router().of_call(&permit).acknowledged();
+        self.state.written = shared.groups().of_call(&permit).acknowledged();
         match finished? {
             Outcome::Moved => self.out.ok(),
             Outcome::NoKey => self.out.simple("NOKEY"),
@@ -228,7 +217,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     rest = more;
                 }
                 [word, wanted, more @ ..] if word.eq_ignore_ascii_case(b"setname") => {
-                    super::client::check_name(wanted)?;
+                    check_name(wanted)?;
                     name = Some(wanted);
                     rest = more;
                 }
@@ -249,7 +238,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             ));
         }
         if let Some(name) = name {
-            self.set_name(name);
+            self.client.update(|view| view.name = String::from_utf8_lossy(name).into_owned());
         }
         self.state.proto = proto;
         self.out.set_proto(proto);
@@ -259,7 +248,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     fn hello_reply(&mut self) {
         let settings = &self.shared.settings;
-        let leads = self.shared.is_loaded() && self.shared.router().main().group().is_leader();
+        let leads = self.shared.is_loaded() && self.shared.groups().main().group().is_leader();
         let out = &mut self.out;
         out.map(7);
         out.bulk(b"server");

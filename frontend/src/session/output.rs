@@ -8,8 +8,8 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Pieces;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::state::ReplyMode;
 use super::{FLUSH_BYTES, KEEP_OUTPUT_BYTES, Session};
+use crate::connection::state::ReplyMode;
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Sends the pending replies and returns when the client's socket has taken all of them. Clears the buffer after an

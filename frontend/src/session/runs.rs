@@ -85,7 +85,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return run.len();
         }
         let Some(Ok(first)) = run.first() else { return run.len() };
-        let engine = self.shared.router().of_call(first).engine();
+        let engine = self.shared.groups().of_call(first).engine();
         let db = self.state.db;
         engine.with(|keyspace| {
             let mut bytes = 0;

@@ -4,9 +4,6 @@
 //! When it calls a write, it stops before anything has changed, and runs again through the log. From then on, it runs
 //! through the log at once.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::Group;
@@ -16,34 +13,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use crate::dispatch::{Admitted, Call, Class, Permit, slices};
-
-/// The scripts that are known to write. A new script can evict another, which then runs as a read again the next time.
-pub struct WritingScripts([AtomicU64; 1024]);
-
-impl Default for WritingScripts {
-    fn default() -> Self {
-        Self([const { AtomicU64::new(0) }; 1024])
-    }
-}
-
-impl WritingScripts {
-    fn place(&self, call: &Call<'_>) -> (&AtomicU64, u64) {
-        let mut hasher = DefaultHasher::new();
-        call.request[1].hash(&mut hasher);
-        let hash = hasher.finish();
-        (&self.0[(hash % self.0.len() as u64) as usize], hash)
-    }
-
-    fn contains(&self, call: &Call<'_>) -> bool {
-        let (place, hash) = self.place(call);
-        place.load(Ordering::Relaxed) == hash
-    }
-
-    fn add(&self, call: &Call<'_>) {
-        let (place, hash) = self.place(call);
-        place.store(hash, Ordering::Relaxed);
-    }
-}
 
 /// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because sessions
 /// look up scripts and their flags in the member's own state.
@@ -55,7 +24,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Whether a call runs a script that is to be tried as a read. Such a call runs alone. When memory is exhausted,
     /// this also applies to known writers, because a read rejects the commands that need memory.
     pub(super) fn may_only_read(&self, call: &Call<'_>) -> bool {
-        let may_write = || call.entry.class != Class::Read && self.shared.writing_scripts.contains(call);
+        let may_write = || call.entry.class != Class::Read && self.shared.writing_scripts.contains(&call.request[1]);
         call.entry.runs_script && (!may_write() || self.memory_is_used_up())
     }
 
@@ -72,7 +41,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let reply = self.out.bytes().get(start..).unwrap_or_default();
         let (writes, needs_log) = (reply == WRITES, reply == NEEDS_LOG);
         if writes {
-            self.shared.writing_scripts.add(&call.first());
+            self.shared.writing_scripts.add(&call.first().request[1]);
         }
         if writes || needs_log {
             self.out.truncate(mark);
@@ -88,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if self.read_mode() == ReadMode::Local && call.entry.class == Class::Read {
             return;
         }
-        let group = self.shared.router().of_call(&call);
+        let group = self.shared.groups().of_call(&call);
         let args = slices(call.request);
         let source = group.engine().with(|view| view.uncached_script(call.keyspace(), &args));
         if let Some(source) = source {

@@ -13,8 +13,9 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::registry::Client;
-use super::{KEEP_OUTPUT_BYTES, Shared};
+use super::KEEP_OUTPUT_BYTES;
+use crate::connection::registry::Client;
+use crate::context::Shared;
 
 /// Approximate size of the notices in one write.
 const NOTICE_BYTES: usize = 16 << 10;
@@ -124,7 +125,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
     /// Waits for the result of a command. Meanwhile sends notices if that is allowed.
     ///
     /// Invalidations that have to follow the reply are also sent ahead of it after `election-timeout-ms`. Otherwise a slow
-    /// command would let the client use outdated values for longer than `node::cached_values` promises.
+    /// command would let the client use outdated values for longer than `quorate_shard::tasks::cached_values` promises.
     pub(super) async fn meanwhile<T>(&mut self, notices: Option<(Proto, Take)>, work: impl Future<Output = T>) -> T {
         let Some((proto, take)) = notices else { return work.await };
         let mailbox = self.client.mailbox.clone();
@@ -270,10 +271,10 @@ struct Stalled {
 
 impl Stalled {
     fn begin(shared: &Shared) -> Self {
-        Self { until: Instant::now() + STALLED, refused: shared.refused_replies() }
+        Self { until: Instant::now() + STALLED, refused: shared.long_reads.refused_replies() }
     }
 
     fn costs_others(&self, shared: &Shared) -> bool {
-        shared.refused_replies() != self.refused
+        shared.long_reads.refused_replies() != self.refused
     }
 }

@@ -123,7 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Await it before an entry that may publish, so that the reply counts the client's own subscriptions.
     pub(super) fn report_own_subscriptions(&self) -> impl Future<Output = ()> + use<S> {
-        let is_counted = self.state.subscriptions != [0; 3] && self.shared.router().level() >= level::COUNTED_RECEIVERS;
+        let is_counted = self.state.subscriptions != [0; 3] && self.shared.groups().level() >= level::COUNTED_RECEIVERS;
         let wait = is_counted.then(|| (self.shared.hub.clone(), self.shared.settings.write_timeout()));
         async move {
             if let Some((hub, limit)) = wait {
@@ -146,10 +146,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let mut after = 0;
         if std::mem::take(&mut self.state.has_published) {
             // Without a leader, deliver the messages anyway, even if their order may change.
-            let latest = timeout(REVISION_TIMEOUT, self.shared.router().main().latest_revision()).await;
+            let latest = timeout(REVISION_TIMEOUT, self.shared.groups().main().latest_revision()).await;
             after = latest.ok().and_then(Result::ok).unwrap_or(0);
         }
-        for published in self.shared.pubsub().publish(&messages, after).await {
+        for published in self.shared.pubsub.publish(&messages, after).await {
             match published {
                 Ok(receivers) => self.out.int(receivers as i64),
                 Err(error) => self.out.error(&error.to_string()),

@@ -19,8 +19,8 @@ use quorate_shard::executor::{ExecError, Unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use super::state::{Multi, Queued, ReplyMode, Watches};
 use super::{Session, split_replies};
+use crate::connection::state::{Multi, Queued, ReplyMode, Watches};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit, slices};
 use crate::server::catalog;
 
@@ -88,10 +88,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let fresh: Vec<(u16, Bytes)> = fresh.map(|key| (db, Bytes::copy_from_slice(key))).collect();
             let revisions = if self.shared.is_loaded() && !fresh.is_empty() {
                 // All watched keys belong to the group that runs the transaction.
-                let group = self.shared.router().of_key(&keys[0]);
+                let group = self.shared.groups().of_key(&keys[0]);
                 let notices = self.may_notify(Take::All);
                 let revisions = self.socket.meanwhile(notices, group.revisions(&fresh)).await;
-                revisions.map_err(|error| CmdError::new(error.to_string()))?
+                revisions?
             } else {
                 vec![UNKNOWN_REVISION; fresh.len()]
             };
@@ -139,11 +139,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
         let plan = Plan { steps: &steps, watches: &watches, notices };
-        let calls_op =
-            |op| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.session_op() == Some(op));
+        let calls = |name| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.full_name == name);
         // The keyspace commands run before CLIENT CACHING and CLIENT TRACKING, so the client may cache more than it asks for.
         let opts_in = self.state.tracking.as_ref().is_some_and(|tracking| tracking.opt_in);
-        self.state.caching |= opts_in && calls_op(SessionOp::ClientCaching);
+        self.state.caching |= opts_in && calls("client|caching");
         let began = Instant::now();
         let start = self.out.bytes().len();
         let done = if plan.keyspace().count() == steps.len() {
@@ -155,14 +154,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.run_mixed(&plan).await.map(|()| Vec::new())
         };
         self.state.caching = false;
-        let replies = done.map_err(|error| CmdError::new(error.to_string()))?;
+        let replies = done?;
         // A null or an error means that nothing has run.
         let begin = replies.first().map_or(&self.out.bytes()[start..], |piece| &piece[..]);
         if let [b'*', b'0'..=b'9', ..] = begin {
             self.count(&plan, began.elapsed());
         }
         self.answer(replies).await;
-        if self.state.tracking.is_some() && calls_op(SessionOp::ClientTracking) {
+        if self.state.tracking.is_some() && calls("client|tracking") {
             // The keys that the transaction has read are not tracked.
             self.shared.hub.flush_client(self.client.id);
         }
@@ -188,8 +187,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Unit::of_client(head, plan.keyspace())
         };
         let group = match plan.keyspace().next() {
-            Some((_, permit)) => self.shared.router().of_call(&permit),
-            None => self.shared.router().main(),
+            Some((_, permit)) => self.shared.groups().of_call(&permit),
+            None => self.shared.groups().main(),
         };
         let needs_log = plan
             .keyspace()

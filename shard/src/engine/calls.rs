@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_keyspace::{CallId, Effect, Outcome};
+use quorate_raft::Signal;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{Notify, oneshot};
@@ -179,6 +180,8 @@ pub struct Calls {
     on_undelivered: Notify,
     on_outcome: Notify,
     on_enter: Notify,
+    /// Signals that [`Calls::are_finished`] may have become true.
+    on_finish: Signal,
 }
 
 impl Calls {
@@ -279,6 +282,7 @@ impl Calls {
             waiting.for_each(|slot| slot.set(Phase::New));
         }
         self.on_epoch.notify_waiters();
+        self.on_finish.notify();
     }
 
     fn settle(&self, state: &mut State, number: u64, outcome: &Outcome) {
@@ -332,7 +336,7 @@ impl Calls {
             Outcome::Held => return,
             Outcome::Cancelled => {
                 state.cancelling.remove(&number);
-                return;
+                return self.on_finish.notify();
             }
         }
         self.notify_executor();
@@ -383,6 +387,7 @@ impl Calls {
                     return undelivered;
                 }
             }
+            self.on_finish.notify();
             self.on_undelivered.notified().await;
         }
     }
@@ -391,6 +396,11 @@ impl Calls {
     pub fn are_finished(&self) -> bool {
         let state = self.state.lock();
         state.cancelling.is_empty() && !state.gives_back && state.undelivered.is_empty()
+    }
+
+    /// Waits until [`Calls::are_finished`].
+    pub async fn finished(&self) {
+        self.on_finish.until(|| self.are_finished()).await;
     }
 
     /// Ends all calls because this member was removed from its group, and will not learn their outcomes. Call it again

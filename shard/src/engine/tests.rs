@@ -5,6 +5,7 @@ use quorate_common::env::SystemEnv;
 use quorate_common::hub::{Mailbox, Take};
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_unit};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::{encode_create_unit, encode_setting_unit};
 
 use super::*;
 
@@ -50,4 +51,23 @@ fn an_engine_reports_entries_however_they_are_applied_but_not_those_that_are_rep
     assert_eq!(read(&mailbox), "");
     engine.install(engine.view());
     assert_eq!(read(&mailbox), ">2 $10 invalidate _ ");
+}
+
+#[test]
+fn settings_reach_the_process_with_their_entry_or_with_a_snapshot() {
+    let engine = |settings: &Settings| {
+        let engine = Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), Arc::default());
+        engine.report_to(Arc::new(Hub::new(settings.clone())), 7);
+        engine
+    };
+    const NAME: &str = "hash-max-listpack-entries";
+    let [here, there] = [(); 2].map(|()| Settings::of(&[(NAME, "5")]).unwrap());
+    let (applies, installs) = (engine(&here), engine(&there));
+    assert_eq!(here.get(NAME).unwrap(), "5", "the group has no settings yet");
+    let mut entry = BytesMut::new();
+    applies.encode_batch(&[encode_create_unit(1, [1, 2]), encode_setting_unit(NAME, 9)], &mut entry);
+    applies.apply(&entry.freeze(), false).unwrap();
+    assert_eq!(here.get(NAME).unwrap(), "9");
+    installs.install(applies.view());
+    assert_eq!(there.get(NAME).unwrap(), "9");
 }

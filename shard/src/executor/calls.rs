@@ -146,7 +146,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Cancels the calls of disconnected clients until the process ends.
+    /// Cancels the calls of disconnected clients until the shard closes.
     pub async fn cancel_calls(&self) {
         let calls = self.engine.calls();
         loop {
@@ -162,7 +162,7 @@ impl Executor {
         }
     }
 
-    /// Puts back elements that were popped for disconnected clients, until the process ends.
+    /// Puts back elements that were popped for disconnected clients, until the shard closes.
     pub async fn undo_pops(&self) {
         loop {
             // The first element that was popped must come first again.
@@ -194,7 +194,7 @@ impl Executor {
     /// Removes calls that no client waits for: those of the process before this one, and those of members that have
     /// left the group or do not answer. Until they are removed, each of them can still pop an element that no client
     /// receives. A member that was only cut off proposes its calls again, and they queue after all others. Runs until
-    /// the process ends.
+    /// the shard closes.
     pub async fn sweep_calls(&self) {
         let calls = self.engine.calls();
         let mut silent = BTreeSet::new();

@@ -42,7 +42,7 @@ impl Executor {
         let common = stated.into_iter().try_fold(known, |common, level| Some(common.min(level?)));
         let Some(common) = common.filter(|common| *common > now) else { return Ok(()) };
         // An old build that joined meanwhile could not read the group's next snapshot.
-        let _kept = self.group.keep_members().await.map_err(|error| ExecError::NotDone(error.to_string()))?;
+        let _kept = self.group.keep_members().await.map_err(ExecError::unavailable)?;
         if members() != asked {
             return Ok(());
         }

@@ -19,7 +19,7 @@ use quorate_keyspace::{Budget, Moment};
 use quorate_raft::Group;
 use tokio::time::Instant;
 
-use super::reply_memory::Reservation;
+use super::reply_memory::{ReplyMemory, Reservation};
 use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
 use crate::engine::Engine;
 
@@ -65,7 +65,7 @@ impl Executor {
         unit: Bytes,
         may_need_memory: bool,
         deadline: Instant,
-    ) -> Attempt<Result<ReadReplies, Corrupt>> {
+    ) -> Attempt<ReadReplies> {
         let mut confirmed = mode == ReadMode::Local;
         if mode == ReadMode::Quorum {
             if let Some(nothing) = self.barrier(deadline).await {
@@ -75,12 +75,10 @@ impl Executor {
         }
         loop {
             let (engine, group, unit) = (self.engine.clone(), self.group.clone(), unit.clone());
-            let memory = self.reply_memory.begin();
+            let memory = self.long_reads.memory.begin();
             let run = move || read(&engine, &group, &unit, confirmed, may_need_memory, memory);
             let Some(done) = self.long_reads.run(run).await else {
-                return Attempt::Done(Err(ExecError::NotDone(
-                    "ERR the command failed on this member; see its log".into(),
-                )));
+                return Attempt::Done(Err(ExecError::invalid("the command failed on this member; see its log")));
             };
             let Some(Read { answered, moment, term }) = done else {
                 if let Some(nothing) = self.barrier(self.deadline()).await {
@@ -102,25 +100,40 @@ impl Executor {
                 }
             }
             self.count(&moment);
-            return Attempt::Done(Ok(answered));
+            let malformed = |corrupt| ExecError::invalid(format!("a malformed request from another member: {corrupt}"));
+            return Attempt::Done(answered.map_err(malformed));
         }
     }
 }
 
-/// The threads for long reads.
-pub(super) struct LongReads {
+/// The threads and the reply memory for long reads. All groups of a process share them.
+pub struct LongReads {
     #[cfg(not(madsim))]
     threads: BackgroundThreads,
+    pub(super) memory: Arc<ReplyMemory>,
 }
 
-#[cfg(not(madsim))]
+impl Default for LongReads {
+    fn default() -> Self {
+        Self {
+            #[cfg(not(madsim))]
+            threads: BackgroundThreads::new(
+                "long-reads",
+                std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4),
+            ),
+            memory: ReplyMemory::new(0),
+        }
+    }
+}
+
 impl LongReads {
-    pub(super) fn new() -> Self {
-        let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4);
-        Self { threads: BackgroundThreads::new("long-reads", threads) }
+    /// How many replies were refused for lack of memory (`reply-memory-limit`).
+    pub fn refused_replies(&self) -> u64 {
+        self.memory.refused()
     }
 
     /// Runs the work when a thread is free. Returns `None` if it panicked.
+    #[cfg(not(madsim))]
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (answer, answered) = tokio::sync::oneshot::channel();
         self.threads.spawn(move || {
@@ -131,15 +144,9 @@ impl LongReads {
         });
         answered.await.ok()
     }
-}
 
-/// The simulator has only one thread.
-#[cfg(madsim)]
-impl LongReads {
-    pub(super) fn new() -> Self {
-        Self {}
-    }
-
+    /// The simulator has only one thread.
+    #[cfg(madsim)]
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         tokio::task::yield_now().await;
         Some(work())

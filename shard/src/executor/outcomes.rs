@@ -21,7 +21,7 @@ const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(200);
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
 impl Executor {
-    /// Acknowledges the outcomes that this member has seen, until the process ends.
+    /// Acknowledges the outcomes that this member has seen, until the shard closes.
     pub async fn acknowledge_outcomes(&self) {
         let calls = self.engine.calls();
         loop {
@@ -34,7 +34,7 @@ impl Executor {
     }
 
     /// Asks the leader for reports while calls are in progress and the log does not show their outcomes in time. Runs until
-    /// the process ends.
+    /// the shard closes.
     pub async fn follow_calls(&self) {
         let calls = self.engine.calls();
         loop {

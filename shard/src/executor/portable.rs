@@ -40,7 +40,7 @@ impl Executor {
                 }
             };
             if let Some(result) = self.end_of(attempt, deadline).await {
-                return decode(result?).map_err(|error: Malformed| ExecError::NotDone(format!("ERR {error}")));
+                return decode(result?).map_err(ExecError::invalid);
             }
         }
     }

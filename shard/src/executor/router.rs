@@ -6,7 +6,7 @@ use quorate_keyspace::Level;
 
 use super::{ClientCommand, Executor};
 
-/// The groups of this member. All code that needs a group looks it up here, by command or key.
+/// The registry of this member's groups. Sessions, Pub/Sub, backups and the admin service all look them up here.
 ///
 /// One group holds all slots today, so no key is hashed to find it. With several groups, [`Self::of_call`] and
 /// [`Self::of_key`] look up the slot.

@@ -40,6 +40,7 @@ impl Calls {
         state.enter(report.epoch);
         self.on_epoch.notify_waiters();
         state.cancelling.clear();
+        self.on_finish.notify();
         let mut present = BTreeSet::new();
         for (revision, number, outcome) in &report.calls {
             #[cfg(madsim)]

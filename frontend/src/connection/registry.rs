@@ -14,11 +14,43 @@ use quorate_common::acl;
 use quorate_common::hub::Mailbox;
 use quorate_common::hub::caches::Tracking;
 use quorate_keyspace::reply::Proto;
-use quorate_raft::{Pending, Throttle, Unauthenticated};
+use quorate_raft::{Pending, Signal, Throttle, Unauthenticated};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::dispatch::facts::{ClientFacts, ClientTotals};
+/// The connection that sent the command.
+#[derive(Clone, Debug)]
+pub struct ClientFacts {
+    /// Its id.
+    pub id: u64,
+    /// Its selected database.
+    pub db: u16,
+    /// Its name, empty if it has none.
+    pub name: String,
+    /// The name of its user.
+    pub user: String,
+    /// Its remote address.
+    pub addr: Option<SocketAddr>,
+}
+
+/// Totals of all connections of this member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientTotals {
+    /// Open connections.
+    pub connected: u64,
+    /// Connections waiting in a blocking command.
+    pub blocked: u64,
+    /// Connections waiting in a blocking command with a timeout.
+    pub with_timeout: u64,
+    /// Connections with a WATCH.
+    pub watching: u64,
+    /// Bytes in all input and output buffers.
+    pub buffers: u64,
+    /// Bytes in the largest input buffer.
+    pub max_input: u64,
+    /// Bytes in the largest output buffer.
+    pub max_output: u64,
+}
 
 /// The public state of a connection. Its session updates it once per batch.
 #[derive(Clone, Debug)]
@@ -205,7 +237,7 @@ impl Client {
     }
 
     /// The field `flags` in CLIENT LIST.
-    pub(super) fn flags(&self, view: &ClientView) -> String {
+    pub(crate) fn flags(&self, view: &ClientView) -> String {
         let mut flags = String::new();
         if view.monitor {
             flags.push('O');
@@ -317,6 +349,7 @@ pub struct Clients {
     /// Whether `pause` may be set; checked for every command.
     has_pause: AtomicBool,
     unpaused: Notify,
+    closed: Signal,
     /// Number of connections delayed by a pause.
     held_back: AtomicU64,
     /// Connections accepted since the start (INFO `total_connections_received`).
@@ -381,6 +414,12 @@ impl Clients {
     pub fn close(&self, client: &Client) {
         self.open.lock().remove(&client.id);
         *client.pending.lock() = None;
+        self.closed.notify();
+    }
+
+    /// Waits until no connection is open.
+    pub async fn all_closed(&self) {
+        self.closed.until(|| self.count() == 0).await;
     }
 
     /// All connections, oldest first.

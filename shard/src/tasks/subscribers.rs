@@ -8,8 +8,9 @@ use quorate_common::hub::{Hub, Topic};
 use quorate_keyspace::entry::encode_subscribers_unit;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::{SubscriberReport, TopicKind, View, level};
-use quorate_shard::executor::{Executor, Unit};
 use tokio::time::{sleep, timeout};
+
+use crate::executor::{Executor, Unit};
 
 /// Minimum time between two reports, unless one is full.
 const BATCH_TIME: Duration = Duration::from_millis(50);
@@ -25,9 +26,7 @@ async fn send(executor: &Executor, report: &SubscriberReport<'_>) -> Option<u64>
 /// Keeps the group's numbers for this member up to date, until the task is aborted.
 pub async fn report_subscribers(executor: Arc<Executor>, hub: Arc<Hub>, env: Arc<dyn Env>) {
     let (engine, member) = (executor.engine(), executor.group().member_id());
-    while engine.level() < level::COUNTED_RECEIVERS {
-        sleep(BATCH_TIME).await;
-    }
+    engine.progress().until(|| engine.level() >= level::COUNTED_RECEIVERS).await;
     // The id of the last report and the revision after it. `None`: the group's numbers are unknown.
     let mut last = Some((0, 0));
     loop {

@@ -1,8 +1,240 @@
-//! Table rows of the CLIENT subcommands. The session runs them, like those in `connection`.
+//! CLIENT: commands about connections. Their handlers see the state of the calling connection ([`ClientCx`]).
 
+mod filter;
+mod tracking;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_keyspace::args::is;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::number::parse_int;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
+use tokio::time::Instant;
 
-use crate::dispatch::{ServerHandler, SessionOp};
+use self::filter::{Filter, Purpose};
+use crate::connection::registry::PauseKind;
+use crate::connection::state::ReplyMode;
+use crate::dispatch::{ClientCx, ServerHandler};
+
+/// Rejects names that would break the format of CLIENT LIST.
+pub(crate) fn check_name(name: &[u8]) -> Result<(), CmdError> {
+    check_printable(name, "Client names cannot contain spaces, newlines or special characters.")
+}
+
+fn check_printable(text: &[u8], refusal: &str) -> Result<(), CmdError> {
+    if text.iter().all(|byte| (b'!'..=b'~').contains(byte)) {
+        return Ok(());
+    }
+    Err(CmdError::new(format!("ERR {refusal}")))
+}
+
+fn parse_yes_no(arg: &[u8], yes: &str, no: &str) -> Result<bool, CmdError> {
+    if is(arg, yes) {
+        Ok(true)
+    } else if is(arg, no) {
+        Ok(false)
+    } else {
+        Err(CmdError::SYNTAX)
+    }
+}
+
+/// Redis quotes the subcommand as the client has written it.
+fn at_most_two(cx: &ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    if args.len() > 2 { Err(CmdError::subcommand_syntax("CLIENT", &cx.request[1])) } else { Ok(()) }
+}
+
+fn id(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
+    cx.out.int(cx.client.id as i64);
+    Ok(())
+}
+
+fn get_name(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
+    let name = cx.client.view().name;
+    cx.out.bulk_or_null(Some(name.as_bytes()).filter(|name| !name.is_empty()));
+    Ok(())
+}
+
+fn set_name(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    check_name(&args[0])?;
+    cx.client.update(|view| view.name = String::from_utf8_lossy(&args[0]).into_owned());
+    cx.out.ok();
+    Ok(())
+}
+
+fn info(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
+    cx.out.verbatim("txt", format!("{}\n", cx.client.line(Instant::now())).as_bytes());
+    Ok(())
+}
+
+fn unpause(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
+    cx.shared.clients.unpause();
+    cx.out.ok();
+    Ok(())
+}
+
+fn no_evict(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    let on = parse_yes_no(&args[0], "on", "off")?;
+    cx.client.update(|view| view.no_evict = on);
+    cx.out.ok();
+    Ok(())
+}
+
+fn no_touch(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    let on = parse_yes_no(&args[0], "on", "off")?;
+    cx.client.update(|view| view.no_touch = on);
+    cx.out.ok();
+    Ok(())
+}
+
+async fn unblock(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    at_most_two(cx, args)?;
+    let with_error = match args.get(1) {
+        None => false,
+        Some(reason) if is(reason, "timeout") => false,
+        Some(reason) if is(reason, "error") => true,
+        Some(_) => return Err(CmdError::fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+    };
+    let id = parse_int(&args[0]).ok_or(CmdError::NOT_INTEGER)?;
+    let unblocked = match cx.shared.clients.get(id) {
+        Some(client) => client.blocking.unblock(with_error).await,
+        None => false,
+    };
+    cx.out.int(i64::from(unblocked));
+    Ok(())
+}
+
+fn set_info(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    let (attribute, value) = (&args[0], &args[1]);
+    let text = String::from_utf8_lossy(value).into_owned();
+    let name = String::from_utf8_lossy(attribute).into_owned();
+    let refusal = format!("{name} cannot contain spaces, newlines or special characters.");
+    if is(attribute, "lib-name") {
+        check_printable(value, &refusal)?;
+        cx.client.update(|view| view.lib_name = text);
+    } else if is(attribute, "lib-ver") {
+        check_printable(value, &refusal)?;
+        cx.client.update(|view| view.lib_ver = text);
+    } else {
+        return Err(CmdError::new(format!("ERR Unrecognized option '{name}'")));
+    }
+    cx.out.ok();
+    Ok(())
+}
+
+fn list(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    let filter = Filter::parse(args, Purpose::List, &cx.shared.users, cx.shared.databases())?;
+    let now = Instant::now();
+    let mut text = String::new();
+    for client in filter.select(&cx.shared.clients, cx.client.id, now) {
+        text.push_str(&client.line(now));
+        text.push('\n');
+    }
+    cx.out.verbatim("txt", text.as_bytes());
+    Ok(())
+}
+
+fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    let old_form = args.len() == 1;
+    let filter = match args {
+        [addr] => Filter::of_addr(addr),
+        more => Filter::parse(more, Purpose::Kill, &cx.shared.users, cx.shared.databases())?,
+    };
+    let doomed = filter.select(&cx.shared.clients, cx.client.id, Instant::now());
+    for client in &doomed {
+        if client.id == cx.client.id {
+            // The reply is still sent.
+            cx.state.closing = true;
+        } else {
+            client.kill();
+        }
+    }
+    match (old_form, doomed.is_empty()) {
+        (true, true) => return Err(CmdError::fixed("ERR No such client")),
+        (true, false) => cx.out.ok(),
+        (false, _) => cx.out.int(doomed.len() as i64),
+    }
+    Ok(())
+}
+
+fn pause(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    at_most_two(cx, args)?;
+    let refusal = CmdError::fixed("ERR timeout is not an integer or out of range");
+    let wait = parse_int(&args[0]).ok_or(refusal)?;
+    let wait = u64::try_from(wait).map_err(|_| CmdError::fixed("ERR timeout is negative"))?;
+    let kind = match args.get(1) {
+        None => PauseKind::All,
+        Some(word) if is(word, "all") => PauseKind::All,
+        Some(word) if is(word, "write") => PauseKind::Write,
+        Some(_) => return Err(CmdError::fixed("ERR CLIENT PAUSE mode must be WRITE or ALL")),
+    };
+    // Practically forever, but safe to add to the current time.
+    const LONGEST: u64 = 100 * 365 * 24 * 3600 * 1000;
+    cx.shared.clients.pause(kind, Duration::from_millis(wait.min(LONGEST)));
+    cx.out.ok();
+    Ok(())
+}
+
+fn reply_mode(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    let word = &args[0];
+    if is(word, "on") {
+        cx.state.reply = ReplyMode::On;
+        cx.out.ok();
+    } else if is(word, "off") {
+        cx.state.reply = ReplyMode::Off;
+    } else if is(word, "skip") {
+        if cx.state.reply != ReplyMode::Off {
+            cx.state.reply = ReplyMode::SkipNext;
+        }
+    } else {
+        return Err(CmdError::SYNTAX);
+    }
+    Ok(())
+}
+
+fn help(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
+    cx.out.help(
+        "CLIENT",
+        &[
+            "CACHING (YES|NO)",
+            "    Enable or disable tracking for the keys of the next command.",
+            "GETNAME",
+            "    Return the name of this connection.",
+            "GETREDIR",
+            "    Return the id of the connection that receives the invalidation messages.",
+            "ID",
+            "    Return the id of this connection.",
+            "INFO",
+            "    Return this connection's line of CLIENT LIST.",
+            "KILL (<ip:port> | <filter> <value> ...)",
+            "    Close the connections that match all filters: ID, TYPE, USER, ADDR, LADDR, IP, NAME, LIB-NAME,",
+            "    LIB-VER, DB, FLAGS and CAPA, each also with the prefix NOT-, and MAXAGE, IDLE and SKIPME.",
+            "LIST [<filter> <value> ...]",
+            "    List the open client connections, one per line. The filters are those of KILL.",
+            "NO-EVICT (ON|OFF)",
+            "    Exempt this connection from client eviction.",
+            "NO-TOUCH (ON|OFF)",
+            "    Succeed without effect: reads never reset a key's idle time.",
+            "PAUSE <milliseconds> [WRITE|ALL]",
+            "    Suspend the commands of all clients.",
+            "REPLY (ON|OFF|SKIP)",
+            "    Enable or disable replies to this connection.",
+            "SETINFO (LIB-NAME|LIB-VER) <value>",
+            "    Record the name or version of the client library.",
+            "SETNAME <name>",
+            "    Set the name of this connection.",
+            "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
+            "    Enable or disable invalidation messages for client-side caching.",
+            "TRACKINGINFO",
+            "    Return the client-side caching settings of this connection.",
+            "UNBLOCK <id> [TIMEOUT|ERROR]",
+            "    Unblock a connection that waits in a blocking command.",
+            "UNPAUSE",
+            "    Resume the clients that PAUSE suspended.",
+        ],
+    );
+    Ok(())
+}
 
 const TYPES: &[Arg] = &[
     Arg::word("normal", "normal"),
@@ -69,7 +301,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 args: &[Arg::one_of("mode", &[Arg::word("yes", "YES"), Arg::word("no", "NO")])],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientCaching),
+            handler: ServerHandler::Client(tracking::caching),
             subcommands: &[],
         },
         Command {
@@ -83,7 +315,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientGetName),
+            handler: ServerHandler::Client(get_name),
             subcommands: &[],
         },
         Command {
@@ -97,7 +329,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientGetRedir),
+            handler: ServerHandler::Client(tracking::get_redirect),
             subcommands: &[],
         },
         Command {
@@ -111,7 +343,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientHelp),
+            handler: ServerHandler::Client(help),
             subcommands: &[],
         },
         Command {
@@ -125,7 +357,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientId),
+            handler: ServerHandler::Client(id),
             subcommands: &[],
         },
         Command {
@@ -140,7 +372,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 tips: &["nondeterministic_output"],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientInfo),
+            handler: ServerHandler::Client(info),
             subcommands: &[],
         },
         Command {
@@ -167,7 +399,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientKill),
+            handler: ServerHandler::Client(kill),
             subcommands: &[],
         },
         Command {
@@ -193,7 +425,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientList),
+            handler: ServerHandler::Client(list),
             subcommands: &[],
         },
         Command {
@@ -208,7 +440,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 args: &[Arg::one_of("enabled", &[Arg::word("on", "ON"), Arg::word("off", "OFF")])],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientNoEvict),
+            handler: ServerHandler::Client(no_evict),
             subcommands: &[],
         },
         Command {
@@ -223,7 +455,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 args: &[Arg::one_of("enabled", &[Arg::word("on", "ON"), Arg::word("off", "OFF")])],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientNoTouch),
+            handler: ServerHandler::Client(no_touch),
             subcommands: &[],
         },
         Command {
@@ -244,7 +476,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 history: &[("6.2.0", "Accepts the modes `WRITE` and `ALL`.")],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientPause),
+            handler: ServerHandler::Client(pause),
             subcommands: &[],
         },
         Command {
@@ -262,7 +494,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 )],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientReply),
+            handler: ServerHandler::Client(reply_mode),
             subcommands: &[],
         },
         Command {
@@ -281,7 +513,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientSetInfo),
+            handler: ServerHandler::Client(set_info),
             subcommands: &[],
         },
         Command {
@@ -297,7 +529,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientSetName),
+            handler: ServerHandler::Client(set_name),
             subcommands: &[],
         },
         Command {
@@ -321,7 +553,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientTracking),
+            handler: ServerHandler::ClientLater(|cx, args| Box::pin(tracking::set(cx, args))),
             subcommands: &[],
         },
         Command {
@@ -335,7 +567,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientTrackingInfo),
+            handler: ServerHandler::Client(tracking::info),
             subcommands: &[],
         },
         Command {
@@ -355,7 +587,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientUnblock),
+            handler: ServerHandler::ClientLater(|cx, args| Box::pin(unblock(cx, args))),
             subcommands: &[],
         },
         Command {
@@ -370,7 +602,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Session(SessionOp::ClientUnpause),
+            handler: ServerHandler::Client(unpause),
             subcommands: &[],
         },
     ],

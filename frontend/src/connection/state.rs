@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_common::acl::User;
+use quorate_common::hub::Hub;
 use quorate_common::hub::caches::Tracking;
 use quorate_common::resp::Command;
 use quorate_keyspace::entry::Watch;
 use quorate_keyspace::reply::Proto;
 use quorate_shard::executor::Executor;
+
+use super::registry::Client;
 
 /// CLIENT REPLY.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,6 +64,7 @@ pub struct Watches {
 
 impl Watches {
     /// Number of keys.
+    #[expect(clippy::len_without_is_empty, reason = "only shown")]
     pub fn len(&self) -> usize {
         self.keys.len()
     }
@@ -145,6 +149,17 @@ impl State {
             in_exec: false,
             closing: false,
         }
+    }
+
+    /// CLIENT TRACKING OFF, or the end of the connection.
+    pub async fn end_tracking(&mut self, hub: &Hub, client: &Client) {
+        if self.tracking.take().is_some() {
+            client.update(|view| view.tracking = None);
+            while !hub.untrack(client.id) {
+                tokio::task::yield_now().await;
+            }
+        }
+        self.caching = false;
     }
 
     /// Waits until this member has applied the client's writes. Call it before a local read.

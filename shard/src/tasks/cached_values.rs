@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use quorate_common::config::Settings;
 use quorate_common::hub::Hub;
-use quorate_shard::executor::{ExecError, Executor};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::executor::Executor;
 
 /// The limit as a multiple of `election-timeout-ms`: an election usually ends before.
 const ELECTION_TIMEOUTS: u32 = 10;
 /// Number of confirmations per limit.
 const PROOFS: u32 = 10;
-/// How often to check whether this member has applied a write.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Pause after the leader has not confirmed its revision.
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// The longest time from the acknowledgement of a change until its invalidation is in the mailbox. It can wait there for one
 /// more election timeout, while a command of the client is pending.
@@ -27,7 +28,7 @@ fn staleness_limit(settings: &Settings) -> Duration {
     settings.election_timeout().0 * (ELECTION_TIMEOUTS - 1)
 }
 
-/// Runs for the rest of the process.
+/// Runs until the task is aborted.
 pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, settings: Settings) {
     #[cfg(madsim)]
     if mutants::on(Mutant::CachesKept) {
@@ -55,10 +56,8 @@ async fn catch_up(executor: &Executor) {
     let revision = loop {
         match executor.latest_revision().await {
             Ok(revision) => break revision,
-            Err(ExecError::NotDone(_) | ExecError::Unknown(_)) => sleep(POLL_INTERVAL).await,
+            Err(_) => sleep(RETRY_PAUSE).await,
         }
     };
-    while executor.revision() < revision {
-        sleep(POLL_INTERVAL).await;
-    }
+    executor.engine().progress().until(|| executor.engine().applied() >= revision).await;
 }

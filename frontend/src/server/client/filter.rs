@@ -10,7 +10,7 @@ use quorate_keyspace::number::parse_int;
 use tokio::time::Instant;
 
 use super::parse_yes_no;
-use crate::session::registry::{Client, ClientView, Clients};
+use crate::connection::registry::{Client, ClientView, Clients};
 
 /// The letters that Redis and Valkey use in the field `flags`.
 const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";

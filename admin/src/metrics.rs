@@ -1,0 +1,226 @@
+//! The metrics that are read from keyspace, log and group when `/metrics` is requested. Counters of events are in
+//! [`quorate_common::metrics`].
+
+use std::time::Duration;
+
+use quorate_common::metrics::text::Page;
+use quorate_raft::{GroupStatus, HistogramSnapshot, Role};
+use quorate_shard::executor::Router;
+use quorate_shard::process::ProcessCx;
+use quorate_storage::wal::Buckets;
+
+/// Adds the metrics of the process, its keys and its log.
+pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
+    process.metrics.write(page);
+    let kinds = ["channel", "pattern", "shard_channel"].map(|kind| vec![("kind", kind.to_owned())]);
+    page.gauges(
+        "quorate_subscribed",
+        "Number of channels and patterns that clients of this member subscribe to.",
+        kinds.into_iter().zip(process.hub.totals().map(|count| count as f64)),
+    );
+    let Some(main) = process.router().map(Router::main) else { return };
+    let (now, node) = (main.engine().now_ms(), main.node());
+    let databases = main.engine().with(|keyspace| {
+        let all = 0..keyspace.databases();
+        all.map(|db| (db, keyspace.keyspace_info(db, now))).filter(|(_, info)| info.keys > 0).collect::<Vec<_>>()
+    });
+    let label = |db: &u16| vec![("db", db.to_string())];
+    let keys = databases.iter().map(|(db, info)| (label(db), info.keys as f64));
+    page.gauges("quorate_db_keys", "Number of keys in a database.", keys);
+    let expiring = databases.iter().map(|(db, info)| (label(db), info.expires as f64));
+    page.gauges("quorate_db_keys_expiring", "Number of keys in a database that have a TTL.", expiring);
+    let wal = node.wal_stats();
+    bounded_histogram(page, "quorate_log_sync_seconds", "Duration of one log sync.", &wal.sync_us, 1e-6);
+    bounded_histogram(page, "quorate_log_batch_bytes", "Bytes written by one log sync.", &wal.batch_bytes, 1.0);
+    bounded_histogram(page, "quorate_log_batch_operations", "Log operations in one sync.", &wal.batch_ops, 1.0);
+    page.gauge("quorate_log_bytes", "Bytes of log data that are still needed.", wal.live_bytes as f64);
+    page.gauge("quorate_log_disk_bytes", "Disk space used by the log files.", wal.disk_bytes as f64);
+    page.gauge("quorate_log_segments", "Number of log segments in use.", wal.live_segments as f64);
+    let bytes = node.checkpoint_disk_bytes() as f64;
+    page.gauge("quorate_checkpoint_bytes", "Disk space used by the checkpoint.", bytes);
+    let room = f64::from(node.has_room());
+    page.gauge("quorate_log_has_room", "0 if the disk is too full for the log; the member then rejects writes.", room);
+    page.gauge("quorate_log_queue_bytes", "Bytes that wait to be written to the log.", wal.queue_bytes as f64);
+    page.gauge(
+        "quorate_log_unsynced_batches",
+        "Batches of acknowledged writes that are not synced yet (appendfsync everysec or no).",
+        wal.unsynced_batches as f64,
+    );
+    page.counter("quorate_log_sync_failures_total", "Failed log syncs.", wal.sync_failures);
+}
+
+/// Converts a histogram of the `storage` crate, whose buckets are not cumulative.
+fn bounded_histogram(page: &mut Page, name: &str, help: &str, of: &Buckets, scale: f64) {
+    let mut below = 0;
+    let bounds = of.bounds.iter().zip(&of.counts);
+    let cumulated: Vec<(f64, u64)> = bounds
+        .map(|(bound, count)| {
+            below += count;
+            (*bound as f64 * scale, below)
+        })
+        .collect();
+    page.buckets(name, help, &cumulated, of.sum as f64 * scale, of.count());
+}
+
+/// Adds the group's metrics.
+pub(crate) fn group_metrics(page: &mut Page, status: &GroupStatus) {
+    let index = |value: Option<u64>| value.unwrap_or(0) as f64;
+    page.gauge("quorate_raft_term", "Current Raft term.", status.term as f64);
+    page.gauge("quorate_raft_is_leader", "1 if this member is the leader.", f64::from(status.role == Role::Leader));
+    page.gauge("quorate_raft_has_leader", "1 if a leader is known.", f64::from(status.leader.is_some()));
+    page.gauge("quorate_raft_leader_id", "Id of the leader; 0 if no leader is known.", index(status.leader));
+    page.gauge(
+        "quorate_raft_lease",
+        "1 if this member holds the leader lease and can serve linearizable reads without a round trip.",
+        f64::from(status.lease),
+    );
+    page.gauge("quorate_raft_last_log_index", "Index of the last log entry.", index(status.last_log));
+    page.gauge("quorate_raft_committed_index", "Index of the last committed entry.", index(status.committed));
+    page.gauge("quorate_raft_applied_index", "Index of the last applied entry.", index(status.applied));
+    page.gauge(
+        "quorate_raft_checkpoint_index",
+        "Index of the last entry in the newest checkpoint.",
+        index(status.checkpoint),
+    );
+    page.gauge("quorate_raft_purged_index", "Index of the last entry purged from the log.", index(status.purged));
+    page.gauge(
+        "quorate_raft_proposals_waiting",
+        "Units of commands that wait to be proposed.",
+        status.proposals_waiting as f64,
+    );
+    page.gauge(
+        "quorate_raft_entries_in_flight",
+        "Entries that are proposed but not applied yet.",
+        status.entries_in_flight as f64,
+    );
+    page.gauge("quorate_data_damaged", "1 if this member's data was found to be damaged.", f64::from(status.damaged));
+    page.gauge(
+        "quorate_check_good_index",
+        "Index of the last entry at which all members had identical data.",
+        index(status.check.last_good),
+    );
+    page.gauge("quorate_raft_members", "Number of members in the group.", status.members.len() as f64);
+    page.gauge(
+        "quorate_raft_voters",
+        "Number of voters in the group.",
+        status.members.iter().filter(|m| m.voter).count() as f64,
+    );
+    page.gauge(
+        "quorate_time_ahead_seconds",
+        "Difference between the group's time, which expires keys, and the time of a majority of the clocks.",
+        status.time_ahead.as_secs_f64(),
+    );
+    let skews = status.members.iter().filter_map(|m| {
+        let skew = m.clock_skew_ms? as f64 / 1e3;
+        Some((vec![("member", m.id.to_string())], skew))
+    });
+    let help = "Difference between a member's clock and the time that a majority of the voters agrees on.";
+    page.gauges("quorate_clock_skew_seconds", help, skews);
+    let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
+    let took = seconds(status.checkpoint_took);
+    page.gauge("quorate_checkpoint_duration_seconds", "Duration of the last checkpoint.", took);
+    let running = seconds(status.checkpoint_running);
+    page.gauge(
+        "quorate_checkpoint_running_seconds",
+        "Time since the running checkpoint started; 0 if none is running.",
+        running,
+    );
+    let full = f64::from(status.no_room);
+    page.gauge("quorate_disk_full", "1 if the disk is too full for the log, a checkpoint or a snapshot.", full);
+    let counters = [
+        ("quorate_checkpoint_failures_total", "Failed checkpoints.", status.checkpoint_failures),
+        ("quorate_raft_proposals_total", "Units of commands proposed to the log.", status.proposals),
+        (
+            "quorate_raft_proposals_unknown_total",
+            "Proposed units of commands with an unknown outcome.",
+            status.proposals_unknown,
+        ),
+        ("quorate_raft_elections_total", "Elections that this member started.", status.elections),
+        ("quorate_raft_leader_changes_total", "Leader changes that this member observed.", status.leader_changes),
+        ("quorate_raft_checkpoints_total", "Completed checkpoints.", status.checkpoints),
+        (
+            "quorate_checks_total",
+            "Comparisons of the members' data that this member ran as the leader.",
+            status.check.runs,
+        ),
+        ("quorate_check_differences_total", "Members whose data differed from the majority.", status.check.differences),
+        (
+            "quorate_checks_undecided_total",
+            "Comparisons in which no majority of the voters agreed.",
+            status.check.undecided,
+        ),
+        ("quorate_raft_snapshots_sent_total", "Snapshots sent to other members.", status.snapshots_sent),
+        ("quorate_raft_snapshot_sent_bytes_total", "Snapshot bytes sent to other members.", status.snapshot_bytes_sent),
+        ("quorate_raft_snapshots_received_total", "Snapshots received from a leader.", status.snapshots_received),
+        (
+            "quorate_raft_snapshot_received_bytes_total",
+            "Snapshot bytes received from a leader.",
+            status.snapshot_bytes_received,
+        ),
+    ];
+    for (name, help, value) in counters {
+        page.counter(name, help, value);
+    }
+    power_histogram(
+        page,
+        "quorate_raft_commit_seconds",
+        "Time from proposing a unit of commands to applying it.",
+        &status.commit_us,
+        1e-6,
+    );
+    power_histogram(
+        page,
+        "quorate_raft_apply_seconds",
+        "Time to apply one entry and to report its events to clients.",
+        &status.apply_us,
+        1e-6,
+    );
+    power_histogram(
+        page,
+        "quorate_raft_batch_units",
+        "Number of units of commands in one entry.",
+        &status.batch_units,
+        1.0,
+    );
+    power_histogram(page, "quorate_raft_batch_bytes", "Size of one entry in bytes.", &status.batch_bytes, 1.0);
+    peer_metrics(page, status);
+}
+
+fn peer_metrics(page: &mut Page, status: &GroupStatus) {
+    type Value = fn(&quorate_raft::MemberStatus) -> Option<f64>;
+    let families: &[(&str, &str, Value)] = &[
+        ("quorate_raft_peer_matched_index", "Index of the last entry known to be on the peer's disk.", |m| {
+            m.matched.map(|v| v as f64)
+        }),
+        ("quorate_raft_peer_lag_entries", "Number of entries by which the peer lags.", |m| m.lag.map(|v| v as f64)),
+        ("quorate_raft_peer_last_ack_seconds", "Time since the last response from the peer.", |m| {
+            m.last_ack_age.map(|age| age.as_secs_f64())
+        }),
+        ("quorate_raft_peer_snapshot_bytes", "Bytes sent of the snapshot in progress to the peer.", |m| {
+            m.snapshot.map(|s| s.bytes_sent as f64)
+        }),
+        ("quorate_raft_peer_snapshot_ratio", "Fraction of that snapshot that is sent.", |m| {
+            m.snapshot.map(|s| s.chunks_done as f64 / s.chunks_total.max(1) as f64)
+        }),
+        ("quorate_raft_peer_healthy", "1 if the peer responds.", |m| m.healthy.map(f64::from)),
+    ];
+    for (name, help, value) in families {
+        let peers = status.members.iter().filter(|m| m.id != status.id);
+        page.gauges(name, help, peers.filter_map(|m| Some((vec![("peer", m.id.to_string())], value(m)?))));
+    }
+}
+
+/// Converts a histogram of the `raft` crate, which counts `[2^(i-1), 2^i)` in bucket `i`.
+pub fn power_histogram(page: &mut Page, name: &str, help: &str, snapshot: &HistogramSnapshot, scale: f64) {
+    let last = snapshot.buckets.iter().rposition(|n| *n > 0).unwrap_or(0);
+    let mut below = 0;
+    let buckets: Vec<(f64, u64)> = snapshot.buckets[..snapshot.buckets.len().min(last + 1)]
+        .iter()
+        .enumerate()
+        .map(|(power, n)| {
+            below += n;
+            (((1u64 << power) - 1) as f64 * scale, below)
+        })
+        .collect();
+    page.buckets(name, help, &buckets, snapshot.sum as f64 * scale, snapshot.count);
+}

@@ -1,0 +1,5 @@
+//! What is known about a connection: the [`state`] that its session owns, and the part that others see in the
+//! [`registry`].
+
+pub mod registry;
+pub mod state;

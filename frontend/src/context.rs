@@ -1,0 +1,90 @@
+//! What the sessions of a process share, in addition to the context of the process.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::{LEVEL, Level, View};
+use quorate_shard::executor::Router;
+use quorate_shard::process::ProcessCx;
+
+use crate::connection::registry::Clients;
+use crate::pubsub::PubSub;
+
+/// Redis' error for commands that need data while it is loading.
+pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
+
+/// State shared by all sessions of a member. Dereferences to the context of the process.
+pub struct Shared {
+    process: Arc<ProcessCx>,
+    /// All connections.
+    pub clients: Clients,
+    /// Publishes messages.
+    pub pubsub: PubSub,
+    /// Scripts that need the log.
+    pub writing_scripts: WritingScripts,
+}
+
+impl std::ops::Deref for Shared {
+    type Target = ProcessCx;
+
+    fn deref(&self) -> &ProcessCx {
+        &self.process
+    }
+}
+
+impl Shared {
+    /// The state before the first connection.
+    pub fn new(process: Arc<ProcessCx>) -> Arc<Self> {
+        let pubsub = PubSub::of_process(process.clone());
+        Arc::new(Self { process, clients: Clients::default(), pubsub, writing_scripts: WritingScripts::default() })
+    }
+
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.ready().is_some()
+    }
+
+    /// The group's feature level. While the data is loading, no command can run that depends on it.
+    pub(crate) fn level(&self) -> Level {
+        self.ready().map_or(LEVEL, Router::level)
+    }
+
+    /// Returns the router. Panics while the data is loading: commands that need it are rejected before.
+    pub(crate) fn groups(&self) -> &Router {
+        self.router().expect("only what may run while data is loaded runs then")
+    }
+
+    /// The number of databases. A new member learns it from the group.
+    pub(crate) fn databases(&self) -> u16 {
+        self.ready().map_or_else(|| self.settings.databases(), |router| router.main().engine().with(View::databases))
+    }
+}
+
+/// The scripts that are known to write. A new script can evict another, which then runs as a read again the next time.
+pub struct WritingScripts([AtomicU64; 1024]);
+
+impl Default for WritingScripts {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; 1024])
+    }
+}
+
+impl WritingScripts {
+    fn place(&self, script: &[u8]) -> (&AtomicU64, u64) {
+        let mut hasher = DefaultHasher::new();
+        script.hash(&mut hasher);
+        let hash = hasher.finish();
+        (&self.0[(hash % self.0.len() as u64) as usize], hash)
+    }
+
+    pub(crate) fn contains(&self, script: &[u8]) -> bool {
+        let (place, hash) = self.place(script);
+        place.load(Ordering::Relaxed) == hash
+    }
+
+    pub(crate) fn add(&self, script: &[u8]) {
+        let (place, hash) = self.place(script);
+        place.store(hash, Ordering::Relaxed);
+    }
+}

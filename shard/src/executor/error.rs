@@ -1,0 +1,109 @@
+//! Why a command has no reply. The text of an error is its line for the client, without the leading `-`.
+
+use quorate_keyspace::error::CmdError;
+use quorate_raft::MemberId;
+
+/// Why there is no reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExecError {
+    /// The command was certainly not executed.
+    #[error("{0}")]
+    NotDone(Refusal),
+    /// The command may or may not have been executed, or may still be.
+    #[error("{0}")]
+    Unknown(String),
+}
+
+/// Why a command was not executed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The command itself is the cause, so a retry would fail again.
+    #[error("ERR {0}")]
+    Invalid(String),
+    /// This member cannot serve it now. Clients retry.
+    #[error("CLUSTERDOWN {0}")]
+    Unavailable(String),
+    /// The leader's queue is full.
+    #[error("BUSY Too many writes are pending; nothing was done")]
+    Overloaded,
+    /// The leader's disk is full. The code is Redis'; clients do not retry it automatically.
+    #[error(
+        "MISCONF The leader's disk is full; nothing was done. Reads still work, and writes resume when there is free space"
+    )]
+    NoRoom,
+    /// The reply exceeds `reply-memory-limit`.
+    #[error("{}", CmdError::NO_MEMORY_FOR_REPLY.text())]
+    NoMemory,
+    /// Another member has sent this line. It is passed on unchanged.
+    #[error("{0}")]
+    Forwarded(String),
+}
+
+impl Refusal {
+    /// Decodes the line that another member has sent.
+    pub(super) fn decode(line: String) -> Self {
+        match line.split_once(' ') {
+            Some(("ERR", why)) => Self::Invalid(why.to_owned()),
+            _ => Self::Forwarded(line),
+        }
+    }
+}
+
+impl ExecError {
+    pub(super) fn invalid(why: impl ToString) -> Self {
+        Self::NotDone(Refusal::Invalid(why.to_string()))
+    }
+
+    pub(super) fn unavailable(why: impl ToString) -> Self {
+        Self::NotDone(Refusal::Unavailable(why.to_string()))
+    }
+
+    pub(super) fn unknown(why: &str) -> Self {
+        Self::Unknown(format!(
+            "UNKNOWN The outcome is unknown: the write may or may not take effect ({why}). Check before you repeat it"
+        ))
+    }
+
+    /// A snapshot has replaced the entries that show whether a blocking call has run.
+    pub fn missed() -> Self {
+        Self::unknown("this member was too far behind the others")
+    }
+
+    /// The error if a blocking call has timed out, and the log has not shown in time whether the call has run.
+    pub fn unsettled() -> Self {
+        Self::unknown("no leader has confirmed in time that the command no longer waits")
+    }
+
+    /// Whether a retry would fail again.
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self, Self::NotDone(Refusal::Invalid(_)))
+    }
+
+    pub(super) fn removed() -> Self {
+        Self::unavailable("This member was removed from its group; connect to another member")
+    }
+
+    pub(super) fn stopped() -> Self {
+        Self::unavailable("This member is shutting down; nothing was done")
+    }
+
+    pub(super) fn cut_off(why: &str) -> Self {
+        Self::unavailable(format!("This member cannot reach a majority: {why}; nothing was done"))
+    }
+
+    /// The error after a timeout, depending on the leader known by then.
+    pub(super) fn too_late(leader: Option<MemberId>, me: MemberId) -> Self {
+        let why = match leader {
+            None => "No leader was elected in time".to_owned(),
+            Some(id) if id == me => "No majority confirmed this leader in time".to_owned(),
+            Some(id) => format!("The leader, member {id}, did not respond in time"),
+        };
+        Self::unavailable(format!("{why}; nothing was done"))
+    }
+}
+
+impl From<ExecError> for CmdError {
+    fn from(error: ExecError) -> Self {
+        Self::new(error.to_string())
+    }
+}

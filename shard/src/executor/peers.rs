@@ -1,0 +1,161 @@
+//! Requests to the leader, and the leader's answers. [`wire`] has their encoding.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_common::config::ReadMode;
+use quorate_keyspace::level::SCRIPTS;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::{Budget, Moment, View};
+use quorate_raft::{BoxFuture, CallError, MemberId, Pieces, Service};
+use tokio::time::Instant;
+
+use super::error::{ExecError, Refusal};
+use super::reads::Reads;
+use super::unit::Unit;
+use super::wire::{self, Request, Response};
+use super::{Attempt, Executor, ReadReplies};
+
+/// The transport needs a timeout, but the executor decides when a request is overdue.
+const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Runs a forwarded server command on the leader ([`Request::Server`]). The frontend implements it.
+pub trait ServerCommandRunner: Send + Sync + 'static {
+    /// Runs the command and returns its reply.
+    fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> BoxFuture<Bytes>;
+}
+
+impl Executor {
+    /// Starts to answer other members. `runner` runs the server commands that they forward.
+    pub fn set_command_runner(self: &Arc<Self>, runner: Arc<dyn ServerCommandRunner>) {
+        let service = ForPeers { executor: Arc::downgrade(self), runner };
+        self.node.serve(self.group.service(wire::SERVICE), Arc::new(service));
+    }
+
+    /// Sends a request to another member, and waits until that stops leading or becomes unreachable. If the reply is
+    /// lost, a read can be retried. The outcome of a write is unknown, so this waits for its reply until `response_grace` ends.
+    pub(super) async fn ask(
+        &self,
+        leader: MemberId,
+        request: Bytes,
+        deadline: Instant,
+        response_grace: Option<impl Future<Output = ()>>,
+    ) -> Attempt<ReadReplies> {
+        let is_write = response_grace.is_some();
+        let limit = self.node.largest_call();
+        if request.len() > limit {
+            return Attempt::Done(Err(ExecError::invalid(format!(
+                "the command is too large to forward to the leader: {} bytes, the limit is {limit}",
+                request.len()
+            ))));
+        }
+        self.metrics.proxied.inc();
+        let lost = async {
+            let why = self.group.lost(leader).await;
+            if let Some(response_grace) = response_grace {
+                response_grace.await;
+            }
+            why
+        };
+        let mut over = std::pin::pin!(async {
+            tokio::select! {
+                biased;
+                why = lost => why,
+                () = self.overdue(deadline) => "no response in time".to_owned(),
+            }
+        });
+        let _turn = tokio::select! {
+            biased;
+            turn = self.forwarded.acquire() => turn,
+            _ = &mut over => return Attempt::Again,
+        };
+        match self.node.call_unless(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, over).await {
+            Ok(answer) => match Response::decode(answer) {
+                Ok(Response::Done { answered, revision, replies }) => {
+                    Attempt::Done(Ok(ReadReplies { commands: answered, replies, revision: Some(revision) }))
+                }
+                Ok(Response::NotLeader) => Attempt::Again,
+                Ok(Response::Refused(line)) => Attempt::Done(Err(ExecError::NotDone(Refusal::decode(line)))),
+                Ok(Response::Unknown(line)) => Attempt::Done(Err(ExecError::Unknown(line))),
+                Err(malformed) if is_write => Attempt::Done(Err(ExecError::unknown(&malformed.to_string()))),
+                Err(_) => Attempt::Again,
+            },
+            Err(CallError::NotSent(_)) => Attempt::Again,
+            Err(CallError::Unknown(why)) if is_write => Attempt::Done(Err(ExecError::unknown(&why))),
+            Err(CallError::Unknown(_)) => Attempt::Again,
+        }
+    }
+
+    /// Answers another member with a single attempt; the caller decides about retries.
+    async fn answer(&self, request: Request, runner: &dyn ServerCommandRunner) -> Response {
+        if request != Request::Level && !self.group.is_leader() {
+            return Response::NotLeader;
+        }
+        let deadline = self.deadline();
+        match request {
+            Request::Level => self.state_level(),
+            Request::Calls { owner, seen, is_relayed } => self.state_calls(owner, seen, is_relayed),
+            Request::Position => self.state_position().await,
+            Request::Write(unit) => {
+                let response = respond(self.write_here(unit, deadline).await, Response::done);
+                // Members of earlier builds do not know revisions.
+                if self.engine.level() >= SCRIPTS { response.at(self.revision()) } else { response }
+            }
+            Request::Read { unit, quorum, revision, no_memory } => {
+                let seen = if revision { self.revision() } else { 0 };
+                let mut out = ReplyBuf::new(Proto::Resp2);
+                let mut reads = Reads {
+                    mode: if quorum { ReadMode::Quorum } else { ReadMode::Lease },
+                    may_need_memory: !no_memory,
+                    out: &mut out,
+                    // A malformed unit counts as a long read, which reports it.
+                    run: |keyspace: &View, moment: &Moment, budget: Budget, out: &mut ReplyBuf| {
+                        keyspace.read_unit_into(moment, &unit, budget, out).unwrap_or(0)
+                    },
+                    unit: || Unit::of_member(unit.clone()),
+                    deadline: Some(deadline),
+                };
+                respond(self.read_here(&mut reads).await, |ReadReplies { commands, replies, .. }| {
+                    let replies = if replies.is_empty() { vec![out.take()] } else { replies };
+                    Response::Done { answered: commands, revision: seen, replies }
+                })
+            }
+            Request::Revisions(keys) => respond(self.revisions_here(&keys, deadline).await, Response::done),
+            Request::Portables { db, keys } => respond(self.portables_here(db, &keys, deadline).await, Response::done),
+            Request::Server { proto, db, args } => match self.barrier(deadline).await {
+                Some(nothing) => respond(nothing, Response::done),
+                None => Response::done(runner.run(proto, db, args).await),
+            },
+        }
+    }
+}
+
+fn respond<T>(attempt: Attempt<T>, done: impl FnOnce(T) -> Response) -> Response {
+    match attempt {
+        Attempt::Done(Ok(result)) => done(result),
+        Attempt::Done(Err(ExecError::NotDone(refusal))) => Response::Refused(refusal.to_string()),
+        Attempt::Done(Err(ExecError::Unknown(line))) => Response::Unknown(line),
+        Attempt::Again => Response::NotLeader,
+    }
+}
+
+/// Serves the requests of other members.
+struct ForPeers {
+    executor: Weak<Executor>,
+    runner: Arc<dyn ServerCommandRunner>,
+}
+
+impl Service for ForPeers {
+    fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
+        let (executor, runner) = (self.executor.upgrade(), self.runner.clone());
+        Box::pin(async move {
+            let response = match (executor, Request::decode(body)) {
+                (Some(executor), Ok(request)) => executor.answer(request, &*runner).await,
+                (_, Err(malformed)) => Response::Refused(ExecError::invalid(malformed).to_string()),
+                (None, _) => Response::NotLeader,
+            };
+            response.encode()
+        })
+    }
+}

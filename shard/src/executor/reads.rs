@@ -1,0 +1,290 @@
+//! Reads, for this member's clients and for those of other members.
+//!
+//! Invariant: the lease is checked after the reads and before their replies leave, so that one check covers a pause at any
+//! point. Without a lease, the reads run again after a barrier. Long reads are checked when their view is taken
+//! (`long_reads.rs`).
+
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_common::config::ReadMode;
+use quorate_keyspace::level::SCRIPTS;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::{Budget, Moment, View, encode_expire_unit};
+use quorate_raft::ReadError;
+use tokio::time::Instant;
+
+use super::error::{ExecError, Refusal};
+use super::unit::Unit;
+use super::wire::Request;
+use super::{ANSWER_BYTES, Attempt, Executor, NO_GRACE, ReadReplies};
+
+/// Maximum number of expired keys that one entry removes.
+const EXPIRE_KEYS: usize = 1000;
+
+/// Adjacent reads. [`Executor::read`] describes the fields.
+pub(super) struct Reads<'a, R, U> {
+    pub(super) mode: ReadMode,
+    pub(super) may_need_memory: bool,
+    pub(super) out: &'a mut ReplyBuf,
+    pub(super) run: R,
+    pub(super) unit: U,
+    /// Set when the reads first have to wait: most never look at the clock.
+    pub(super) deadline: Option<Instant>,
+}
+
+impl Executor {
+    /// Runs the first of several reads, at least one. Replies of quick reads go to `out`, others are returned.
+    ///
+    /// `run` gets the keyspace, the moment and a budget, writes replies, and returns their number, or 0 if the first
+    /// read exceeds the budget. It runs again if the first result may have been stale. `unit` encodes the same reads
+    /// for the leader and for the threads of long reads.
+    pub async fn read(
+        &self,
+        mode: ReadMode,
+        out: &mut ReplyBuf,
+        run: impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+        unit: impl Fn() -> Unit,
+    ) -> Result<ReadReplies, ExecError> {
+        self.check_membership()?;
+        if mode == ReadMode::Local && !self.group.caught_up().await {
+            return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
+        }
+        let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
+        loop {
+            let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
+            let attempt = match leader {
+                None => self.read_here(&mut reads).await,
+                Some(leader) => {
+                    let has_scripts = self.engine.level() >= SCRIPTS;
+                    let request = Request::Read {
+                        unit: (reads.unit)().bytes,
+                        quorum: mode == ReadMode::Quorum,
+                        revision: has_scripts,
+                        no_memory: has_scripts && !reads.may_need_memory,
+                    };
+                    match self.ask(leader, request.encode(), self.deadline_of(&mut reads)?, NO_GRACE).await {
+                        Attempt::Done(Ok(answer)) => Attempt::Done(self.keep(answer)),
+                        attempt => attempt,
+                    }
+                }
+            };
+            match attempt {
+                Attempt::Done(result) => return result,
+                Attempt::Again => Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?,
+            }
+        }
+    }
+
+    fn deadline_of<R, U>(&self, reads: &mut Reads<'_, R, U>) -> Result<Instant, ExecError> {
+        match reads.deadline {
+            Some(deadline) => Ok(deadline),
+            None => Ok(*reads.deadline.insert(self.begin()?)),
+        }
+    }
+
+    /// One attempt on this member: under the lease, else after a barrier, or as a long read.
+    pub(super) async fn read_here<R, U>(&self, reads: &mut Reads<'_, R, U>) -> Attempt<ReadReplies>
+    where
+        R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+        U: Fn() -> Unit,
+    {
+        let (mode, mark) = (reads.mode, reads.out.mark());
+        let run = |reads: &mut Reads<'_, R, U>, moment: &Moment| {
+            let budget = self.engine.quick(ANSWER_BYTES, reads.may_need_memory);
+            let answered = self.engine.with(|keyspace| (reads.run)(keyspace, moment, budget, reads.out));
+            self.engine.worked(moment.steps());
+            answered
+        };
+        let mut is_long = false;
+        if mode != ReadMode::Quorum {
+            let moment = self.engine.moment();
+            let answered = run(reads, &moment);
+            if answered > 0 && (mode == ReadMode::Local || self.group.lease_ready() && moment.hidden() == 0) {
+                self.count(&moment);
+                return Attempt::Done(Ok(ReadReplies::in_buffer(answered)));
+            }
+            is_long = answered == 0;
+            reads.out.truncate(mark);
+        }
+        // Boxed, to keep the future of every session small.
+        Box::pin(async {
+            let deadline = match self.deadline_of(reads) {
+                Ok(deadline) => deadline,
+                // A local read needs no other member.
+                Err(_) if mode == ReadMode::Local => self.deadline(),
+                Err(error) => return Attempt::Done(Err(error)),
+            };
+            if !is_long {
+                let began = Instant::now();
+                let look = |moment: &Moment| {
+                    self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
+                    reads.out.truncate(mark);
+                    run(reads, moment)
+                };
+                let attempt = self.fresh(deadline, look).await;
+                if !matches!(attempt, Attempt::Done(Ok(1..))) {
+                    reads.out.truncate(mark);
+                }
+                if !matches!(attempt, Attempt::Done(Ok(0))) {
+                    return attempt.map(ReadReplies::in_buffer);
+                }
+            }
+            self.read_long(mode, (reads.unit)().bytes, reads.may_need_memory, deadline).await
+        })
+        .await
+    }
+
+    /// Accepts the replies of another member unless they exceed `reply-memory-limit`.
+    fn keep(&self, answer: ReadReplies) -> Result<ReadReplies, ExecError> {
+        let no_memory = ExecError::NotDone(Refusal::NoMemory);
+        Ok(ReadReplies { replies: self.long_reads.memory.hold(answer.replies).ok_or(no_memory)?, ..answer })
+    }
+
+    /// A revision that includes every write that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// If no leader confirms it in time.
+    pub async fn latest_revision(&self) -> Result<u64, ExecError> {
+        let revision = self.revisions(&[]).await?.first().copied();
+        let old = "The leader runs an older version that does not support this; nothing was done. Upgrade all members";
+        revision.ok_or_else(|| ExecError::unavailable(old))
+    }
+
+    /// The revisions of keys for WATCH; 0 for a missing key. Without keys, that of the keyspace.
+    pub async fn revisions(&self, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
+        let deadline = self.begin()?;
+        loop {
+            let attempt = match self.leader_elsewhere() {
+                None => self.revisions_here(keys, deadline).await,
+                Some(leader) => {
+                    let request = Request::Revisions(keys.to_vec());
+                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined)
+                }
+            };
+            if let Some(result) = self.end_of(attempt, deadline).await {
+                let bytes = result?;
+                return Ok(bytes.chunks_exact(8).map(|b| u64::from_be_bytes(b.try_into().expect("8 bytes"))).collect());
+            }
+        }
+    }
+
+    /// Runs a server command on the leader, because its reply depends on the latest keys. `None` means that this member
+    /// leads and has passed a barrier, so that the caller must run it here.
+    pub async fn run_on_leader(&self, proto: Proto, db: u16, args: &[Bytes]) -> Result<Option<Bytes>, ExecError> {
+        let deadline = self.begin()?;
+        loop {
+            let attempt = match self.leader_elsewhere() {
+                None => self.barrier(deadline).await.unwrap_or(Attempt::Done(Ok(None))),
+                Some(leader) => {
+                    let request = Request::Server { proto, db, args: args.to_vec() };
+                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(|answer| Some(answer.joined()))
+                }
+            };
+            if let Some(result) = self.end_of(attempt, deadline).await {
+                return result;
+            }
+        }
+    }
+
+    pub(super) fn count(&self, moment: &Moment) {
+        if moment.hits() > 0 {
+            self.metrics.hits.add(moment.hits());
+        }
+        if moment.misses() > 0 {
+            self.metrics.misses.add(moment.misses());
+        }
+        self.engine.report_reads(moment);
+    }
+
+    /// Advances group time to the present with a log entry, which also removes some of the expired keys.
+    ///
+    /// A read that omitted a key because of this member's clock must not be answered before this succeeds. Otherwise a
+    /// new leader with a slower clock could show the key again.
+    pub(super) async fn advance_time<T>(&self, deadline: Instant) -> Result<(), Attempt<T>> {
+        let due = self.engine.due(self.engine.now_ms(), EXPIRE_KEYS);
+        self.remove(&due.unwrap_or_default(), deadline).await
+    }
+
+    /// Proposes a log entry that removes the given keys if they have expired.
+    async fn remove<T>(&self, due: &[(u16, Bytes)], deadline: Instant) -> Result<(), Attempt<T>> {
+        let unit = encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..])));
+        match self.propose(self.group.propose_upkeep(unit), deadline).await {
+            Attempt::Done(Ok(_)) => Ok(()),
+            // Whatever the outcome, the read can run again.
+            Attempt::Done(Err(ExecError::Unknown(_))) | Attempt::Again => Err(Attempt::Again),
+            Attempt::Done(Err(error)) => Err(Attempt::Done(Err(error))),
+        }
+    }
+
+    /// Active expiry: proposes the removal of expired keys in batches until none are left. Runs on the leader. Keys
+    /// that could not be removed stay hidden and are proposed again.
+    pub async fn expire(&self) {
+        while let Some(due) = self.engine.due(self.engine.now_ms(), EXPIRE_KEYS).filter(|due| !due.is_empty()) {
+            if self.remove::<()>(&due, self.deadline()).await.is_err() || due.len() < EXPIRE_KEYS {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn revisions_here(&self, keys: &[(u16, Bytes)], deadline: Instant) -> Attempt<Bytes> {
+        let look = |moment: &Moment| {
+            let mut out = BytesMut::with_capacity(8 * keys.len());
+            let keyspace = self.engine.current();
+            if keys.is_empty() {
+                out.put_u64(keyspace.revision());
+            }
+            keys.iter().for_each(|(db, key)| out.put_u64(keyspace.revision_of(moment, *db, key)));
+            out.freeze()
+        };
+        self.fresh(deadline, look).await
+    }
+
+    /// Passes a read barrier. Returns the result of the attempt if that fails, otherwise `None`.
+    pub(super) async fn barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
+        match self.within(deadline, self.group.read_index()).await {
+            Some(Ok(())) => None,
+            Some(Err(ReadError::NotLeader { .. } | ReadError::NoQuorum)) | None => Some(Attempt::Again),
+            Some(Err(ReadError::Stopped)) => Some(Attempt::Done(Err(ExecError::stopped()))),
+        }
+    }
+
+    /// Reads after a barrier. If the result omits keys that another leader might show again, advances group time and
+    /// reads a second time as of that moment. A third read is never needed.
+    pub(super) async fn fresh<T>(&self, deadline: Instant, mut look: impl FnMut(&Moment) -> T) -> Attempt<T> {
+        let mut moment = self.engine.moment();
+        loop {
+            if let Some(nothing) = self.barrier(deadline).await {
+                return nothing;
+            }
+            let found = look(&moment);
+            if moment.hidden() == 0 {
+                self.count(&moment);
+                return Attempt::Done(Ok(found));
+            }
+            if let Err(nothing) = self.advance_time(deadline).await {
+                return nothing;
+            }
+            moment = self.engine.applied_moment();
+        }
+    }
+
+    /// Runs a read that is not a keyspace command on this member's state. As for any read, keys that the leader reports
+    /// as expired stay expired under the next leader. The caller has passed a barrier if it needs one.
+    pub async fn inspect(&self, look: &mut (dyn FnMut(&View, &Moment) + Send)) -> Result<(), ExecError> {
+        let deadline = self.begin()?;
+        let mut moment = self.engine.moment();
+        loop {
+            look(&self.engine.current(), &moment);
+            if moment.hidden() == 0 || !self.group.is_leader() {
+                return Ok(());
+            }
+            match self.advance_time(deadline).await {
+                Ok(()) => moment = self.engine.applied_moment(),
+                Err(attempt) => {
+                    if let Some(result) = self.end_of(attempt, deadline).await {
+                        return result;
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The context of a process: what exists once, whatever the number of groups.
+//!
+//! It has one state. It is *loading* until its groups are open and formed, and *ready* from then on.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use quorate_common::acl::Users;
+use quorate_common::config::{Id, Settings};
+use quorate_common::env::Env;
+use quorate_common::hub::Hub;
+use quorate_common::metrics::Metrics;
+use quorate_common::stop::Stop;
+use quorate_common::tls::Tls;
+use quorate_raft::{GroupClock, LoadProgress, Member};
+
+use crate::executor::{LongReads, Router};
+
+/// See the module's documentation.
+pub struct ProcessCx {
+    /// Settings.
+    pub settings: Settings,
+    /// Wall clock and randomness.
+    pub env: Arc<dyn Env>,
+    /// Counters, the slow log and the latency monitor.
+    pub metrics: Arc<Metrics>,
+    /// Who may connect.
+    pub users: Users,
+    /// Delivers notices to listening clients.
+    pub hub: Arc<Hub>,
+    /// Encrypts connections; `None` in the simulator.
+    pub tls: Option<Arc<dyn Tls>>,
+    /// The request to stop.
+    pub stop: Arc<Stop>,
+    /// Group time, by which keys expire.
+    pub clock: Arc<GroupClock>,
+    /// Threads and memory for long reads.
+    pub long_reads: Arc<LongReads>,
+    /// How much of the data is loaded.
+    pub progress: Arc<LoadProgress>,
+    /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
+    pub active_expire: AtomicBool,
+    facts: Mutex<Arc<ServerFacts>>,
+    router: OnceLock<Router>,
+    is_ready: AtomicBool,
+}
+
+impl ProcessCx {
+    /// A process that is loading. `commands` are the full names of all commands, for their statistics.
+    pub fn new(
+        settings: Settings,
+        env: Arc<dyn Env>,
+        tls: Option<Arc<dyn Tls>>,
+        stop: Arc<Stop>,
+        commands: Vec<String>,
+    ) -> Arc<Self> {
+        let metrics = Arc::new(Metrics::new(commands));
+        metrics.note_start();
+        metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
+        let (limits, wall) = (metrics.clone(), env.clone());
+        let ids = [Id::SlowlogLogSlowerThan, Id::SlowlogMaxLen, Id::Maxmemory, Id::LatencyMonitorThreshold];
+        settings.follow(&ids, move |settings| {
+            let threshold = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
+            limits.slowlog.configure(threshold, settings.slowlog_max_len() as u64);
+            limits.memory_limit.set(settings.maxmemory());
+            limits.latency.configure(settings.latency_monitor_threshold_ms());
+        });
+        Arc::new(Self {
+            facts: Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env))),
+            users: Users::new(settings.clone()),
+            hub: Arc::new(Hub::new(settings.clone())),
+            clock: Arc::new(GroupClock::new(move || wall.wall_us())),
+            long_reads: Arc::default(),
+            progress: Arc::default(),
+            active_expire: AtomicBool::new(true),
+            router: OnceLock::new(),
+            is_ready: AtomicBool::new(false),
+            settings,
+            env,
+            metrics,
+            tls,
+            stop,
+        })
+    }
+
+    /// The groups, once they are open. The admin service and other members use them before clients may.
+    #[inline]
+    pub fn router(&self) -> Option<&Router> {
+        self.router.get()
+    }
+
+    /// The groups, once clients may use them.
+    #[inline]
+    pub fn ready(&self) -> Option<&Router> {
+        self.router().filter(|_| self.is_ready.load(Ordering::Relaxed))
+    }
+
+    /// Ends the loading.
+    pub fn set_ready(&self) {
+        self.is_ready.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn register(&self, router: Router) {
+        assert!(self.router.set(router).is_ok(), "a process has one group");
+    }
+
+    /// Facts about the process. They name no group and no member before [`ProcessCx::identify`].
+    pub fn facts(&self) -> Arc<ServerFacts> {
+        self.facts.lock().clone()
+    }
+
+    /// Records which member of which group this process is.
+    pub fn identify(&self, group: String, member: u64) {
+        let facts = ServerFacts { node_id: node_id(&group, member), group, member, ..(*self.facts()).clone() };
+        *self.facts.lock() = Arc::new(facts);
+    }
+
+    /// The addresses under which others reach this member.
+    pub fn addresses(&self) -> Member {
+        Member {
+            peer: self.settings.advertise_peer(),
+            client: self.settings.advertise_client(),
+            admin: self.settings.advertise_admin(),
+            ..Member::default()
+        }
+    }
+}
+
+/// Facts about a process.
+#[derive(Clone, Debug)]
+pub struct ServerFacts {
+    /// 40 hex digits, different at every start.
+    pub run_id: String,
+    /// The [`node_id`] of this member.
+    pub node_id: String,
+    /// When the process started.
+    pub started: Instant,
+    /// The group's UUID.
+    pub group: String,
+    /// This member's id.
+    pub member: u64,
+    /// Port that clients connect to.
+    pub port: u16,
+    /// The data directory.
+    pub dir: String,
+    /// Path of the binary.
+    pub executable: String,
+    /// Path of the configuration file, empty if there is none.
+    pub config_file: String,
+}
+
+impl ServerFacts {
+    fn at_start(settings: &Settings, env: &dyn Env) -> Self {
+        let dir = settings.dir();
+        Self {
+            node_id: node_id("", 0),
+            run_id: format!("{:016x}{:016x}{:08x}", env.random(), env.random(), env.random() >> 32),
+            started: Instant::now(),
+            group: String::new(),
+            member: 0,
+            port: settings.client_port(),
+            dir: dir.canonicalize().unwrap_or(dir).display().to_string(),
+            executable: std::env::current_exe().map(|path| path.display().to_string()).unwrap_or_default(),
+            config_file: settings.file().map(|path| path.display().to_string()).unwrap_or_default(),
+        }
+    }
+}
+
+/// The id of a member in the format of a Redis node id: 40 hex digits, the same on every member and after restarts.
+pub fn node_id(group: &str, member: u64) -> String {
+    let group: String = group.chars().filter(char::is_ascii_hexdigit).collect();
+    format!("{:0>24}{member:016x}", &group[..group.len().min(24)])
+}

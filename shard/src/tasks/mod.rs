@@ -1,0 +1,126 @@
+//! The periodic tasks of a group. To add one, write its loop and list it in `start`.
+
+mod cached_values;
+mod events;
+pub mod subscribers;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use quorate_keyspace::settings::Settings as GroupSettings;
+use quorate_keyspace::{View, encode_create_unit, encode_setting_unit};
+use quorate_raft::{NodeError, Spawner};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::executor::{ExecError, Executor, Unit};
+use crate::process::ProcessCx;
+
+/// Interval for removing expired keys.
+const EXPIRE_EVERY: Duration = Duration::from_millis(100);
+/// Interval at which the leader checks whether every member supports a newer feature level, until the group has reached
+/// the leader's level.
+const LEVEL_EVERY: Duration = Duration::from_secs(1);
+
+/// A task that is aborted when this is dropped.
+pub struct Task<T>(JoinHandle<T>);
+
+impl<T: Send + 'static> Task<T> {
+    /// Starts a task on a runtime.
+    pub fn on(runtime: &Spawner, work: impl Future<Output = T> + Send + 'static) -> Self {
+        Self(runtime.spawn(work))
+    }
+
+    /// Waits for the result of a task that opens a part of consensus.
+    pub async fn opened(mut self) -> Result<T, NodeError> {
+        (&mut self.0).await.map_err(|error| NodeError::Config(format!("consensus did not start: {error}")))
+    }
+}
+
+impl<T> Drop for Task<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Starts all tasks of a group. `creates`: this member has just created it.
+pub(crate) async fn start(process: &Arc<ProcessCx>, executor: &Arc<Executor>, creates: bool) -> Vec<Task<()>> {
+    // It ends with the group, so that it still logs the last checkpoint.
+    tokio::spawn(events::log_events(executor.group().events(), process.metrics.clone(), process.env.clone()));
+    if creates {
+        // Before the first client is served, so that initial settings cannot overwrite a client's.
+        init_keyspace(process, executor).await;
+    }
+    let (runtime, group) = (Spawner::current(), || executor.clone());
+    macro_rules! method {
+        ($name:ident) => {{
+            let group = group();
+            async move { group.$name().await }
+        }};
+    }
+    vec![
+        Task::on(&runtime, events::warn_if_not_contacted(executor.group().clone(), process.settings.advertise_peer())),
+        Task::on(&runtime, raise_level(group())),
+        Task::on(&runtime, expire_keys(process.clone(), group())),
+        Task::on(&runtime, method!(cancel_calls)),
+        Task::on(&runtime, method!(undo_pops)),
+        Task::on(&runtime, method!(sweep_calls)),
+        Task::on(&runtime, method!(acknowledge_outcomes)),
+        Task::on(&runtime, method!(follow_calls)),
+        Task::on(&runtime, subscribers::report_subscribers(group(), process.hub.clone(), process.env.clone())),
+        Task::on(&runtime, subscribers::drop_lost_subscribers(group())),
+        Task::on(&runtime, cached_values::limit_staleness(group(), process.hub.clone(), process.settings.clone())),
+    ]
+}
+
+/// Removes expired keys while this member leads.
+async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
+    loop {
+        executor.group().leadership().until(|| executor.group().is_leader()).await;
+        // The member that has created the group may have failed before this step.
+        init_keyspace(&process, &executor).await;
+        if process.active_expire.load(Relaxed) {
+            executor.expire().await;
+        }
+        sleep(EXPIRE_EVERY).await;
+    }
+}
+
+/// Gives a new group its secret hash seed, its databases, and the settings of this member.
+async fn init_keyspace(process: &ProcessCx, executor: &Executor) {
+    if !executor.engine().with(View::is_created)
+        && let Err(error) = create_keyspace(process, executor).await
+    {
+        tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
+    }
+}
+
+async fn create_keyspace(process: &ProcessCx, executor: &Executor) -> Result<(), ExecError> {
+    // First, because the defaults of the new keyspace replace them.
+    let settings = process.settings.replicated();
+    // Zero means that the keyspace is not initialized.
+    let seed = [process.env.random() | 1, process.env.random()];
+    executor.write(Unit::of_member(encode_create_unit(process.settings.databases(), seed))).await?;
+    // A single-member group starts with the newest level.
+    executor.raise_level().await?;
+    let level = executor.engine().level();
+    for (name, text) in settings.into_iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
+        if let Ok(value) = text.parse() {
+            executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns when the group has reached the level that this member supports.
+async fn raise_level(executor: Arc<Executor>) {
+    while executor.engine().level() < executor.engine().known_level() {
+        if executor.group().is_leader()
+            && let Err(error) = executor.raise_level().await
+        {
+            tracing::info!(%error, "cannot raise the feature level yet, retrying");
+        }
+        sleep(LEVEL_EVERY).await;
+    }
+}

@@ -1,0 +1,304 @@
+//! The steps of a member's start, and those of its stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use quorate_admin::api::Request;
+use quorate_admin::backend::PEER_SERVICE;
+use quorate_admin::service::PeerService;
+use quorate_admin::waiting::{self, Waiting};
+use quorate_admin::{AdminService, LiveBackend, forming};
+use quorate_common::config::{Appendfsync, Id, Settings, TlsMode};
+use quorate_common::stop::{Stop, StopRequest};
+use quorate_frontend::server::{Forwarded, catalog};
+use quorate_frontend::session::Shared;
+use quorate_keyspace::View;
+use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips};
+use quorate_shard::process::ProcessCx;
+use quorate_shard::tasks::Task;
+use quorate_shard::{Shard, ShardConfig};
+use quorate_storage::checkpoint::CheckpointConfig;
+use quorate_storage::identity::DataDir;
+use quorate_storage::wal::{SyncPolicy, WalConfig};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::environment::MemberEnvironment;
+use super::identity::{self, MemberIdentity};
+use super::ports::Ports;
+use super::{FIRST_GROUP, Start};
+
+/// A unit that runs for this many times `write-timeout` counts as hanging.
+const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
+/// Interval for sampling rates and memory.
+const TICK: Duration = Duration::from_millis(100);
+/// How often to check whether a panic requires a comparison of the members.
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
+
+/// A member from the moment its ports are bound.
+struct Member {
+    process: Arc<ProcessCx>,
+    sessions: Arc<Shared>,
+    ports: Ports,
+    /// Locked while the member runs: a second process would corrupt it.
+    dir: DataDir,
+}
+
+/// A member that has loaded its data.
+pub(super) struct Running {
+    member: Member,
+    shard: Shard,
+    admin: Arc<AdminService>,
+}
+
+/// Starts a member. `None` means that it was asked to stop before it had joined or loaded its data.
+pub(super) async fn bring_up(
+    settings: &Settings,
+    start: Start,
+    environment: &dyn MemberEnvironment,
+    stop: Arc<Stop>,
+) -> anyhow::Result<Option<Running>> {
+    settings.check().map_err(anyhow::Error::new)?;
+    let dir = DataDir::open(environment.disk(), &settings.dir())?;
+    let process =
+        ProcessCx::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
+    let sessions = Shared::new(process.clone());
+    // Before the member joins or creates a group.
+    let ports = Ports::bind(sessions.clone()).await?;
+    let mut member = Member { process, sessions, ports, dir };
+    let started = tokio::select! {
+        biased;
+        () = stop.requested() => return Ok(None),
+        started = member.start(start, environment) => started,
+    };
+    match started {
+        Ok((shard, admin)) => Ok(Some(Running { member, shard, admin })),
+        Err(error) => {
+            member.ports.release().await;
+            Err(error)
+        }
+    }
+}
+
+impl Member {
+    async fn start(
+        &mut self,
+        start: Start,
+        environment: &dyn MemberEnvironment,
+    ) -> anyhow::Result<(Shard, Arc<AdminService>)> {
+        // A member that creates the group is ready within moments, so let its first clients wait. All others may take
+        // long, so reply with -LOADING.
+        if start != Start::Bootstrap {
+            self.ports.open_to_clients();
+        }
+        let (found, initial_members) = self.find_identity(start, environment).await?;
+        let skips = Arc::new(Skips::read(environment.disk(), self.dir.path(), FIRST_GROUP, Arc::default())?);
+        let backend = LiveBackend::new(found.member, self.process.clone());
+        let admin = AdminService::new(Arc::new(backend.with_skips(skips.clone(), environment.restart())));
+        let is_forming = found.begins_group() && initial_members > 1;
+        admin.set_forming(is_forming);
+        if found.has_run_before() {
+            // From here on clients get -LOADING, and health checks see a live process.
+            self.ports.open(&admin, environment);
+        }
+        let shard = self.load(&found, skips, environment).await?;
+        self.serve(&admin, environment);
+        let (node, group) = (shard.executor().node(), shard.executor().group());
+        if is_forming {
+            tokio::spawn(until_formed(self.process.clone(), admin.clone(), group.clone(), initial_members));
+        } else {
+            self.process.set_ready();
+        }
+        self.ports.open(&admin, environment);
+        environment.up(node, group);
+        tracing::info!(
+            member = found.member,
+            group = %found.cluster,
+            clients = %self.process.settings.advertise_client(),
+            peers = %node.peer_addr(),
+            admin = %self.process.settings.admin(),
+            dir = %self.dir.path().display(),
+            "ready"
+        );
+        Ok((shard, admin))
+    }
+
+    /// Reads the member's identity, or gets one. Also returns the number of initial members.
+    async fn find_identity(
+        &self,
+        start: Start,
+        environment: &dyn MemberEnvironment,
+    ) -> anyhow::Result<(MemberIdentity, usize)> {
+        let (process, me) = (&self.process, self.process.addresses());
+        let initial_members = match &start {
+            Start::Form { members, .. } => forming::sorted(members, process.settings.requires_https()),
+            _ => Vec::new(),
+        };
+        let listed = initial_members.len();
+        let state = Arc::new(Waiting::new(process.env.random(), initial_members));
+        let admin_port = self.ports.admin_port.as_ref().context("the admin port is served already")?;
+        let found = tokio::select! {
+            biased;
+            found = identity::find_or_create(&self.dir, &process.settings, start, &me, environment, &state) => found?,
+            never = waiting::answer(admin_port, process.tls.clone(), &state) => match never {},
+        };
+        process.identify(found.cluster.to_string(), found.member);
+        Ok((found, listed))
+    }
+
+    /// Opens log, checkpoints and the peer port, and then the group.
+    async fn load(
+        &self,
+        found: &MemberIdentity,
+        skips: Arc<Skips>,
+        environment: &dyn MemberEnvironment,
+    ) -> anyhow::Result<Shard> {
+        let hang_timeout = self.process.settings.write_timeout() * HANG_AFTER_WRITE_TIMEOUTS;
+        environment.watch(&skips, hang_timeout).context("cannot start a thread")?;
+        let config = ShardConfig {
+            id: FIRST_GROUP,
+            start: found.start(self.process.addresses()),
+            known_level: environment.known_level(),
+            applying: skips.applying().clone(),
+            consensus: environment.consensus(),
+            runner: Arc::new(Forwarded(self.sessions.clone())),
+        };
+        let node = NodeConfig { skips: Some((skips, hang_timeout)), ..node_config(&self.process, found, environment) };
+        let node: Node = Task::on(&config.consensus, environment.open(node)).opened().await??;
+        match Shard::open(&self.process, &node, config, |engine| environment.machine(engine)).await {
+            Ok(shard) => {
+                identity::settle(&self.dir, found, node.log_salt())?;
+                self.process.settings.follow(&[Id::Appendfsync], move |settings| {
+                    node.set_sync_policy(sync_policy(settings));
+                });
+                Ok(shard)
+            }
+            Err(error) => {
+                // Free the peer port for the next attempt.
+                node.kill().await;
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Starts the services and tasks that the process has once, for all groups.
+    fn serve(&self, admin: &Arc<AdminService>, environment: &dyn MemberEnvironment) {
+        let process = &self.process;
+        self.sessions.pubsub.serve_peers();
+        for executor in process.router().iter().flat_map(|router| router.all()) {
+            let group = executor.group();
+            executor.node().serve(group.service(PEER_SERVICE), Arc::new(PeerService(admin.clone())));
+            let (settings, env, metrics) = (process.settings.clone(), process.env.clone(), process.metrics.clone());
+            environment.start_backups(group.clone(), settings, env, metrics);
+            if executor.engine().with(View::keys) == 0 {
+                // More accurate than the value from before the log and the checkpoint were opened.
+                process.metrics.note_start();
+            }
+        }
+        tokio::spawn(process.hub.clone().run());
+        tokio::spawn(sample_metrics(process.clone()));
+        tokio::spawn(compare_after_panics(process.clone(), admin.clone()));
+    }
+}
+
+impl Running {
+    /// Waits until the group has failed on this member, and returns the reason.
+    pub(super) async fn failed(&self) -> String {
+        self.shard.executor().group().failed().await
+    }
+
+    /// Stops in order: refuse new clients, hand over leadership, finish running requests, take a checkpoint.
+    pub(super) async fn bring_down(self, request: StopRequest) {
+        let Self { member, shard, admin } = self;
+        let (limit, began) = (member.process.settings.shutdown_timeout(), Instant::now());
+        let (node, group) = (shard.executor().node().clone(), shard.executor().group());
+        admin.set_stopping();
+        member.ports.close_to_clients();
+        if !request.now && group.is_leader() && group.members().iter().filter(|(_, _, votes)| *votes).count() > 1 {
+            match group.transfer(None).await {
+                Ok(to) => tracing::info!(to, "leadership transferred"),
+                Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
+            }
+        }
+        member.ports.disconnect_clients();
+        let _ = timeout(limit / 4, member.sessions.clients.all_closed()).await;
+        shard.close(limit / 4).await;
+        member.ports.close_admin();
+        node.shutdown(limit.saturating_sub(began.elapsed())).await;
+        tracing::info!("stopped");
+    }
+}
+
+/// Makes the member that has created the group ready, once a majority of the initial members votes.
+async fn until_formed(process: Arc<ProcessCx>, admin: Arc<AdminService>, group: Group, listed: usize) {
+    let mut events = group.events();
+    while !forming::majority_votes(&group.members(), listed) {
+        if events.next().await.is_none() {
+            return;
+        }
+    }
+    process.set_ready();
+    admin.set_forming(false);
+}
+
+async fn sample_metrics(process: Arc<ProcessCx>) {
+    loop {
+        process.metrics.tick(process.env.wall_ms());
+        sleep(TICK).await;
+    }
+}
+
+/// Compares the members soon after a command has panicked: a member with a different result must stop.
+async fn compare_after_panics(process: Arc<ProcessCx>, admin: Arc<AdminService>) {
+    let mut seen = 0;
+    loop {
+        sleep(COMPARE_EVERY).await;
+        let panics = process.metrics.panics.get();
+        if panics > seen {
+            match admin.handle(Request::Check).await {
+                Ok(_) => seen = panics,
+                Err(error) => tracing::info!(%error, "cannot compare the members' data yet, retrying"),
+            }
+        }
+    }
+}
+
+fn node_config(process: &ProcessCx, found: &MemberIdentity, environment: &dyn MemberEnvironment) -> NodeConfig {
+    let settings = &process.settings;
+    let (election_min, election_max) = settings.election_timeout();
+    let mut config = NodeConfig::new(found.identity(), settings.dir(), settings.peer());
+    config.disk = environment.disk();
+    config.clock = process.clock.clone();
+    config.progress = process.progress.clone();
+    config.restart = Some(environment.restart());
+    if settings.tls_replication() != TlsMode::No {
+        config.tls = process.tls.clone().map(|tls| -> Arc<dyn PeerTls> { tls });
+    }
+    config.secret = settings.secret().to_string();
+    config.timings = RaftTimings { heartbeat: settings.heartbeat(), election_min, election_max };
+    config.wal = WalConfig {
+        segment_bytes: settings.segment_bytes(),
+        cache_bytes: settings.log_cache_bytes(),
+        sync: sync_policy(settings),
+        ..WalConfig::default()
+    };
+    config.checkpoint =
+        CheckpointConfig { cache_bytes: settings.checkpoint_cache_bytes(), ..CheckpointConfig::default() };
+    config.limits = Limits {
+        checkpoint_log_bytes: settings.checkpoint_log_bytes(),
+        checkpoint_interval: settings.checkpoint_interval(),
+        keep_log_bytes: settings.keep_log_bytes(),
+        check_interval: settings.check_interval(),
+        snapshot_rate: settings.snapshot_rate(),
+        ..Limits::default()
+    };
+    config
+}
+
+fn sync_policy(settings: &Settings) -> SyncPolicy {
+    match settings.appendfsync() {
+        Appendfsync::Always => SyncPolicy::Always,
+        Appendfsync::Everysec => SyncPolicy::EverySecond,
+        Appendfsync::No => SyncPolicy::Never,
+    }
+}
