@@ -4,51 +4,21 @@
 //! runs it.
 
 #[cfg(madsim)]
-mod admin;
-#[cfg(madsim)]
-mod batches;
-#[cfg(madsim)]
-mod caches;
-#[cfg(madsim)]
 mod cli;
-#[cfg(madsim)]
-mod client;
-#[cfg(madsim)]
-mod coverage;
-#[cfg(madsim)]
-mod disk_faults;
 #[cfg(madsim)]
 mod faults;
 #[cfg(madsim)]
-mod history;
-#[cfg(madsim)]
 mod invariants;
-#[cfg(madsim)]
-mod machine;
-#[cfg(madsim)]
-mod membership;
-#[cfg(madsim)]
-mod messages;
-#[cfg(madsim)]
-mod mutants;
-#[cfg(madsim)]
-mod page;
 #[cfg(madsim)]
 mod plan;
 #[cfg(madsim)]
-mod queues;
+mod record;
 #[cfg(madsim)]
 mod run;
 #[cfg(madsim)]
 mod scenarios;
 #[cfg(madsim)]
-mod schedules;
-#[cfg(madsim)]
-mod scripts;
-#[cfg(madsim)]
-mod trace;
-#[cfg(madsim)]
-mod workload;
+mod workloads;
 #[cfg(madsim)]
 mod world;
 

@@ -120,12 +120,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_sim",
         root: "sim/src/main.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate"],
-        layers: &[
-            "admin caches client coverage disk_faults faults history invariants machine membership messages mutants plan queues run \
-             scenarios schedules scripts trace workload world",
-            "batches page",
-            "cli",
-        ],
+        layers: &["faults invariants plan record run scenarios workloads world", "cli"],
         circles: true,
     },
 ];

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::trace::Trace;
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "cached values are outdated for a limited time";
 

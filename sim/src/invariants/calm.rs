@@ -3,8 +3,8 @@
 //! Without this oracle, a server that rejects everything would violate nothing. The minimum is a third of the lowest
 //! number ever measured.
 
-use crate::history::{Op, Outcome};
-use crate::trace::Trace;
+use crate::record::history::{Op, Outcome};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "no errors without faults";
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Op, Outcome, Ret};
-use crate::trace::Trace;
+use crate::record::history::{Op, Outcome, Ret};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "failed writes never take effect";
 

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Act, Op, Outcome, Ret, key_name};
-use crate::trace::Trace;
+use crate::record::history::{Act, Op, Outcome, Ret, key_name};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "durability of acknowledged writes";
 

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 
-use crate::trace::Trace;
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "election safety";
 

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Act, Op, Outcome, Ret};
+use crate::record::history::{Act, Op, Outcome, Ret};
 
 /// An operation as the search uses it.
 pub struct Item {
@@ -171,7 +171,7 @@ fn sum_of(open: &[(usize, i64)], sum: i64, most: usize) -> Option<Vec<usize>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::Cmd;
+    use crate::record::history::Cmd;
 
     fn op(act: Act, call: u64, ret: u64, outcome: Outcome) -> Op {
         let cmds = vec![Cmd { key: 0, act }];

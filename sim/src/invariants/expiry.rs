@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Act, Op, Outcome, Ret};
-use crate::trace::Trace;
+use crate::record::history::{Act, Op, Outcome, Ret};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "keys expire on time";
 

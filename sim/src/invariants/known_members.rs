@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use quorate_raft::GroupStatus;
 
-use crate::machine::Machine;
-use crate::trace::Trace;
+use crate::record::trace::Trace;
+use crate::world::machine::Machine;
 
 pub const NAME: &str = "all members agree on the membership";
 

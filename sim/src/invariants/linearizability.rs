@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::history::{Op, Outcome, WIDE};
-use crate::trace::Trace;
+use crate::record::history::{Op, Outcome, WIDE};
+use crate::record::trace::Trace;
 
 use super::evidence::{self, Item};
 use super::model::{self, State};

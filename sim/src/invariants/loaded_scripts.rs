@@ -3,8 +3,8 @@
 //!
 //! The other oracles judge what scripts do.
 
-use crate::history::Op;
-use crate::trace::Trace;
+use crate::record::history::Op;
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "loaded scripts exist on all members";
 

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use quorate_keyspace::snapshot::digest_of;
 use quorate_storage::wal::GroupLog;
 
-use crate::machine::Machine;
-use crate::trace::Trace;
+use crate::record::trace::Trace;
+use crate::world::machine::Machine;
 
 use super::election_safety::{Elections, LeaderId};
 use super::membership::{Members, configuration};

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::trace::Trace;
+use crate::record::trace::Trace;
 
 use super::election_safety::LeaderId;
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::trace::Trace;
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "messages arrive in order, once, and only if they were published";
 

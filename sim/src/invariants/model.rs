@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Act, Cmd, Op, Outcome, Ret};
+use crate::record::history::{Act, Cmd, Op, Outcome, Ret};
 
 /// A text, represented by its hash and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

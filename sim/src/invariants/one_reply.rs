@@ -6,7 +6,7 @@
 
 use quorate::resp::Reply;
 
-use crate::trace::Trace;
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "one reply for each command, in order";
 

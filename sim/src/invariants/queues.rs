@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::history::{Outcome, Ret};
-use crate::trace::Trace;
+use crate::record::history::{Outcome, Ret};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "queues are fair and lose nothing";
 

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Act, Op, Outcome, Ret};
-use crate::trace::Trace;
+use crate::record::history::{Act, Op, Outcome, Ret};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "read freshness";
 pub const LOCAL: &str = "monotonic local reads";

@@ -17,11 +17,11 @@ use quorate::env::Env;
 use quorate_keyspace::snapshot;
 use quorate_raft::{ApplyError, Restore, StateMachine, View};
 
-use crate::machine::Machine;
-use crate::mutants::{Mutant, with_local_time};
-use crate::queues;
-use crate::trace::Kind;
-use crate::world::SimEnv;
+use crate::record::trace::Kind;
+use crate::run::mutants::{Mutant, with_local_time};
+use crate::workloads::queues;
+use crate::world::machine::Machine;
+use crate::world::process::SimEnv;
 
 pub const NAME: &str = "state machine safety";
 /// Offset of the group's secret hash seed in the header of a state (`keyspace/src/state/view.rs`).

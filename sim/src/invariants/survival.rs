@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::machine::Machine;
+use crate::world::machine::Machine;
 
 pub const NAME: &str = "no data loss on a crash";
 

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::history::{Act, Op, Outcome, Ret};
-use crate::trace::Trace;
+use crate::record::history::{Act, Op, Outcome, Ret};
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "strict serializability";
 
@@ -83,7 +83,7 @@ fn versions(
     for (key, text, at) in reads {
         let (best, by) = longest[key];
         if !best.starts_with(text) {
-            let text = format!("two reads of {} show different orders", crate::history::key_name(key.0, key.1));
+            let text = format!("two reads of {} show different orders", crate::record::history::key_name(key.0, key.1));
             return Err(Anomaly { text, ops: vec![*at, by] });
         }
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use crate::history::{Outcome, Ret};
 use crate::invariants::queues::Job;
-use crate::queues::{JOBS, LIST, QUEUES, Queue};
+use crate::record::history::{Outcome, Ret};
+use crate::workloads::queues::{JOBS, LIST, QUEUES, Queue};
 
 use super::ScenarioResult;
 use super::script::{NOTES, Stage, expect};

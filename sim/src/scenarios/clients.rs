@@ -7,8 +7,8 @@ use std::time::Duration;
 use quorate::resp::Reply;
 use tokio::time::sleep;
 
-use crate::history::{Act, Cmd, Outcome, Ret};
-use crate::machine::Power;
+use crate::record::history::{Act, Cmd, Outcome, Ret};
+use crate::world::machine::Power;
 
 use super::ScenarioResult;
 use super::script::{NOTES, Stage, expect, say};
@@ -225,7 +225,7 @@ pub async fn a_redirected_client_finds_the_leader(s: Stage) -> ScenarioResult {
     let follower = s.others(leader)[0];
     let (text, refused) = s.client(follower).try_write(NOTES).await;
     let Outcome::Failed(words) = &refused else { return Err(format!("a follower answered a write with {refused}")) };
-    let address = s.machine(leader)?.address(crate::machine::CLIENT_PORT);
+    let address = s.machine(leader)?.address(crate::world::machine::CLIENT_PORT);
     expect(words.starts_with("MOVED ") && words.ends_with(&address), format!("it said {words}; {address} leads"))?;
     let kept = s.client(leader).write(NOTES).await?;
     expect(*s.machine(follower)?.power.lock() == Power::On, "the follower is gone")?;

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::history::{Act, Listing, Outcome, Ret};
-use crate::workload::now_ms;
+use crate::record::history::{Act, Listing, Outcome, Ret};
+use crate::workloads::operations::now_ms;
 
 use super::ScenarioResult;
 use super::script::{EXPIRING, NOTES, Stage, expect, say};

@@ -7,9 +7,9 @@ use std::time::Duration;
 use quorate_storage::checkpoint::Rows as _;
 use quorate_storage::disk::Disk;
 
-use crate::history::{Act, Outcome};
-use crate::machine::Machine;
-use crate::trace::Lane;
+use crate::record::history::{Act, Outcome};
+use crate::record::trace::Lane;
+use crate::world::machine::Machine;
 
 use super::ScenarioResult;
 use super::script::{NOTES, Stage, expect};
@@ -202,7 +202,7 @@ fn flip(machine: &Machine, text: &str) -> ScenarioResult {
     });
     let (path, at) = found.ok_or_else(|| format!("{text} is not in the log"))?;
     machine.ruined.store(true, Relaxed);
-    machine.record(crate::trace::Kind::Fault, format!("a bit of {} turns, at {at}", path.display()));
+    machine.record(crate::record::trace::Kind::Fault, format!("a bit of {} turns, at {at}", path.display()));
     disk.flip_bit(&path, at, 3).map_err(|error| error.to_string())
 }
 

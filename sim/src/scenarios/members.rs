@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use quorate::admin::api::Request;
 
-use crate::history::{Act, Outcome};
+use crate::record::history::{Act, Outcome};
 
 use super::ScenarioResult;
 use super::script::{NOTES, Stage, expect, text_of};

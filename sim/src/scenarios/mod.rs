@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::plan::{LONG_STEP_US, Plan};
-use crate::run::Run;
+use crate::run::director::Run;
 use script::Stage;
 
 pub const NAME: &str = "scenario outcome";

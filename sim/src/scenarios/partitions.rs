@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::admin::api::{Request, TransferTo};
 
-use crate::history::{Act, Outcome};
+use crate::record::history::{Act, Outcome};
 
 use super::ScenarioResult;
 use super::script::{Caller, NOTES, Stage, expect};

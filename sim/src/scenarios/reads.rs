@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate::resp::Reply;
 use tokio::time::sleep;
 
-use crate::history::{Act, Outcome};
+use crate::record::history::{Act, Outcome};
 
 use super::ScenarioResult;
 use super::script::{NOTES, Stage, expect, say, text_of};
@@ -137,7 +137,7 @@ async fn look_everywhere(s: &Stage, kept: &str) -> ScenarioResult {
 }
 
 async fn look(s: Stage, machine: usize, local: bool, kept: &str) -> ScenarioResult {
-    let name = crate::history::key_name(NOTES, 0);
+    let name = crate::record::history::key_name(NOTES, 0);
     let mut shown = 0;
     for _ in 0..60 {
         let mut connection = s.connection(machine).await?;

@@ -13,15 +13,15 @@ use quorate::resp::Reply;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::admin;
-use crate::client::{Client, Connection};
-use crate::faults::mark_cut;
-use crate::history::{Act, Cmd, Outcome, Ret};
-use crate::machine::{ADMIN_PORT, Machine, Power};
-use crate::queues::Worker;
-use crate::run::Run;
-use crate::trace::{Impairment, Kind, Lane, Mark};
-use crate::workload::Draft;
+use crate::faults::nemesis::mark_cut;
+use crate::record::history::{Act, Cmd, Outcome, Ret};
+use crate::record::trace::{Impairment, Kind, Lane, Mark};
+use crate::run::director::Run;
+use crate::workloads::client::{Client, Connection};
+use crate::workloads::operations::Draft;
+use crate::workloads::queues::Worker;
+use crate::world::admin;
+use crate::world::machine::{ADMIN_PORT, Machine, Power};
 
 use super::ScenarioResult;
 
@@ -29,7 +29,7 @@ use super::ScenarioResult;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The first of three append-only objects for scenarios.
-pub const NOTES: usize = crate::workload::SCRIPTED;
+pub const NOTES: usize = crate::workloads::operations::SCRIPTED;
 /// A key that expires.
 pub const EXPIRING: usize = NOTES + 3;
 

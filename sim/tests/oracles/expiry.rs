@@ -1,8 +1,8 @@
 //! Examples for the expiry oracle. Times are in nanoseconds, as in a run.
 
-use crate::history::{Act, Ret};
 use crate::invariants::expiry;
-use crate::trace::Trace;
+use crate::record::history::{Act, Ret};
+use crate::record::trace::Trace;
 use crate::{Op, done, op, text};
 
 const MS: u64 = 1_000_000;
@@ -47,8 +47,13 @@ fn values_shown_too_long_or_too_short_are_detected() {
     assert!(finds(&early, true));
     let again = [set(10, 20, 100), set(90, 95, 100), asked(Act::Get, 150, 160, Ret::Nil)];
     assert!(finds(&again, true), "the second write lasts longer");
-    let unknown =
-        op(3, 5 * MS, u64::MAX, &[(0, Act::SetPx("c;".into(), 10))], crate::history::Outcome::Unknown("lost".into()));
+    let unknown = op(
+        3,
+        5 * MS,
+        u64::MAX,
+        &[(0, Act::SetPx("c;".into(), 10))],
+        crate::record::history::Outcome::Unknown("lost".into()),
+    );
     assert!(!finds(&[unknown, early[0].clone(), early[1].clone()], true), "it may have come later, and be gone");
 }
 

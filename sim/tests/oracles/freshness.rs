@@ -1,8 +1,8 @@
 //! Examples for the guarantees of each read mode.
 
-use crate::history::{Act, Op, Ret};
 use crate::invariants::read_freshness::{LOCAL, NAME, check, check_local};
-use crate::trace::Trace;
+use crate::record::history::{Act, Op, Ret};
+use crate::record::trace::Trace;
 use crate::{append, done, text};
 
 fn violation(look: impl FnOnce(&Trace)) -> Option<&'static str> {

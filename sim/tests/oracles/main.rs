@@ -5,14 +5,11 @@
 #[allow(dead_code, reason = "members' tests only parse")]
 #[path = "../../../tests/formats/mod.rs"]
 mod formats;
-#[path = "../../src/history.rs"]
-#[allow(dead_code, reason = "the simulator uses the rest")]
-mod history;
 #[allow(dead_code, reason = "the simulator uses the rest")]
 mod invariants;
-#[path = "../../src/trace.rs"]
+#[path = "../../src/record/mod.rs"]
 #[allow(dead_code, reason = "the simulator uses the rest")]
-mod trace;
+mod record;
 
 mod caches;
 mod expiry;
@@ -23,7 +20,7 @@ mod queues;
 mod second_opinion;
 mod serializability;
 
-use history::{Act, Cmd, Op, Outcome, Ret};
+use record::history::{Act, Cmd, Op, Outcome, Ret};
 
 /// An operation on object 0; times give the order of the events.
 fn op(client: usize, call: u64, ret: u64, cmds: &[(u8, Act)], outcome: Outcome) -> Op {

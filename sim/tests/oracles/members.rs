@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::formats;
 use crate::invariants::membership::{Members, configuration};
-use crate::trace::Trace;
+use crate::record::trace::Trace;
 
 /// An entry as `raft/src/codec/entry.rs` and `wire.rs` encode it.
 fn entry(voters: &[&[u64]], members: &[u64]) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! Histories of queues with blocked clients.
 
-use crate::history::{Outcome, Ret};
 use crate::invariants::queues::{Job, Kind, Log, judge};
+use crate::record::history::{Outcome, Ret};
 
 const SECOND: u64 = 1_000_000_000;
 

@@ -9,10 +9,10 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
-use crate::history::{Act, Cmd, Op, Outcome, Ret};
 use crate::invariants::linearizability::{Verdict, judge};
 use crate::invariants::{read_freshness, transactions};
-use crate::trace::Trace;
+use crate::record::history::{Act, Cmd, Op, Outcome, Ret};
+use crate::record::trace::Trace;
 
 const KEYS: usize = 2;
 const CLIENTS: usize = 3;

@@ -1,7 +1,7 @@
 //! Examples for the serializability check: histories to reject and to accept.
 
-use crate::history::{Act, Outcome, Ret};
 use crate::invariants::transactions::judge;
+use crate::record::history::{Act, Outcome, Ret};
 use crate::{append, done, op, text};
 
 #[test]

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use quorate_keyspace::{LEVEL, Level, level};
 
-use crate::caches;
-use crate::mutants::Mutant;
-use crate::queues::{QUEUES, Queue};
+use crate::run::mutants::Mutant;
 use crate::scenarios::{self, Scenario};
+use crate::workloads::caches;
+use crate::workloads::queues::{QUEUES, Queue};
 
 /// A generator of its own, so that the plan does not depend on random numbers drawn during the run.
 pub struct Chance(u64);

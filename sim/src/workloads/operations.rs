@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::history::{Act, Cmd, Listing, WIDE};
 use crate::plan::{Chance, Fault, Plan};
+use crate::record::history::{Act, Cmd, Listing, WIDE};
 
 /// An operation before it is sent.
 #[derive(Clone, Debug)]

@@ -21,13 +21,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::admin;
-use crate::coverage;
 use crate::invariants::state_machine::CheckedEngine;
-use crate::machine::{Machine, RunningMember};
-use crate::mutants::{LyingDisk, LyingRows, Mutant};
 use crate::plan::Tuning;
-use crate::trace::{Kind, Lane, Mark, Trace};
+use crate::record::coverage;
+use crate::record::trace::{Kind, Lane, Mark, Trace};
+use crate::run::mutants::{LyingDisk, LyingRows, Mutant};
+use crate::world::admin;
+use crate::world::machine::{Machine, RunningMember};
 
 /// A clock with an offset and a drift, and the run's random numbers.
 pub struct SimEnv {

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::coverage::Coverage;
-use crate::run::{Figures, Report};
+use crate::record::coverage::Coverage;
+use crate::run::director::{Figures, Report};
 
 /// Seeds per process.
 const BATCH: u64 = 25;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use quorate::admin::api::{Request, TransferTo};
 use tokio::time::sleep;
 
-use crate::faults::{ask, record, set_links, start_after};
-use crate::machine::Machine;
+use crate::faults::nemesis::{ask, record, set_links, start_after};
 use crate::plan::Chance;
-use crate::run::{Allowed, Run};
-use crate::trace::{Impairment, Kind};
+use crate::record::trace::{Impairment, Kind};
+use crate::run::director::{Allowed, Run};
+use crate::world::machine::Machine;
 
 /// The range of a fast restart by a supervisor, in milliseconds.
 const AT_ONCE: (u64, u64) = (1, 15);

@@ -9,13 +9,13 @@ use quorate::admin::MemberView;
 use quorate::admin::api::{MembersView, Request};
 use tokio::time::sleep;
 
-use crate::admin;
-use crate::coverage;
-use crate::faults::ask;
-use crate::machine::{ADMIN_PORT, Machine, PEER_PORT};
+use crate::faults::nemesis::ask;
 use crate::plan::Chance;
-use crate::run::Run;
-use crate::trace::Kind;
+use crate::record::coverage;
+use crate::record::trace::Kind;
+use crate::run::director::Run;
+use crate::world::admin;
+use crate::world::machine::{ADMIN_PORT, Machine, PEER_PORT};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MOST_MACHINES: usize = 7;

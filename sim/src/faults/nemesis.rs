@@ -13,13 +13,13 @@ use madsim::task::NodeId;
 use quorate::admin::api::{Request, TransferTo};
 use tokio::time::sleep;
 
-use crate::admin;
-use crate::disk_faults;
-use crate::machine::{ADMIN_PORT, Machine};
+use crate::faults::disks;
+use crate::faults::schedules;
 use crate::plan::{Chance, Fault};
-use crate::run::{CLIENTS, Run};
-use crate::schedules;
-use crate::trace::{Impairment, Kind, Lane};
+use crate::record::trace::{Impairment, Kind, Lane};
+use crate::run::director::{CLIENTS, Run};
+use crate::world::admin;
+use crate::world::machine::{ADMIN_PORT, Machine};
 
 /// Timeout for requests to the admin service.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -58,27 +58,27 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
         Fault::Partition => partition(run, chance),
         Fault::Loss => slow_network(run, chance),
         Fault::Kill => down_for_a_while(&machine, chance),
-        Fault::PowerCut => disk_faults::power_cut(vec![machine], chance),
+        Fault::PowerCut => disks::power_cut(vec![machine], chance),
         Fault::KillSome => {
             let all = chance.one_in(3);
             let some: Vec<_> = run.machines().into_iter().filter(|_| all || chance.one_in(2)).collect();
             let (without_power, killed) = some.into_iter().partition(|_| chance.one_in(2));
-            disk_faults::power_cut(without_power, chance);
+            disks::power_cut(without_power, chance);
             killed.iter().for_each(|machine: &Arc<Machine>| down_for_a_while(machine, chance));
         }
         Fault::Pause => pause(&machine, chance),
         Fault::Clock => clock(run, machine, chance),
         Fault::Transfer => transfer(run, &machine, chance),
         Fault::OrderlyStop => orderly_stop(machine, chance),
-        Fault::SlowDisk => disk_faults::slow(&machine, chance),
-        Fault::Membership => crate::membership::change(run, &machine, chance),
-        Fault::EmptyDisk => crate::membership::replace(run, chance).await,
-        Fault::DiskTrouble => disk_faults::trouble(run, &machine, chance).await,
+        Fault::SlowDisk => disks::slow(&machine, chance),
+        Fault::Membership => crate::faults::membership::change(run, &machine, chance),
+        Fault::EmptyDisk => crate::faults::membership::replace(run, chance).await,
+        Fault::DiskTrouble => disks::trouble(run, &machine, chance).await,
         Fault::Rolling => rolling(run, chance),
         Fault::NoMemory => no_memory(run, chance),
         Fault::Blackout => {
             record(run, "power failure on all machines");
-            disk_faults::power_cut(run.machines(), chance);
+            disks::power_cut(run.machines(), chance);
         }
         // Drift lasts for the whole run.
         Fault::Drift => {}
@@ -395,6 +395,6 @@ pub async fn heal(run: &Arc<Run>) {
         }
     }
     for machine in &machines {
-        tokio::spawn(crate::membership::supervise(machine.clone()));
+        tokio::spawn(crate::faults::membership::supervise(machine.clone()));
     }
 }

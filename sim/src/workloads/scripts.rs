@@ -6,7 +6,7 @@
 
 use std::iter::once;
 
-use crate::history::{Op, Ret, Script, key_name};
+use crate::record::history::{Op, Ret, Script, key_name};
 
 /// Arguments: the value that the first key must have (`*`: any), whether to go on without end, and each command behind
 /// the number of its words.

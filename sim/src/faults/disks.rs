@@ -8,13 +8,13 @@ use std::time::Duration;
 use quorate_storage::disk::Disk;
 use tokio::time::sleep;
 
-use crate::coverage;
-use crate::faults::start_after;
-use crate::machine::Machine;
-use crate::membership;
+use crate::faults::membership;
+use crate::faults::nemesis::start_after;
 use crate::plan::Chance;
-use crate::run::Run;
-use crate::trace::{Impairment, Kind};
+use crate::record::coverage;
+use crate::record::trace::{Impairment, Kind};
+use crate::run::director::Run;
+use crate::world::machine::Machine;
 
 /// Maximum delay before a planned power cut, in milliseconds.
 const LONGEST_WAIT_MS: usize = 300;

@@ -8,14 +8,14 @@ use std::time::Duration;
 use quorate::resp::Reply;
 use tokio::time::sleep;
 
-use crate::client::{Connection, of_error};
-use crate::coverage;
-use crate::history::Outcome;
 use crate::invariants::messages::{Heard, LAG, Message, Sent};
-use crate::mutants::Mutant;
 use crate::plan::Chance;
-use crate::run::{Allowed, Run};
-use crate::trace::{Kind, Lane};
+use crate::record::coverage;
+use crate::record::history::Outcome;
+use crate::record::trace::{Kind, Lane};
+use crate::run::director::{Allowed, Run};
+use crate::run::mutants::Mutant;
+use crate::workloads::client::{Connection, of_error};
 
 /// Which messages of a connection arrive in their order. PUBLISH does not use the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,16 +10,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use crate::coverage;
-use crate::history::{Act, Cmd, Op, Outcome, Ret, Script, key_name};
 use crate::invariants::{loaded_scripts, one_reply};
-use crate::machine::CLIENT_PORT;
-use crate::mutants::Mutant;
 use crate::plan::Chance;
-use crate::run::{Allowed, Run};
-use crate::scripts;
-use crate::trace::{Kind, Lane};
-use crate::workload;
+use crate::record::coverage;
+use crate::record::history::{Act, Cmd, Op, Outcome, Ret, Script, key_name};
+use crate::record::trace::{Kind, Lane};
+use crate::run::director::{Allowed, Run};
+use crate::run::mutants::Mutant;
+use crate::workloads::operations;
+use crate::workloads::scripts;
+use crate::world::machine::CLIENT_PORT;
 
 /// A connection to one machine.
 pub struct Connection {
@@ -153,7 +153,7 @@ impl Client {
     }
 
     /// For scenarios: connects if necessary, and sends the operation once.
-    pub async fn ask(&mut self, draft: workload::Draft) -> Outcome {
+    pub async fn ask(&mut self, draft: operations::Draft) -> Outcome {
         if self.connection.is_none() {
             self.connect().await;
         }
@@ -185,11 +185,11 @@ impl Client {
                 0 | 1 if !only_reads => self.pipeline().await,
                 2 if !only_reads => self.watched().await,
                 3 => {
-                    let (object, key) = workload::draw_local(&mut self.chance);
+                    let (object, key) = operations::draw_local(&mut self.chance);
                     self.local_read(object, key).await;
                 }
                 _ => {
-                    let op = workload::draw(&mut self.chance, &mut self.written, self.number, &self.run.plan);
+                    let op = operations::draw(&mut self.chance, &mut self.written, self.number, &self.run.plan);
                     if !only_reads || op.cmds.iter().all(|cmd| cmd.act.is_read()) {
                         self.with_another_try(op).await;
                     }
@@ -214,8 +214,8 @@ impl Client {
 
     /// Retries an operation that certainly failed. The retry writes new values, so that the outcome of each attempt is
     /// visible.
-    async fn with_another_try(&mut self, op: workload::Draft) {
-        let again = workload::with_new_values(&op, &mut self.chance, &mut self.written, self.number, &self.run.plan);
+    async fn with_another_try(&mut self, op: operations::Draft) {
+        let again = operations::with_new_values(&op, &mut self.chance, &mut self.written, self.number, &self.run.plan);
         let outcome = self.one(op).await;
         if !matches!(&outcome, Outcome::Failed(_)) || !self.chance.one_in(4) {
             return;
@@ -295,7 +295,7 @@ impl Client {
         }
     }
 
-    fn begin(&self, draft: workload::Draft, script: Option<Script>) -> Op {
+    fn begin(&self, draft: operations::Draft, script: Option<Script>) -> Op {
         Op {
             client: self.number,
             machine: self.connection.as_ref().map_or(0, |connection| connection.machine),
@@ -356,7 +356,7 @@ impl Client {
     }
 
     /// Sends one operation and waits for its outcome.
-    pub async fn one(&mut self, draft: workload::Draft) -> Outcome {
+    pub async fn one(&mut self, draft: operations::Draft) -> Outcome {
         let script = self.script();
         let op = self.begin(draft, script);
         let timeout = self.timeout();
@@ -402,7 +402,7 @@ impl Client {
             self.reader = Some((kept.unwrap_or_else(|| self.run.next_connection()), connection));
         }
         let Some((number, mut connection)) = self.reader.take() else { return Outcome::Failed("no connection".into()) };
-        let draft = workload::Draft { object, cmds: vec![Cmd { key, act: Act::Get }], transaction: false };
+        let draft = operations::Draft { object, cmds: vec![Cmd { key, act: Act::Get }], transaction: false };
         let mut op = self.begin(draft, None);
         op.machine = connection.machine;
         let outcome = match connection.send(&Self::commands(&op)).await {
@@ -486,7 +486,7 @@ impl Client {
         let count = self.chance.between(2, 6);
         let mut ops = Vec::new();
         for _ in 0..count {
-            let draft = workload::draw(&mut self.chance, &mut self.written, self.number, &self.run.plan);
+            let draft = operations::draw(&mut self.chance, &mut self.written, self.number, &self.run.plan);
             let script = self.script();
             ops.push((self.begin(draft, script), self.chance.next()));
         }
@@ -528,13 +528,13 @@ impl Client {
 
     /// WATCH, a read, and a transaction that may run only if the value is unchanged. A script compares the value itself.
     async fn watched(&mut self) {
-        let Some(draft) = workload::draw_watched(&mut self.chance, &mut self.written, self.number, &self.run.plan)
+        let Some(draft) = operations::draw_watched(&mut self.chance, &mut self.written, self.number, &self.run.plan)
         else {
             return;
         };
         let timeout = self.timeout();
         let object = draft.object;
-        let look = workload::Draft { object, cmds: vec![Cmd { key: 0, act: Act::Get }], transaction: false };
+        let look = operations::Draft { object, cmds: vec![Cmd { key: 0, act: Act::Get }], transaction: false };
         let (look, script) = (self.begin(look, None), self.script());
         let Some(mut connection) = self.connection.take() else { return };
         let name = key_name(object, 0);
@@ -568,7 +568,7 @@ impl Client {
     /// deadline passes. Returns the last error.
     pub async fn last_look(&mut self, machine: usize, deadline: Duration) -> Result<(), String> {
         let mut last = "no connection".to_owned();
-        for draft in workload::last_look(machine, self.run.plan.scenario.is_some()) {
+        for draft in operations::last_look(machine, self.run.plan.scenario.is_some()) {
             loop {
                 if self.run.trace.now() > deadline {
                     return Err(last);

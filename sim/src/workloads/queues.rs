@@ -9,13 +9,13 @@ use quorate::resp::Reply;
 use quorate_keyspace::inspect::{self, CommandFacts, UnitFacts};
 use tokio::time::sleep;
 
-use crate::client::{Connection, moved_to, of_error};
-use crate::history::{Outcome, Ret};
 use crate::invariants::one_reply;
 use crate::invariants::queues::{Job, Kind, Log};
 use crate::plan::Chance;
-use crate::run::{Allowed, Run};
-use crate::trace::{Kind as EventKind, Lane};
+use crate::record::history::{Outcome, Ret};
+use crate::record::trace::{Kind as EventKind, Lane};
+use crate::run::director::{Allowed, Run};
+use crate::workloads::client::{Connection, moved_to, of_error};
 
 /// The commands on a queue. `@` stands for a new element, `%` for the timeout in milliseconds, and `~` for the timeout in
 /// seconds, which is unique and so names the command.

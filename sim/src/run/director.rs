@@ -11,23 +11,23 @@ use parking_lot::Mutex;
 use quorate_raft::Role;
 use tokio::time::sleep;
 
-use crate::caches::Cache;
-use crate::client::{self, Client};
-use crate::coverage::{self, Coverage};
-use crate::faults;
-use crate::history::Op;
+use crate::faults::nemesis;
 use crate::invariants::cached_values::Look;
 use crate::invariants::queues::Job;
 use crate::invariants::{
     Oracles, cached_values, calm, convergence, definite_errors, durability, expiry, linearizability,
     messages as delivery, queues as fair_queues, read_freshness, transactions,
 };
-use crate::machine::Machine;
-use crate::messages::{self, Messenger};
-use crate::mutants::Mutant;
 use crate::plan::{Chance, Fault, Plan};
-use crate::queues::{self, Worker};
-use crate::trace::{Event, Kind, Lane, Mark, Recorded, Trace, Violation, fingerprint};
+use crate::record::coverage::{self, Coverage};
+use crate::record::history::Op;
+use crate::record::trace::{Event, Kind, Lane, Mark, Recorded, Trace, Violation, fingerprint};
+use crate::run::mutants::Mutant;
+use crate::workloads::caches::Cache;
+use crate::workloads::client::{self, Client};
+use crate::workloads::messages::{self, Messenger};
+use crate::workloads::queues::{self, Worker};
+use crate::world::machine::Machine;
 
 /// No assertion of the server or of its dependencies fails.
 pub const NO_PANIC: &str = "no panic";
@@ -302,12 +302,12 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     match run.plan.scenario {
         Some(scenario) => scenario.play(&run).await,
         None => {
-            let nemesis = tokio::spawn(faults::nemesis(run.clone()));
+            let nemesis = tokio::spawn(nemesis::nemesis(run.clone()));
             sleep(run.plan.duration).await;
             nemesis.abort();
         }
     }
-    faults::heal(&run).await;
+    nemesis::heal(&run).await;
     trace.record(Lane::Run, Kind::Note, "all faults have ended");
     sleep(Duration::from_millis(500)).await;
     run.clients_stop.store(true, Relaxed);
@@ -498,8 +498,9 @@ fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms {
         calm::check(&ops, run.oracles.elections.count(), &run.trace);
     }
-    let count = |wanted: fn(&crate::history::Outcome) -> bool| ops.iter().filter(|op| wanted(&op.outcome)).count();
-    use crate::history::Outcome;
+    let count =
+        |wanted: fn(&crate::record::history::Outcome) -> bool| ops.iter().filter(|op| wanted(&op.outcome)).count();
+    use crate::record::history::Outcome;
     let figures = Figures {
         done: count(|o| matches!(o, Outcome::Done(_) | Outcome::Aborted)),
         unknown: count(|o| matches!(o, Outcome::Unknown(_))),

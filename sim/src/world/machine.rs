@@ -20,13 +20,13 @@ use quorate_storage::disk::Disk;
 use quorate_storage::memdisk::MemDisk;
 use quorate_storage::wal::Wal;
 
-use crate::coverage;
 use crate::invariants::survival;
-use crate::mutants::Mutant;
 use crate::plan::Tuning;
-use crate::run::Run;
-use crate::trace::{Impairment, Kind, Lane, Mark};
-use crate::world::SimWorld;
+use crate::record::coverage;
+use crate::record::trace::{Impairment, Kind, Lane, Mark};
+use crate::run::director::Run;
+use crate::run::mutants::Mutant;
+use crate::world::process::SimWorld;
 
 /// The ports of every machine.
 pub const CLIENT_PORT: u16 = 7001;

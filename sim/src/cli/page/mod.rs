@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::history::{Op, Outcome};
-use crate::run::Report;
-use crate::trace::{Kind, Lane, Mark};
+use crate::record::history::{Op, Outcome};
+use crate::record::trace::{Kind, Lane, Mark};
+use crate::run::director::Report;
 
 const PAGE: &str = include_str!("page.html");
 const SCRIPT: &str = include_str!("page.js");

@@ -1,5 +1,8 @@
 //! The command line: which seeds to run, and what to print about them.
 
+mod batches;
+mod page;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -11,13 +14,12 @@ use clap::Parser;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use crate::batches::{self, BatchOptions};
-use crate::mutants::{MutantSpec, ROWS};
-use crate::page;
 use crate::plan::Plan;
-use crate::run::{Report, run};
+use crate::record::trace::{Event, Kind};
+use crate::run::director::{Report, run};
+use crate::run::mutants::{MutantSpec, ROWS};
 use crate::scenarios::{self, Scenario};
-use crate::trace::{Event, Kind};
+use batches::BatchOptions;
 
 /// Run the real server with a simulated network, disk and clock; the same seed always gives the same run
 #[derive(Debug, Parser)]
@@ -263,7 +265,7 @@ fn twice_if(twice: bool, run: impl Fn() -> Report) -> Report {
             let at = report.events.iter().zip(&again.events).position(|(a, b)| a.to_string() != b.to_string());
             let (a, b) = at.map_or((None, None), |at| (report.events.get(at), again.events.get(at)));
             let show = |event: Option<&Event>| event.map_or_else(|| "nothing".to_owned(), Event::to_string);
-            report.violations.push(crate::trace::Violation {
+            report.violations.push(crate::record::trace::Violation {
                 at: a.map(|event| event.at).unwrap_or_default(),
                 invariant: "the same seed is the same run",
                 text: format!("first {}\n    then {}", show(a), show(b)),

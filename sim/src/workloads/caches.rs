@@ -8,13 +8,13 @@ use std::time::Duration;
 use quorate::resp::Reply;
 use tokio::time::sleep;
 
-use crate::client::{Connection, of_error};
-use crate::coverage;
-use crate::history::Outcome;
 use crate::invariants::cached_values::{Look, Seen};
 use crate::plan::Chance;
-use crate::run::{Allowed, Run};
-use crate::trace::{Kind, Lane};
+use crate::record::coverage;
+use crate::record::history::Outcome;
+use crate::record::trace::{Kind, Lane};
+use crate::run::director::{Allowed, Run};
+use crate::workloads::client::{Connection, of_error};
 
 /// Number of counters; small, so that they change often.
 const KEYS: u64 = 3;

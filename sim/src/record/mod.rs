@@ -1,0 +1,5 @@
+//! What a run records: events, the operations of clients, and counts. Recording never influences the run.
+
+pub mod coverage;
+pub mod history;
+pub mod trace;

@@ -1,0 +1,5 @@
+//! The simulated machines, and the real server on them.
+
+pub mod admin;
+pub mod machine;
+pub mod process;
