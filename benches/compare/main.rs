@@ -38,7 +38,7 @@ fn main() -> anyhow::Result<()> {
     if options.wants("load") {
         for round in 1..=options.rounds {
             println!("round {round} of {}", options.rounds);
-            rounds::run(&options, &mut report)?;
+            rounds::run(&options, &mut report.runs)?;
         }
     }
     if options.wants("memory") {

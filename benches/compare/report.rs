@@ -6,7 +6,7 @@ use crate::memory;
 use crate::options::Options;
 use crate::plot;
 use crate::restart::{self, Restart};
-use crate::rounds::{Measure, Run, WORKLOADS};
+use crate::rounds::{Measure, Run, Runs, WORKLOADS};
 use crate::slow;
 use crate::soak;
 use std::fmt::Write as _;
@@ -24,9 +24,7 @@ pub struct Report {
     restart_keys: u64,
     /// Redis, then ours.
     pub restarts: Vec<Restart>,
-    pub redis: [Vec<Run>; ROWS],
-    pub ours: [Vec<Run>; ROWS],
-    pub follower: [Vec<Run>; ROWS],
+    pub runs: Runs,
     /// Redis, then ours.
     pub memory: Vec<Vec<memory::Row>>,
     /// Redis, then ours.
@@ -51,9 +49,7 @@ impl Report {
             memory_keys: options.memory_keys,
             restart_keys: options.restart_keys,
             restarts: Vec::new(),
-            redis: Default::default(),
-            ours: Default::default(),
-            follower: Default::default(),
+            runs: Runs::default(),
             memory: Vec::new(),
             checkpoints: Vec::new(),
             checkpoint_keys: options.checkpoint_keys,
@@ -84,8 +80,12 @@ impl Report {
         fs::create_dir_all(&options.out)?;
         fs::write(options.out.join("compare.md"), self.markdown())?;
         let panels: Vec<plot::Panel<'_>> = (0..ROWS)
-            .filter(|row| !self.redis[*row].is_empty())
-            .map(|row| plot::Panel { title: WORKLOADS[row].name, redis: &self.redis[row], ours: &self.ours[row] })
+            .filter(|row| !self.runs.redis[*row].is_empty())
+            .map(|row| plot::Panel {
+                title: WORKLOADS[row].name,
+                redis: &self.runs.redis[row],
+                ours: &self.runs.ours[row],
+            })
             .collect();
         if !panels.is_empty() {
             fs::write(options.out.join("compare.svg"), plot::svg(&panels))?;
@@ -95,13 +95,13 @@ impl Report {
     }
 
     fn load_table(&self, out: &mut String) {
-        if self.ours.iter().all(Vec::is_empty) {
+        if self.runs.ours.iter().all(Vec::is_empty) {
             return;
         }
         out.push_str("\n| workload | Redis 7.0, `WAIT 1` | Quorate | ratio | target | | through a follower |\n");
         out.push_str("|---|---:|---:|---:|---:|---|---:|\n");
         for (row, workload) in WORKLOADS.iter().enumerate() {
-            let (redis, ours) = (&self.redis[row], &self.ours[row]);
+            let (redis, ours) = (&self.runs.redis[row], &self.runs.ours[row]);
             if redis.is_empty() || ours.is_empty() {
                 continue;
             }
@@ -123,10 +123,12 @@ impl Report {
                 show(redis),
                 show(ours),
                 workload.target,
-                show(&self.follower[row]),
+                show(&self.runs.follower[row]),
             );
         }
-        for (name, side) in [("Redis", &self.redis), ("Quorate", &self.ours), ("a follower", &self.follower)] {
+        for (name, side) in
+            [("Redis", &self.runs.redis), ("Quorate", &self.runs.ours), ("a follower", &self.runs.follower)]
+        {
             let errors: u64 = side.iter().flatten().map(|run| run.load.errors).sum();
             let first = side.iter().flatten().find_map(|run| run.load.first_error.clone());
             if let Some(first) = first {
@@ -138,7 +140,7 @@ impl Report {
         out.push('\n');
         for (row, workload) in WORKLOADS.iter().enumerate() {
             let _ = write!(out, "| {} ", workload.name);
-            for side in [&self.redis[row], &self.ours[row]] {
+            for side in [&self.runs.redis[row], &self.runs.ours[row]] {
                 for percentile in [50.0, 99.0, 99.9] {
                     let _ = write!(out, "| {:.2} ", median(side.iter().map(|run| run.load.percentile_ms(percentile))));
                 }
@@ -148,16 +150,16 @@ impl Report {
     }
 
     fn ancestor_table(&self, out: &mut String) {
-        if self.ours.iter().all(Vec::is_empty) {
+        if self.runs.ours.iter().all(Vec::is_empty) {
             return;
         }
         out.push_str("\n| workload | RedisRaft (fixed figure) | Quorate | ratio | target | |\n");
         out.push_str("|---|---:|---:|---:|---:|---|\n");
         for (row, workload) in WORKLOADS.iter().enumerate() {
-            let (Some((figure, target)), false) = (workload.ancestor, self.ours[row].is_empty()) else {
+            let (Some((figure, target)), false) = (workload.ancestor, self.runs.ours[row].is_empty()) else {
                 continue;
             };
-            let ours = median(self.ours[row].iter().map(|run| run.load.per_second()));
+            let ours = median(self.runs.ours[row].iter().map(|run| run.load.per_second()));
             let verdict = if ours / figure >= target { "reached" } else { "**missed**" };
             let (theirs, shown_ours) = (shown(Measure::Throughput, figure), shown(Measure::Throughput, ours));
             let ratio = ours / figure;

@@ -2,7 +2,6 @@
 
 use crate::load::{self, GET, Mix, SET};
 use crate::options::Options;
-use crate::report::Report;
 use crate::sides::Side;
 use crate::subscribers::Subscribers;
 use quorate_testkit::process;
@@ -94,8 +93,16 @@ pub const WORKLOADS: [Workload; 22] = [
 /// Workloads that also run through a follower, on Quorate only.
 pub const THROUGH_FOLLOWER: [usize; 4] = [0, 1, 4, 5];
 
+/// The runs of all rounds, by side and workload.
+#[derive(Default)]
+pub struct Runs {
+    pub redis: [Vec<Run>; WORKLOADS.len()],
+    pub ours: [Vec<Run>; WORKLOADS.len()],
+    pub follower: [Vec<Run>; WORKLOADS.len()],
+}
+
 /// One round: all workloads on Redis, then on Quorate, both freshly started.
-pub fn run(options: &Options, report: &mut Report) -> anyhow::Result<()> {
+pub fn run(options: &Options, runs: &mut Runs) -> anyhow::Result<()> {
     if options.wants_side("redis") {
         let mut redis = Side::start_redis();
         redis.preload(options.keys)?;
@@ -103,7 +110,7 @@ pub fn run(options: &Options, report: &mut Report) -> anyhow::Result<()> {
         for (number, workload) in wanted(options) {
             let outcome = measure(&mut redis, leader, workload, options)?;
             println!("  Redis    {:32} {}", workload.name, line(&outcome));
-            report.redis[number].push(outcome);
+            runs.redis[number].push(outcome);
         }
     }
     if options.wants_side("ours") {
@@ -113,7 +120,7 @@ pub fn run(options: &Options, report: &mut Report) -> anyhow::Result<()> {
         for (number, workload) in wanted(options) {
             let outcome = measure(&mut ours, leader, workload, options)?;
             println!("  Quorate  {:32} {}", workload.name, line(&outcome));
-            report.ours[number].push(outcome);
+            runs.ours[number].push(outcome);
         }
         for (number, workload) in wanted(options).filter(|(number, _)| THROUGH_FOLLOWER.contains(number)) {
             let Some(follower) = ours.follower() else {
@@ -121,7 +128,7 @@ pub fn run(options: &Options, report: &mut Report) -> anyhow::Result<()> {
             };
             let outcome = measure(&mut ours, follower, workload, options)?;
             println!("  follower {:32} {}", workload.name, line(&outcome));
-            report.follower[number].push(outcome);
+            runs.follower[number].push(outcome);
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use crate::http::{self, Answer};
 use crate::ports::PortBlock;
 use crate::process::Process;
 use crate::resp::Conn;
-use crate::{TIMEOUT, wait_for, wait_until};
+use crate::wait::{TIMEOUT, wait_for, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use std::io;

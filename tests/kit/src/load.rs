@@ -6,7 +6,7 @@
 
 use crate::cluster::Member;
 use crate::resp::{Conn, Value};
-use crate::{TIMEOUT, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};

@@ -89,7 +89,7 @@ impl Process {
 
     /// Waits for the end, up to `timeout`.
     pub fn wait_end(&mut self, timeout: Duration) -> Option<ExitStatus> {
-        crate::wait_for(timeout, || self.ended())
+        crate::wait::wait_for(timeout, || self.ended())
     }
 
     /// The output so far.

@@ -5,7 +5,7 @@
 use crate::ports::PortBlock;
 use crate::process::Process;
 use crate::resp::Conn;
-use crate::wait_until;
+use crate::wait::wait_until;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use tempfile::TempDir;
