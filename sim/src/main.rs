@@ -1,32 +1,10 @@
-//! The simulator: runs the real server under partitions, crashes and faulty disks, all determined by one seed.
-//!
-//! See `sim/README.md`. Without `--cfg madsim` this is only a launcher that builds the simulator with that flag and
-//! runs it.
-
-#[cfg(madsim)]
-mod cli;
-#[cfg(madsim)]
-mod faults;
-#[cfg(madsim)]
-mod invariants;
-#[cfg(madsim)]
-mod plan;
-#[cfg(madsim)]
-mod record;
-#[cfg(madsim)]
-mod run;
-#[cfg(madsim)]
-mod scenarios;
-#[cfg(madsim)]
-mod workloads;
-#[cfg(madsim)]
-mod world;
+//! Starts the simulator. Without `--cfg madsim`, it first builds itself again with that flag.
 
 use std::process::ExitCode;
 
 #[cfg(madsim)]
 fn main() -> ExitCode {
-    cli::main()
+    quorate_sim::main()
 }
 
 /// Builds the simulator with `--cfg madsim` in its own target directory, and runs it.

@@ -52,10 +52,9 @@ fn violations(of: &Crate, read: &dyn Fn(&Path) -> Option<String>) -> Vec<String>
             violations.push(format!("{}: there is no module `{name}`. Remove it from tests/layers/table.rs.", of.name));
         }
     }
-    // Imports inside a layer, to find circles. The root may import everything, because it only re-exports.
+    // Imports inside a layer, to find circles.
     let mut inside: BTreeMap<PathBuf, BTreeMap<PathBuf, usize>> = BTreeMap::new();
-    for Import { file, line, from, to } in modules.imports(&names).into_iter().filter(|import| !import.from.is_empty())
-    {
+    for Import { file, line, from, to } in modules.imports(&names) {
         let place = format!("{}:{line}", file.display());
         match to {
             Target::Crate(name) if name != of.name && !of.crates.contains(&&*name) => violations.push(format!(
@@ -63,6 +62,8 @@ fn violations(of: &Crate, read: &dyn Fn(&Path) -> Option<String>) -> Vec<String>
                 of.name
             )),
             Target::Crate(_) => {}
+            // The root lies above all layers.
+            Target::Module(..) if from.is_empty() => {}
             Target::Module(to, target) if to.is_empty() => violations.push(format!(
                 "{place} imports something that {} defines. Move that to a module of its own.",
                 target.display()
@@ -83,11 +84,8 @@ fn violations(of: &Crate, read: &dyn Fn(&Path) -> Option<String>) -> Vec<String>
             },
         }
     }
-    if !of.circles {
-        while let Some(circle) = take_circle(&mut inside) {
-            violations
-                .push(format!("These files import each other in a circle: {circle}. Remove one of these imports."));
-        }
+    while let Some(circle) = take_circle(&mut inside) {
+        violations.push(format!("These files import each other in a circle: {circle}. Remove one of these imports."));
     }
     violations
 }
@@ -131,7 +129,7 @@ fn imports_follow_the_layers() {
 
 /// A made-up crate: `low` lies below `high`.
 fn violations_of(files: &[(&str, &str)]) -> Vec<String> {
-    let of = Crate { name: "made_up", root: "src/lib.rs", crates: &[], layers: &["low", "high other"], circles: false };
+    let of = Crate { name: "made_up", root: "src/lib.rs", crates: &[], layers: &["low", "high other"] };
     let base =
         [("src/lib.rs", "mod low; mod high; mod other; pub use high::High;"), ("src/high/mod.rs", "pub mod part;")];
     let read = |file: &Path| {

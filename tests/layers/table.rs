@@ -13,18 +13,15 @@ pub struct Crate {
     pub crates: &'static [&'static str],
     /// Each row names the modules of one layer; the lowest comes first.
     pub layers: &'static [&'static str],
-    /// Whether modules of one row may still import each other in a circle.
-    pub circles: bool,
 }
 
-/// All crates of the server and the simulator.
+/// All crates of the server, the simulator, the test kit and the benchmarks.
 pub const CRATES: &[Crate] = &[
     Crate {
         name: "quorate_storage",
         root: "storage/src/lib.rs",
         crates: &[],
         layers: &["codec disk histogram mutants splitmix", "backup identity checkpoint memdisk wal"],
-        circles: false,
     },
     Crate {
         name: "quorate_lua",
@@ -41,7 +38,6 @@ pub const CRATES: &[Crate] = &[
             "program",
             "fuzz",
         ],
-        circles: false,
     },
     Crate {
         name: "quorate_keyspace",
@@ -57,7 +53,6 @@ pub const CRATES: &[Crate] = &[
             "commands types::*::commands",
             "entry keyspace inspect panics portable read scripts snapshot work",
         ],
-        circles: false,
     },
     Crate {
         name: "quorate_raft",
@@ -71,35 +66,30 @@ pub const CRATES: &[Crate] = &[
             "group",
             "inspect node offline",
         ],
-        circles: false,
     },
     Crate {
         name: "quorate_common",
         root: "common/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
         layers: &["background config env errors metrics resp stop tls wire", "acl hub"],
-        circles: false,
     },
     Crate {
         name: "quorate_shard",
         root: "shard/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
         layers: &["engine", "backup executor", "process", "tasks", "shard"],
-        circles: false,
     },
     Crate {
         name: "quorate_frontend",
         root: "frontend/src/lib.rs",
         crates: &["quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
         layers: &["connection migrate pubsub", "context", "dispatch", "server", "session"],
-        circles: false,
     },
     Crate {
         name: "quorate_admin",
         root: "admin/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
         layers: &["api", "join metrics skip", "backend forming leave waiting", "service", "health", "http"],
-        circles: false,
     },
     Crate {
         name: "quorate",
@@ -114,13 +104,34 @@ pub const CRATES: &[Crate] = &[
             "quorate_admin",
         ],
         layers: &["node", "cli"],
-        circles: false,
     },
     Crate {
         name: "quorate_sim",
-        root: "sim/src/main.rs",
+        root: "sim/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate"],
-        layers: &["faults invariants plan record run scenarios workloads world", "cli"],
-        circles: true,
+        layers: &["plan record", "invariants", "world", "faults workloads", "scenarios", "run", "cli"],
+    },
+    Crate {
+        name: "quorate_testkit",
+        root: "tests/kit/src/lib.rs",
+        crates: &[],
+        layers: &["http ports resp wait", "cases process", "cluster redis_server", "load"],
+    },
+    Crate {
+        name: "compare",
+        root: "benches/compare/main.rs",
+        crates: &["quorate_storage", "quorate_keyspace", "quorate_testkit"],
+        layers: &[
+            "load options subscribers",
+            "sides",
+            "checkpoint failover memory restart rounds slow soak",
+            "plot report",
+        ],
+    },
+    Crate {
+        name: "micro",
+        root: "benches/micro.rs",
+        crates: &["quorate_keyspace", "quorate_raft", "quorate"],
+        layers: &[],
     },
 ];

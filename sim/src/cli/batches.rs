@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::record::coverage::Coverage;
-use crate::run::director::{Figures, Report};
+use crate::run::report::{Figures, Report};
 
 /// Seeds per process.
 const BATCH: u64 = 25;

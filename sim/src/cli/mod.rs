@@ -16,8 +16,9 @@ use tracing_subscriber::prelude::*;
 
 use crate::plan::Plan;
 use crate::record::trace::{Event, Kind};
-use crate::run::director::{Report, run};
+use crate::run::director::run;
 use crate::run::mutants::{MutantSpec, ROWS};
+use crate::run::report::Report;
 use crate::scenarios::{self, Scenario};
 use batches::BatchOptions;
 
@@ -61,7 +62,7 @@ struct Options {
     /// Run some of the seeds on behalf of another process
     #[arg(long, hide = true)]
     batch: bool,
-    /// With --seed, --scenarios or --mutants: use only this deliberate fault, named as in mutants.rs
+    /// With --seed, --scenarios or --mutants: use only this deliberate fault, named as in run/mutants.rs
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     mutant: Option<&'static MutantSpec>,
     /// With --seed or one of the scenarios: write the run to an HTML page
@@ -75,6 +76,7 @@ fn mutant(name: &str) -> Result<&'static MutantSpec, String> {
     found.ok_or_else(|| format!("unknown fault; available: {}", known()))
 }
 
+/// Runs what the command line asks for.
 pub fn main() -> ExitCode {
     let options = Options::parse();
     if let Some(filter) = &options.log {

@@ -8,13 +8,13 @@ use std::time::Duration;
 use quorate_storage::disk::Disk;
 use tokio::time::sleep;
 
-use crate::faults::membership;
-use crate::faults::nemesis::start_after;
-use crate::plan::Chance;
+use crate::faults::operator;
+use crate::faults::processes::start_after;
+use crate::plan::chance::Chance;
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind};
-use crate::run::director::Run;
 use crate::world::machine::Machine;
+use crate::world::run::Run;
 
 /// Maximum delay before a planned power cut, in milliseconds.
 const LONGEST_WAIT_MS: usize = 300;
@@ -44,19 +44,19 @@ pub fn power_cut(machines: Vec<Arc<Machine>>, chance: &mut Chance) {
         }
     }
     tokio::spawn(async move {
-        let run = machines[0].run.clone();
+        let context = &machines[0].context;
         for _ in 0..LONGEST_WAIT_MS {
             sleep(Duration::from_millis(1)).await;
             let busy = |(machine, mark): (&Arc<Machine>, &u64)| {
                 machine.is_on() && !machine.rows.lock().is_off() && machine.disk.lock().operations() <= *mark
             };
-            if run.is_healed() || !machines.iter().zip(&marks).any(busy) {
+            if context.is_healed() || !machines.iter().zip(&marks).any(busy) {
                 break;
             }
         }
         for (machine, after) in machines.iter().zip(afters) {
             // The process may have noticed and ended by itself; the power is off all the same.
-            if !run.is_healed() || machine.has_no_power() {
+            if !context.is_healed() || machine.has_no_power() {
                 machine.power_off();
             }
             start_after(machine, after);
@@ -72,11 +72,11 @@ pub fn slow(machine: &Arc<Machine>, chance: &mut Chance) {
     machine.mark_impairment(Impairment::Disk, time, "slow disk");
     tokio::spawn(async move {
         sleep(time).await;
-        machine.sync_us.store(machine.tuning.sync_us, Relaxed);
+        machine.sync_us.store(machine.tuning().sync_us, Relaxed);
     });
 }
 
-pub async fn trouble(run: &Run, machine: &Arc<Machine>, chance: &mut Chance) {
+pub async fn trouble(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
     let (disk, rows) = (machine.disk.lock().clone(), machine.rows.lock().clone());
     match chance.below(9) {
         0 => {
@@ -128,8 +128,8 @@ fn full(machine: &Arc<Machine>, chance: &mut Chance) {
 
 /// Flips a bit of the log or of a checkpoint; the process later restarts and must detect it. That may lose acknowledged
 /// entries, so it happens to one machine at a time, and only in groups that can spare one.
-async fn flip(run: &Run, machine: &Arc<Machine>, chance: &mut Chance) {
-    if !membership::can_spare_one(run).await || machine.group().is_none() || machine.has_no_power() {
+async fn flip(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
+    if !operator::can_spare_one(run).await || machine.group().is_none() || machine.has_no_power() {
         return;
     }
     let flipped = if chance.one_in(3) { flip_row(machine, chance) } else { flip_log(machine, chance) };
@@ -140,31 +140,31 @@ async fn flip(run: &Run, machine: &Arc<Machine>, chance: &mut Chance) {
     run.cover(coverage::FLIPS);
     machine.record(Kind::Fault, format!("flipped a bit in {place}"));
     let after = if chance.one_in(2) { Duration::ZERO } else { chance.millis(300, 3000) };
-    let machine = machine.clone();
+    let (run, machine) = (run.clone(), machine.clone());
     tokio::spawn(async move {
         sleep(after).await;
-        if !machine.run.is_healed() {
+        if !machine.context.is_healed() {
             machine.kill(false);
             machine.start();
         }
-        membership::tend(machine).await;
+        operator::tend(run, machine).await;
     });
 }
 
 /// Damages the checkpoints of a running process, which rewrites them from memory. A crash before that loses its data,
 /// so this also happens to one machine at a time.
-async fn lose(run: &Run, machine: &Arc<Machine>, chance: &mut Chance) {
-    if !membership::can_spare_one(run).await || machine.group().is_none() || machine.has_no_power() {
+async fn lose(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
+    if !operator::can_spare_one(run).await || machine.group().is_none() || machine.has_no_power() {
         return;
     }
     machine.ruined.store(true, Relaxed);
     machine.faulty_disk.store(true, Relaxed);
     machine.record(Kind::Fault, "checkpoints are damaged");
     machine.rows.lock().damage();
-    let (machine, time) = (machine.clone(), chance.millis(300, 3000));
+    let (run, machine, time) = (run.clone(), machine.clone(), chance.millis(300, 3000));
     tokio::spawn(async move {
         sleep(time).await;
-        membership::tend(machine).await;
+        operator::tend(run, machine).await;
     });
 }
 

@@ -6,11 +6,13 @@ use std::time::Duration;
 use quorate::admin::api::{Request, TransferTo};
 use tokio::time::sleep;
 
-use crate::faults::nemesis::{ask, record, set_links, start_after};
-use crate::plan::Chance;
+use crate::faults::network::set_links;
+use crate::faults::operator::ask;
+use crate::faults::processes::start_after;
+use crate::plan::chance::Chance;
 use crate::record::trace::{Impairment, Kind};
-use crate::run::director::{Allowed, Run};
 use crate::world::machine::Machine;
+use crate::world::run::{Allowed, Run};
 
 /// The range of a fast restart by a supervisor, in milliseconds.
 const AT_ONCE: (u64, u64) = (1, 15);
@@ -19,9 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// The leader and at least two other running machines.
 fn leader_and_others(run: &Run, chance: &mut Chance) -> Option<(Arc<Machine>, Vec<Arc<Machine>>)> {
-    let machines = run.machines();
-    let leader = machines.iter().find(|machine| machine.group().is_some_and(|group| group.is_leader()))?.clone();
-    let mut others: Vec<_> = machines.into_iter().filter(|m| m.number != leader.number && m.is_on()).collect();
+    let leader = run.leader()?;
+    let mut others: Vec<_> = run.machines().into_iter().filter(|m| m.number != leader.number && m.is_on()).collect();
     if others.len() < 2 {
         return None;
     }
@@ -42,9 +43,8 @@ fn part_of(time: Duration, chance: &mut Chance, from_percent: u64, to_percent: u
 
 /// Waits until one of them leads, up to `timeout`.
 async fn somebody_leads(machines: &[Arc<Machine>], timeout: Duration) -> Option<Arc<Machine>> {
-    let leads = |machine: &&Arc<Machine>| machine.group().is_some_and(|group| group.is_leader());
     for _ in 0..timeout.as_micros() / POLL_INTERVAL.as_micros() {
-        if let Some(leader) = machines.iter().find(leads) {
+        if let Some(leader) = machines.iter().find(|machine| machine.leads()) {
             return Some(leader.clone());
         }
         sleep(POLL_INTERVAL).await;
@@ -85,10 +85,10 @@ pub async fn lease_end(run: &Arc<Run>, chance: &mut Chance) {
     let (asks, lease) = (&others[0], run.plan.lease());
     let lonely = links_of(run, &leader);
     let what = chance.below(3);
-    record(
-        run,
-        format!("machine {} will request votes when machine {} is isolated ({what})", asks.number, leader.number),
-    );
+    run.record_fault(format!(
+        "machine {} will request votes when machine {} is isolated ({what})",
+        asks.number, leader.number
+    ));
     run.restrain(leader.number, Allowed::Read, Allowed::Nothing);
     sleep(part_of(lease, chance, 15, 30)).await;
     let apart = [(leader.number, asks.number), (asks.number, leader.number)];
@@ -113,13 +113,13 @@ pub async fn lease_end(run: &Arc<Run>, chance: &mut Chance) {
         _ => asks_until_led(run, asks, &others, timeout).await,
     };
     if let Some(next) = led {
-        record(run, format!("machine {} is the leader while machine {} is isolated", next.number, leader.number));
+        run.record_fault(format!("machine {} is the leader while machine {} is isolated", next.number, leader.number));
         run.restrain(leader.number, Allowed::Read, Allowed::All);
         sleep(part_of(lease, chance, 50, 100)).await;
     }
     run.release();
     set_links(run, &lonely, false);
-    record(run, format!("machine {} is connected again", leader.number));
+    run.record_fault(format!("machine {} is connected again", leader.number));
 }
 
 /// Freezes the leader until another one is elected and has accepted a write. Then reads arrive at the old leader and it
@@ -136,7 +136,7 @@ pub async fn pause_through_election(run: &Arc<Run>, chance: &mut Chance) {
     leader.mark_impairment(Impairment::Pause, longest, "paused");
     if let Some(next) = somebody_leads(&others, run.plan.lease() * 5).await {
         run.restrain(leader.number, Allowed::Nothing, Allowed::All);
-        record(run, format!("machine {} is the leader while machine {} is paused", next.number, leader.number));
+        run.record_fault(format!("machine {} is the leader while machine {} is paused", next.number, leader.number));
         sleep(part_of(run.plan.lease(), chance, 15, 40)).await;
         run.restrain(leader.number, Allowed::Read, Allowed::All);
         sleep(part_of(run.plan.lease(), chance, 5, 40)).await;
@@ -155,12 +155,12 @@ pub async fn deaf_transfer(run: &Arc<Run>, chance: &mut Chance) {
     ask(run, &leader, Request::Transfer(TransferTo { to }), format!("transfer of leadership to {to:?}"));
     sleep(chance.millis(2, 30 + 6 * run.plan.latency_ms.1)).await;
     let deaf: Vec<_> = links_of(run, &leader).into_iter().filter(|(_, to)| *to == leader.number).collect();
-    record(run, format!("machine {} receives nothing", leader.number));
+    run.record_fault(format!("machine {} receives nothing", leader.number));
     set_links(run, &deaf, true);
     sleep(part_of(run.plan.lease(), chance, 80, 150)).await;
     run.release();
     set_links(run, &deaf, false);
-    record(run, format!("machine {} receives again", leader.number));
+    run.record_fault(format!("machine {} receives again", leader.number));
 }
 
 /// Restarts the voters right after an election. They then hear only from the old leader, which does not know of the
@@ -168,10 +168,10 @@ pub async fn deaf_transfer(run: &Arc<Run>, chance: &mut Chance) {
 pub async fn restart_voters_after_election(run: &Arc<Run>, chance: &mut Chance) {
     let Some((old, others)) = leader_and_others(run, chance) else { return };
     let lonely = links_of(run, &old);
-    record(
-        run,
-        format!("machine {} is isolated until another leader is elected, whose voters then restart", old.number),
-    );
+    run.record_fault(format!(
+        "machine {} is isolated until another leader is elected, whose voters then restart",
+        old.number
+    ));
     set_links(run, &lonely, true);
     let new = somebody_leads(&others, run.plan.lease() * 4).await;
     let Some(new) = new else { return set_links(run, &lonely, false) };
@@ -183,8 +183,8 @@ pub async fn restart_voters_after_election(run: &Arc<Run>, chance: &mut Chance) 
     let away = links_of(run, &new);
     set_links(run, &lonely, false);
     set_links(run, &away, true);
-    record(run, format!("machine {} is the leader and is isolated instead", new.number));
+    run.record_fault(format!("machine {} is the leader and is isolated instead", new.number));
     sleep(part_of(run.plan.lease(), chance, 20, 100)).await;
     set_links(run, &away, false);
-    record(run, format!("machine {} is connected again", new.number));
+    run.record_fault(format!("machine {} is connected again", new.number));
 }

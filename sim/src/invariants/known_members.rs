@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use quorate_raft::GroupStatus;
 
 use crate::record::trace::Trace;
-use crate::world::machine::Machine;
 
 pub const NAME: &str = "all members agree on the membership";
 
@@ -21,15 +20,14 @@ type Members = Vec<(u64, bool)>;
 pub struct CommittedMembers(Mutex<BTreeMap<u64, Members>>);
 
 impl CommittedMembers {
-    pub fn look(&self, machine: &Machine, status: &GroupStatus, trace: &Trace) {
+    pub fn look(&self, machine: usize, status: &GroupStatus, trace: &Trace) {
         let Some(committed) = status.committed.filter(|_| !status.membership_changing) else { return };
         let here: Members = status.members.iter().map(|member| (member.id, member.voter)).collect();
         let mut all = self.0.lock();
         let known = all.entry(committed).or_insert_with(|| here.clone());
         if *known != here {
             let text = format!(
-                "machine {} has committed up to {committed} and knows the members {here:?}; another one knew {known:?}",
-                machine.number
+                "machine {machine} has committed up to {committed} and knows the members {here:?}; another one knew {known:?}"
             );
             trace.violation(NAME, text);
         }

@@ -11,10 +11,10 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use quorate_keyspace::snapshot::digest_of;
+use quorate_storage::memdisk::MemDisk;
 use quorate_storage::wal::GroupLog;
 
 use crate::record::trace::Trace;
-use crate::world::machine::Machine;
 
 use super::election_safety::{Elections, LeaderId};
 use super::membership::{Members, configuration};
@@ -38,19 +38,29 @@ fn leader_id_of(bytes: &[u8]) -> Option<LeaderId> {
     Some((number(2)?, number(10)?))
 }
 
-/// Reads a member's log without triggering the faults planned for its own reads.
-fn read(machine: &Machine, log: &GroupLog, range: RangeInclusive<u64>) -> io::Result<Vec<(u64, Bytes)>> {
-    machine.disk.lock().without_faults(|| log.read(range))
+/// The log of a running member.
+pub struct MemberLog {
+    pub machine: usize,
+    /// The number of the process on that machine.
+    pub life: u64,
+    pub log: GroupLog,
+    pub disk: MemDisk,
+}
+
+impl MemberLog {
+    /// Reads entries without triggering the faults planned for the member's own reads.
+    fn read(&self, range: RangeInclusive<u64>) -> io::Result<Vec<(u64, Bytes)>> {
+        self.disk.without_faults(|| self.log.read(range))
+    }
 }
 
 impl Logs {
     /// The configurations in the part of a member's log that was not compared yet.
-    pub fn changes(&self, machine: &Machine) -> Vec<(u64, LeaderId)> {
-        let Some(wal) = machine.wal.lock().clone() else { return Vec::new() };
-        let log = wal.group(1);
-        let from = self.compared.get(&(machine.number, machine.life())).copied().unwrap_or(0);
+    pub fn changes(&self, member: &MemberLog) -> Vec<(u64, LeaderId)> {
+        let MemberLog { machine, life, log, .. } = member;
+        let from = self.compared.get(&(*machine, *life)).copied().unwrap_or(0);
         let Some(last) = log.last_index().filter(|last| *last >= from) else { return Vec::new() };
-        let entries = read(machine, &log, from..=last).unwrap_or_default();
+        let entries = member.read(from..=last).unwrap_or_default();
         let changes = entries.iter().filter(|(_, bytes)| configuration(bytes).is_some());
         changes.filter_map(|(index, bytes)| Some((*index, leader_id_of(bytes)?))).collect()
     }
@@ -58,25 +68,24 @@ impl Logs {
     /// Compares the entries committed since the last call.
     pub fn look(
         &mut self,
-        machine: &Machine,
+        member: &MemberLog,
         committed: u64,
         elections: &Elections,
         members: &mut Members,
         trace: &Trace,
     ) {
-        let Some(wal) = machine.wal.lock().clone() else { return };
-        let log = wal.group(1);
-        let from = self.compared.get(&(machine.number, machine.life())).copied().unwrap_or(0);
+        let MemberLog { machine, life, log, .. } = member;
+        let from = self.compared.get(&(*machine, *life)).copied().unwrap_or(0);
         let last = log.last_index().unwrap_or(committed).max(committed);
         // While a snapshot is being installed, its index already counts as committed, but the log may still hold an
         // uncommitted tail below it.
         let installs = log.last_index() < Some(committed);
-        let Ok(entries) = read(machine, &log, from..=last) else { return };
+        let Ok(entries) = member.read(from..=last) else { return };
         for (index, bytes) in entries {
             let digest = digest_of(&bytes);
             let Some(leader_id) = leader_id_of(&bytes) else { continue };
             if *self.seen.entry((index, leader_id)).or_insert(digest) != digest {
-                trace.violation(NAME, format!("machine {} has another entry {index} of {leader_id:?}", machine.number));
+                trace.violation(NAME, format!("machine {machine} has another entry {index} of {leader_id:?}"));
             }
             if index > committed || installs {
                 continue;
@@ -88,37 +97,30 @@ impl Logs {
             members.committed_under(index, || elections.leader_ids().pop_last());
             let (known, _) = *self.committed.entry(index).or_insert((digest, leader_id));
             if known != digest {
-                trace.violation(
-                    NAME,
-                    format!("machine {} has another entry at committed index {index}", machine.number),
-                );
+                trace.violation(NAME, format!("machine {machine} has another entry at committed index {index}"));
             }
-            self.compared.insert((machine.number, machine.life()), index + 1);
+            self.compared.insert((*machine, *life), index + 1);
         }
     }
 
     /// Checks that the log of a new leader holds everything committed under earlier ones.
-    pub fn leads(&self, machine: &Machine, leader_id: LeaderId, trace: &Trace) {
-        let Some(wal) = machine.wal.lock().clone() else { return };
-        let log = wal.group(1);
+    pub fn leads(&self, member: &MemberLog, leader_id: LeaderId, trace: &Trace) {
+        let MemberLog { machine, log, .. } = member;
         let first = log.first_index().unwrap_or(u64::MAX).max(1);
         let newest = self.committed.iter().rfind(|(_, (_, at))| *at < leader_id);
         let Some((newest, _)) = newest else { return };
         let last = log.last_index().or(log.purged().map(|(upto, _)| upto)).unwrap_or(0);
         if last < *newest {
-            let text = format!(
-                "machine {} leads as {leader_id:?} with a log up to {last}; {newest} is committed",
-                machine.number
-            );
+            let text =
+                format!("machine {machine} leads as {leader_id:?} with a log up to {last}; {newest} is committed");
             trace.violation(COMPLETENESS, text);
             return;
         }
         let from = first.max(newest.saturating_sub(50));
-        let Ok(entries) = read(machine, &log, from..=*newest) else { return };
+        let Ok(entries) = member.read(from..=*newest) else { return };
         for (index, bytes) in entries {
             if self.committed.get(&index).is_some_and(|(known, _)| *known != digest_of(&bytes)) {
-                let text =
-                    format!("machine {} leads as {leader_id:?} without the committed entry {index}", machine.number);
+                let text = format!("machine {machine} leads as {leader_id:?} without the committed entry {index}");
                 trace.violation(COMPLETENESS, text);
                 return;
             }

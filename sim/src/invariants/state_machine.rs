@@ -10,22 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate::engine::Engine;
-use quorate::env::Env;
 use quorate_keyspace::snapshot;
-use quorate_raft::{ApplyError, Restore, StateMachine, View};
 
-use crate::record::trace::Kind;
-use crate::run::mutants::{Mutant, with_local_time};
-use crate::workloads::queues;
-use crate::world::machine::Machine;
-use crate::world::process::SimEnv;
+use crate::record::trace::{Kind, Lane, Trace};
 
 pub const NAME: &str = "state machine safety";
-/// Offset of the group's secret hash seed in the header of a state (`keyspace/src/state/view.rs`).
-const SECRET_AT: usize = 1;
 pub const TIME: &str = "time never decreases";
 
 struct Place {
@@ -49,43 +40,6 @@ impl CanonicalHistory {
     }
 }
 
-/// Wraps the engine and checks every change against the canonical history.
-pub struct CheckedEngine {
-    engine: Arc<Engine>,
-    machine: Arc<Machine>,
-    /// The possible positions of this member; several if entries did not change the state.
-    at: Mutex<Vec<usize>>,
-    /// The last group time seen.
-    now_ms: AtomicU64,
-    /// For a mutant: the previous view.
-    before: Mutex<Option<Arc<dyn View>>>,
-}
-
-/// For a mutant: a view that lacks its first chunk.
-struct Lossy(Arc<dyn View>);
-
-impl View for Lossy {
-    fn header(&self) -> Vec<u8> {
-        self.0.header()
-    }
-
-    fn chunks(&self) -> Box<dyn Iterator<Item = (u128, u64)> + '_> {
-        Box::new(self.0.chunks().skip(1))
-    }
-
-    fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
-        self.0.encode(chunk, out);
-    }
-
-    fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
-        self.0.digest(chunk, buffer)
-    }
-
-    fn as_any(&self) -> &dyn std::any::Any {
-        self.0.as_any()
-    }
-}
-
 fn digest(engine: &Engine) -> (u128, u64) {
     let view = engine.current();
     let mut bytes = view.header();
@@ -97,9 +51,20 @@ fn digest(engine: &Engine) -> (u128, u64) {
     (snapshot::digest_of(&bytes), view.now_ms())
 }
 
-impl CheckedEngine {
-    pub fn new(engine: Arc<Engine>, machine: Arc<Machine>) -> Self {
-        Self { engine, machine, at: Mutex::new(vec![0]), now_ms: AtomicU64::new(0), before: Mutex::new(None) }
+/// Follows the engine of one process through the canonical history.
+pub struct Replica {
+    engine: Arc<Engine>,
+    machine: usize,
+    trace: Trace,
+    /// The possible positions of this member; several if entries did not change the state.
+    at: Mutex<Vec<usize>>,
+    /// The last group time seen.
+    now_ms: AtomicU64,
+}
+
+impl Replica {
+    pub fn new(engine: Arc<Engine>, machine: usize, trace: Trace) -> Self {
+        Self { engine, machine, trace, at: Mutex::new(vec![0]), now_ms: AtomicU64::new(0) }
     }
 
     /// Checks that group time never goes back: an expired key must stay expired, whatever the process applies or
@@ -112,14 +77,14 @@ impl CheckedEngine {
     }
 
     fn violation(&self, invariant: &'static str, text: String) {
-        self.machine.run.trace.violation(invariant, format!("machine {}: {text}", self.machine.number));
+        self.trace.violation(invariant, format!("machine {}: {text}", self.machine));
     }
 
-    fn applied(&self, bytes: &Bytes) {
+    /// Checks the state after an entry. Returns true if no member has applied the entry before.
+    pub fn applied(&self, canon: &mut CanonicalHistory, bytes: &[u8]) -> bool {
         let entry = snapshot::digest_of(bytes);
         let (digest, now_ms) = digest(&self.engine);
         self.passes(now_ms);
-        let mut canon = self.machine.run.oracles.states.lock();
         let mut at = self.at.lock();
         let found = at.iter().copied().filter(|at| canon.places.get(*at).is_some_and(|p| p.entry == entry)).collect();
         let found: Vec<usize> = found;
@@ -129,125 +94,36 @@ impl CheckedEngine {
                 self.violation(NAME, format!("entry {position} produced a different state than on another member"));
             }
             *at = vec![position + 1];
-            return;
+            return false;
         }
         if !at.contains(&canon.places.len()) {
             let at = at.clone();
             self.violation(NAME, format!("applied another entry behind {at:?} than another member did"));
-            return;
+            return false;
         }
         if canon.places.last().is_some_and(|last| last.now_ms > now_ms) {
             self.violation(TIME, format!("entry {} decreased the group's time to {now_ms}", canon.places.len()));
         }
-        let run = &self.machine.run;
-        queues::read_entry(&mut run.oracles.queues.lock(), run.trace.now().as_nanos() as u64, bytes);
         canon.places.push(Place { entry, digest, now_ms });
         let position = canon.places.len();
         canon.by_digest.entry(digest).or_default().push(position);
         *at = vec![position];
+        true
     }
 
-    fn installed(&self) {
+    /// Checks the state after a snapshot or checkpoint was installed.
+    pub fn installed(&self, canon: &CanonicalHistory) {
         let (digest, now_ms) = digest(&self.engine);
         self.passes(now_ms);
-        let canon = self.machine.run.oracles.states.lock();
         let mut found = canon.by_digest.get(&digest).cloned().unwrap_or_default();
         if found.is_empty() && self.engine.current().revision() == 0 {
             found.push(0);
         }
-        self.machine.record(Kind::Raft, format!("has the state behind entry {found:?} of {}", canon.places.len()));
+        let text = format!("has the state behind entry {found:?} of {}", canon.places.len());
+        self.trace.record(Lane::Member(self.machine), Kind::Raft, text);
         if found.is_empty() {
             self.violation(NAME, "a snapshot or checkpoint holds a state that no member had".into());
         }
         *self.at.lock() = found;
-    }
-}
-
-impl CheckedEngine {
-    fn apply_by(
-        &self,
-        entry: &Bytes,
-        want_replies: bool,
-        apply: impl Fn(&Bytes) -> Option<Result<Vec<Bytes>, ApplyError>>,
-    ) -> Option<Result<Vec<Bytes>, ApplyError>> {
-        let machine = &self.machine;
-        let seldom =
-            !want_replies && machine.run.plan.mutant.is_some() && madsim::rand::random::<u64>().is_multiple_of(200);
-        if seldom && machine.has(Mutant::SkippedEntry) {
-            self.applied(entry);
-            return Some(Ok(Vec::new()));
-        }
-        if seldom && machine.has(Mutant::EntryAppliedTwice) {
-            let _ = self.engine.apply(entry, false);
-        }
-        let replies = if machine.has(Mutant::LocalClockInApply) {
-            apply(&with_local_time(entry, SimEnv::of(machine).wall_ms()))?
-        } else {
-            apply(entry)?
-        };
-        let Ok(mut replies) = replies else { return Some(replies) };
-        if machine.has(Mutant::RepliesSwapped) && replies.len() > 1 {
-            replies.rotate_left(1);
-        }
-        self.applied(entry);
-        Some(Ok(replies))
-    }
-}
-
-impl StateMachine for CheckedEngine {
-    fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
-        let at = out.len() + 1;
-        self.engine.encode_batch(units, out);
-        if self.machine.has(Mutant::CoarseClock)
-            && let Some(Ok(time)) = out.get_mut(at..at + 8).map(<&mut [u8; 8]>::try_from)
-        {
-            let ms = u64::from_le_bytes(*time);
-            *time = (ms - ms % 2000).to_le_bytes();
-        }
-    }
-
-    fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_by(entry, want_replies, |entry| Some(self.engine.apply(entry, want_replies)))
-            .expect("it was applied")
-    }
-
-    fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
-        self.apply_by(entry, want_replies, |entry| self.engine.apply_quickly(entry, want_replies))
-    }
-
-    fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        let replies = self.engine.apply_guarded(entry, want_replies)?;
-        self.applied(entry);
-        Ok(replies)
-    }
-
-    fn view(&self) -> Arc<dyn View> {
-        let view = self.engine.view();
-        if self.machine.has(Mutant::OldView) {
-            return self.before.lock().replace(view.clone()).unwrap_or(view);
-        }
-        if self.machine.has(Mutant::ChunkLost) { Arc::new(Lossy(view)) } else { view }
-    }
-
-    fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
-        let mut header = header.to_vec();
-        if self.machine.has(Mutant::OrderLost)
-            && let Some(byte) = header.get_mut(SECRET_AT)
-        {
-            // The order of keys depends on this secret.
-            *byte ^= 1;
-        }
-        if self.machine.has(Mutant::TimeLost) {
-            // After the secret come an irrelevant number and the time, both as variable-length integers of seven bits
-            // per byte.
-            let time = header.iter_mut().skip(SECRET_AT + 16).skip_while(|byte| **byte >= 0x80).skip(1);
-            time.take_while(|byte| **byte >= 0x80).for_each(|byte| *byte = 0x80);
-        }
-        self.engine.restore(&header, fast)
-    }
-
-    fn install(&self, view: Arc<dyn View>) {
-        self.engine.install(view);
-        self.installed();
     }
 }

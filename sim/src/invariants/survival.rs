@@ -3,9 +3,7 @@
 //!
 //! So a member whose disk has kept all its promises must never report damaged or missing data.
 
-use std::sync::atomic::Ordering::Relaxed;
-
-use crate::world::machine::Machine;
+use crate::record::trace::Trace;
 
 pub const NAME: &str = "no data loss on a crash";
 
@@ -20,10 +18,9 @@ pub fn is_damage(words: &str) -> bool {
     !words.contains(REFUSED) && DAMAGE.iter().any(|word| words.contains(word))
 }
 
-/// Checks the error of a process that ended by itself.
-pub fn ended(machine: &Machine, words: &str) {
-    let spoilt = machine.ruined.load(Relaxed) || machine.faulty_disk.load(Relaxed);
-    if !spoilt && is_damage(words) {
-        machine.run.trace.violation(NAME, format!("machine {} cannot start: {words}", machine.number));
+/// Checks the error of a process that ended by itself on a sound disk.
+pub fn ended(machine: usize, words: &str, trace: &Trace) {
+    if is_damage(words) {
+        trace.violation(NAME, format!("machine {machine} cannot start: {words}"));
     }
 }

@@ -2,53 +2,16 @@
 //!
 //! Small thresholds make rare code paths common. The plan depends on the seed and on nothing else.
 
+pub mod chance;
+pub mod mutant;
+
+use std::fmt;
 use std::time::Duration;
 
 use quorate_keyspace::{LEVEL, Level, level};
 
-use crate::run::mutants::Mutant;
-use crate::scenarios::{self, Scenario};
-use crate::workloads::caches;
-use crate::workloads::queues::{QUEUES, Queue};
-
-/// A generator of its own, so that the plan does not depend on random numbers drawn during the run.
-pub struct Chance(u64);
-
-impl Chance {
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound.max(1)
-    }
-
-    pub fn between(&mut self, from: u64, to: u64) -> u64 {
-        from + self.below(to - from + 1)
-    }
-
-    /// True with a probability of 1 in `of`.
-    pub fn one_in(&mut self, of: u64) -> bool {
-        self.below(of) == 0
-    }
-
-    pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[self.below(from.len() as u64) as usize]
-    }
-
-    pub fn millis(&mut self, from: u64, to: u64) -> Duration {
-        Duration::from_micros(self.between(from * 1000, to * 1000))
-    }
-}
+use chance::Chance;
+use mutant::Mutant;
 
 /// Sizes and times used by every member of a run.
 #[derive(Clone, Debug)]
@@ -100,9 +63,9 @@ pub enum Fault {
     Blackout,
     /// Clocks run too fast or too slow for the whole run, up to the limit that the lease tolerates.
     Drift,
-    /// An election starts just when the promises to the old leader end (`schedules.rs`).
+    /// An election starts just when the promises to the old leader end (`faults/schedules.rs`).
     LeaseEnd,
-    /// The leader freezes until another one is elected, then resumes and finds pending reads (`schedules.rs`).
+    /// The leader freezes until another one is elected, then resumes and finds pending reads (`faults/schedules.rs`).
     PauseThroughElection,
     /// The leader transfers leadership and never hears of its successor.
     DeafTransfer,
@@ -140,6 +103,16 @@ impl Fault {
     ];
 }
 
+/// The name of a row in `scenarios::ALL`.
+#[derive(Clone, Copy)]
+pub struct ScenarioName(pub &'static str);
+
+impl fmt::Debug for ScenarioName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
 /// The plan of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -167,7 +140,7 @@ pub struct Plan {
     /// A deliberate fault that the oracles must detect.
     pub mutant: Option<Mutant>,
     /// A scenario that replaces the nemesis.
-    pub scenario: Option<Scenario>,
+    pub scenario: Option<ScenarioName>,
     /// Mean time between two faults.
     pub fault_every: Duration,
     pub latency_ms: (u64, u64),
@@ -210,12 +183,6 @@ impl Plan {
         Duration::from_millis(self.tuning.election_ms * 3 / 2)
     }
 
-    /// How long after a change a cached value may be outdated: the documented limit by the slowest clock, and the time after
-    /// which a client notices that its member is paused.
-    pub fn cache_limit(&self) -> Duration {
-        Duration::from_millis(self.tuning.election_ms * 10) * 20 / 19 + 2 * caches::TIMEOUT
-    }
-
     /// Number of all clients. Clients, workers, caches and messengers are numbered in this order.
     pub fn all_clients(&self) -> usize {
         self.clients + self.workers + self.caches + self.messengers
@@ -225,22 +192,6 @@ impl Plan {
     pub fn latency(&self) -> (Duration, Duration) {
         let (from, to) = self.latency_ms;
         (Duration::from_micros(from * 1000 + 100), Duration::from_micros(to * 1000 + 200))
-    }
-
-    /// The queues of this run; few, so that several clients wait for the same one.
-    pub fn queues(&self) -> &'static [&'static Queue] {
-        if self.scenario.is_some() {
-            return QUEUES;
-        }
-        let first = self.seed as usize % QUEUES.len();
-        &QUEUES[first..QUEUES.len().min(first + 1 + self.seed as usize / QUEUES.len() % 2)]
-    }
-
-    /// Replaces the drawn plan with that of a scenario.
-    pub fn play(&mut self, name: &str) {
-        if let Some(scenario) = scenarios::ALL.iter().find(|scenario| scenario.name == name) {
-            *self = Self { mutant: self.mutant, ..scenario.plan() };
-        }
     }
 
     /// Leaves only the clients that send single operations and transactions.

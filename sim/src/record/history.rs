@@ -101,7 +101,7 @@ pub enum Outcome {
     Unknown(String),
 }
 
-/// A script that runs the commands of an operation (`scripts.rs`).
+/// A script that runs the commands of an operation (`workloads/scripts.rs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Script {
     /// The command that runs it, and that command's first argument.

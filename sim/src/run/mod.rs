@@ -2,3 +2,6 @@
 
 pub mod director;
 pub mod mutants;
+pub mod recovery;
+pub mod report;
+pub mod verdict;

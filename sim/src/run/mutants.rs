@@ -1,55 +1,17 @@
-//! Deliberate faults (mutants) of the kinds that similar stores have had, to prove that the oracles detect them.
-//!
-//! Most are injected around the server, into parts that only the simulator provides: the disk, the rows, the checked
-//! engine, the client. A fault that must be inside the server is one line there, guarded by `quorate_storage::mutants`,
-//! which exists only under `--cfg madsim`. No release contains any of them.
+//! For each deliberate fault: the plan that exposes it, and the oracles that must detect it.
 
-use std::io;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_keyspace::LEVEL;
-use quorate_storage::checkpoint::{MemRows, Row, Rows};
-use quorate_storage::disk::{Disk, DiskFile, LockGuard};
-use quorate_storage::memdisk::MemDisk;
-pub use quorate_storage::mutants::Mutant as Inside;
 
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
     linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness,
     state_machine, survival, transactions,
 };
+use crate::plan::mutant::{Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
 use crate::scenarios;
-
-/// A deliberate fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
-    AckBeforeFsync,
-    CheckpointNotDurable,
-    LocalReads,
-    LocalClockInApply,
-    SkippedEntry,
-    EntryAppliedTwice,
-    RepliesSwapped,
-    OldView,
-    ChunkLost,
-    OrderLost,
-    RetriedAfterUnknown,
-    FailureThatHappened,
-    SplitExec,
-    LocalReadsAnywhere,
-    CoarseClock,
-    TimeLost,
-    LoadNotAwaited,
-    MessagesLost,
-    PublishedAtOnce,
-    LocalFailureIsPanic,
-    Inside(Inside),
-}
 
 /// A deliberate fault, and how it is detected.
 #[derive(Debug)]
@@ -79,6 +41,11 @@ const LOST: &[&str] =
     &[survival::NAME, log_matching::NAME, state_machine::NAME, durability::NAME, linearizability::NAME];
 
 fn nothing(_: &mut Plan) {}
+
+/// Replaces the drawn plan with that of a scenario.
+fn play(plan: &mut Plan, name: &str) {
+    *plan = Plan { mutant: plan.mutant, ..scenarios::named(name).plan() };
+}
 
 /// Frequent checkpoints and a short log, so that lagging members need a snapshot.
 fn small_log(plan: &mut Plan) {
@@ -181,8 +148,9 @@ pub const ROWS: &[MutantSpec] = &[
         within: 10,
         oracles: LINEAR,
         faults: &[Fault::LeaseEnd, Fault::Drift],
-        // The leader's clock is 5 % slow, the clock of the voter that elects its successor 5 % fast. So an election, a
-        // write and a read must fit into a tenth of the lease.
+        // The leader's clock is 5 % slow, the clock of the voter that elects its successor 5 % fast. A promise of length
+        // E then ends at E / 1.05 = 0.952 E. The lease ends at 0.9 E / 0.95 = 0.947 E, but without its margin at 1.053 E.
+        // So an election, a write and a read must fit into a tenth of the lease.
         needs: |plan| {
             long_lease(plan);
             plan.opposite_clocks = true;
@@ -207,6 +175,8 @@ pub const ROWS: &[MutantSpec] = &[
         words: "the leader checks its lease before a pause, but not after it",
         within: 10,
         oracles: LINEAR,
+        // Any check between the arrival of a read and its reply is safe. So this fault uses the check before the last one,
+        // and the leader pauses until another leader has accepted a write.
         faults: &[Fault::PauseThroughElection],
         needs: |plan| {
             plan.fault_every = Duration::from_millis(300);
@@ -347,7 +317,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("a_restart_never_shows_an_empty_store"),
+        needs: |plan| play(plan, "a_restart_never_shows_an_empty_store"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::LeaderWithoutMajority),
@@ -355,7 +325,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("every_connected_group_takes_writes"),
+        needs: |plan| play(plan, "every_connected_group_takes_writes"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::SuccessorNotProbed),
@@ -363,7 +333,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("a_frozen_successor_holds_up_no_write"),
+        needs: |plan| play(plan, "a_frozen_successor_holds_up_no_write"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::LeaderWaitsForSuccessor),
@@ -371,7 +341,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("a_successor_that_dies_when_it_is_named_is_replaced"),
+        needs: |plan| play(plan, "a_successor_that_dies_when_it_is_named_is_replaced"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::StaleTransferVoteAccepted),
@@ -379,7 +349,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("a_late_successor_does_not_unseat_the_leader"),
+        needs: |plan| play(plan, "a_late_successor_does_not_unseat_the_leader"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::LevelRaisedUnchecked),
@@ -387,7 +357,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("an_upgrade_member_by_member_uses_new_features_at_its_end"),
+        needs: |plan| play(plan, "an_upgrade_member_by_member_uses_new_features_at_its_end"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::PanicNotRecorded),
@@ -395,7 +365,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("an_entry_that_panics_costs_nothing_but_itself"),
+        needs: |plan| play(plan, "an_entry_that_panics_costs_nothing_but_itself"),
     },
     MutantSpec {
         mutant: Mutant::LocalFailureIsPanic,
@@ -435,7 +405,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME],
         faults: &[],
-        needs: |plan| plan.play("blocked_clients_that_leave_take_no_element"),
+        needs: |plan| play(plan, "blocked_clients_that_leave_take_no_element"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::OutcomesNotKept),
@@ -454,7 +424,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 1,
         oracles: &[scenarios::NAME, queues::NAME],
         faults: &[],
-        needs: |plan| plan.play("blocked_clients_get_their_elements_through_a_snapshot"),
+        needs: |plan| play(plan, "blocked_clients_get_their_elements_through_a_snapshot"),
     },
     MutantSpec {
         mutant: Mutant::LoadNotAwaited,
@@ -575,154 +545,5 @@ impl MutantSpec {
         plan.faults = self.faults.to_vec();
         (self.needs)(&mut plan);
         plan
-    }
-}
-
-impl Mutant {
-    /// The fault inside the server, if it is one.
-    pub fn inside(self) -> Option<Inside> {
-        if let Mutant::Inside(inside) = self { Some(inside) } else { None }
-    }
-}
-
-/// The entry with its time stamp replaced by a wrong local clock.
-pub fn with_local_time(entry: &Bytes, now_ms: u64) -> Bytes {
-    let mut bytes = entry.to_vec();
-    if let Some(time) = bytes.get_mut(1..9) {
-        time.copy_from_slice(&now_ms.to_le_bytes());
-    }
-    bytes.into()
-}
-
-/// A disk whose syncs lag behind: the last write becomes durable only with the next one.
-pub struct LyingDisk(pub MemDisk);
-
-struct LyingFile {
-    file: Arc<dyn DiskFile>,
-    owes: Mutex<bool>,
-}
-
-impl LyingFile {
-    fn over(file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(Self { file, owes: Mutex::new(false) })
-    }
-
-    fn pay(&self) -> io::Result<()> {
-        if std::mem::take(&mut *self.owes.lock()) { self.file.sync_data() } else { Ok(()) }
-    }
-}
-
-impl Disk for LyingDisk {
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(LyingFile::over(self.0.open(path)?))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(LyingFile::over(self.0.create(path)?))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.remove(path)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.list(dir)
-    }
-
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.0.create_dir_all(dir)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.0.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<LockGuard> {
-        self.0.lock(path)
-    }
-}
-
-impl DiskFile for LyingFile {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_at(buf, offset)
-    }
-
-    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.pay()?;
-        self.file.write_at(data, offset)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        *self.owes.lock() = true;
-        Ok(())
-    }
-
-    fn size(&self) -> io::Result<u64> {
-        self.file.size()
-    }
-
-    fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.file.set_len(bytes)
-    }
-
-    fn allocate(&self, bytes: u64) -> io::Result<()> {
-        self.file.allocate(bytes)
-    }
-}
-
-/// Rows whose syncs do nothing.
-pub struct LyingRows(pub MemRows);
-
-impl Rows for LyingRows {
-    fn put(&self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        self.0.put(key, value)
-    }
-
-    fn remove(&self, key: &[u8]) -> Result<(), String> {
-        self.0.remove(key)
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, String> {
-        self.0.get(key)
-    }
-
-    fn scan(&self, from: &[u8], to: &[u8]) -> Box<dyn Iterator<Item = Result<Row, String>> + Send> {
-        self.0.scan(from, to)
-    }
-
-    fn sync(&self) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn set_witness(&self, _group: u64, _bytes: &[u8]) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn witness(&self, group: u64) -> Result<Option<Vec<u8>>, String> {
-        self.0.witness(group)
-    }
-
-    fn witnesses(&self) -> Result<Vec<u64>, String> {
-        self.0.witnesses()
-    }
-
-    fn create_next(&self) -> Result<Arc<dyn Rows>, String> {
-        Ok(Arc::new(Self(self.0.make_next()?)))
-    }
-
-    fn install_next(&self) -> Result<(), String> {
-        self.0.install_next()
-    }
-
-    fn discard_next(&self) {
-        self.0.discard_next();
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.0.disk_bytes()
     }
 }

@@ -8,8 +8,7 @@ use crate::invariants::queues::Job;
 use crate::record::history::{Outcome, Ret};
 use crate::workloads::queues::{JOBS, LIST, QUEUES, Queue};
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect};
+use super::script::{NOTES, ScenarioResult, Stage, expect};
 
 /// The element that a client got.
 fn element(job: &Job) -> Option<&str> {

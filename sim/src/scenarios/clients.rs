@@ -10,8 +10,7 @@ use tokio::time::sleep;
 use crate::record::history::{Act, Cmd, Outcome, Ret};
 use crate::world::machine::Power;
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect, say};
+use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 
 /// Two members that each take the other for the leader must not forward a request in circles or execute it twice.
 pub async fn a_request_passed_on_during_hand_overs_runs_once(s: Stage) -> ScenarioResult {

@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::record::history::{Act, Listing, Outcome, Ret};
 use crate::workloads::operations::now_ms;
 
-use super::ScenarioResult;
-use super::script::{EXPIRING, NOTES, Stage, expect, say};
+use super::script::{EXPIRING, NOTES, ScenarioResult, Stage, expect, say};
 
 const HOUR_US: i64 = 3_600_000_000;
 

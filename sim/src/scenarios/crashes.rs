@@ -11,8 +11,7 @@ use crate::record::history::{Act, Outcome};
 use crate::record::trace::Lane;
 use crate::world::machine::Machine;
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect};
+use super::script::{NOTES, ScenarioResult, Stage, expect};
 
 /// Minimum size of a snapshot that holds nearly all data.
 const LARGE: u64 = 400_000;

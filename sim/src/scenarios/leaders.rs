@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate::resp::Reply;
 
 use crate::record::history::{Act, Outcome};
+use crate::world::process;
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect, text_of};
+use super::script::{NOTES, ScenarioResult, Stage, expect, text_of};
 
 /// Followers must apply the entries that they store, or they would have nothing to serve after the leader's death.
 pub async fn after_the_leaders_death_the_others_serve_everything(s: Stage) -> ScenarioResult {
@@ -163,7 +163,7 @@ pub async fn all_kinds_of_faults_at_once_lose_nothing(s: Stage) -> ScenarioResul
         }
         s.pause(others[2])?;
         if round == 1 {
-            s.run.add_machine().build();
+            process::boot(&s.run.add_machine());
         }
         s.wait(250 + 200 * round).await;
         s.resume(others[2])?;

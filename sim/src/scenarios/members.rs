@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate::admin::api::Request;
 
 use crate::record::history::{Act, Outcome};
+use crate::world::process;
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect, text_of};
+use super::script::{NOTES, ScenarioResult, Stage, expect, text_of};
 
 /// An isolated leader cannot become the majority by removing the others.
 pub async fn an_isolated_leader_cannot_remove_the_others(s: Stage) -> ScenarioResult {
@@ -85,7 +85,7 @@ pub async fn a_machine_that_comes_first_waits_for_the_group(s: Stage) -> Scenari
     }
     let all = s.numbers();
     let new = s.run.add_machine();
-    new.build();
+    process::boot(&new);
     s.wait(2000).await;
     expect(new.group().is_none(), "it serves although there is no group")?;
     for number in all {
@@ -246,7 +246,7 @@ pub async fn a_change_survives_the_death_of_its_leader(s: Stage) -> ScenarioResu
 /// The membership is the same after recovery from a log, from a checkpoint, and from both.
 pub async fn members_are_the_same_after_replay_and_snapshot(s: Stage) -> ScenarioResult {
     let new = s.run.add_machine();
-    new.build();
+    process::boot(&new);
     s.serves(new.number).await?;
     let away = s.others(s.leader().await?)[0];
     let id = s.id(away)?;

@@ -3,7 +3,7 @@
 //! result.
 //!
 //! `script.rs` has the vocabulary. A scenario must never pass because nothing happened: it asserts the events that it
-//! waited for.
+//! waited for. `--scenarios NAME --mutant FAULT` shows whether it still reproduces its situation.
 
 mod blocking;
 mod clients;
@@ -14,23 +14,19 @@ mod members;
 mod panics;
 mod partitions;
 mod reads;
-pub mod script;
+mod script;
 mod upgrades;
 
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::plan::{LONG_STEP_US, Plan};
-use crate::run::director::Run;
-use script::Stage;
+use crate::plan::{LONG_STEP_US, Plan, ScenarioName};
+use crate::world::run::Run;
+use script::{ScenarioResult, Stage};
 
 pub const NAME: &str = "scenario outcome";
-
-/// The result of a script; `Err` says which expectation failed.
-pub type ScenarioResult = Result<(), String>;
 
 /// A script and the plan that it needs.
 #[derive(Clone, Copy)]
@@ -38,12 +34,6 @@ pub struct Scenario {
     pub name: &'static str,
     tune: fn(&mut Plan),
     play: fn(Stage) -> Pin<Box<dyn Future<Output = ScenarioResult> + Send>>,
-}
-
-impl fmt::Debug for Scenario {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name)
-    }
 }
 
 macro_rules! scenario {
@@ -135,6 +125,11 @@ pub const ALL: &[Scenario] = &[
     scenario!(members::members_are_the_same_after_replay_and_snapshot, with_snapshots),
 ];
 
+/// The row of [`ALL`] with this name.
+pub fn named(name: &str) -> Scenario {
+    *ALL.iter().find(|scenario| scenario.name == name).unwrap_or_else(|| panic!("there is no scenario {name}"))
+}
+
 /// Constant checkpoints and purges, so that a member that was away needs a snapshot.
 fn with_snapshots(plan: &mut Plan) {
     plan.clients = 4;
@@ -150,7 +145,7 @@ impl Scenario {
     pub fn plan(self) -> Plan {
         let mut plan = Plan::calm();
         (self.tune)(&mut plan);
-        plan.scenario = Some(self);
+        plan.scenario = Some(ScenarioName(self.name));
         plan
     }
 

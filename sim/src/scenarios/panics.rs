@@ -4,8 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use quorate::resp::Reply;
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect, say};
+use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 
 /// Every member panics in the middle of the same entry. All recover by themselves, without the effects of the failed
 /// command. That includes members that were away, and those that replay the entry again.

@@ -6,8 +6,7 @@ use quorate::admin::api::{Request, TransferTo};
 
 use crate::record::history::{Act, Outcome};
 
-use super::ScenarioResult;
-use super::script::{Caller, NOTES, Stage, expect};
+use super::script::{Caller, NOTES, ScenarioResult, Stage, expect};
 
 /// Maximum time from a partition until the group accepts writes: ten times the `election-timeout-ms` of these runs.
 const BOUND: Duration = Duration::from_millis(10 * 120);

@@ -10,8 +10,7 @@ use tokio::time::sleep;
 
 use crate::record::history::{Act, Outcome};
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect, say, text_of};
+use super::script::{NOTES, ScenarioResult, Stage, expect, say, text_of};
 
 /// The leader freezes while another one is elected and accepts writes; meanwhile a read arrives at the old leader.
 pub async fn a_leader_that_slept_serves_no_stale_read(s: Stage) -> ScenarioResult {

@@ -13,17 +13,19 @@ use quorate::resp::Reply;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::faults::nemesis::mark_cut;
+use crate::faults::network::mark_cut;
 use crate::record::history::{Act, Cmd, Outcome, Ret};
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
-use crate::run::director::Run;
 use crate::workloads::client::{Client, Connection};
 use crate::workloads::operations::Draft;
 use crate::workloads::queues::Worker;
 use crate::world::admin;
 use crate::world::machine::{ADMIN_PORT, Machine, Power};
+use crate::world::process;
+use crate::world::run::Run;
 
-use super::ScenarioResult;
+/// The result of a script; `Err` says which expectation failed.
+pub type ScenarioResult = Result<(), String>;
 
 /// Timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,10 +50,6 @@ pub struct Stage {
 impl Stage {
     pub fn new(run: Arc<Run>) -> Self {
         Self { run, callers: Arc::new(AtomicUsize::new(50)) }
-    }
-
-    fn record(&self, text: impl Into<String>) {
-        self.run.trace.record(Lane::Run, Kind::Fault, text);
     }
 
     /// Records a figure in the trace.
@@ -81,7 +79,7 @@ impl Stage {
         let group = self.machine(leader)?.group().ok_or("the leader does not serve")?;
         let members = group.members().len();
         let new = self.run.add_machine();
-        new.build();
+        process::boot(&new);
         self.until("it is taken in", || group.members().len() > members).await?;
         Ok((new, group))
     }
@@ -124,7 +122,7 @@ impl Stage {
     /// Requests a transfer of leadership to this machine, and waits for it.
     pub async fn hand_over(&self, to: usize) -> ScenarioResult {
         let deadline = self.run.trace.now() + TIMEOUT;
-        let leads = || self.machine(to).is_ok_and(|m| m.group().is_some_and(|group| group.is_leader()));
+        let leads = || self.machine(to).is_ok_and(|m| m.leads());
         while !leads() {
             if self.run.trace.now() > deadline {
                 return Err(format!("machine {to} did not become leader"));
@@ -163,7 +161,7 @@ impl Stage {
 
     /// Cuts these links in one direction: the second machine of each pair no longer receives from the first.
     pub fn cut_one_way(&self, links: &[(usize, usize)]) -> ScenarioResult {
-        self.record(format!("the script cuts these links: {links:?}"));
+        self.run.record_fault(format!("the script cuts these links: {links:?}"));
         mark_cut(&self.run, links, Duration::MAX, "by the script");
         self.set_links(links, true)
     }
@@ -181,7 +179,7 @@ impl Stage {
     pub fn mend(&self) -> ScenarioResult {
         let all = self.numbers();
         let links: Vec<_> = all.iter().flat_map(|a| self.others(*a).into_iter().map(move |b| (*a, b))).collect();
-        self.record("the script restores all links");
+        self.run.record_fault("the script restores all links");
         for lane in all.iter().map(|number| Lane::Member(*number)).chain([Lane::Run]) {
             self.run.trace.mark(lane, Mark::Over(Impairment::Network));
         }

@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate::resp::Reply;
 use quorate_keyspace::{LEVEL, Level};
 
-use super::ScenarioResult;
-use super::script::{NOTES, Stage, expect, say};
+use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 
 /// Members are upgraded one by one while clients write. New features become available after the last upgrade, and then
 /// no older version may return.

@@ -9,12 +9,13 @@ use quorate::resp::Reply;
 use tokio::time::sleep;
 
 use crate::invariants::cached_values::{Look, Seen};
-use crate::plan::Chance;
+use crate::plan::Plan;
+use crate::plan::chance::Chance;
 use crate::record::coverage;
 use crate::record::history::Outcome;
 use crate::record::trace::{Kind, Lane};
-use crate::run::director::{Allowed, Run};
 use crate::workloads::client::{Connection, of_error};
+use crate::world::run::{Allowed, Run};
 
 /// Number of counters; small, so that they change often.
 const KEYS: u64 = 3;
@@ -26,7 +27,7 @@ const MODES: &[&str] = &[
     "CLIENT TRACKING ON BCAST PREFIX cached: NOLOOP",
 ];
 /// A client that gets no reply in this time clears its cache.
-pub const TIMEOUT: Duration = Duration::from_millis(300);
+const TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A client with a cache.
 pub struct Cache {
@@ -127,4 +128,10 @@ impl Cache {
             }
         }
     }
+}
+
+/// How long after a change a cached value may be outdated: the documented limit by the slowest clock, and the time after
+/// which a client notices that its member is paused.
+pub fn limit(plan: &Plan) -> Duration {
+    Duration::from_millis(plan.tuning.election_ms * 10) * 20 / 19 + 2 * TIMEOUT
 }

@@ -11,15 +11,15 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use crate::invariants::{loaded_scripts, one_reply};
-use crate::plan::Chance;
+use crate::plan::chance::Chance;
+use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::history::{Act, Cmd, Op, Outcome, Ret, Script, key_name};
 use crate::record::trace::{Kind, Lane};
-use crate::run::director::{Allowed, Run};
-use crate::run::mutants::Mutant;
 use crate::workloads::operations;
 use crate::workloads::scripts;
-use crate::world::machine::CLIENT_PORT;
+use crate::world::machine::{CLIENT_PORT, address};
+use crate::world::run::{Allowed, Run};
 
 /// A connection to one machine.
 pub struct Connection {
@@ -30,7 +30,7 @@ pub struct Connection {
 
 impl Connection {
     pub async fn open(machine: usize, timeout: Duration) -> Option<Self> {
-        let address = format!("10.0.0.{machine}:{CLIENT_PORT}");
+        let address = address(machine, CLIENT_PORT);
         let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await.ok()?.ok()?;
         Some(Self { machine, stream, unread: BytesMut::new() })
     }

@@ -9,13 +9,13 @@ use quorate::resp::Reply;
 use tokio::time::sleep;
 
 use crate::invariants::messages::{Heard, LAG, Message, Sent};
-use crate::plan::Chance;
+use crate::plan::chance::Chance;
+use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::history::Outcome;
 use crate::record::trace::{Kind, Lane};
-use crate::run::director::{Allowed, Run};
-use crate::run::mutants::Mutant;
 use crate::workloads::client::{Connection, of_error};
+use crate::world::run::{Allowed, Run};
 
 /// Which messages of a connection arrive in their order. PUBLISH does not use the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::plan::{Chance, Fault, Plan};
+use crate::plan::chance::Chance;
+use crate::plan::{Fault, Plan};
 use crate::record::history::{Act, Cmd, Listing, WIDE};
 
 /// An operation before it is sent.

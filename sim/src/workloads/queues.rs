@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::resp::Reply;
-use quorate_keyspace::inspect::{self, CommandFacts, UnitFacts};
 use tokio::time::sleep;
 
 use crate::invariants::one_reply;
-use crate::invariants::queues::{Job, Kind, Log};
-use crate::plan::Chance;
+use crate::invariants::queues::{Job, Kind};
+use crate::plan::Plan;
+use crate::plan::chance::Chance;
 use crate::record::history::{Outcome, Ret};
 use crate::record::trace::{Kind as EventKind, Lane};
-use crate::run::director::{Allowed, Run};
 use crate::workloads::client::{Connection, moved_to, of_error};
+use crate::world::run::{Allowed, Run};
 
 /// The commands on a queue. `@` stands for a new element, `%` for the timeout in milliseconds, and `~` for the timeout in
 /// seconds, which is unique and so names the command.
 #[derive(Debug)]
 pub struct Queue {
-    /// All keys of queues begin with [`PREFIX`].
+    /// All keys of queues begin with [`crate::invariants::queue_entries::PREFIX`].
     key: &'static str,
     /// Prepares the queue if a consumer gets an error because something is missing.
     prepare: &'static str,
@@ -34,8 +34,6 @@ pub struct Queue {
     /// ...including those that clients have taken.
     keeps: bool,
 }
-
-pub const PREFIX: &str = "queue:";
 
 pub const LIST: &Queue = &Queue {
     key: "queue:list",
@@ -85,6 +83,15 @@ const SETTLED: Duration = Duration::from_secs(4);
 /// How much longer than its timeout a client waits for the reply.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The queues of this run; few, so that several clients wait for the same one.
+fn queues_of(plan: &Plan) -> &'static [&'static Queue] {
+    if plan.scenario.is_some() {
+        return QUEUES;
+    }
+    let first = plan.seed as usize % QUEUES.len();
+    &QUEUES[first..QUEUES.len().min(first + 1 + plan.seed as usize / QUEUES.len() % 2)]
+}
+
 /// The elements in a reply. They end with a semicolon.
 fn elements(reply: &Reply, found: &mut Vec<Ret>) {
     match reply {
@@ -118,7 +125,7 @@ impl Worker {
 
     /// Produces or consumes until the clients have to stop.
     pub async fn work(mut self) {
-        let queues = self.run.plan.queues();
+        let queues = queues_of(&self.run.plan);
         let produces = self.number.is_multiple_of(3);
         let think = if produces { self.run.plan.push_every } else { Duration::from_millis(10) };
         // Each client that leaves excuses a lost element, so the oracle is strictest in runs without them.
@@ -306,38 +313,9 @@ impl Worker {
     }
 }
 
-/// Notes the commands on queues in an entry that was applied for the first time.
-pub fn read_entry(log: &mut Log, time: u64, entry: &[u8]) {
-    let Ok(facts) = inspect::read_entry(entry) else { return };
-    let on_queues = |(_, args): &CommandFacts| args.iter().any(|arg| arg.starts_with(PREFIX.as_bytes()));
-    for unit in facts.units {
-        let (owner, commands) = match unit {
-            UnitFacts::Commands { commands, .. } => (None, commands),
-            UnitFacts::Call(owner, _, command) => (Some(owner), vec![command]),
-            UnitFacts::OpenEpoch(..) => {
-                log.returned(time);
-                continue;
-            }
-            UnitFacts::CloseEpoch(owner, _) => {
-                log.returned(time);
-                log.closed(owner);
-                continue;
-            }
-            UnitFacts::Suspend(owner, true) => {
-                log.closed(owner);
-                continue;
-            }
-            _ => continue,
-        };
-        for (_, args) in commands.into_iter().filter(on_queues) {
-            log.command(time, owner, args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect());
-        }
-    }
-}
-
 /// Reads the rest of all queues after a run. Returns the time from which on nothing may be lost.
 pub async fn close(run: &Arc<Run>) -> u64 {
-    let queues = run.plan.queues();
+    let queues = queues_of(&run.plan);
     if run.jobs.lock().is_empty() {
         return u64::MAX;
     }

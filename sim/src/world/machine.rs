@@ -11,8 +11,7 @@ use std::time::Duration;
 use madsim::runtime::Handle;
 use madsim::task::NodeId;
 use parking_lot::Mutex;
-use quorate::config::Settings;
-use quorate::node::{self, Start, Stop, StopRequest};
+use quorate::node::{Stop, StopRequest};
 use quorate_keyspace::LEVEL;
 use quorate_raft::{Group, Node};
 use quorate_storage::checkpoint::MemRows;
@@ -20,18 +19,25 @@ use quorate_storage::disk::Disk;
 use quorate_storage::memdisk::MemDisk;
 use quorate_storage::wal::Wal;
 
-use crate::invariants::survival;
+use crate::invariants::log_matching::MemberLog;
 use crate::plan::Tuning;
+use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
-use crate::run::director::Run;
-use crate::run::mutants::Mutant;
-use crate::world::process::SimWorld;
+use crate::world::context::Context;
 
 /// The ports of every machine.
 pub const CLIENT_PORT: u16 = 7001;
 pub const PEER_PORT: u16 = 17001;
 pub const ADMIN_PORT: u16 = 8001;
+
+pub fn ip(machine: usize) -> IpAddr {
+    IpAddr::from([10, 0, 0, machine as u8])
+}
+
+pub fn address(machine: usize, port: u16) -> String {
+    format!("{}:{port}", ip(machine))
+}
 
 /// Direct access to a running member, for oracles only.
 #[derive(Clone)]
@@ -53,18 +59,17 @@ pub enum Power {
 /// A machine of the simulated group.
 pub struct Machine {
     pub number: usize,
-    pub run: Arc<Run>,
-    pub tuning: Tuning,
+    pub context: Arc<Context>,
     pub disk: Mutex<MemDisk>,
     pub rows: Mutex<MemRows>,
     pub wal: Mutex<Option<Wal>>,
     pub live: Mutex<Option<RunningMember>>,
     pub power: Mutex<Power>,
-    pub skew_us: Arc<AtomicI64>,
+    pub skew_us: AtomicI64,
     /// Maximum duration of a log sync.
     pub sync_us: AtomicU64,
     /// It starts with the command line that founds the group. Otherwise it joins.
-    begins: AtomicBool,
+    pub(super) begins: AtomicBool,
     /// The disk is damaged beyond what a member must survive; an operator has to replace it.
     pub ruined: AtomicBool,
     /// The disk has broken a promise: a write or sync failed, or a bit flipped.
@@ -78,27 +83,27 @@ pub struct Machine {
     /// Joins as a learner that never votes.
     pub learner: AtomicBool,
     pub stop: Mutex<Arc<Stop>>,
-    lives: AtomicU64,
+    pub(super) lives: AtomicU64,
     /// An operator is looking after the machine.
     pub under_repair: AtomicBool,
-    node: Mutex<Option<NodeId>>,
+    pub(super) node: Mutex<Option<NodeId>>,
     failure: Mutex<Option<String>>,
 }
 
 impl Machine {
-    pub fn new(number: usize, run: Arc<Run>, tuning: Tuning) -> Arc<Self> {
+    pub fn new(number: usize, context: Arc<Context>) -> Arc<Self> {
+        let tuning = &context.plan.tuning;
         let (sync_us, known_level) = (tuning.sync_us, tuning.known_level);
-        let begins = number == 1 || tuning.forms && number <= run.plan.machines;
+        let begins = number == 1 || tuning.forms && number <= context.plan.machines;
         Arc::new(Self {
             number,
-            run,
-            tuning,
+            context,
             disk: Mutex::new(MemDisk::new()),
             rows: Mutex::new(MemRows::new()),
             wal: Mutex::new(None),
             live: Mutex::new(None),
             power: Mutex::new(Power::Off),
-            skew_us: Arc::new(AtomicI64::new(0)),
+            skew_us: AtomicI64::new(0),
             sync_us: AtomicU64::new(sync_us),
             begins: AtomicBool::new(begins),
             ruined: AtomicBool::new(false),
@@ -115,30 +120,30 @@ impl Machine {
         })
     }
 
-    pub fn ip(&self) -> IpAddr {
-        IpAddr::from([10, 0, 0, self.number as u8])
+    pub fn address(&self, port: u16) -> String {
+        address(self.number, port)
     }
 
-    pub fn address(&self, port: u16) -> String {
-        format!("{}:{port}", self.ip())
+    pub fn tuning(&self) -> &Tuning {
+        &self.context.plan.tuning
     }
 
     /// True if this is the run's deliberate fault.
     pub fn has(&self, mutant: Mutant) -> bool {
-        self.run.plan.mutant == Some(mutant)
+        self.context.plan.mutant == Some(mutant)
     }
 
     pub fn record(&self, kind: Kind, text: impl Into<String>) {
-        self.run.trace.record(Lane::Member(self.number), kind, text);
+        self.context.trace.record(Lane::Member(self.number), kind, text);
     }
 
     /// Marks the machine as impaired for a while.
     pub fn mark_impairment(&self, impairment: Impairment, lasts: Duration, text: impl Into<String>) {
-        self.run.trace.mark_impairment(Lane::Member(self.number), impairment, lasts, text);
+        self.context.trace.mark_impairment(Lane::Member(self.number), impairment, lasts, text);
     }
 
-    fn mark(&self, mark: Mark) {
-        self.run.trace.mark(Lane::Member(self.number), mark);
+    pub(super) fn mark(&self, mark: Mark) {
+        self.context.trace.mark(Lane::Member(self.number), mark);
     }
 
     pub fn node_id(&self) -> NodeId {
@@ -162,6 +167,16 @@ impl Machine {
 
     pub fn group(&self) -> Option<Group> {
         self.live.lock().as_ref().map(|live| live.group.clone())
+    }
+
+    pub fn leads(&self) -> bool {
+        self.group().is_some_and(|group| group.is_leader())
+    }
+
+    /// The log of the current process, once it is open.
+    pub fn log(&self) -> Option<MemberLog> {
+        let log = self.wal.lock().as_ref()?.group(1);
+        Some(MemberLog { machine: self.number, life: self.life(), log, disk: self.disk.lock().clone() })
     }
 
     /// Number of processes that ran on this machine.
@@ -191,39 +206,12 @@ impl Machine {
         self.failure.lock().clone()
     }
 
-    /// Connects the machine to the network and starts its process.
-    pub fn build(self: &Arc<Self>) {
-        *self.power.lock() = Power::On;
-        // The network node must not keep the machine alive.
-        let machine = Arc::downgrade(self);
-        let node = Handle::current()
-            .create_node()
-            .name(format!("machine-{}", self.number))
-            .ip(self.ip())
-            .init(move || {
-                let machine = machine.upgrade();
-                async move {
-                    if let Some(machine) = machine {
-                        process(machine).await;
-                    }
-                }
-            })
-            .build();
-        let rate = self.run.plan.clock_rate(self.number);
-        quorate_raft::set_clock_rate(node.id(), rate);
-        if rate != 1_000_000 {
-            let percent = rate as f64 / 10_000.0 - 100.0;
-            self.record(Kind::Fault, format!("clock runs {percent:+.1} % too fast"));
-        }
-        *self.node.lock() = Some(node.id());
-    }
-
     /// Starts a process on the current disk.
     pub fn start(&self) {
         if self.is_on() {
             return;
         }
-        if self.run.plan.scenario.is_none() {
+        if self.context.plan.scenario.is_none() {
             self.known_level.store(LEVEL, Relaxed);
         }
         *self.power.lock() = Power::On;
@@ -258,7 +246,7 @@ impl Machine {
         self.went_down(true);
     }
 
-    fn went_down(&self, power_cut: bool) {
+    pub(super) fn went_down(&self, power_cut: bool) {
         *self.power.lock() = Power::Off;
         self.forget_process();
         let (mut disk, mut rows) = (self.disk.lock(), self.rows.lock());
@@ -267,9 +255,9 @@ impl Machine {
             let before = (disk.fingerprint(), rows.fingerprint());
             *disk = disk.crash(seed);
             *rows = rows.crash(seed.rotate_left(17));
-            self.run.cover(coverage::POWER_CUTS);
+            self.context.cover(coverage::POWER_CUTS);
             if before != (disk.fingerprint(), rows.fingerprint()) {
-                self.run.cover(coverage::LOSSES);
+                self.context.cover(coverage::LOSSES);
             }
         } else {
             *disk = disk.restart();
@@ -297,7 +285,7 @@ impl Machine {
             return;
         }
         let machine = self.clone();
-        self.run.operator().spawn(async move {
+        self.context.operator().spawn(async move {
             tokio::time::sleep(time).await;
             machine.resume();
         });
@@ -320,20 +308,13 @@ impl Machine {
 
     /// Replaces the disk with an empty one. In random runs, an operator then lets the machine join.
     pub fn empty_disk(&self) {
-        let keeps_command_line = self.tuning.forms && self.run.plan.scenario.is_some();
+        let keeps_command_line = self.tuning().forms && self.context.plan.scenario.is_some();
         self.begins.fetch_and(keeps_command_line, Relaxed);
-        self.run.oracles.elections.forget(self.number);
+        self.context.oracles.elections.forget(self.number);
         self.faulty_disk.store(false, Relaxed);
         self.flipped.store(false, Relaxed);
         *self.disk.lock() = MemDisk::new();
         *self.rows.lock() = MemRows::new();
-    }
-
-    /// Another machine of the group, a running one if possible.
-    pub fn other(&self) -> Arc<Machine> {
-        let machines = self.run.machines();
-        let others = || machines.iter().filter(|other| other.number != self.number);
-        others().find(|other| other.is_on()).or_else(|| others().next()).unwrap_or(&machines[0]).clone()
     }
 
     /// Bytes used on its disk.
@@ -366,67 +347,4 @@ impl Machine {
         let words = ["corrupt", "is gone", "is lost", "does not read back", "in use", "already has the peer address"];
         words.iter().any(|word| why.contains(word))
     }
-
-    fn settings(&self) -> Settings {
-        let tuning = &self.tuning;
-        let pairs = [
-            ("port", CLIENT_PORT.to_string()),
-            ("bind", self.ip().to_string()),
-            ("protected-mode", "no".into()),
-            ("peer", self.address(PEER_PORT)),
-            ("admin", self.address(ADMIN_PORT)),
-            ("secret", "between us".into()),
-            ("admin-token", "token".into()),
-            ("dir", "/data".into()),
-            ("databases", "1".into()),
-            ("join-as", if self.learner.load(Relaxed) { "learner" } else { "voter" }.into()),
-            ("heartbeat-ms", tuning.heartbeat_ms.to_string()),
-            ("election-timeout-ms", tuning.election_ms.to_string()),
-            ("write-timeout", tuning.write_timeout_ms.to_string()),
-            ("read-mode", if self.has(Mutant::LocalReads) { "local" } else { tuning.read_mode }.to_owned()),
-            ("follower-mode", tuning.follower_mode.to_owned()),
-            ("shutdown-timeout", "3".into()),
-            ("enable-debug-command", "yes".into()),
-            ("notify-keyspace-events", "KA".into()),
-            // Scripts that exceed it really run that long.
-            ("script-work-limit", "2".into()),
-        ];
-        let pairs: Vec<(&str, &str)> = pairs.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        Settings::of(&pairs).unwrap_or_else(|error| panic!("the settings of the simulation are not valid: {error}"))
-    }
-}
-
-/// Runs one process from start to end.
-async fn process(machine: Arc<Machine>) {
-    machine.lives.fetch_add(1, Relaxed);
-    machine.record(Kind::Process, "starts");
-    machine.mark(Mark::Starts);
-    let world = SimWorld { machine: machine.clone(), tuning: machine.tuning.clone() };
-    let start = if machine.begins.load(Relaxed) {
-        if machine.tuning.forms {
-            let first = machine.run.machines().into_iter().take(machine.run.plan.machines);
-            Start::Form { members: first.map(|machine| machine.address(ADMIN_PORT)).collect(), rebuild: false }
-        } else {
-            Start::Bootstrap
-        }
-    } else {
-        let others = machine.run.machines().into_iter().filter(|other| other.number != machine.number);
-        Start::Join(others.map(|other| format!("http://{}", other.address(ADMIN_PORT))).collect())
-    };
-    let stop = machine.stop.lock().clone();
-    let text = match node::serve(machine.settings(), start, &world, stop).await {
-        Ok(()) => "clean shutdown".to_owned(),
-        Err(error) => {
-            let words = format!("{error:#}");
-            machine.note_failure(&words);
-            survival::ended(&machine, &words);
-            if survival::is_damage(&words) && machine.flipped.swap(false, Relaxed) {
-                machine.run.cover(coverage::FLIPS_FOUND);
-            }
-            format!("exited: {words}")
-        }
-    };
-    machine.record(Kind::Process, text);
-    machine.mark(Mark::Ends { killed: false });
-    machine.went_down(false);
 }

@@ -1,5 +1,12 @@
 //! The simulated machines, and the real server on them.
 
 pub mod admin;
+pub mod context;
+pub mod engine;
+pub mod env;
+pub mod events;
+pub mod lying_disk;
 pub mod machine;
+pub mod member;
 pub mod process;
+pub mod run;

@@ -5,6 +5,7 @@
 #[allow(dead_code, reason = "members' tests only parse")]
 #[path = "../../../tests/formats/mod.rs"]
 mod formats;
+#[path = "../../src/invariants/mod.rs"]
 #[allow(dead_code, reason = "the simulator uses the rest")]
 mod invariants;
 #[path = "../../src/record/mod.rs"]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::record::history::{Op, Outcome};
 use crate::record::trace::{Kind, Lane, Mark};
-use crate::run::director::Report;
+use crate::run::report::Report;
 
 const PAGE: &str = include_str!("page.html");
 const SCRIPT: &str = include_str!("page.js");

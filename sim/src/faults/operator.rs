@@ -1,24 +1,43 @@
-//! Membership changes by a simulated operator: members join, become voters, leave, and are replaced when their disk is
-//! lost. The operator uses the admin service over the network.
+//! The simulated operator: transfers leadership, adds, promotes and removes members, and replaces lost disks. It uses
+//! the admin service over the network.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate::admin::MemberView;
-use quorate::admin::api::{MembersView, Request};
+use quorate::admin::api::{MembersView, Request, TransferTo};
 use tokio::time::sleep;
 
-use crate::faults::nemesis::ask;
-use crate::plan::Chance;
+use crate::plan::chance::Chance;
 use crate::record::coverage;
-use crate::record::trace::Kind;
-use crate::run::director::Run;
-use crate::world::admin;
+use crate::record::trace::{Kind, Lane};
 use crate::world::machine::{ADMIN_PORT, Machine, PEER_PORT};
+use crate::world::run::Run;
+use crate::world::{admin, process};
 
+/// Timeout for requests to the admin service.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MOST_MACHINES: usize = 7;
+
+/// Sends a request to the admin service of that machine and records the answer.
+pub fn ask(run: &Run, machine: &Arc<Machine>, request: Request, text: String) {
+    run.record_fault(text.clone());
+    let (trace, address, node) = (run.trace.clone(), machine.address(ADMIN_PORT), run.operator());
+    let number = machine.number;
+    node.spawn(async move {
+        let answer = match admin::ask(&address, &request, TIMEOUT).await {
+            Ok(_) => "done".to_owned(),
+            Err(error) => error,
+        };
+        trace.record(Lane::Run, Kind::Raft, format!("{text}: machine {number} replied: {answer}"));
+    });
+}
+
+pub fn transfer(run: &Run, machine: &Arc<Machine>, chance: &mut Chance) {
+    let to = chance.pick(&run.machines()).member_id().filter(|_| chance.one_in(2));
+    ask(run, machine, Request::Transfer(TransferTo { to }), format!("transfer of leadership to {to:?}"));
+}
 
 /// Adds or removes a member, or asks the leader to leave.
 pub fn change(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
@@ -29,7 +48,7 @@ pub fn change(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
             let new = run.add_machine();
             new.learner.store(chance.one_in(2), Relaxed);
             new.record(Kind::Fault, "new machine joins");
-            new.build();
+            process::boot(&new);
         }
         2 => {
             let learners: Vec<_> = machines.iter().filter(|m| m.member_id().is_some() && !m.votes()).collect();
@@ -41,7 +60,7 @@ pub fn change(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
         // A removed member returns under a new id with an empty disk.
         _ if members > 2 => {
             if let Some(id) = machine.member_id() {
-                tokio::spawn(renew(machine.clone(), id));
+                tokio::spawn(renew(run.clone(), machine.clone(), id));
             }
         }
         _ => {}
@@ -79,35 +98,34 @@ pub async fn replace(run: &Arc<Run>, chance: &mut Chance) {
     machine.kill(true);
     machine.empty_disk();
     machine.record(Kind::Fault, "disk lost and replaced by an empty one");
-    let after = chance.millis(100, 2000);
+    let (run, after) = (run.clone(), chance.millis(100, 2000));
     tokio::spawn(async move {
         sleep(after).await;
         machine.start();
-        tend(machine).await;
+        tend(run, machine).await;
     });
 }
 
 /// Removes the member; then its machine gets an empty disk and joins again.
-async fn renew(machine: Arc<Machine>, id: u64) {
-    if !can_spare_one(&machine.run).await || machine.under_repair.swap(true, Relaxed) {
+async fn renew(run: Arc<Run>, machine: Arc<Machine>, id: u64) {
+    if !can_spare_one(&run).await || machine.under_repair.swap(true, Relaxed) {
         return;
     }
     // Until it is back, the group cannot lose another one.
     machine.ruined.store(true, Relaxed);
     machine.record(Kind::Fault, format!("removal of member {id}, which then joins again"));
-    if remove(&machine, &|member| member.id == id).await {
+    if remove(&run, &machine, &|member| member.id == id).await {
         machine.kill(true);
         machine.empty_disk();
         machine.start();
-        look_after(&machine).await;
+        look_after(&run, &machine).await;
     }
     machine.ruined.store(false, Relaxed);
     machine.under_repair.store(false, Relaxed);
 }
 
 /// Returns true once the member is no longer in the group.
-async fn remove(machine: &Arc<Machine>, which: &(dyn Fn(&MemberView) -> bool + Sync)) -> bool {
-    let run = &machine.run;
+async fn remove(run: &Run, machine: &Arc<Machine>, which: &(dyn Fn(&MemberView) -> bool + Sync)) -> bool {
     for attempt in 0..40 {
         let machines = run.machines();
         let asked = &machines[attempt % machines.len()];
@@ -150,28 +168,28 @@ async fn on_operator(run: &Run, address: String, request: Request) -> Result<ser
 }
 
 /// Keeps a machine running until the run ends.
-pub async fn supervise(machine: Arc<Machine>) {
+pub async fn supervise(run: Arc<Run>, machine: Arc<Machine>) {
     loop {
-        tend(machine.clone()).await;
+        tend(run.clone(), machine.clone()).await;
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Takes care of a machine until it serves as a member: restarts it, or replaces it if it cannot recover.
-pub async fn tend(machine: Arc<Machine>) {
+pub async fn tend(run: Arc<Run>, machine: Arc<Machine>) {
     if machine.under_repair.swap(true, Relaxed) {
         return;
     }
-    look_after(&machine).await;
+    look_after(&run, &machine).await;
     machine.under_repair.store(false, Relaxed);
 }
 
 /// True if the leader reports that the group has removed this member. The member itself may never learn of it, because
 /// no peer contacts it.
-async fn is_forgotten(machine: &Arc<Machine>) -> bool {
+async fn is_forgotten(run: &Run, machine: &Arc<Machine>) -> bool {
     let Some(id) = machine.member_id() else { return false };
-    for asked in machine.run.machines().into_iter().filter(|other| other.number != machine.number) {
-        let Some(view) = members(&machine.run, asked.clone()).await else { continue };
+    for asked in run.machines().into_iter().filter(|other| other.number != machine.number) {
+        let Some(view) = members(run, asked.clone()).await else { continue };
         if view.leader.is_some() && view.leader == asked.member_id() {
             return machine.member_id() == Some(id) && view.members.iter().all(|member| member.id != id);
         }
@@ -179,7 +197,7 @@ async fn is_forgotten(machine: &Arc<Machine>) -> bool {
     false
 }
 
-async fn look_after(machine: &Arc<Machine>) {
+async fn look_after(run: &Run, machine: &Arc<Machine>) {
     let mut failures = 0;
     for round in 1..=300 {
         sleep(Duration::from_millis(100)).await;
@@ -188,7 +206,7 @@ async fn look_after(machine: &Arc<Machine>) {
             return;
         }
         if machine.is_on() {
-            if round % 10 == 0 && is_forgotten(machine).await {
+            if round % 10 == 0 && is_forgotten(run, machine).await {
                 machine.record(Kind::Fault, "removed before it had joined: the operator lets it join again");
                 machine.kill(true);
                 machine.empty_disk();
@@ -202,10 +220,10 @@ async fn look_after(machine: &Arc<Machine>) {
             machine.record(Kind::Fault, "the operator replaces the disk");
             let peer = machine.address(PEER_PORT);
             // Identify it by id from here on: a later member can have the same address.
-            let known = members(&machine.run, machine.other()).await;
+            let known = members(run, run.other_than(machine.number)).await;
             let id = known.and_then(|view| view.members.iter().find(|member| member.peer == peer).map(|m| m.id));
             if let Some(id) = id
-                && remove(machine, &|member| member.id == id).await
+                && remove(run, machine, &|member| member.id == id).await
             {
                 // It may have been restarted meanwhile: stop the process before replacing its disk.
                 machine.kill(true);

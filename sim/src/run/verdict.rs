@@ -1,0 +1,114 @@
+//! Shows the members and the recorded history to the oracles.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate_raft::Role;
+use tokio::time::sleep;
+
+use crate::invariants::{
+    cached_values, calm, definite_errors, durability, expiry, linearizability, queues, read_freshness, transactions,
+};
+use crate::plan::Fault;
+use crate::record::coverage;
+use crate::record::history::{Op, Outcome};
+use crate::run::report::Figures;
+use crate::workloads::caches;
+use crate::world::run::Run;
+
+/// Runs the oracles that observe members during the run.
+pub async fn run_live_oracles(run: Arc<Run>) {
+    loop {
+        sleep(Duration::from_millis(100)).await;
+        look(&run).await;
+    }
+}
+
+pub async fn look(run: &Run) {
+    for machine in run.machines() {
+        let Some(group) = machine.group() else { continue };
+        let changes = machine.log().map(|log| run.oracles.logs.lock().changes(&log)).unwrap_or_default();
+        let status = group.status().await;
+        run.oracles.known_members.look(machine.number, &status, &run.trace);
+        if let Some(committed) = status.committed {
+            let mut logs = run.oracles.logs.lock();
+            let mut members = run.oracles.members.lock();
+            if status.role == Role::Leader {
+                members.under_way(machine.number, &changes, committed, (status.term, status.id), &run.trace);
+            }
+            if let Some(log) = machine.log() {
+                logs.look(&log, committed, &run.oracles.elections, &mut members, &run.trace);
+            }
+        }
+    }
+}
+
+/// How exactly keys must expire in this run.
+fn precision(run: &Run) -> Option<expiry::Precision> {
+    let has = |fault| run.plan.faults.contains(&fault);
+    if run.plan.scenario.is_some() || has(Fault::Drift) || has(Fault::Clock) && run.plan.clocks_outvoted {
+        return None;
+    }
+    let since = run.trace.now().as_nanos() as u64;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
+    Some(expiry::Precision { percent: 5, slack: slack(run).as_nanos() as u64, epoch: now - since })
+}
+
+/// Maximum deviation of group time. Without restarts it is exact, whatever a minority of the clocks shows.
+fn slack(run: &Run) -> Duration {
+    const STARTS: [Fault; 10] = [
+        Fault::Kill,
+        Fault::KillSome,
+        Fault::PowerCut,
+        Fault::Blackout,
+        Fault::OrderlyStop,
+        Fault::Rolling,
+        Fault::RestartVotersAfterElection,
+        Fault::Membership,
+        Fault::EmptyDisk,
+        Fault::DiskTrouble,
+    ];
+    let faults = &run.plan.faults;
+    if !run.plan.tuning.forms && !faults.iter().any(|fault| STARTS.contains(fault)) {
+        Duration::from_millis(5)
+    } else if !faults.contains(&Fault::Clock) {
+        // A starting member reads the other clocks over the network, with an error of half the longest round trip.
+        Duration::from_millis(500)
+    } else {
+        // If two clocks differ, one is wrong. Until a third is known, a group that was down may lack the time of its
+        // outage.
+        run.plan.duration
+    }
+}
+
+/// Runs the oracles that need the whole history. `calm_since`: from this time on, nothing may be lost from a queue.
+pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
+    let mut ops = std::mem::take(&mut *run.history.lock());
+    let local_reads = std::mem::take(&mut *run.local_reads.lock());
+    read_freshness::check(&ops, &run.trace);
+    read_freshness::check_local(&local_reads, &ops, &run.trace);
+    durability::check(&ops, &run.trace);
+    cached_values::check(&run.looks.lock(), caches::limit(&run.plan).as_nanos() as u64, &run.trace);
+    let served = queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), calm_since, &run.trace);
+    (0..served).for_each(|_| run.cover(coverage::SERVED));
+    transactions::check(&ops, &run.trace);
+    let not_judged = linearizability::check(&ops, &run.trace);
+    run.oracles.members.lock().check(&run.oracles.elections.leader_ids(), &run.trace);
+    ops.extend(local_reads.into_iter().map(|(_, op)| op));
+    definite_errors::check(&ops, &run.trace);
+    expiry::check(&ops, precision(run), &run.trace);
+    if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms {
+        calm::check(&ops, run.oracles.elections.count(), &run.trace);
+    }
+    let count = |wanted: fn(&Outcome) -> bool| ops.iter().filter(|op| wanted(&op.outcome)).count();
+    let figures = Figures {
+        done: count(|o| matches!(o, Outcome::Done(_) | Outcome::Aborted)),
+        unknown: count(|o| matches!(o, Outcome::Unknown(_))),
+        failed: count(|o| matches!(o, Outcome::Failed(_))),
+        applied: run.oracles.states.lock().len(),
+        leaders: run.oracles.elections.count(),
+        not_judged,
+        seen: run.seen.lock().clone(),
+    };
+    (figures, ops)
+}

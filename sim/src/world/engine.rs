@@ -1,0 +1,162 @@
+//! Wraps the server's engine: shows every change to the oracles, and injects the deliberate faults of the state machine.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use quorate::engine::Engine;
+use quorate::env::Env;
+use quorate_raft::{ApplyError, Restore, StateMachine, View};
+
+use crate::invariants::queue_entries;
+use crate::invariants::state_machine::Replica;
+use crate::plan::mutant::Mutant;
+use crate::world::context::Context;
+use crate::world::env::SimEnv;
+use crate::world::machine::Machine;
+
+/// Offset of the group's secret hash seed in the header of a state (`keyspace/src/state/view.rs`).
+const SECRET_AT: usize = 1;
+
+pub struct CheckedEngine {
+    engine: Arc<Engine>,
+    machine: Arc<Machine>,
+    replica: Replica,
+    /// For a mutant: the previous view.
+    before: Mutex<Option<Arc<dyn View>>>,
+}
+
+impl CheckedEngine {
+    pub fn new(engine: Arc<Engine>, machine: Arc<Machine>) -> Self {
+        let replica = Replica::new(engine.clone(), machine.number, machine.context.trace.clone());
+        Self { engine, machine, replica, before: Mutex::new(None) }
+    }
+
+    fn applied(&self, entry: &Bytes) {
+        let Context { oracles, trace, .. } = &*self.machine.context;
+        if self.replica.applied(&mut oracles.states.lock(), entry) {
+            queue_entries::read_entry(&mut oracles.queues.lock(), trace.now().as_nanos() as u64, entry);
+        }
+    }
+
+    fn apply_by(
+        &self,
+        entry: &Bytes,
+        want_replies: bool,
+        apply: impl Fn(&Bytes) -> Option<Result<Vec<Bytes>, ApplyError>>,
+    ) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        let machine = &self.machine;
+        let seldom =
+            !want_replies && machine.context.plan.mutant.is_some() && madsim::rand::random::<u64>().is_multiple_of(200);
+        if seldom && machine.has(Mutant::SkippedEntry) {
+            self.applied(entry);
+            return Some(Ok(Vec::new()));
+        }
+        if seldom && machine.has(Mutant::EntryAppliedTwice) {
+            let _ = self.engine.apply(entry, false);
+        }
+        let replies = if machine.has(Mutant::LocalClockInApply) {
+            apply(&with_local_time(entry, SimEnv(machine.clone()).wall_ms()))?
+        } else {
+            apply(entry)?
+        };
+        let Ok(mut replies) = replies else { return Some(replies) };
+        if machine.has(Mutant::RepliesSwapped) && replies.len() > 1 {
+            replies.rotate_left(1);
+        }
+        self.applied(entry);
+        Some(Ok(replies))
+    }
+}
+
+impl StateMachine for CheckedEngine {
+    fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
+        let at = out.len() + 1;
+        self.engine.encode_batch(units, out);
+        if self.machine.has(Mutant::CoarseClock)
+            && let Some(Ok(time)) = out.get_mut(at..at + 8).map(<&mut [u8; 8]>::try_from)
+        {
+            let ms = u64::from_le_bytes(*time);
+            *time = (ms - ms % 2000).to_le_bytes();
+        }
+    }
+
+    fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
+        self.apply_by(entry, want_replies, |entry| Some(self.engine.apply(entry, want_replies)))
+            .expect("it was applied")
+    }
+
+    fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        self.apply_by(entry, want_replies, |entry| self.engine.apply_quickly(entry, want_replies))
+    }
+
+    fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
+        let replies = self.engine.apply_guarded(entry, want_replies)?;
+        self.applied(entry);
+        Ok(replies)
+    }
+
+    fn view(&self) -> Arc<dyn View> {
+        let view = self.engine.view();
+        if self.machine.has(Mutant::OldView) {
+            return self.before.lock().replace(view.clone()).unwrap_or(view);
+        }
+        if self.machine.has(Mutant::ChunkLost) { Arc::new(Lossy(view)) } else { view }
+    }
+
+    fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
+        let mut header = header.to_vec();
+        if self.machine.has(Mutant::OrderLost)
+            && let Some(byte) = header.get_mut(SECRET_AT)
+        {
+            // The order of keys depends on this secret.
+            *byte ^= 1;
+        }
+        if self.machine.has(Mutant::TimeLost) {
+            // After the secret come an irrelevant number and the time, both as variable-length integers of seven bits
+            // per byte.
+            let time = header.iter_mut().skip(SECRET_AT + 16).skip_while(|byte| **byte >= 0x80).skip(1);
+            time.take_while(|byte| **byte >= 0x80).for_each(|byte| *byte = 0x80);
+        }
+        self.engine.restore(&header, fast)
+    }
+
+    fn install(&self, view: Arc<dyn View>) {
+        self.engine.install(view);
+        self.replica.installed(&self.machine.context.oracles.states.lock());
+    }
+}
+
+/// For a mutant: the entry with its time stamp replaced by a wrong local clock.
+fn with_local_time(entry: &Bytes, now_ms: u64) -> Bytes {
+    let mut bytes = entry.to_vec();
+    if let Some(time) = bytes.get_mut(1..9) {
+        time.copy_from_slice(&now_ms.to_le_bytes());
+    }
+    bytes.into()
+}
+
+/// For a mutant: a view that lacks its first chunk.
+struct Lossy(Arc<dyn View>);
+
+impl View for Lossy {
+    fn header(&self) -> Vec<u8> {
+        self.0.header()
+    }
+
+    fn chunks(&self) -> Box<dyn Iterator<Item = (u128, u64)> + '_> {
+        Box::new(self.0.chunks().skip(1))
+    }
+
+    fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
+        self.0.encode(chunk, out);
+    }
+
+    fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
+        self.0.digest(chunk, buffer)
+    }
+
+    fn as_any(&self) -> &dyn std::any::Any {
+        self.0.as_any()
+    }
+}

@@ -1,0 +1,137 @@
+//! The environment of a simulated member: an in-memory disk and checkpoint store that outlive its process, a clock that
+//! may be wrong, seeded randomness, and a small replacement for axum's HTTP server.
+//!
+//! It only implements what `quorate::node::MemberEnvironment` asks for, and reimplements nothing of the server.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use quorate::admin::AdminService;
+use quorate::config::Settings;
+use quorate::engine::Engine;
+use quorate::env::Env;
+use quorate::node::MemberEnvironment;
+use quorate_keyspace::Level;
+use quorate_raft::{BoxFuture, Group, Limits, Node, NodeConfig, NodeError, Restart, StateMachine, Stores};
+use quorate_storage::checkpoint::{CheckpointStore, Rows};
+use quorate_storage::disk::Disk;
+use quorate_storage::wal::{Wal, WalConfig, WalDriver};
+use tokio::net::TcpListener;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::plan::mutant::Mutant;
+use crate::record::coverage;
+use crate::record::trace::{Kind, Lane, Mark};
+use crate::world::engine::CheckedEngine;
+use crate::world::env::{SimEnv, restart_after};
+use crate::world::lying_disk::{LyingDisk, LyingRows};
+use crate::world::machine::{Machine, RunningMember};
+use crate::world::{admin, events};
+
+/// The environment of one process on a machine.
+pub struct SimWorld(pub Arc<Machine>);
+
+impl MemberEnvironment for SimWorld {
+    fn env(&self) -> Arc<dyn Env> {
+        Arc::new(SimEnv(self.0.clone()))
+    }
+
+    fn disk(&self) -> Arc<dyn Disk> {
+        let disk = self.0.disk.lock().clone();
+        if self.0.has(Mutant::AckBeforeFsync) { Arc::new(LyingDisk(disk)) } else { Arc::new(disk) }
+    }
+
+    fn open(&self, mut config: NodeConfig) -> BoxFuture<Result<Node, NodeError>> {
+        let machine = self.0.clone();
+        Box::pin(async move {
+            let tuning = machine.tuning();
+            config.limits = Limits {
+                batch_units: tuning.batch_units,
+                in_flight: tuning.in_flight,
+                checkpoint_log_bytes: tuning.checkpoint_log_bytes,
+                checkpoint_interval: tuning.checkpoint_interval,
+                checkpoint_step_bytes: tuning.checkpoint_step_bytes,
+                keep_log_bytes: tuning.keep_log_bytes,
+                snapshot_frame_bytes: tuning.snapshot_frame_bytes,
+                snapshot_rate: tuning.snapshot_rate,
+                ..config.limits
+            };
+            let wal_config = WalConfig {
+                segment_bytes: tuning.segment_bytes,
+                cache_bytes: tuning.log_cache_bytes,
+                spare_segments: 1,
+                salt: Some(madsim::rand::random()),
+                ..config.wal.clone()
+            };
+            let work = Arc::new(Notify::new());
+            let wake = work.clone();
+            let opened = Wal::open_manual(
+                config.disk.clone(),
+                &config.dir.join("wal"),
+                wal_config,
+                Box::new(move || wake.notify_one()),
+            );
+            let (wal, driver, recovered) = opened.map_err(|error| NodeError::Storage(error.to_string()))?;
+            if let Some((file, offset)) = recovered.cut {
+                machine.context.cover(coverage::TORN_TAILS);
+                machine.record(Kind::Process, format!("truncated a torn write in its log: {file} at {offset}"));
+            }
+            let (vote, trace) = (wal.group(1).vote(), &machine.context.trace);
+            machine.context.oracles.elections.wakes(machine.number, vote.as_deref(), trace);
+            *machine.wal.lock() = Some(wal.clone());
+            tokio::spawn(drive(machine.clone(), wal.clone(), driver, work));
+            let rows = machine.rows.lock().clone();
+            let rows: Arc<dyn Rows> =
+                if machine.has(Mutant::CheckpointNotDurable) { Arc::new(LyingRows(rows)) } else { Arc::new(rows) };
+            let checkpoints = CheckpointStore::over(rows);
+            Node::open_with(config, Stores { wal, checkpoints }).await
+        })
+    }
+
+    fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
+        Arc::new(CheckedEngine::new(engine, self.0.clone()))
+    }
+
+    fn restart(&self) -> Restart {
+        let machine = self.0.clone();
+        Arc::new(move || {
+            machine.record(Kind::Process, "restarts itself after a panic");
+            machine.context.cover(coverage::STARTED_ANEW);
+            restart_after(&machine, Duration::from_millis(20));
+        })
+    }
+
+    fn known_level(&self) -> Level {
+        self.0.known_level.load(Relaxed)
+    }
+
+    fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, _settings: &Settings, _stopped: Arc<Notify>) {
+        tokio::spawn(admin::serve(port, admin));
+    }
+
+    fn up(&self, node: &Node, group: &Group) {
+        let machine = self.0.clone();
+        machine.record(Kind::Process, format!("serves as member {}", group.member_id()));
+        machine.context.trace.mark(Lane::Member(machine.number), Mark::Serves);
+        *machine.live.lock() = Some(RunningMember { group: group.clone(), node: node.clone() });
+        tokio::spawn(events::watch(machine, group.clone()));
+    }
+}
+
+/// Replaces the log's thread: writes queued operations after the simulated duration of a disk access.
+async fn drive(machine: Arc<Machine>, wal: Wal, mut driver: WalDriver, work: Arc<Notify>) {
+    let idle_after = Duration::from_millis(50);
+    while wal.failed().is_none() {
+        if timeout(idle_after, work.notified()).await.is_err() {
+            driver.idle();
+            continue;
+        }
+        sleep(machine.sync_time()).await;
+        while driver.run_once() {}
+        if let Some(vote) = wal.group(1).vote().filter(|_| wal.failed().is_none()) {
+            machine.context.oracles.elections.voted(machine.number, &vote, &machine.context.trace);
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The machines and clients of a run, and what the clients have observed.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use madsim::task::NodeId;
+use parking_lot::Mutex;
+
+use crate::invariants::cached_values::Look;
+use crate::invariants::messages;
+use crate::invariants::queues::Job;
+use crate::plan::Plan;
+use crate::plan::chance::Chance;
+use crate::record::history::Op;
+use crate::world::context::Context;
+use crate::world::machine::Machine;
+
+/// Links are identified by numbers at both ends: machines by their own number, client n by `CLIENTS + n`.
+pub const CLIENTS: usize = 1000;
+
+/// State shared by clients, faults and scenarios. It extends the [`Context`] of the machines.
+pub struct Run {
+    context: Arc<Context>,
+    pub history: Mutex<Vec<Op>>,
+    /// Local reads, with the number of the connection.
+    pub local_reads: Mutex<Vec<(u64, Op)>>,
+    /// Operations on queues.
+    pub jobs: Mutex<Vec<Job>>,
+    /// What clients have seen of the counters that they cache.
+    pub looks: Mutex<Vec<Look>>,
+    /// What was published, and what subscribers got.
+    pub messages: Mutex<messages::Log>,
+    /// How to call the scripts that were loaded: the command and its first argument.
+    pub loaded_scripts: Mutex<Vec<(&'static str, String)>>,
+    connections: AtomicU64,
+    machines: Mutex<Vec<Arc<Machine>>>,
+    pub client_nodes: Mutex<Vec<NodeId>>,
+    clients_stop: AtomicBool,
+    restraint: Mutex<Option<Restriction>>,
+}
+
+/// Which operations clients may send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Allowed {
+    All,
+    Read,
+    Nothing,
+}
+
+/// A temporary restriction of clients. Otherwise a client might be blocked on a pending reply, and send nothing at the
+/// decisive moment.
+#[derive(Clone, Copy, Debug)]
+struct Restriction {
+    machine: usize,
+    /// For clients connected to that machine.
+    there: Allowed,
+    elsewhere: Allowed,
+}
+
+impl Deref for Run {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.context
+    }
+}
+
+impl Run {
+    pub fn new(plan: Plan) -> Self {
+        Self {
+            context: Arc::new(Context::new(plan)),
+            history: Mutex::default(),
+            local_reads: Mutex::default(),
+            jobs: Mutex::default(),
+            looks: Mutex::default(),
+            messages: Mutex::default(),
+            loaded_scripts: Mutex::default(),
+            connections: AtomicU64::new(0),
+            machines: Mutex::default(),
+            client_nodes: Mutex::default(),
+            clients_stop: AtomicBool::new(false),
+            restraint: Mutex::default(),
+        }
+    }
+
+    pub fn machines(&self) -> Vec<Arc<Machine>> {
+        self.machines.lock().clone()
+    }
+
+    pub fn machine(&self, number: usize) -> Option<Arc<Machine>> {
+        self.machines.lock().get(number.checked_sub(1)?).cloned()
+    }
+
+    /// Removes all machines at the end of the run.
+    pub fn take_machines(&self) -> Vec<Arc<Machine>> {
+        std::mem::take(&mut *self.machines.lock())
+    }
+
+    /// Another machine than that one, a running one if possible.
+    pub fn other_than(&self, number: usize) -> Arc<Machine> {
+        let machines = self.machines();
+        let others = || machines.iter().filter(|other| other.number != number);
+        others().find(|other| other.is_on()).or_else(|| others().next()).unwrap_or(&machines[0]).clone()
+    }
+
+    /// The first machine that claims to lead.
+    pub fn leader(&self) -> Option<Arc<Machine>> {
+        self.machines().into_iter().find(|machine| machine.leads())
+    }
+
+    /// The leader half of the time, if there is one; otherwise any machine.
+    pub fn leader_or_any(&self, chance: &mut Chance) -> Arc<Machine> {
+        self.leader().filter(|_| chance.one_in(2)).unwrap_or_else(|| chance.pick(&self.machines()).clone())
+    }
+
+    /// The network node for that link number.
+    pub fn end_of_links(&self, number: usize) -> Option<NodeId> {
+        match number.checked_sub(CLIENTS + 1) {
+            Some(client) => self.client_nodes.lock().get(client).copied(),
+            None => Some(self.machine(number)?.node_id()),
+        }
+    }
+
+    /// The network nodes of all machines and clients.
+    pub fn ends_of_links(&self) -> Vec<NodeId> {
+        let clients = self.client_nodes.lock().clone();
+        self.machines().iter().map(|machine| machine.node_id()).chain(clients).collect()
+    }
+
+    /// Returns a new connection number.
+    pub fn next_connection(&self) -> u64 {
+        self.connections.fetch_add(1, Relaxed)
+    }
+
+    /// Restricts clients connected to that machine to `there`, and all others to `elsewhere`, until the next call.
+    pub fn restrain(&self, machine: usize, there: Allowed, elsewhere: Allowed) {
+        *self.restraint.lock() = Some(Restriction { machine, there, elsewhere });
+    }
+
+    pub fn release(&self) {
+        *self.restraint.lock() = None;
+    }
+
+    /// What a client connected to that machine may send now.
+    pub fn may(&self, machine: usize) -> Allowed {
+        match *self.restraint.lock() {
+            Some(restraint) if !self.is_healed() => {
+                if restraint.machine == machine {
+                    restraint.there
+                } else {
+                    restraint.elsewhere
+                }
+            }
+            _ => Allowed::All,
+        }
+    }
+
+    pub fn stop_clients(&self) {
+        self.clients_stop.store(true, Relaxed);
+    }
+
+    pub fn clients_stop(&self) -> bool {
+        self.clients_stop.load(Relaxed)
+    }
+
+    /// Adds a machine with an empty disk and no process.
+    pub fn add_machine(&self) -> Arc<Machine> {
+        let mut machines = self.machines.lock();
+        let machine = Machine::new(machines.len() + 1, self.context.clone());
+        machines.push(machine.clone());
+        self.machine_count.store(machines.len(), Relaxed);
+        machine
+    }
+}
