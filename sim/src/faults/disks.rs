@@ -9,7 +9,7 @@ use quorate_storage::disk::Disk;
 use tokio::time::sleep;
 
 use crate::faults::operator;
-use crate::faults::processes::start_after;
+use crate::faults::processes::{later, start_after};
 use crate::plan::chance::Chance;
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind};
@@ -70,10 +70,7 @@ pub fn slow(machine: &Arc<Machine>, chance: &mut Chance) {
     machine.sync_us.store(most, Relaxed);
     let (machine, time) = (machine.clone(), chance.millis(200, 3000));
     machine.mark_impairment(Impairment::Disk, time, "slow disk");
-    tokio::spawn(async move {
-        sleep(time).await;
-        machine.sync_us.store(machine.tuning().sync_us, Relaxed);
-    });
+    later(time, move || machine.sync_us.store(machine.tuning().sync_us, Relaxed));
 }
 
 pub async fn trouble(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
@@ -119,8 +116,7 @@ fn full(machine: &Arc<Machine>, chance: &mut Chance) {
     machine.rows.lock().set_full(true);
     let (machine, time) = (machine.clone(), chance.millis(300, 3000));
     machine.mark_impairment(Impairment::Disk, time, "disk nearly full");
-    tokio::spawn(async move {
-        sleep(time).await;
+    later(time, move || {
         machine.disk.lock().set_capacity(None);
         machine.rows.lock().set_full(false);
     });

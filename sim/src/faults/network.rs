@@ -7,6 +7,7 @@ use madsim::net::NetSim;
 use madsim::task::NodeId;
 use tokio::time::sleep;
 
+use crate::faults::processes::later;
 use crate::plan::chance::Chance;
 use crate::record::trace::{Impairment, Lane};
 use crate::world::machine::Machine;
@@ -157,8 +158,7 @@ pub fn slow_network(run: &Arc<Run>, chance: &mut Chance) {
         format!("{:.0} % of packets lost, {slow} times slower", loss * 100.0),
     );
     let run = run.clone();
-    tokio::spawn(async move {
-        sleep(time).await;
+    later(time, move || {
         network(&run, 0.0, 1);
         run.record_fault("network: normal");
     });

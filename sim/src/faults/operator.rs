@@ -129,7 +129,7 @@ async fn remove(run: &Run, machine: &Arc<Machine>, which: &(dyn Fn(&MemberView) 
     for attempt in 0..40 {
         let machines = run.machines();
         let asked = &machines[attempt % machines.len()];
-        let Some(view) = members(run, asked.clone()).await else {
+        let Some(view) = members(run, asked).await else {
             sleep(Duration::from_millis(200)).await;
             continue;
         };
@@ -157,7 +157,7 @@ async fn remove(run: &Run, machine: &Arc<Machine>, which: &(dyn Fn(&MemberView) 
     false
 }
 
-async fn members(run: &Run, asked: impl std::ops::Deref<Target = Machine>) -> Option<MembersView> {
+async fn members(run: &Run, asked: &Machine) -> Option<MembersView> {
     let value = on_operator(run, asked.address(ADMIN_PORT), Request::Members).await.ok()?;
     serde_json::from_value(value).ok()
 }
@@ -189,7 +189,7 @@ pub async fn tend(run: Arc<Run>, machine: Arc<Machine>) {
 async fn is_forgotten(run: &Run, machine: &Arc<Machine>) -> bool {
     let Some(id) = machine.member_id() else { return false };
     for asked in run.machines().into_iter().filter(|other| other.number != machine.number) {
-        let Some(view) = members(run, asked.clone()).await else { continue };
+        let Some(view) = members(run, &asked).await else { continue };
         if view.leader.is_some() && view.leader == asked.member_id() {
             return machine.member_id() == Some(id) && view.members.iter().all(|member| member.id != id);
         }
@@ -220,7 +220,7 @@ async fn look_after(run: &Run, machine: &Arc<Machine>) {
             machine.record(Kind::Fault, "the operator replaces the disk");
             let peer = machine.address(PEER_PORT);
             // Identify it by id from here on: a later member can have the same address.
-            let known = members(run, run.other_than(machine.number)).await;
+            let known = members(run, &run.other_than(machine.number)).await;
             let id = known.and_then(|view| view.members.iter().find(|member| member.peer == peer).map(|m| m.id));
             if let Some(id) = id
                 && remove(run, machine, &|member| member.id == id).await

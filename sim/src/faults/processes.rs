@@ -22,19 +22,21 @@ pub fn no_memory(run: &Run, chance: &mut Chance) {
     for machine in run.machines().into_iter().filter(|_| chance.one_in(2)) {
         machine.record(Kind::Fault, format!("no memory for scripts for {time:?}"));
         machine.refuses_memory.store(true, Relaxed);
-        tokio::spawn(async move {
-            sleep(time).await;
-            machine.refuses_memory.store(false, Relaxed);
-        });
+        later(time, move || machine.refuses_memory.store(false, Relaxed));
     }
+}
+
+/// Runs `act` after that time, in a task of its own.
+pub fn later(time: Duration, act: impl FnOnce() + Send + 'static) {
+    tokio::spawn(async move {
+        sleep(time).await;
+        act();
+    });
 }
 
 pub fn start_after(machine: &Arc<Machine>, after: Duration) {
     let machine = machine.clone();
-    tokio::spawn(async move {
-        sleep(after).await;
-        machine.start();
-    });
+    later(after, move || machine.start());
 }
 
 pub fn pause(machine: &Arc<Machine>, chance: &mut Chance) {
@@ -43,8 +45,7 @@ pub fn pause(machine: &Arc<Machine>, chance: &mut Chance) {
         machine.record(Kind::Fault, format!("paused for {time:?}"));
         machine.mark_impairment(Impairment::Pause, time, "paused");
         let machine = machine.clone();
-        tokio::spawn(async move {
-            sleep(time).await;
+        later(time, move || {
             if machine.resume() {
                 machine.record(Kind::Fault, "resumed");
             }

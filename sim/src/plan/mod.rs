@@ -199,6 +199,13 @@ impl Plan {
         (self.workers, self.caches, self.messengers, self.scripts) = (0, 0, 0, false);
     }
 
+    /// Frequent checkpoints and a short log, so that lagging members need a snapshot.
+    pub fn use_small_log(&mut self) {
+        self.tuning.checkpoint_log_bytes = 8 << 10;
+        self.tuning.checkpoint_interval = Duration::from_secs(1);
+        self.tuning.keep_log_bytes = 0;
+    }
+
     /// Three machines without faults or clients: the starting point of scenarios.
     pub fn calm() -> Self {
         let mut plan = Self::of(1);

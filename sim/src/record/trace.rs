@@ -120,48 +120,47 @@ pub struct Recorded {
     pub violations: Vec<Violation>,
 }
 
-struct Inner {
-    began: Instant,
-    recorded: Mutex<Recorded>,
-}
-
 /// The trace of a run. Clones share it.
 #[derive(Clone)]
 pub struct Trace {
-    inner: Arc<Inner>,
+    began: Instant,
+    recorded: Arc<Mutex<Recorded>>,
 }
 
 impl Trace {
     pub fn begin() -> Self {
-        Self { inner: Arc::new(Inner { began: Instant::now(), recorded: Mutex::default() }) }
+        Self { began: Instant::now(), recorded: Arc::default() }
     }
 
     /// Simulated time since the start.
     pub fn now(&self) -> Duration {
-        self.inner.began.elapsed()
+        self.began.elapsed()
+    }
+
+    pub fn now_ns(&self) -> u64 {
+        self.now().as_nanos() as u64
     }
 
     pub fn record(&self, lane: Lane, kind: Kind, text: impl Into<String>) {
         let event = Event { at: self.now(), lane, kind, text: text.into() };
-        self.inner.recorded.lock().events.push(event);
+        self.recorded.lock().events.push(event);
     }
 
     /// Number of events of a lane that contain this text.
     pub fn count(&self, lane: Lane, words: &str) -> usize {
-        let recorded = self.inner.recorded.lock();
-        recorded.events.iter().filter(|event| event.lane == lane && event.text.contains(words)).count()
+        self.found(lane, words).len()
     }
 
     /// The events of a lane that contain this text, with their times.
     pub fn found(&self, lane: Lane, words: &str) -> Vec<(Duration, String)> {
-        let recorded = self.inner.recorded.lock();
+        let recorded = self.recorded.lock();
         let found = recorded.events.iter().filter(|event| event.lane == lane && event.text.contains(words));
         found.map(|event| (event.at, event.text.clone())).collect()
     }
 
     pub fn mark(&self, lane: Lane, mark: Mark) {
         let at = self.now();
-        self.inner.recorded.lock().marks.push((at, lane, mark));
+        self.recorded.lock().marks.push((at, lane, mark));
     }
 
     /// Marks a lane as impaired.
@@ -181,19 +180,19 @@ impl Trace {
 
     /// Like `violation`, after the simulated clock has ended.
     pub fn violation_at_end(&self, invariant: &'static str, text: String) {
-        let at = self.inner.recorded.lock().events.last().map(|event| event.at).unwrap_or_default();
+        let at = self.recorded.lock().events.last().map(|event| event.at).unwrap_or_default();
         self.note_violation(Violation { at, invariant, text, ops: Vec::new() });
     }
 
     fn note_violation(&self, violation: Violation) {
         let text = format!("VIOLATION {}: {}", violation.invariant, violation.text);
-        let mut recorded = self.inner.recorded.lock();
+        let mut recorded = self.recorded.lock();
         recorded.events.push(Event { at: violation.at, lane: Lane::Run, kind: Kind::Violation, text });
         recorded.violations.push(violation);
     }
 
     pub fn take(&self) -> Recorded {
-        std::mem::take(&mut *self.inner.recorded.lock())
+        std::mem::take(&mut *self.recorded.lock())
     }
 }
 

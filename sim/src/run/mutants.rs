@@ -42,16 +42,14 @@ const LOST: &[&str] =
 
 fn nothing(_: &mut Plan) {}
 
+/// A fault that breaks the scenario which `needs` selects.
+const fn scripted(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
+    MutantSpec { mutant, words, within: 1, oracles: &[scenarios::NAME], faults: &[], needs }
+}
+
 /// Replaces the drawn plan with that of a scenario.
 fn play(plan: &mut Plan, name: &str) {
     *plan = Plan { mutant: plan.mutant, ..scenarios::named(name).plan() };
-}
-
-/// Frequent checkpoints and a short log, so that lagging members need a snapshot.
-fn small_log(plan: &mut Plan) {
-    plan.tuning.checkpoint_log_bytes = 8 << 10;
-    plan.tuning.checkpoint_interval = Duration::from_secs(1);
-    plan.tuning.keep_log_bytes = 0;
 }
 
 /// Long leases, so that there is time for events at their end.
@@ -112,7 +110,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 5,
         oracles: &[survival::NAME],
         faults: &[Fault::PowerCut, Fault::Blackout],
-        needs: small_log,
+        needs: Plan::use_small_log,
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::TornTailAccepted),
@@ -241,7 +239,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 5,
         oracles: STATE,
         faults: SNAPSHOTS,
-        needs: small_log,
+        needs: Plan::use_small_log,
     },
     MutantSpec {
         mutant: Mutant::ChunkLost,
@@ -249,7 +247,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 5,
         oracles: &[state_machine::NAME, survival::NAME],
         faults: SNAPSHOTS,
-        needs: small_log,
+        needs: Plan::use_small_log,
     },
     MutantSpec {
         mutant: Mutant::OrderLost,
@@ -258,7 +256,7 @@ pub const ROWS: &[MutantSpec] = &[
         // A restore also finds it, if one of its chunks holds several items.
         oracles: &[survival::NAME, state_machine::NAME],
         faults: SNAPSHOTS,
-        needs: small_log,
+        needs: Plan::use_small_log,
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::SnapshotWithoutMembership),
@@ -267,7 +265,7 @@ pub const ROWS: &[MutantSpec] = &[
         oracles: &[known_members::NAME, membership::NAME],
         faults: &[Fault::Membership, Fault::Partition],
         needs: |plan| {
-            small_log(plan);
+            plan.use_small_log();
             plan.fault_every = Duration::from_millis(400);
         },
     },
@@ -311,62 +309,35 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[],
         needs: |plan| plan.tuning.step_us = LONG_STEP_US,
     },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::NoCatchUp),
-        words: "a restarted member serves local reads before it has applied the end of its log",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "a_restart_never_shows_an_empty_store"),
-    },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::LeaderWithoutMajority),
-        words: "a leader without a majority does not step down",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "every_connected_group_takes_writes"),
-    },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::SuccessorNotProbed),
-        words: "writes wait for a successor that may be dead",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "a_frozen_successor_holds_up_no_write"),
-    },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::LeaderWaitsForSuccessor),
-        words: "a leader blocks until its successor requests a vote",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "a_successor_that_dies_when_it_is_named_is_replaced"),
-    },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::StaleTransferVoteAccepted),
-        words: "a transfer vote requested by a former leader ignores the current leader's lease",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "a_late_successor_does_not_unseat_the_leader"),
-    },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::LevelRaisedUnchecked),
-        words: "the leader uses new features that not all members support",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "an_upgrade_member_by_member_uses_new_features_at_its_end"),
-    },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::PanicNotRecorded),
-        words: "a member forgets which entry caused a panic",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "an_entry_that_panics_costs_nothing_but_itself"),
-    },
+    scripted(
+        Mutant::Inside(Inside::NoCatchUp),
+        "a restarted member serves local reads before it has applied the end of its log",
+        |plan| play(plan, "a_restart_never_shows_an_empty_store"),
+    ),
+    scripted(Mutant::Inside(Inside::LeaderWithoutMajority), "a leader without a majority does not step down", |plan| {
+        play(plan, "every_connected_group_takes_writes")
+    }),
+    scripted(Mutant::Inside(Inside::SuccessorNotProbed), "writes wait for a successor that may be dead", |plan| {
+        play(plan, "a_frozen_successor_holds_up_no_write")
+    }),
+    scripted(
+        Mutant::Inside(Inside::LeaderWaitsForSuccessor),
+        "a leader blocks until its successor requests a vote",
+        |plan| play(plan, "a_successor_that_dies_when_it_is_named_is_replaced"),
+    ),
+    scripted(
+        Mutant::Inside(Inside::StaleTransferVoteAccepted),
+        "a transfer vote requested by a former leader ignores the current leader's lease",
+        |plan| play(plan, "a_late_successor_does_not_unseat_the_leader"),
+    ),
+    scripted(
+        Mutant::Inside(Inside::LevelRaisedUnchecked),
+        "the leader uses new features that not all members support",
+        |plan| play(plan, "an_upgrade_member_by_member_uses_new_features_at_its_end"),
+    ),
+    scripted(Mutant::Inside(Inside::PanicNotRecorded), "a member forgets which entry caused a panic", |plan| {
+        play(plan, "an_entry_that_panics_costs_nothing_but_itself")
+    }),
     MutantSpec {
         mutant: Mutant::LocalFailureIsPanic,
         words: "a refused mapping counts as a bug of the command, which the member then skips",
@@ -399,14 +370,11 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Transfer],
         needs: busy_queues,
     },
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::NothingGivenBack),
-        words: "an element is lost if its client disconnects while it is popped",
-        within: 1,
-        oracles: &[scenarios::NAME],
-        faults: &[],
-        needs: |plan| play(plan, "blocked_clients_that_leave_take_no_element"),
-    },
+    scripted(
+        Mutant::Inside(Inside::NothingGivenBack),
+        "an element is lost if its client disconnects while it is popped",
+        |plan| play(plan, "blocked_clients_that_leave_take_no_element"),
+    ),
     MutantSpec {
         mutant: Mutant::Inside(Inside::OutcomesNotKept),
         words: "the outcome of a blocking command is only in the log, which a snapshot replaces",
@@ -415,7 +383,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Partition],
         needs: |plan| {
             busy_queues(plan);
-            small_log(plan);
+            plan.use_small_log();
         },
     },
     MutantSpec {
@@ -501,7 +469,7 @@ pub const ROWS: &[MutantSpec] = &[
         within: 5,
         oracles: &[state_machine::TIME],
         faults: &[Fault::Partition],
-        needs: small_log,
+        needs: Plan::use_small_log,
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::WallClockExpiry),

@@ -49,7 +49,7 @@ fn precision(run: &Run) -> Option<expiry::Precision> {
     if run.plan.scenario.is_some() || has(Fault::Drift) || has(Fault::Clock) && run.plan.clocks_outvoted {
         return None;
     }
-    let since = run.trace.now().as_nanos() as u64;
+    let since = run.trace.now_ns();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
     Some(expiry::Precision { percent: 5, slack: slack(run).as_nanos() as u64, epoch: now - since })
 }

@@ -28,9 +28,7 @@ pub async fn a_follower_that_restarts_keeps_what_is_committed(s: Stage) -> Scena
         s.cut_power(follower)?;
         s.wait(50).await;
         s.start(follower)?;
-        s.serves(follower).await?;
-        s.hand_over(follower).await?;
-        s.client(follower).must_find(NOTES, &kept).await?;
+        s.leads_with(follower, &kept).await?;
     }
     Ok(())
 }
@@ -54,9 +52,7 @@ pub async fn entries_behind_an_installed_snapshot_leave_no_gap(s: Stage) -> Scen
             s.cut_power(behind)?;
             s.start(behind)?;
         }
-        s.serves(behind).await?;
-        s.hand_over(behind).await?;
-        s.client(behind).must_find(NOTES, &kept).await?;
+        s.leads_with(behind, &kept).await?;
     }
     Ok(())
 }
@@ -154,9 +150,7 @@ pub async fn a_power_cut_while_a_snapshot_is_installed_loses_nothing(s: Stage) -
         before += usize::from(machine.failure().is_some());
         s.cut_power(behind)?;
         s.start(behind)?;
-        s.serves(behind).await?;
-        s.hand_over(behind).await?;
-        s.client(behind).must_find(NOTES, &kept).await?;
+        s.leads_with(behind, &kept).await?;
     }
     expect(before >= 4, format!("the power went in the middle of {before} of 16 snapshots"))
 }
@@ -282,9 +276,7 @@ pub async fn a_full_disk_refuses_and_a_failed_sync_stops(s: Stage) -> ScenarioRe
     kept.push(s.client(next).write(NOTES).await?);
     s.cut_power(leader)?;
     s.start(leader)?;
-    s.serves(leader).await?;
-    s.hand_over(leader).await?;
-    s.client(leader).must_find(NOTES, &kept).await
+    s.leads_with(leader, &kept).await
 }
 
 /// A running member finds its checkpoint damaged: it has all data in memory, and rewrites the checkpoint before it

@@ -22,9 +22,7 @@ pub async fn after_the_leaders_death_the_others_serve_everything(s: Stage) -> Sc
     s.client(next).must_find(NOTES, &kept).await?;
     kept.push(s.client(next).write(NOTES).await?);
     s.start(leader)?;
-    s.serves(leader).await?;
-    s.hand_over(leader).await?;
-    s.client(leader).must_find(NOTES, &kept).await
+    s.leads_with(leader, &kept).await
 }
 
 /// After a restart of all members the group serves soon, and then there is no further election for five seconds.
@@ -72,9 +70,7 @@ pub async fn a_leader_cut_off_and_killed_forks_no_history(s: Stage) -> ScenarioR
     s.start(old)?;
     s.wait(300).await;
     s.mend()?;
-    s.serves(old).await?;
-    s.hand_over(old).await?;
-    s.client(old).must_find(NOTES, &kept).await?;
+    s.leads_with(old, &kept).await?;
     let found = s.client(old).read(NOTES).await?;
     expect(!lonely.iter().any(|text| found.contains(text.as_str())), format!("{lonely:?} came back: {found}"))
 }

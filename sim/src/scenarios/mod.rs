@@ -20,7 +20,6 @@ mod upgrades;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::plan::{LONG_STEP_US, Plan, ScenarioName};
 use crate::world::run::Run;
@@ -133,9 +132,7 @@ pub fn named(name: &str) -> Scenario {
 /// Constant checkpoints and purges, so that a member that was away needs a snapshot.
 fn with_snapshots(plan: &mut Plan) {
     plan.clients = 4;
-    plan.tuning.checkpoint_log_bytes = 8 << 10;
-    plan.tuning.checkpoint_interval = Duration::from_secs(1);
-    plan.tuning.keep_log_bytes = 0;
+    plan.use_small_log();
     plan.tuning.segment_bytes = 32 << 10;
     plan.tuning.snapshot_frame_bytes = 1 << 10;
 }

@@ -208,6 +208,13 @@ impl Stage {
         served.map_err(|why| format!("machine {number}: {why}; it said last: {:?}", machine.failure()))
     }
 
+    /// Makes the machine the leader once it serves, and checks that it has all these acknowledged notes.
+    pub async fn leads_with(&self, number: usize, notes: &[String]) -> ScenarioResult {
+        self.serves(number).await?;
+        self.hand_over(number).await?;
+        self.client(number).must_find(NOTES, notes).await
+    }
+
     pub fn pause(&self, number: usize) -> ScenarioResult {
         let machine = self.machine(number)?;
         machine.record(Kind::Fault, "paused");

@@ -68,7 +68,7 @@ impl Cache {
     /// Uses the cache, or fills it. Returns `None` if the connection is broken.
     async fn step(&mut self) -> Option<()> {
         let key = self.chance.below(KEYS);
-        let at = self.run.trace.now().as_nanos() as u64;
+        let at = self.run.trace.now_ns();
         // All invalidations from before this request come before its reply.
         self.ask("PING").await?;
         if let Some(value) = self.values.get(&key) {
@@ -84,7 +84,7 @@ impl Cache {
             // With NOLOOP, the client does not hear of its own changes.
             self.values.remove(&key);
             match self.ask(&format!("INCR {PREFIX}{key}")).await? {
-                Reply::Int(value) => self.saw(key, Seen::Counted, value, self.run.trace.now().as_nanos() as u64),
+                Reply::Int(value) => self.saw(key, Seen::Counted, value, self.run.trace.now_ns()),
                 // The change may still come, so this connection would not hear of it.
                 reply if reply.error().and_then(of_error).is_some_and(|o| matches!(o, Outcome::Unknown(_))) => {
                     return None;

@@ -245,10 +245,6 @@ impl Client {
         self.home.map_or_else(|| self.chance.millis(200, 4000), |(_, timeout)| timeout)
     }
 
-    fn now(&self) -> u64 {
-        self.run.trace.now().as_nanos() as u64
-    }
-
     /// Sometimes a client sends its next operation as a script.
     fn script(&mut self) -> Option<Script> {
         let machine = self.connection.as_ref()?.machine;
@@ -273,7 +269,7 @@ impl Client {
         if self.run.plan.mutant == Some(Mutant::LoadNotAwaited) && load.call == "FCALL" {
             self.run.loaded_scripts.lock().push((load.call, name.clone()));
         }
-        let (timeout, asked) = (self.timeout(), self.now());
+        let (timeout, asked) = (self.timeout(), self.run.trace.now_ns());
         let Some(mut connection) = self.connection.take() else { return };
         if connection.send(&[load.words(&name)]).await.is_err() {
             return;
@@ -304,14 +300,14 @@ impl Client {
             watched: None,
             transaction: draft.transaction || script.is_some(),
             script,
-            call: self.now(),
+            call: self.run.trace.now_ns(),
             ret: u64::MAX,
             outcome: Outcome::Unknown("not sent".into()),
         }
     }
 
     fn end(&mut self, mut op: Op, outcome: Outcome) {
-        op.ret = self.now();
+        op.ret = self.run.trace.now_ns();
         if let Some(machine) = moved_to(&outcome) {
             self.sent_to = Some(machine);
             self.connection = None;
@@ -405,14 +401,11 @@ impl Client {
         let draft = operations::Draft { object, cmds: vec![Cmd { key, act: Act::Get }], transaction: false };
         let mut op = self.begin(draft, None);
         op.machine = connection.machine;
-        let outcome = match connection.send(&Self::commands(&op)).await {
-            Err(error) => Outcome::Unknown(error),
-            Ok(()) => self.outcome(&mut connection, &op, timeout).await,
-        };
+        let outcome = self.exchange(&mut connection, &op, timeout).await;
         if !matches!(outcome, Outcome::Unknown(_)) {
             self.reader = Some((number, connection));
         }
-        op.ret = self.now();
+        op.ret = self.run.trace.now_ns();
         op.outcome = outcome.clone();
         self.run.trace.record(Lane::Client(self.number), Kind::Op, format!("READONLY {op}"));
         self.run.local_reads.lock().push((number, op));
@@ -423,10 +416,7 @@ impl Client {
     async fn again(&mut self, op: &Op, timeout: Duration) -> Outcome {
         self.connect().await;
         let Some(mut connection) = self.connection.take() else { return Outcome::Unknown("no connection".into()) };
-        if let Err(error) = connection.send(&Self::commands(op)).await {
-            return Outcome::Unknown(error);
-        }
-        self.outcome(&mut connection, op, timeout).await
+        self.exchange(&mut connection, op, timeout).await
     }
 
     /// For a mutant: sends the commands of a transaction one by one.
@@ -444,6 +434,14 @@ impl Client {
             }
         }
         Outcome::Done(rets)
+    }
+
+    /// Sends one operation and reads its replies.
+    async fn exchange(&mut self, connection: &mut Connection, op: &Op, timeout: Duration) -> Outcome {
+        match connection.send(&Self::commands(op)).await {
+            Err(error) => Outcome::Unknown(error),
+            Ok(()) => self.outcome(connection, op, timeout).await,
+        }
     }
 
     /// Reads all replies of one operation.
@@ -528,8 +526,7 @@ impl Client {
 
     /// WATCH, a read, and a transaction that may run only if the value is unchanged. A script compares the value itself.
     async fn watched(&mut self) {
-        let Some(draft) = operations::draw_watched(&mut self.chance, &mut self.written, self.number, &self.run.plan)
-        else {
+        let Some(draft) = operations::draw_watched(&mut self.chance, &mut self.written, self.number) else {
             return;
         };
         let timeout = self.timeout();
@@ -554,10 +551,7 @@ impl Client {
         let mut op = self.begin(draft, script);
         op.machine = connection.machine;
         op.watched = Some((0, rets[0].clone()));
-        let outcome = match connection.send(&Self::commands(&op)).await {
-            Err(error) => Outcome::Unknown(error),
-            Ok(()) => self.outcome(&mut connection, &op, timeout).await,
-        };
+        let outcome = self.exchange(&mut connection, &op, timeout).await;
         if !matches!(&outcome, Outcome::Unknown(_)) && self.sent_to.is_none() {
             self.keep(connection, &op);
         }

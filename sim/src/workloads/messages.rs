@@ -93,10 +93,6 @@ impl Messenger {
         self.home.map_or_else(|| self.run.clients_stop(), |(_, end)| self.run.trace.now() > end)
     }
 
-    fn now(&self) -> u64 {
-        self.run.trace.now().as_nanos() as u64
-    }
-
     async fn connect(&mut self) -> Option<Connection> {
         let count = self.run.machines().len() as u64;
         let machine = self.home.map_or_else(|| self.chance.between(1, count) as usize, |(machine, _)| machine);
@@ -108,7 +104,7 @@ impl Messenger {
         while !self.stops() {
             sleep(self.chance.millis(1, 50)).await;
             let Some(connection) = self.connect().await else { continue };
-            let mut heard = Heard { machine: connection.machine, asked: self.now(), ..Heard::default() };
+            let mut heard = Heard { machine: connection.machine, asked: self.run.trace.now_ns(), ..Heard::default() };
             // However it ends, the oracle needs to know of it.
             let _ = self.hear(connection, &mut heard).await;
             let text = format!("heard {} messages of machine {}", heard.messages.len(), heard.machine);
@@ -122,7 +118,7 @@ impl Messenger {
         connection.send(&SUBSCRIPTIONS.map(|words| owned(&words))).await?;
         loop {
             // All messages from before this request come before its reply.
-            let asked = self.now();
+            let asked = self.run.trace.now_ns();
             connection.send(&[owned(&["PING"])]).await?;
             loop {
                 let Reply::Array(parts) = connection.reply(TIMEOUT).await? else { return Ok(()) };
@@ -137,7 +133,7 @@ impl Messenger {
                     heard.messages.push(message);
                 }
             }
-            heard.since.get_or_insert(self.now());
+            heard.since.get_or_insert(self.run.trace.now_ns());
             heard.until = asked;
             if self.stops() || self.home.is_none() && self.chance.one_in(100) {
                 return Ok(());
@@ -187,7 +183,7 @@ impl Messenger {
         if self.run.plan.mutant == Some(Mutant::PublishedAtOnce) {
             requests.retain(|request| request[0] != "MULTI");
         }
-        let (call, mut replies) = (self.now(), Vec::new());
+        let (call, mut replies) = (self.run.trace.now_ns(), Vec::new());
         if connection.send(&requests).await.is_ok() {
             while replies.len() < requests.len()
                 && let Ok(reply) = connection.reply(TIMEOUT).await
@@ -199,7 +195,7 @@ impl Messenger {
         let rejects_first = stream == Stream::Log && replies.iter().rev().skip(1).any(|reply| reply.error().is_some());
         let is_answered = replies.len() == requests.len() && !rejects_first;
         let mut is_certain = true;
-        let ret = self.now();
+        let ret = self.run.trace.now_ns();
         for (at, message) in messages {
             // The last reply tells whether a transaction was committed.
             let reply = if stream == Stream::Log { replies.last() } else { replies.get(at) };

@@ -155,7 +155,7 @@ fn lists(chance: &mut Chance, written: &mut u64, client: usize, object: usize, k
 }
 
 /// A transaction that watches the object's first key.
-pub fn draw_watched(chance: &mut Chance, written: &mut u64, client: usize, _plan: &Plan) -> Option<Draft> {
+pub fn draw_watched(chance: &mut Chance, written: &mut u64, client: usize) -> Option<Draft> {
     let object = chance.below(OBJECTS as u64 + 1) as usize;
     if !matches!(shape(object), Shape::Lists | Shape::Wide) {
         return None;

@@ -223,7 +223,7 @@ impl Worker {
             kind,
             command: words.join(" "),
             texts,
-            call: self.run.trace.now().as_nanos() as u64,
+            call: self.run.trace.now_ns(),
             ret: 0,
             outcome: Outcome::Failed("no connection".into()),
         };
@@ -237,7 +237,7 @@ impl Worker {
                 self.connection = Some(connection);
             }
         }
-        job.ret = self.run.trace.now().as_nanos() as u64;
+        job.ret = self.run.trace.now_ns();
         self.run.trace.record(Lane::Client(self.number), EventKind::Op, job.to_string());
         self.run.jobs.lock().push(job.clone());
         job

@@ -35,7 +35,7 @@ impl CheckedEngine {
     fn applied(&self, entry: &Bytes) {
         let Context { oracles, trace, .. } = &*self.machine.context;
         if self.replica.applied(&mut oracles.states.lock(), entry) {
-            queue_entries::read_entry(&mut oracles.queues.lock(), trace.now().as_nanos() as u64, entry);
+            queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
         }
     }
 
