@@ -93,8 +93,10 @@ fn with_messages(plan: &mut Plan) {
     plan.tuning.known_level = LEVEL;
 }
 
-/// All deliberate faults.
+/// All deliberate faults. Comments name scenarios that a fault breaks (`--scenarios NAME --mutant FAULT`). A scenario that
+/// passes with such a fault no longer reproduces its situation.
 pub const ROWS: &[MutantSpec] = &[
+    // Breaks `after_the_leaders_death`, `a_follower_that_restarts`, `a_full_disk_refuses`, `a_change_survives`.
     MutantSpec {
         mutant: Mutant::AckBeforeFsync,
         words: "a log sync returns before the data is durable",
@@ -104,6 +106,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Blackout],
         needs: nothing,
     },
+    // Breaks `a_power_cut`, `entries_behind`, `members_are_the_same`.
     MutantSpec {
         mutant: Mutant::CheckpointNotDurable,
         words: "the log is purged before the checkpoint is durable",
@@ -112,6 +115,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::PowerCut, Fault::Blackout],
         needs: Plan::use_small_log,
     },
+    // Breaks `a_torn_tail`, `a_flipped_bit`, `a_leader_that_cannot_read_its_log`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::TornTailAccepted),
         words: "a member accepts the torn tail of its log",
@@ -132,6 +136,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::RestartVotersAfterElection],
         needs: |plan| plan.fault_every = Duration::from_millis(250),
     },
+    // Breaks `a_restarted_voter`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::NoRestartGuard),
         words: "a restarted member votes immediately, although it granted a lease",
@@ -168,6 +173,7 @@ pub const ROWS: &[MutantSpec] = &[
             plan.tuning.heartbeat_ms = 80;
         },
     },
+    // Breaks `a_leader_that_slept`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::StaleLeaseCheck),
         words: "the leader checks its lease before a pause, but not after it",
@@ -182,6 +188,7 @@ pub const ROWS: &[MutantSpec] = &[
             plan.clients = 12;
         },
     },
+    // Breaks `a_restart_never_shows`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::ReadBeforeOwnTerm),
         words: "a new leader serves reads before it has applied an entry of its own term",
@@ -193,6 +200,7 @@ pub const ROWS: &[MutantSpec] = &[
             plan.think = Duration::from_millis(2);
         },
     },
+    // Breaks `a_leader_that_slept`, `a_restarted_voter`, `a_removed_leader`, `a_leader_that_was_removed_while_alone`.
     MutantSpec {
         mutant: Mutant::LocalReads,
         words: "members serve reads without a lease or read barrier",
@@ -225,6 +233,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Transfer],
         needs: nothing,
     },
+    // Breaks `replies_behind_one_proxy`.
     MutantSpec {
         mutant: Mutant::RepliesSwapped,
         words: "clients receive each other's replies from the same entry",
@@ -241,6 +250,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: SNAPSHOTS,
         needs: Plan::use_small_log,
     },
+    // Breaks `a_snapshot_slower`, `entries_behind`, `a_power_cut_while`.
     MutantSpec {
         mutant: Mutant::ChunkLost,
         words: "a checkpoint or snapshot lacks a chunk",
@@ -258,6 +268,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: SNAPSHOTS,
         needs: Plan::use_small_log,
     },
+    // Breaks `members_are_the_same`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::SnapshotWithoutMembership),
         words: "a member installs a snapshot without its membership",
@@ -269,6 +280,7 @@ pub const ROWS: &[MutantSpec] = &[
             plan.fault_every = Duration::from_millis(400);
         },
     },
+    // Breaks `a_request_passed_on`.
     MutantSpec {
         mutant: Mutant::RetriedAfterUnknown,
         words: "a write with an unknown outcome is retried",
@@ -277,6 +289,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: LOSSES,
         needs: nothing,
     },
+    // Breaks `a_write_that_failed`.
     MutantSpec {
         mutant: Mutant::FailureThatHappened,
         words: "an unknown outcome is reported as a failure",
@@ -285,6 +298,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: LOSSES,
         needs: nothing,
     },
+    // Breaks `a_leader_cut_off_and_killed`, `a_group_that_was_killed`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::LeaderRestored),
         words: "a restarted leader continues to lead in the same term",
@@ -293,6 +307,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Kill, Fault::Blackout],
         needs: |plan| plan.fault_every = Duration::from_millis(600),
     },
+    // Breaks `an_isolated_leader`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::NoReconnect),
         words: "members do not reconnect after a broken connection",
@@ -301,6 +316,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Partition],
         needs: nothing,
     },
+    // Breaks `slow_commands`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::SlowWorkInline),
         words: "slow reads hold the lock, and slow entries block the consensus thread",
@@ -309,11 +325,13 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[],
         needs: |plan| plan.tuning.step_us = LONG_STEP_US,
     },
+    // Breaks `a_change_with_a_crash`.
     scripted(
         Mutant::Inside(Inside::NoCatchUp),
         "a restarted member serves local reads before it has applied the end of its log",
         |plan| play(plan, "a_restart_never_shows_an_empty_store"),
     ),
+    // Breaks `a_leader_that_is_cut_off`, `a_follower_that_is_cut_off`.
     scripted(Mutant::Inside(Inside::LeaderWithoutMajority), "a leader without a majority does not step down", |plan| {
         play(plan, "every_connected_group_takes_writes")
     }),
@@ -338,6 +356,7 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::PanicNotRecorded), "a member forgets which entry caused a panic", |plan| {
         play(plan, "an_entry_that_panics_costs_nothing_but_itself")
     }),
+    // Breaks `a_local_failure`.
     MutantSpec {
         mutant: Mutant::LocalFailureIsPanic,
         words: "a refused mapping counts as a bug of the command, which the member then skips",
@@ -375,6 +394,7 @@ pub const ROWS: &[MutantSpec] = &[
         "an element is lost if its client disconnects while it is popped",
         |plan| play(plan, "blocked_clients_that_leave_take_no_element"),
     ),
+    // Breaks `blocked_clients_get_their_elements`, `blocked_clients_are_served_through`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::OutcomesNotKept),
         words: "the outcome of a blocking command is only in the log, which a snapshot replaces",
@@ -439,6 +459,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Transfer],
         needs: with_messages,
     },
+    // Breaks `replies_behind_one_proxy`.
     MutantSpec {
         mutant: Mutant::SplitExec,
         words: "a transaction is not applied atomically",
@@ -455,6 +476,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Partition, Fault::Pause],
         needs: nothing,
     },
+    // Breaks `what_has_expired`.
     MutantSpec {
         mutant: Mutant::CoarseClock,
         words: "log entries have timestamps with a resolution of two seconds",
@@ -471,6 +493,7 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[Fault::Partition],
         needs: Plan::use_small_log,
     },
+    // Breaks `one_wrong_clock`, `ttls_stay_right`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::WallClockExpiry),
         words: "the leader uses its own wall clock instead of the agreed time",

@@ -3,7 +3,7 @@
 //! result.
 //!
 //! `script.rs` has the vocabulary. A scenario must never pass because nothing happened: it asserts the events that it
-//! waited for. `--scenarios NAME --mutant FAULT` shows whether it still reproduces its situation.
+//! waited for.
 
 mod blocking;
 mod clients;

@@ -66,6 +66,7 @@ async fn takes_writes(s: &Stage, machine: usize, began: Duration) -> Result<Dura
 }
 
 /// If some member reaches a majority, such a member soon leads, and all members that reach it accept writes.
+/// Tries all 58 ways to connect a leader and four others.
 pub async fn every_connected_group_takes_writes(s: Stage) -> ScenarioResult {
     let (all, mut slowest) = (topologies(), (Duration::ZERO, 0));
     expect(all.len() == 58, format!("{} topologies were drawn, there are 58", all.len()))?;
