@@ -242,7 +242,7 @@ fn batch(options: &Options, seeds: Range<u64>) {
         if options.seconds.is_some_and(|limit| began.elapsed().as_secs() >= limit) {
             return;
         }
-        let report = one(seed, options.twice);
+        let report = twice_if(options.twice, || run(Plan::of(seed)));
         let mut text = String::new();
         if options.trace {
             report.events.iter().for_each(|event| text += &format!("{event}\n"));
@@ -252,10 +252,6 @@ fn batch(options: &Options, seeds: Range<u64>) {
         }
         batches::print(&report, &text);
     }
-}
-
-fn one(seed: u64, twice: bool) -> Report {
-    twice_if(twice, || run(Plan::of(seed)))
 }
 
 /// Runs once, or twice to check that both runs are identical.

@@ -79,17 +79,6 @@ pub enum Impairment {
     Clock,
 }
 
-impl Impairment {
-    pub fn word(self) -> &'static str {
-        match self {
-            Impairment::Network => "network",
-            Impairment::Pause => "pause",
-            Impairment::Disk => "disk",
-            Impairment::Clock => "clock",
-        }
-    }
-}
-
 /// Something that the HTML page draws in a lane besides operations. It is not part of the trace.
 #[derive(Clone, Debug)]
 pub enum Mark {

@@ -112,9 +112,9 @@ fn drawn(at: f64, of: Lane, mark: &Mark) -> Value {
         Mark::Ends { killed } => json!([at, lane, if *killed { "killed" } else { "ended" }]),
         Mark::Leads(term) => json!([at, lane, "leads", term]),
         Mark::LeadsNoMore => json!([at, lane, "leads no more"]),
-        Mark::Over(impairment) => json!([at, lane, "over", impairment.word()]),
+        Mark::Over(impairment) => json!([at, lane, "over", format!("{impairment:?}").to_lowercase()]),
         Mark::Impaired { impairment, lasts, text } => {
-            json!([at, lane, "harm", impairment.word(), lasts.as_secs_f64(), text])
+            json!([at, lane, "harm", format!("{impairment:?}").to_lowercase(), lasts.as_secs_f64(), text])
         }
     }
 }
