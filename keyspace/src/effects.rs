@@ -215,8 +215,6 @@ pub enum Effect {
     /// From now on, the group accepts blocking calls and numbered units of this epoch of this member only. `None`: it has
     /// removed the member's waiting calls, and accepts nothing before the member opens a new epoch.
     Epoch(Option<u64>),
-    /// A setting of the group may have changed. Reported whatever the interests.
-    Settings,
     /// A script has run for a client that gets its reply from this member.
     Script(Box<ScriptCalls>),
 }
@@ -291,10 +289,6 @@ impl Effects {
             self.call_bytes += reply.len();
         }
         self.found.push(Effect::Call { number, outcome });
-    }
-
-    pub(crate) fn settings(&mut self) {
-        self.found.push(Effect::Settings);
     }
 
     pub(crate) fn epoch(&mut self, owner: u128, epoch: Option<u64>) {

@@ -326,14 +326,8 @@ impl KeyspaceState {
                 out.int(if is_applied { self.revision as i64 } else { -1 });
                 return Ok(());
             }
-            Unit::Setting(name, value) => {
-                self.settings.set(name, value)?;
-                self.effects.settings();
-            }
-            Unit::Create(databases, seed) => {
-                self.create(databases, seed);
-                self.effects.settings();
-            }
+            Unit::Setting(name, value) => self.settings.set(name, value)?,
+            Unit::Create(databases, seed) => self.create(databases, seed),
             Unit::Level(level) => self.level = self.level.max(level),
             Unit::Bug(bug, key) => {
                 WriteCx::new(self, self.now_ms, 0).set_string(key, b"half done", Ttl::Clear, Event::NONE);

@@ -133,7 +133,8 @@ impl Engine {
         }
     }
 
-    /// Until the keyspace is created, the process keeps its own settings, because they may become those of the group.
+    /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace is
+    /// created, the process keeps its own settings, because they may become those of the group.
     fn share_settings(&self) {
         if let Some(hub) = self.hub.get() {
             self.with(|keyspace| keyspace.is_created().then(|| hub.adopt_settings(keyspace)));
@@ -359,6 +360,7 @@ impl Engine {
             options
         };
         let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
+        let settings = (keyspace.is_created(), keyspace.settings().clone());
         let writing = work.runs_script.then(|| self.scripts.write());
         let before_unit = |unit| {
             self.applying.begin_unit(unit);
@@ -388,8 +390,12 @@ impl Engine {
         let (garbage, revision, footprint) = (keyspace.take_garbage(), keyspace.revision(), keyspace.footprint());
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
+        let has_new_settings = (settings.0, &settings.1) != (keyspace.is_created(), keyspace.settings());
         drop(shown);
         drop(keyspace);
+        if has_new_settings {
+            self.share_settings();
+        }
         if let Some(garbage) = garbage {
             freeing::free_values(garbage, self.metrics.clone());
         }
@@ -404,10 +410,8 @@ impl Engine {
     /// Hands the effects of an entry to the hub, once reads see the entry and before any reply leaves.
     fn report(&self, applied: Applied, wanted: Interests, revision: u64) -> Vec<Bytes> {
         for effect in &applied.effects {
-            match effect {
-                Effect::Script(script) => self.report_script(script),
-                Effect::Settings => self.share_settings(),
-                _ => {}
+            if let Effect::Script(script) = effect {
+                self.report_script(script);
             }
         }
         if let Some(hub) = self.hub.get() {

@@ -186,9 +186,9 @@ fn a_circle_inside_a_layer_is_reported() {
 
 #[test]
 fn another_crate_above_this_one_is_reported() {
-    let violations = violations_of(&[PART, HIGH, ("src/low.rs", "use quorate_sim::run;")]);
+    let violations = violations_of(&[PART, HIGH, ("src/low.rs", "use quorate_simulator::run;")]);
     assert!(
-        violations.len() == 1 && violations[0].contains("`quorate_sim`, which `made_up` must not know"),
+        violations.len() == 1 && violations[0].contains("`quorate_simulator`, which `made_up` must not know"),
         "{violations:?}"
     );
 }

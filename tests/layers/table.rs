@@ -106,7 +106,7 @@ pub const CRATES: &[Crate] = &[
         layers: &["node", "cli"],
     },
     Crate {
-        name: "quorate_sim",
+        name: "quorate_simulator",
         root: "sim/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate"],
         layers: &["plan record", "invariants", "world", "faults workloads", "scenarios", "run", "cli"],

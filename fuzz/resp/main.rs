@@ -3,9 +3,13 @@
 
 #![no_main]
 
+#[allow(dead_code, unused_imports, reason = "the server uses the rest")]
+#[path = "../../common/src/resp/mod.rs"]
+mod resp;
+
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
-use quorate::resp::{Limits, Parser, ProtocolError, ReplyScanner, encode_command, parse_reply, skip_reply};
+use resp::{Limits, Parser, ProtocolError, ReplyScanner, encode_command, parse_reply, skip_reply};
 
 fn requests<'a>(pieces: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
     let mut parser = Parser::new();

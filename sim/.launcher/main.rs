@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 #[cfg(madsim)]
 fn main() -> ExitCode {
-    quorate_sim::main()
+    quorate_simulator::main()
 }
 
 /// Builds the simulator with `--cfg madsim` in its own target directory, and runs it.
 #[cfg(not(madsim))]
 fn main() -> ExitCode {
     use std::process::Command;
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
     let target = std::env::var("QUORATE_SIM_TARGET").unwrap_or_else(|_| format!("{root}/target/sim"));
     let status = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()))
