@@ -72,7 +72,8 @@ impl Shard {
         &self.executor
     }
 
-    /// Ends the periodic tasks. Call it after the clients have disconnected, and before the node stops.
+    /// Waits at most for `timeout` until the calls of blocked clients are cancelled, and ends the periodic tasks. Call it after
+    /// the clients have disconnected, and before the node stops.
     pub async fn close(self, timeout: Duration) {
         // Otherwise the group would pop elements for disconnected clients.
         let _ = tokio::time::timeout(timeout, self.executor.engine().calls().finished()).await;

@@ -11,7 +11,12 @@ const MIDDLE: usize = 5 << 20;
 
 /// Bytes without repeated ranges.
 fn patterned(len: usize, salt: u64) -> Vec<u8> {
-    (0..).flat_map(|n: u64| (n ^ salt << 40).to_be_bytes()).take(len).collect()
+    let mut bytes = Vec::with_capacity(len + 8);
+    while bytes.len() < len {
+        bytes.extend_from_slice(&((bytes.len() as u64 / 8) ^ salt << 40).to_be_bytes());
+    }
+    bytes.truncate(len);
+    bytes
 }
 
 /// Creates a string of `LARGE` bytes with small writes that reveal misplaced parts.
@@ -31,10 +36,12 @@ fn set_large(conn: &mut Conn, key: &str) {
 
 /// Compares without printing megabytes.
 fn same(found: &[u8], expected: &[u8], what: &str) {
+    if found == expected {
+        return;
+    }
     let differ = found.iter().zip(expected).position(|(a, b)| a != b);
     let begin = String::from_utf8_lossy(&found[..found.len().min(80)]).into_owned();
-    assert!(
-        differ.is_none() && found.len() == expected.len(),
+    panic!(
         "{what}: {} bytes, expected {}; they differ from {differ:?} on; it begins with {begin}",
         found.len(),
         expected.len()

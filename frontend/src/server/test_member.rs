@@ -100,15 +100,18 @@ impl TestMember {
     pub(super) async fn bytes(&self, proto: Proto, line: &[&str]) -> Bytes {
         let request = Request::from_args(line.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())));
         let (mut out, call) = (ReplyBuf::new(proto), [catalog().call(&request, LEVEL)]);
+        let address = "127.0.0.1:5000".parse().unwrap();
+        let client = self.shared.clients.open(address, address);
         let done = async {
             let permit = admit(Some(self.shared.users.member()), &call)?.first();
-            let mut cx = ServerCx::new(&self.shared, None, 0, &permit);
+            let mut cx = ServerCx::new(&self.shared, Some(&client), 0, &permit);
             cx.shown = Some(self.group.clone());
             permit.run(&cx, &mut out).await
         };
         if let Err(error) = done.await {
             out.fail(&error);
         }
+        self.shared.clients.close(&client);
         out.take()
     }
 

@@ -28,7 +28,7 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Three members with default settings.
+    /// Three members with default settings, but small log segments.
     #[must_use]
     pub fn new(binary: impl AsRef<Path>) -> ClusterOptions {
         ClusterOptions { binary: binary.as_ref().to_path_buf(), members: 3, args: Vec::new(), admin_token: None }
@@ -86,6 +86,10 @@ impl Member {
         command.extend(["--port".to_owned(), client.port().to_string()]);
         command.extend(["--peer".to_owned(), peer.to_string()]);
         command.extend(["--admin".to_owned(), admin.to_string()]);
+        // Each start fills its segments with zeros, which at the default size takes most of a short test.
+        if !origin.iter().chain(args).any(|arg| arg == "--segment-bytes") {
+            command.extend(["--segment-bytes", "4mb"].map(str::to_owned));
+        }
         command.extend(origin.iter().cloned());
         command.extend(args.iter().cloned());
         let binary = binary.to_path_buf();
