@@ -34,7 +34,7 @@ pub fn redis(options: &Options) -> anyhow::Result<Restart> {
 }
 
 pub fn ours(options: &Options) -> anyhow::Result<Restart> {
-    let mut cluster = Cluster::start(ClusterOptions::new(&options.binary).members(1));
+    let mut cluster = Cluster::start(ClusterOptions::new(&options.binary).full_size().members(1));
     let member = &mut cluster.members[0];
     load::fill(member.client, load::SET.first, options.restart_keys)?;
     let mut served = Vec::new();

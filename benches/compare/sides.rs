@@ -32,12 +32,12 @@ impl Side {
     }
 
     pub fn start_ours(binary: &Path) -> Side {
-        Side::Ours(Cluster::start(ClusterOptions::new(binary)))
+        Side::Ours(Cluster::start(ClusterOptions::new(binary).full_size()))
     }
 
     /// Starts Quorate with other settings.
     pub fn start_ours_with(binary: &Path, settings: &str) -> Side {
-        Side::Ours(Cluster::start(ClusterOptions::new(binary).args(settings)))
+        Side::Ours(Cluster::start(ClusterOptions::new(binary).full_size().args(settings)))
     }
 
     /// All servers of this side, the leader first.

@@ -35,6 +35,7 @@ mod proxy;
 mod pubsub;
 mod rebuild;
 mod recovery;
+mod references;
 mod relay;
 #[path = "../releases/mod.rs"]
 mod releases;

@@ -1,4 +1,4 @@
-//! Client-side caching: a client uses an outdated value from its cache for a limited time only (`docs/operations.md`,
+//! Client-side caching: a client uses an outdated value from its cache for a limited time only (`docs/clients.md`,
 //! "Client-side caching").
 //!
 //! The clients cache counters that only grow, so a smaller value is an older one.

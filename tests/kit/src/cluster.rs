@@ -34,6 +34,12 @@ impl ClusterOptions {
         ClusterOptions { binary: binary.as_ref().to_path_buf(), members: 3, args: Vec::new(), admin_token: None }
     }
 
+    /// Log segments of the default size, for benchmarks.
+    #[must_use]
+    pub fn full_size(self) -> ClusterOptions {
+        self.args("--segment-bytes 64mb")
+    }
+
     /// That many members.
     #[must_use]
     pub fn members(mut self, members: usize) -> ClusterOptions {
