@@ -11,7 +11,7 @@ use crate::record::trace::Trace;
 
 pub const NAME: &str = "messages arrive in order, once, and only if they were published";
 
-/// How long a member may take to apply a committed entry when there are no faults, in nanoseconds.
+/// How long a member may take to apply a committed entry when there are neither faults nor load, in nanoseconds.
 pub const LAG: u64 = 1_000_000_000;
 
 /// A stream of messages whose order is defined, and a number that grows along it.
@@ -46,6 +46,8 @@ pub struct Heard {
 pub struct Log {
     pub sent: Vec<Sent>,
     pub heard: Vec<Heard>,
+    /// The end of the load. Before it, a member may lag by any time, so only a gap shows that a message is lost.
+    pub idle_since: u64,
 }
 
 pub fn check(log: &Log, calm_since: u64, trace: &Trace) {
@@ -79,8 +81,10 @@ pub fn judge(log: &Log, calm_since: u64) -> Result<(), String> {
         let mut receivers = 0;
         for (heard, got) in log.heard.iter().zip(&got) {
             let has = got.contains(&sent.message);
-            let subscribed = heard.since.is_some_and(|since| since < sent.call) && sent.ret + LAG < heard.until;
-            if subscribed && !has && sent.call >= calm_since {
+            let has_later =
+                got.range::<&Message, _>(&sent.message..).next().is_some_and(|next| next.0 == sent.message.0);
+            let is_due = has_later || sent.call >= log.idle_since && sent.ret + LAG < heard.until;
+            if heard.since.is_some_and(|since| since < sent.call) && is_due && !has && sent.call >= calm_since {
                 return Err(format!("machine {} lost {sent:?}; its subscriber {}", heard.machine, heard.times()));
             }
             // Its connection may have ended before the message came.

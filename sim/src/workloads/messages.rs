@@ -242,6 +242,7 @@ pub async fn close(run: Arc<Run>) -> u64 {
     }
     sleep(SETTLED).await;
     let calm_since = run.trace.now();
+    run.messages.lock().idle_since = calm_since.as_nanos() as u64;
     let mut tasks = Vec::new();
     for machine in run.machines() {
         // The numbers decide who publishes.

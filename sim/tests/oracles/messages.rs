@@ -25,7 +25,7 @@ fn heard(numbers: &[u64], seconds: u64) -> Heard {
 }
 
 fn judged(sent: Vec<Sent>, heard: Vec<Heard>, calm_since: u64) -> String {
-    judge(&Log { sent, heard }, calm_since * LAG).err().unwrap_or_default()
+    judge(&Log { sent, heard, idle_since: 0 }, calm_since * LAG).err().unwrap_or_default()
 }
 
 const DONE: Option<bool> = Some(true);
@@ -52,6 +52,16 @@ fn nothing_is_missing_without_faults() {
     assert!(judged(three(), vec![heard(&[1, 3], 9)], 2).contains("lost"));
     assert_eq!(judged(three(), vec![heard(&[1, 3], 9)], 3), "", "there were faults");
     assert_eq!(judged(three(), vec![heard(&[1, 2], 3)], 0), "", "it has left");
+}
+
+#[test]
+fn under_load_only_a_gap_shows_a_loss() {
+    let loaded = |numbers| {
+        let sent = sent(&[(1, DONE), (2, DONE), (3, DONE)]);
+        judge(&Log { sent, heard: vec![heard(numbers, 9)], idle_since: 9 * LAG }, 0)
+    };
+    assert_eq!(loaded(&[1]), Ok(()));
+    assert!(loaded(&[1, 3]).unwrap_err().contains("lost"));
 }
 
 #[test]
