@@ -225,6 +225,9 @@ pub struct MemberView {
     /// Whether the answering member's connection to it uses TLS; null without a connection.
     #[serde(default)]
     pub encrypted: Option<bool>,
+    /// Its rack or availability zone; null if it has none, or the answering member does not know it.
+    #[serde(default)]
+    pub zone: Option<String>,
     /// The snapshot being sent to it.
     pub progress: Option<ProgressView>,
 }
@@ -250,6 +253,20 @@ pub struct MembersView {
 }
 
 impl MembersView {
+    /// A warning, if the loss of one zone would take the majority of the voters.
+    pub fn zone_warning(&self) -> Option<String> {
+        let voters = || self.members.iter().filter(|member| member.voter);
+        let all = voters().count();
+        voters().filter_map(|member| member.zone.as_ref()).find_map(|zone| {
+            let there = voters().filter(|member| member.zone.as_ref() == Some(zone)).count();
+            (all - there <= all / 2).then(|| {
+                format!(
+                    "zone {zone} has {there} of {all} voters, so the group stops if it fails: use at least three zones"
+                )
+            })
+        })
+    }
+
     /// Which voters do not respond, if the others are no majority. `None` if the group can work, or if the
     /// answering member does not belong to it.
     pub fn lost_majority(&self) -> Option<LostMajority> {

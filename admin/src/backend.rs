@@ -14,6 +14,7 @@ use quorate_raft::{
 use quorate_shard::backup::Source;
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
+use quorate_shard::roster::Listed;
 
 use crate::skip::SkipService;
 
@@ -50,6 +51,10 @@ pub trait Local: Send + Sync + 'static {
     }
     /// Adds the metrics that are counted outside the group.
     fn metrics(&self, page: &mut Page);
+    /// The members in this status, with their profiles.
+    fn profiles(&self, _status: &GroupStatus) -> Vec<Listed> {
+        Vec::new()
+    }
     /// The group that represents the member, once it is open.
     fn main(&self) -> Option<&Executor> {
         None
@@ -86,6 +91,9 @@ impl Local for ProcessCx {
     }
     fn metrics(&self, page: &mut Page) {
         crate::metrics::process_metrics(page, self);
+    }
+    fn profiles(&self, status: &GroupStatus) -> Vec<Listed> {
+        self.members(status)
     }
     fn main(&self) -> Option<&Executor> {
         self.router().map(|router| &**router.main())

@@ -52,6 +52,12 @@ impl AdminService {
         let mut page = Page::new();
         self.backend().local().metrics(&mut page);
         group_metrics(&mut page, &self.backend().status().await);
+        let at_risk = self.members_here(false).await.zone_warning().is_some();
+        page.gauge(
+            "quorate_zone_risk",
+            "1 if the loss of one zone would take the majority of the voters.",
+            f64::from(at_risk),
+        );
         page.finish()
     }
 

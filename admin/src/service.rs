@@ -211,9 +211,10 @@ impl AdminService {
             }
             Request::Add(add) => Ok(to_value(self.add(add).await?)),
             Request::Promote { id } => {
+                let answer = self.answer_to_change(id, true).await;
                 self.backend.promote(id).await?;
                 tracing::info!(member = id, "promotion requested");
-                Ok(json!({ "id": id }))
+                Ok(answer)
             }
             Request::Remove { id } => self.remove(id).await,
             Request::Transfer(to) => {
@@ -264,10 +265,14 @@ impl AdminService {
     }
 
     /// All members as this one sees them. With `ask`, asks each for its last applied entry.
-    async fn members_here(&self, ask: bool) -> MembersView {
+    pub(super) async fn members_here(&self, ask: bool) -> MembersView {
         let status = self.backend.status().await;
         let applied = if ask { self.ask_applied(&status).await } else { BTreeMap::new() };
-        let members = status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
+        let mut members: Vec<_> =
+            status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
+        for (view, listed) in members.iter_mut().zip(self.backend.local().profiles(&status)) {
+            view.zone = listed.profile.zone;
+        }
         MembersView {
             members,
             leader: status.leader,
@@ -366,9 +371,21 @@ impl AdminService {
             return Err(lost.into());
         }
         removal_keeps_quorum(&status, id)?;
+        let answer = self.answer_to_change(id, false).await;
         self.backend.remove(id).await?;
         tracing::debug!(member = id, "member removed on request");
-        Ok(json!({ "id": id }))
+        Ok(answer)
+    }
+
+    /// The response if a member gains or loses its vote. It warns if the group then depends on one zone.
+    async fn answer_to_change(&self, id: MemberId, votes: bool) -> Value {
+        let mut view = self.members_here(false).await;
+        let was_safe = view.zone_warning().is_none();
+        view.members.iter_mut().filter(|member| member.id == id).for_each(|member| member.voter = votes);
+        match view.zone_warning().filter(|_| was_safe) {
+            Some(warning) => json!({ "id": id, "warning": warning }),
+            None => json!({ "id": id }),
+        }
     }
 }
 
@@ -409,6 +426,7 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
         health: health.to_owned(),
         clock_skew_ms: member.clock_skew_ms,
         encrypted: member.encrypted,
+        zone: None,
         progress: member.snapshot.map(|s| ProgressView {
             bytes: s.bytes_sent,
             total: (s.bytes_sent * s.chunks_total).checked_div(s.chunks_done).unwrap_or(0).max(s.bytes_sent),

@@ -1,5 +1,7 @@
 //! The request to stop a member: by a signal, or by SHUTDOWN.
 
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
 use parking_lot::Mutex;
 use quorate_raft::Signal;
 
@@ -15,6 +17,7 @@ pub struct StopRequest {
 pub struct Stop {
     request: Mutex<Option<StopRequest>>,
     wake: Signal,
+    is_urgent: AtomicBool,
 }
 
 impl Stop {
@@ -27,6 +30,17 @@ impl Stop {
     /// Waits for a request.
     pub async fn requested(&self) {
         self.wake.until(|| self.request.lock().is_some()).await;
+    }
+
+    /// The stop does not wait for clients to move.
+    pub fn hurry(&self) {
+        self.is_urgent.store(true, SeqCst);
+        self.wake.notify();
+    }
+
+    /// Waits for [`Stop::hurry`].
+    pub async fn hurried(&self) {
+        self.wake.until(|| self.is_urgent.load(SeqCst)).await;
     }
 
     /// The options of the request.

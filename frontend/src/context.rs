@@ -15,7 +15,7 @@ use crate::pubsub::PubSub;
 /// Redis' error for commands that need data while it is loading.
 pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
 
-/// State shared by all sessions of a member. Dereferences to the context of the process.
+/// State shared by all sessions of the data ports, or of the Sentinel port. Dereferences to the context of the process.
 pub struct Shared {
     process: Arc<ProcessCx>,
     /// All connections.
@@ -24,6 +24,8 @@ pub struct Shared {
     pub pubsub: PubSub,
     /// Scripts that need the log.
     pub writing_scripts: WritingScripts,
+    /// On the Sentinel port: the context of the member that it describes.
+    pub watched: Option<Arc<ProcessCx>>,
 }
 
 impl std::ops::Deref for Shared {
@@ -37,8 +39,18 @@ impl std::ops::Deref for Shared {
 impl Shared {
     /// The state before the first connection.
     pub fn new(process: Arc<ProcessCx>) -> Arc<Self> {
+        Self::watching(process, None)
+    }
+
+    pub(crate) fn watching(process: Arc<ProcessCx>, watched: Option<Arc<ProcessCx>>) -> Arc<Self> {
         let pubsub = PubSub::of_process(process.clone());
-        Arc::new(Self { process, clients: Clients::default(), pubsub, writing_scripts: WritingScripts::default() })
+        Arc::new(Self {
+            process,
+            clients: Clients::default(),
+            pubsub,
+            writing_scripts: WritingScripts::default(),
+            watched,
+        })
     }
 
     pub(crate) fn is_loaded(&self) -> bool {

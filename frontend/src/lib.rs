@@ -6,13 +6,16 @@
 //! | [`server`] | server commands |
 //! | [`dispatch`] | command look-up and the permission check |
 //! | [`connection`] | the state of connections |
+//! | [`announce`] | Sentinel's events and maintenance notifications |
 //! | [`pubsub`] | messages between members |
 //! | [`migrate`] | MIGRATE |
 
+pub mod announce;
 pub mod connection;
 mod context;
 pub mod dispatch;
 pub mod migrate;
 pub mod pubsub;
+mod sentinel;
 pub mod server;
 pub mod session;

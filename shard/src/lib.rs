@@ -5,6 +5,7 @@
 //! | [`engine`] | the keyspace as the group's state machine |
 //! | [`executor`] | routing of commands to the leader and back |
 //! | [`process`] | what exists once per process, and the registry of groups |
+//! | [`roster`] | zones, priorities and planned stops of the members |
 //! | [`tasks`] | periodic tasks of a group |
 //! | [`backup`] | backups |
 //!
@@ -14,6 +15,7 @@ pub mod backup;
 pub mod engine;
 pub mod executor;
 pub mod process;
+pub mod roster;
 mod shard;
 pub mod tasks;
 

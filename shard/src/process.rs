@@ -14,9 +14,10 @@ use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
-use quorate_raft::{GroupClock, LoadProgress, Member};
+use quorate_raft::{GroupClock, GroupStatus, LoadProgress, Member};
 
 use crate::executor::{LongReads, Router};
+use crate::roster::{Listed, Roster};
 
 /// See the module's documentation.
 pub struct ProcessCx {
@@ -38,6 +39,8 @@ pub struct ProcessCx {
     pub clock: Arc<GroupClock>,
     /// Threads and memory for long reads.
     pub long_reads: Arc<LongReads>,
+    /// What the members say about themselves.
+    pub roster: Roster,
     /// How much of the data is loaded.
     pub progress: Arc<LoadProgress>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
@@ -73,6 +76,7 @@ impl ProcessCx {
             hub: Arc::new(Hub::new(settings.clone())),
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
             long_reads: Arc::default(),
+            roster: Roster::new(settings.clone()),
             progress: Arc::default(),
             active_expire: AtomicBool::new(true),
             router: OnceLock::new(),
@@ -83,6 +87,21 @@ impl ProcessCx {
             tls,
             stop,
         })
+    }
+
+    /// A context for the Sentinel port, with its own password, channels and statistics. It never gets a group, so its clients
+    /// cannot reach any data.
+    pub fn without_data(&self, commands: Vec<String>) -> Arc<Self> {
+        let mut process =
+            Self::new(self.settings.clone(), self.env.clone(), self.tls.clone(), Arc::default(), commands);
+        Arc::get_mut(&mut process).expect("it is new").users =
+            Users::with_password(self.settings.clone(), Id::SentinelRequirepass);
+        process
+    }
+
+    /// The members in a status of the main group, with their profiles.
+    pub fn members(&self, status: &GroupStatus) -> Vec<Listed> {
+        self.router().map_or_else(Vec::new, |router| self.roster.list(router.main(), status))
     }
 
     /// The groups, once they are open. The admin service and other members use them before clients may.

@@ -83,6 +83,7 @@ fn variable(name: &str) -> &'static str {
     match name {
         "requirepass" => "QUORATE_REQUIREPASS",
         "admin-token" => "QUORATE_ADMIN_TOKEN",
+        "sentinel-requirepass" => "QUORATE_SENTINEL_REQUIREPASS",
         _ => "QUORATE_SECRET",
     }
 }

@@ -110,7 +110,14 @@ impl MemberCommand {
 }
 
 fn done(json: bool, answer: &serde_json::Value, text: &str) {
-    if json { http::print_json(answer) } else { println!("{text}") }
+    if json {
+        http::print_json(answer)
+    } else {
+        println!("{text}")
+    }
+    if let Some(warning) = answer["warning"].as_str() {
+        eprintln!("Warning: {warning}.");
+    }
 }
 
 impl Add {

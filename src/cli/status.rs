@@ -74,11 +74,12 @@ fn skew(ms: i64) -> String {
 pub(super) fn members_table(view: &MembersView) -> String {
     let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
     let number = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
+    let has_zones = view.members.iter().any(|member| member.zone.is_some());
     let rows: Vec<Vec<String>> = view
         .members
         .iter()
         .map(|member| {
-            vec![
+            [
                 member.id.to_string(),
                 member.role.clone(),
                 yes(member.voter),
@@ -91,12 +92,17 @@ pub(super) fn members_table(view: &MembersView) -> String {
                 member.peer.clone(),
                 member.admin.clone(),
             ]
+            .into_iter()
+            .chain(has_zones.then(|| member.zone.clone().unwrap_or_else(|| "-".to_owned())))
+            .collect()
         })
         .collect();
-    let mut text = table(
-        &["member", "role", "vote", "health", "applied", "lag", "clock", "tls", "clients", "peers", "admin"],
-        &rows,
-    );
+    let head =
+        ["member", "role", "vote", "health", "applied", "lag", "clock", "tls", "clients", "peers", "admin", "zone"];
+    let mut text = table(&head[..head.len() - usize::from(!has_zones)], &rows);
+    if let Some(warning) = view.zone_warning() {
+        text.push_str(&format!("  Warning: {warning}.\n"));
+    }
     if view.removed {
         text.push_str(
             "  This member was removed from the group and shows the group as it was then. Ask another member \

@@ -11,11 +11,15 @@ use quorate_admin::waiting::{self, Waiting};
 use quorate_admin::{AdminService, LiveBackend, forming};
 use quorate_common::config::{Appendfsync, Id, Settings, TlsMode};
 use quorate_common::stop::{Stop, StopRequest};
+use quorate_frontend::announce;
 use quorate_frontend::server::{Forwarded, catalog};
 use quorate_frontend::session::Shared;
+use quorate_frontend::session::registry::Clients;
 use quorate_keyspace::View;
 use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips};
+use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
+use quorate_shard::roster::Listed;
 use quorate_shard::tasks::Task;
 use quorate_shard::{Shard, ShardConfig};
 use quorate_storage::checkpoint::CheckpointConfig;
@@ -64,7 +68,7 @@ pub(super) async fn bring_up(
         ProcessCx::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
     let sessions = Shared::new(process.clone());
     // Before the member joins or creates a group.
-    let ports = Ports::bind(sessions.clone()).await?;
+    let ports = Ports::bind(&process, sessions.clone()).await?;
     let mut member = Member { process, sessions, ports, dir };
     let started = tokio::select! {
         biased;
@@ -196,6 +200,10 @@ impl Member {
             }
         }
         tokio::spawn(process.hub.clone().run());
+        tokio::spawn(announce::transfers(self.sessions.clone()));
+        if let Some(sentinel) = &self.ports.sentinel {
+            tokio::spawn(announce::sentinel_events(sentinel.clone()));
+        }
         tokio::spawn(sample_metrics(process.clone()));
         tokio::spawn(compare_after_panics(process.clone(), admin.clone()));
     }
@@ -207,25 +215,76 @@ impl Running {
         self.shard.executor().group().failed().await
     }
 
-    /// Stops in order: refuse new clients, hand over leadership, finish running requests, take a checkpoint.
+    /// Stops in order: leave the lists that clients get, hand over leadership, let clients move, close their connections
+    /// between two commands, take a checkpoint.
     pub(super) async fn bring_down(self, request: StopRequest) {
         let Self { member, shard, admin } = self;
         let (limit, began) = (member.process.settings.shutdown_timeout(), Instant::now());
         let (node, group) = (shard.executor().node().clone(), shard.executor().group());
         admin.set_stopping();
-        member.ports.close_to_clients();
-        if !request.now && group.is_leader() && group.members().iter().filter(|(_, _, votes)| *votes).count() > 1 {
-            match group.transfer(None).await {
-                Ok(to) => tracing::info!(to, "leadership transferred"),
-                Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
+        member.process.roster.set_stopping();
+        if !request.now {
+            member.hand_over(shard.executor()).await;
+            let is_stuck = group.is_leader();
+            member.let_clients_move(group, (limit / 2).saturating_sub(began.elapsed())).await;
+            if !is_stuck {
+                // It may have been elected meanwhile.
+                member.hand_over(shard.executor()).await;
             }
         }
-        member.ports.disconnect_clients();
-        let _ = timeout(limit / 4, member.sessions.clients.all_closed()).await;
-        shard.close(limit / 4).await;
+        member.ports.close_to_clients();
+        member.ports.clients().for_each(Clients::dismiss);
+        if !request.now {
+            let _ = timeout(limit / 4, member.sessions.clients.all_closed()).await;
+        }
+        member.ports.kill_clients();
+        let _ = timeout(limit / 16, member.sessions.clients.all_closed()).await;
+        shard.close(limit.saturating_sub(began.elapsed()).min(limit / 4)).await;
         member.ports.close_admin();
         node.shutdown(limit.saturating_sub(began.elapsed())).await;
         tracing::info!("stopped");
+    }
+}
+
+impl Member {
+    /// Transfers leadership, if this member leads and has a successor.
+    async fn hand_over(&self, executor: &Executor) {
+        let group = executor.group();
+        if !group.is_leader() || group.members().iter().filter(|(_, _, votes)| *votes).count() < 2 {
+            return;
+        }
+        let preferred = self.process.roster.successor(executor, &group.status().await).map(|member| member.status.id);
+        let transferred = match group.transfer(preferred).await {
+            Err(_) if preferred.is_some() && group.is_leader() => group.transfer(None).await,
+            transferred => transferred,
+        };
+        match transferred {
+            Ok(to) => tracing::info!(to, "leadership transferred"),
+            Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
+        }
+    }
+
+    /// Serves clients until they have left, at most for `time`, and only while another member could serve them. New
+    /// connections are still accepted, because a load balancer needs time to notice that `/readyz` fails.
+    async fn let_clients_move(&self, group: &Group, time: Duration) {
+        let process = &self.process;
+        announce::moving(&self.sessions, &process.members(&group.status().await), time);
+        let nowhere_to_go = async {
+            loop {
+                let changed = process.roster.next_change(group);
+                if group.is_removed() || !process.members(&group.status().await).iter().any(Listed::serves) {
+                    return;
+                }
+                changed.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.sessions.clients.all_closed() => {}
+            () = process.stop.hurried() => {}
+            () = nowhere_to_go => {}
+            () = sleep(time) => {}
+        }
     }
 }
 

@@ -102,6 +102,13 @@ async fn wait_for_signals(stop: Arc<Stop>, parent_exit: impl Future<Output = ()>
     };
     tracing::info!(why, "shutting down");
     stop.request(StopRequest::default());
+    tokio::select! {
+        biased;
+        _ = term.recv() => {}
+        _ = int.recv() => {}
+    }
+    tracing::info!("second signal: not waiting for clients to move");
+    stop.hurry();
 }
 
 /// Runs one member: consensus on the runtime that `environment` names, everything else on the current one.

@@ -6,7 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use quorate_admin::AdminService;
 use quorate_common::config::Settings;
+use quorate_frontend::server::sentinel_of;
+use quorate_frontend::session::registry::Clients;
 use quorate_frontend::session::{self, Listener, Shared};
+use quorate_shard::process::ProcessCx;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
@@ -18,26 +21,41 @@ const RELEASE_DELAY: Duration = Duration::from_millis(100);
 /// See the module's documentation.
 pub(super) struct Ports {
     shared: Arc<Shared>,
-    /// Those that are not served yet, each with whether its clients use TLS.
-    client_ports: Vec<(TcpListener, bool)>,
+    /// What the sessions of the Sentinel port share, if there is one.
+    pub(super) sentinel: Option<Arc<Shared>>,
+    /// Those that are not served yet.
+    client_ports: Vec<(TcpListener, Kind)>,
     /// `None` once it is served.
     pub(super) admin_port: Option<TcpListener>,
     listeners: Vec<Listener>,
     admin_stop: Arc<Notify>,
 }
 
+/// The kinds of client ports.
+#[derive(Clone, Copy)]
+enum Kind {
+    Plain,
+    Tls,
+    Sentinel,
+}
+
 impl Ports {
-    pub(super) async fn bind(shared: Arc<Shared>) -> anyhow::Result<Self> {
+    pub(super) async fn bind(process: &Arc<ProcessCx>, shared: Arc<Shared>) -> anyhow::Result<Self> {
         let client_ports = bind_clients(&shared.settings).await?;
         let admin_port = Some(bind_admin(&shared.settings).await?);
-        Ok(Self { shared, client_ports, admin_port, listeners: Vec::new(), admin_stop: Arc::default() })
+        let sentinel = (shared.settings.sentinel_port() != 0).then(|| sentinel_of(process));
+        Ok(Self { shared, sentinel, client_ports, admin_port, listeners: Vec::new(), admin_stop: Arc::default() })
     }
 
     /// Starts to serve clients.
     pub(super) fn open_to_clients(&mut self) {
-        let shared = &self.shared;
-        let listen = |(port, secure)| session::listen(shared.clone(), port, shared.tls.clone().filter(|_| secure));
-        self.listeners.extend(self.client_ports.drain(..).map(listen));
+        for (port, kind) in self.client_ports.drain(..) {
+            let (shared, secure) = match (kind, &self.sentinel) {
+                (Kind::Sentinel, Some(sentinel)) => (sentinel, sentinel.settings.tls_sentinel()),
+                (kind, _) => (&self.shared, matches!(kind, Kind::Tls)),
+            };
+            self.listeners.push(session::listen(shared.clone(), port, shared.tls.clone().filter(|_| secure)));
+        }
     }
 
     /// Starts to serve the ports that are not served yet.
@@ -53,9 +71,14 @@ impl Ports {
         self.listeners.iter().for_each(Listener::stop);
     }
 
-    /// Asks all sessions to close their connections.
-    pub(super) fn disconnect_clients(&self) {
-        self.shared.clients.list().iter().for_each(|client| client.kill());
+    /// The connections of each kind of port.
+    pub(super) fn clients(&self) -> impl Iterator<Item = &Clients> {
+        self.sentinel.iter().chain([&self.shared]).map(|shared| &shared.clients)
+    }
+
+    /// Closes all connections at once.
+    pub(super) fn kill_clients(&self) {
+        self.clients().flat_map(Clients::list).for_each(|client| client.kill());
     }
 
     pub(super) fn close_admin(&self) {
@@ -65,22 +88,26 @@ impl Ports {
     /// Closes all ports and connections, because this start has failed and the next one needs the ports.
     pub(super) async fn release(&self) {
         self.close_to_clients();
-        self.disconnect_clients();
+        self.kill_clients();
         self.close_admin();
         tokio::time::sleep(RELEASE_DELAY).await;
     }
 }
 
-/// Binds the client ports. Each has whether its clients use TLS.
-async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, bool)>> {
+/// Binds the client ports.
+async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, Kind)>> {
     let mut ports = Vec::new();
     let mut last = None;
-    let wanted = [(settings.port(), "port", false), (settings.tls_port(), "tls-port", true)];
-    for (port, setting, secure) in wanted.into_iter().filter(|(port, ..)| *port != 0) {
+    let wanted = [
+        (settings.port(), "port", Kind::Plain),
+        (settings.tls_port(), "tls-port", Kind::Tls),
+        (settings.sentinel_port(), "sentinel-port", Kind::Sentinel),
+    ];
+    for (port, setting, kind) in wanted.into_iter().filter(|(port, ..)| *port != 0) {
         for (host, optional) in settings.bind() {
             let addr = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
             match bind(&addr, "the client port", setting).await {
-                Ok(listener) => ports.push((listener, secure)),
+                Ok(listener) => ports.push((listener, kind)),
                 Err(error) if optional => last = Some(error),
                 Err(error) => return Err(error),
             }

@@ -12,6 +12,9 @@ const RESERVED: u64 = 512;
 /// Raises the limit of open files for `maxclients`, now and when the setting changes. As in Redis, `maxclients` falls to what
 /// the system allows.
 pub(super) fn allow_clients(settings: &Settings) {
+    // The Sentinel port has a limit of its own.
+    let ports = 1 + u64::from(settings.sentinel_port() != 0);
+    let allow = move |clients: u64| allow(clients * ports).map_err(|possible| possible.div_ceil(ports));
     if let Err(possible) = allow(settings.maxclients()) {
         tracing::warn!(
             maxclients = possible,
@@ -20,7 +23,7 @@ pub(super) fn allow_clients(settings: &Settings) {
         let change = settings.plan(&[(b"maxclients", possible.to_string().as_bytes())]);
         let _ = change.and_then(|change| settings.apply(&change));
     }
-    settings.on_change(Id::Maxclients, |settings| {
+    settings.on_change(Id::Maxclients, move |settings| {
         allow(settings.maxclients()).map_err(|possible| {
             format!("The operating system is not able to handle the specified number of clients, try with {possible}")
         })

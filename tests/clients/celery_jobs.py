@@ -1,5 +1,6 @@
 """A queue of Celery: every job whose addition was acknowledged is done, except one for each killed member."""
 
+import os
 import sys
 
 import run
@@ -8,10 +9,12 @@ from celery import Celery
 # Celery takes jobs with BRPOP. As with Redis, the job that is on its way to the worker when a member dies is lost.
 KILLS = 10
 
-app = Celery("jobs", broker=f"redis://{run.HOST}:{run.PORT}/0")
+SENTINELS = ";".join(f"sentinel://{address}/0" for address in os.environ.get("SENTINELS", "").split())
+
+app = Celery("jobs", broker=SENTINELS or f"redis://{run.HOST}:{run.PORT}/0")
 app.conf.update(
     broker_connection_retry_on_startup=True,
-    broker_transport_options={"visibility_timeout": 5},
+    broker_transport_options={"visibility_timeout": 5, "master_name": "mymaster"},
     task_acks_late=True,
     task_ignore_result=True,
 )

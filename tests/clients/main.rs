@@ -5,10 +5,12 @@
 //! request: `cargo test --test clients`.
 
 mod balancer;
+mod modes;
 mod tls;
 
 use std::fs::{File, read_to_string};
 use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -22,18 +24,24 @@ const KILLS: usize = 10;
 /// Number of jobs that are done between a kill and the next step.
 const JOBS: usize = 40;
 
-/// A running program. It prints a line for each finished job.
+/// A running program. It prints a line for each finished job, and `error` for a failed attempt.
 struct Program {
     child: Child,
     done: Arc<AtomicUsize>,
+    failed: Arc<AtomicUsize>,
     errors: PathBuf,
 }
 
 impl Program {
-    fn start(interpreter: &Path, file: &str, balancer: &Balancer, errors: PathBuf) -> Program {
+    fn spawn(
+        interpreter: &Path,
+        args: impl IntoIterator<Item = String>,
+        sentinels: &[SocketAddr],
+        errors: PathBuf,
+    ) -> Program {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients");
         let mut command = Command::new(interpreter);
-        command.arg(file).arg(balancer.addr.ip().to_string()).arg(balancer.addr.port().to_string());
+        command.args(args).env("SENTINELS", sentinels.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(" "));
         command
             .current_dir(&folder)
             .stdin(Stdio::piped())
@@ -42,11 +50,13 @@ impl Program {
         let mut child = command.spawn().unwrap_or_else(|error| {
             panic!("cannot run {}: {error}; run tests/clients/install.sh first", interpreter.display())
         });
-        let done = Arc::new(AtomicUsize::new(0));
+        let [done, failed] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
         let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-        let count = done.clone();
-        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|_| _ = count.fetch_add(1, SeqCst)));
-        Program { child, done, errors }
+        let counts = [done.clone(), failed.clone()];
+        std::thread::spawn(move || {
+            lines.map_while(Result::ok).for_each(|line| _ = counts[usize::from(line == "error")].fetch_add(1, SeqCst))
+        });
+        Program { child, done, failed, errors }
     }
 
     fn errors(&self) -> String {
@@ -62,7 +72,7 @@ impl Program {
             }
             (self.done.load(SeqCst) >= before + JOBS).then_some(())
         });
-        assert!(done.is_some(), "no progress after {before} jobs:\n{}", self.errors());
+        assert!(done.is_some(), "no progress after {before} jobs, see {}:\n{}", self.errors.display(), self.errors());
     }
 
     /// Closes its standard input, and waits until it has checked its jobs.
@@ -82,11 +92,17 @@ impl Drop for Program {
 }
 
 fn survives_kills_of_leaders(interpreter: &Path, file: &str) {
+    survives(interpreter, file, ClusterOptions::new(BINARY), KILLS);
+}
+
+/// If the members have Sentinel ports, the program finds the leader through them.
+fn survives(interpreter: &Path, file: &str, options: ClusterOptions, kills: usize) {
     // Members that have run many scripts take long to replay them in a debug build.
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--checkpoint-interval 2s"));
+    let mut cluster = Cluster::start(options.args("--checkpoint-interval 2s"));
     let balancer = Balancer::start(cluster.ports.next_port(), cluster.addrs());
-    let mut program = Program::start(interpreter, file, &balancer, cluster.root().join("errors"));
-    for _ in 0..KILLS {
+    let args = [file.to_owned(), balancer.addr.ip().to_string(), balancer.addr.port().to_string()];
+    let mut program = Program::spawn(interpreter, args, &cluster.sentinels(), cluster.root().join("errors"));
+    for _ in 0..kills {
         program.progress();
         let leader = cluster.leader();
         cluster.members[leader].kill();
@@ -124,4 +140,14 @@ fn celery_loses_no_job() {
 #[test]
 fn redlock_has_one_holder() {
     survives_kills_of_leaders(&node(), "redlock.js");
+}
+
+#[test]
+fn bullmq_works_through_sentinel() {
+    survives(&node(), "bullmq.js", ClusterOptions::new(BINARY).sentinels(), 2);
+}
+
+#[test]
+fn celery_works_through_sentinel() {
+    survives(&python(), "celery_jobs.py", ClusterOptions::new(BINARY).sentinels(), 2);
 }

@@ -2,8 +2,12 @@
 
 const [, , host, port] = process.argv;
 
+const addresses = (process.env.SENTINELS ?? '').split(' ').filter(Boolean).map((address) => address.split(':'));
+const sentinels = addresses.map(([host, port]) => ({ host, port: Number(port) }));
+const target = sentinels.length > 0 ? { sentinels, name: 'mymaster' } : { host, port: Number(port) };
+
 // Commands wait for a new connection, as BullMQ requires.
-export const connection = { host, port: Number(port), maxRetriesPerRequest: null, retryStrategy: () => 50 };
+export const connection = { ...target, maxRetriesPerRequest: null, retryStrategy: () => 50 };
 
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 

@@ -40,10 +40,12 @@ mod relay;
 #[path = "../releases/mod.rs"]
 mod releases;
 mod scripts;
+mod sentinel;
 mod skip;
 mod slow_commands;
 mod snapshots;
 mod stale_reads;
+mod steering;
 mod supervisor;
 mod tls;
 mod tracking;

@@ -77,13 +77,13 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_shard",
         root: "shard/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
-        layers: &["engine", "backup executor", "process", "tasks", "shard"],
+        layers: &["engine", "backup executor roster", "process", "tasks", "shard"],
     },
     Crate {
         name: "quorate_frontend",
         root: "frontend/src/lib.rs",
         crates: &["quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
-        layers: &["connection migrate pubsub", "context", "dispatch", "server", "session"],
+        layers: &["connection migrate pubsub", "context", "dispatch", "sentinel", "announce server", "session"],
     },
     Crate {
         name: "quorate_admin",

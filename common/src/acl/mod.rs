@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::RwLock;
 
 pub use self::attempts::{Attempts, TooManyAttempts};
-use crate::config::Settings;
+use crate::config::{Id, Settings};
 
 /// The name of the user that exists in every group.
 pub const DEFAULT: &str = "default";
@@ -75,6 +75,8 @@ pub struct Users {
     default: Arc<User>,
     member: User,
     settings: Settings,
+    /// The setting with the password.
+    password: Id,
     /// Attempts to authenticate.
     pub attempts: Attempts,
 }
@@ -82,7 +84,13 @@ pub struct Users {
 impl Users {
     /// The user `default`, with the password that the settings hold.
     pub fn new(settings: Settings) -> Self {
+        Self::with_password(settings, Id::Requirepass)
+    }
+
+    /// The user `default`, with the password in this setting.
+    pub fn with_password(settings: Settings, password: Id) -> Self {
         Self {
+            password,
             default: Arc::new(User::new(DEFAULT)),
             member: User::new("member"),
             settings,
@@ -112,14 +120,14 @@ impl Users {
 
     /// Whether the user `default` has a password.
     pub fn has_password(&self) -> bool {
-        self.settings.requirepass().is_some()
+        !self.settings.text(self.password).is_empty()
     }
 
     /// Returns the user with this name if the password is correct. A user without a password accepts any.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         let user = self.get(name)?;
-        let wanted = self.settings.requirepass();
-        wanted.is_none_or(|wanted| same_secret(password, wanted.as_bytes())).then(|| user.clone())
+        let wanted = self.settings.text(self.password);
+        (wanted.is_empty() || same_secret(password, wanted.as_bytes())).then(|| user.clone())
     }
 }
 

@@ -116,10 +116,6 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     inert("propagation-error-behavior", Kind::Enum(&["ignore", "panic", "panic-on-replicas"]), "ignore"),
     with(SENSITIVE, inert("masterauth", Kind::Text, "")),
     with(SENSITIVE, inert("masteruser", Kind::Text, "")),
-    with(
-        FIXED,
-        fact("set follower-mode redirect for clients of a cluster", inert("cluster-enabled", Kind::Bool, "no")),
-    ),
     inert("cluster-node-timeout", Kind::Int(0, ANY), "15000"),
     inert("cluster-require-full-coverage", Kind::Bool, "yes"),
     inert("cluster-allow-reads-when-down", Kind::Bool, "no"),

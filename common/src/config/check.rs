@@ -26,11 +26,12 @@ impl Settings {
         let ports = [
             ("port", self.client_port()),
             ("tls-port", if self.port() == 0 { 0 } else { self.tls_port() }),
+            ("sentinel-port", self.sentinel_port()),
             ("peer", peer_at.map_or(0, |at| at.1)),
             ("admin", admin_at.map_or(0, |at| at.1)),
         ];
         for (index, (first, port)) in ports.iter().enumerate() {
-            if *port == 0 && *first == "tls-port" {
+            if *port == 0 && matches!(*first, "tls-port" | "sentinel-port") {
                 continue;
             }
             if *port == 0 {
@@ -72,13 +73,15 @@ impl Settings {
         let is_on = |id| *self.text(id) != *"no";
         let (clients, peers) = (self.tls_port() != 0, ("tls-replication", is_on(Id::TlsReplication)));
         let targets = ("tls-cluster", is_on(Id::TlsCluster));
-        let uses = [("tls-port", clients), peers, targets, ("tls-admin", is_on(Id::TlsAdmin))];
+        let sentinel = self.sentinel_port() != 0 && self.tls_sentinel();
+        let uses =
+            [("tls-port", clients), ("tls-sentinel", sentinel), peers, targets, ("tls-admin", is_on(Id::TlsAdmin))];
         if (self.tls_cert_file().is_none() || self.tls_key_file().is_none())
             && let Some((setting, _)) = uses.into_iter().find(|(_, used)| *used)
         {
             return Err(InvalidCombination::NoCertificate(setting));
         }
-        let verifies = [peers, targets, ("tls-auth-clients", clients && is_on(Id::TlsAuthClients))];
+        let verifies = [peers, targets, ("tls-auth-clients", (clients || sentinel) && is_on(Id::TlsAuthClients))];
         match verifies.into_iter().find(|(_, used)| *used) {
             Some((setting, _)) if self.tls_ca_cert_file().is_none() => Err(InvalidCombination::NoAuthority(setting)),
             _ => Ok(()),

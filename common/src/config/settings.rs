@@ -395,7 +395,8 @@ impl Settings {
             // Followers that redirect clients are what Redis calls the replicas of a cluster.
             index if name == "cluster-enabled" || name == "replica-read-only" && !self.is_given(index) => {
                 let redirects = *self.text(Id::FollowerMode) == *"redirect";
-                if redirects { "yes" } else { "no" }.to_owned()
+                if redirects || *self.text_at(index) == *"yes" && self.is_given(index) { "yes" } else { "no" }
+                    .to_owned()
             }
             index if index == Id::Peer as usize => self.peer(),
             index if index == Id::Admin as usize => self.admin(),

@@ -199,3 +199,15 @@ pub(super) fn replica_of(_: &str, wished: &str) -> Result<String, String> {
         Err("the members of a group replicate with Raft: to add a member, run 'quorate member add'".into())
     }
 }
+
+/// A name that can stand in INFO and in Sentinel's events, or nothing.
+pub(super) fn optional_name(_: &str, wished: &str) -> Result<String, String> {
+    let fits = wished.len() <= 128 && wished.bytes().all(|byte| byte.is_ascii_graphic() && !b",=".contains(&byte));
+    let problem = "argument must have at most 128 printable ASCII characters, and no space, ',' or '='";
+    if fits { Ok(wished.to_owned()) } else { Err(problem.to_owned()) }
+}
+
+/// The same, but not empty.
+pub(super) fn name(present: &str, wished: &str) -> Result<String, String> {
+    if wished.is_empty() { Err("argument must not be empty".to_owned()) } else { optional_name(present, wished) }
+}

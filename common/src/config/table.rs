@@ -84,6 +84,21 @@ settings! {
     TlsAdmin "tls-admin", Kind::Enum(TLS_MODES), "no", PINNED,
         "Whether admin HTTP requires HTTPS; optional: accept both";
 
+    ["Sentinel and Cluster clients"]
+    SentinelPort "sentinel-port", Kind::Int(0, 65535), "0", PINNED, "Port for the Sentinel API; 0: none";
+    AdvertiseSentinel "advertise-sentinel", Kind::Shaped(shapes::address), "", PINNED,
+        "HOST:PORT at which clients reach the Sentinel port [default: the host of 'advertise-client']";
+    SentinelMasterName "sentinel-master-name", Kind::Shaped(shapes::name), "mymaster", NONE,
+        "Name of the service that Sentinel clients ask for; the same on all members";
+    SentinelRequirepass "sentinel-requirepass", Kind::Text, "", SENSITIVE,
+        "Password of the Sentinel port; SENTINEL FAILOVER needs one";
+    TlsSentinel "tls-sentinel", Kind::Bool, "no", PINNED, "Whether the Sentinel port requires TLS, as tls-port does";
+    ClusterEnabled "cluster-enabled", Kind::Bool, "no", NONE,
+        "Whether CLUSTER commands work, so that Cluster clients can connect; always so with follower-mode redirect";
+    AnnounceMoving "announce-moving", Kind::Bool, "no", NONE,
+        "Before a stop, push MOVING with another member's address to clients that want maintenance notifications. \
+         Such clients may never return to a load balancer";
+
     ["Client limits"]
     Maxclients "maxclients", Kind::Int(1, u32::MAX as i64), "10000", NONE, "Maximum number of client connections";
     Timeout "timeout", Kind::Int(0, INT_MAX), "0", NONE,
@@ -113,6 +128,10 @@ settings! {
         "UUID of the only group that this member may join or run in; with it, the member never creates a group";
     JoinAs "join-as", Kind::Enum(&["voter", "learner"]), "voter", PINNED,
         "Role to request with --join; a learner replicates the data but does not vote";
+    Zone "zone" or "availability-zone", Kind::Shaped(shapes::optional_name), "", NONE,
+        "Rack or availability zone of this member";
+    LeaderPriority "leader-priority", Kind::Int(0, 1000), "1", NONE,
+        "Leadership moves to the healthy voter with the highest priority; with 0, a member hands it on at once";
     FollowerMode "follower-mode", Kind::Enum(FOLLOWER_MODES), "proxy", NONE,
         "How followers handle commands: forward them to the leader, or redirect the client with -MOVED";
     FollowerRole "follower-role", Kind::Enum(&["replica", "master"]), "replica", NONE,
@@ -175,7 +194,8 @@ settings! {
     ["Process"]
     IoThreads "io-threads", Kind::Int(0, 128), "0", FIXED,
         "Number of threads that serve clients and peers; 0: the number of cores minus one";
-    ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", NONE, "Maximum seconds for a clean shutdown";
+    ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", NONE,
+        "Maximum seconds for a clean shutdown; after a signal, clients have half of them to move to other members";
 
     ["Value encodings"]
     HashMaxListpackEntries "hash-max-listpack-entries" or "hash-max-ziplist-entries", Kind::Int(0, ANY), "512",

@@ -228,6 +228,48 @@ impl Settings {
         }
     }
 
+    /// `sentinel-port`; 0: none.
+    pub fn sentinel_port(&self) -> u16 {
+        self.natural(Id::SentinelPort) as u16
+    }
+
+    /// `advertise-sentinel`: the `host:port` where clients reach the Sentinel port, if there is one.
+    pub fn advertise_sentinel(&self) -> Option<String> {
+        let (client, port) = (self.advertise_client(), Some(self.sentinel_port()).filter(|port| *port != 0)?);
+        let given = self.given_text(Id::AdvertiseSentinel).map(|address| address.to_string());
+        given.or_else(|| Some(format!("{}:{port}", client.rsplit_once(':')?.0)))
+    }
+
+    /// `sentinel-master-name`.
+    pub fn sentinel_master_name(&self) -> Arc<str> {
+        self.text(Id::SentinelMasterName)
+    }
+
+    /// `tls-sentinel`.
+    pub fn tls_sentinel(&self) -> bool {
+        self.yes(Id::TlsSentinel)
+    }
+
+    /// Whether CLUSTER commands work: `cluster-enabled`, or `follower-mode redirect`.
+    pub fn cluster_enabled(&self) -> bool {
+        self.yes(Id::ClusterEnabled) || self.follower_mode() == FollowerMode::Redirect
+    }
+
+    /// `announce-moving`.
+    pub fn announce_moving(&self) -> bool {
+        self.yes(Id::AnnounceMoving)
+    }
+
+    /// `zone`.
+    pub fn zone(&self) -> Option<Arc<str>> {
+        self.given_text(Id::Zone)
+    }
+
+    /// `leader-priority`.
+    pub fn leader_priority(&self) -> u32 {
+        self.natural(Id::LeaderPriority) as u32
+    }
+
     /// `advertise-peer`: the `host:port` where other members reach this one.
     pub fn advertise_peer(&self) -> String {
         self.given_text(Id::AdvertisePeer).map_or_else(|| self.peer(), |address| address.to_string())

@@ -32,6 +32,8 @@ pub enum Notice {
         /// Whether RESP2 clients also receive it, as a message on a channel.
         as_message: bool,
     },
+    /// An encoded push. RESP3 only.
+    Push(Bytes),
     /// A line of MONITOR.
     Command(Bytes),
     /// The client that receives this client's invalidations has disconnected. RESP3 only.
@@ -53,7 +55,7 @@ impl Notice {
 
     fn bytes(&self) -> usize {
         let content = match self {
-            Self::Message(encoded) => encoded.len(),
+            Self::Message(encoded) | Self::Push(encoded) => encoded.len(),
             Self::Invalidate { keys, .. } => keys.iter().flat_map(|keys| keys.iter()).map(|key| key.len() + 16).sum(),
             Self::Command(line) => line.len(),
             Self::RedirectBroken(_) => 0,
@@ -96,7 +98,8 @@ impl Notice {
                 out.bulk(b"tracking-redir-broken");
                 out.int(client.cast_signed());
             }
-            Self::RedirectBroken(_) => {}
+            Self::Push(encoded) if out.proto() == Proto::Resp3 => out.raw(encoded),
+            Self::Push(_) | Self::RedirectBroken(_) => {}
         }
     }
 }
@@ -222,7 +225,8 @@ impl Mailbox {
         queue.invalidations = queue.notices.iter().filter(|notice| notice.is_invalidation()).map(Notice::bytes).sum();
     }
 
-    fn wake(&self) {
+    /// Makes the session look at its state.
+    pub fn wake(&self) {
         self.arrivals.fetch_add(1, SeqCst);
         self.on_arrival.wake();
     }

@@ -83,6 +83,12 @@ pub struct ClientView {
     pub tracking: Option<Arc<Tracking>>,
     /// Whether READONLY was sent.
     pub read_only: bool,
+    /// CLIENT MAINT_NOTIFICATIONS.
+    pub maintenance: Option<Maintenance>,
+    /// CLIENT CAPA redirect.
+    pub follows_redirects: bool,
+    /// It has sent a command that is typical of Cluster clients.
+    pub knows_cluster: bool,
     /// The last command, `client|list` for a subcommand.
     pub last_command: &'static str,
     /// Bytes in the input buffer.
@@ -93,6 +99,15 @@ pub struct ClientView {
     pub active: Instant,
     /// When the connection is closed if the client has not authenticated.
     pub authenticate_until: Option<Instant>,
+}
+
+/// Which maintenance notifications a client wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Maintenance {
+    /// MOVING names another member.
+    WithAddress,
+    /// MOVING has a null instead.
+    WithoutAddress,
 }
 
 /// A request of CLIENT UNBLOCK.
@@ -193,6 +208,8 @@ pub struct Client {
     pub blocking: Blocking,
     /// Set until the client has authenticated.
     pending: Mutex<Option<Pending>>,
+    is_dismissed: AtomicBool,
+    on_dismissal: Signal,
 }
 
 impl Client {
@@ -218,6 +235,23 @@ impl Client {
     /// Asks the session to close the connection.
     pub fn kill(&self) {
         self.mailbox.close();
+    }
+
+    /// Asks the session to close the connection between two commands. It replies to each write that it has begun.
+    fn dismiss(&self) {
+        self.is_dismissed.store(true, Ordering::SeqCst);
+        self.mailbox.wake();
+        self.on_dismissal.notify();
+    }
+
+    /// Waits until the session is asked to close the connection between two commands.
+    pub async fn dismissed(&self) {
+        self.on_dismissal.until(|| self.is_dismissed.load(Ordering::SeqCst)).await;
+    }
+
+    /// Whether the session must begin no further command.
+    pub fn must_leave(&self) -> bool {
+        self.is_dismissed.load(Ordering::SeqCst) || self.is_killed()
     }
 
     /// Whether the session was asked to close the connection.
@@ -350,6 +384,8 @@ pub struct Clients {
     has_pause: AtomicBool,
     unpaused: Notify,
     closed: Signal,
+    dismisses: AtomicBool,
+    notifications: AtomicU64,
     /// Number of connections delayed by a pause.
     held_back: AtomicU64,
     /// Connections accepted since the start (INFO `total_connections_received`).
@@ -383,6 +419,9 @@ impl Clients {
                 monitor: false,
                 tracking: None,
                 read_only: false,
+                maintenance: None,
+                follows_redirects: false,
+                knows_cluster: false,
                 last_command: "NULL",
                 input_bytes: 0,
                 output_bytes: 0,
@@ -392,9 +431,20 @@ impl Clients {
             mailbox: Arc::default(),
             blocking: Blocking::default(),
             pending: Mutex::default(),
+            is_dismissed: AtomicBool::new(false),
+            on_dismissal: Signal::default(),
         });
         self.open.lock().insert(id, client.clone());
+        if self.dismisses.load(Ordering::SeqCst) {
+            client.dismiss();
+        }
         client
+    }
+
+    /// Asks all sessions to close their connections between two commands, also those that are just being accepted.
+    pub fn dismiss(&self) {
+        self.dismisses.store(true, Ordering::SeqCst);
+        self.list().iter().for_each(|client| client.dismiss());
     }
 
     /// The client has to authenticate within this time. Until then, its connection may be closed to make room for others.
@@ -415,6 +465,11 @@ impl Clients {
         self.open.lock().remove(&client.id);
         *client.pending.lock() = None;
         self.closed.notify();
+    }
+
+    /// The sequence number of the next maintenance notification.
+    pub(crate) fn next_notification(&self) -> i64 {
+        self.notifications.fetch_add(1, Ordering::Relaxed).cast_signed() + 1
     }
 
     /// Waits until no connection is open.

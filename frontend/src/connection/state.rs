@@ -117,6 +117,8 @@ pub struct State {
     pub caching: bool,
     /// READONLY: reads are served by this member, even if it does not lead.
     pub read_only: bool,
+    /// CLIENT CAPA redirect.
+    pub follows_redirects: bool,
     /// Number of subscriptions of each [`Kind`](quorate_common::hub::Kind).
     pub subscriptions: [usize; 3],
     /// The client may have published a message with its last write to the log.
@@ -143,6 +145,7 @@ impl State {
             monitor: false,
             caching: false,
             read_only: false,
+            follows_redirects: false,
             subscriptions: [0; 3],
             has_published: false,
             written: 0,

@@ -139,7 +139,16 @@ impl Catalog {
         for command in commands::table().iter().copied().flatten() {
             add(&mut entries, command, None, Code::Keyspace);
         }
-        for command in server.iter().copied().flatten() {
+        Self::extending(entries, server.iter().copied().flatten())
+    }
+
+    /// Only these server commands.
+    pub fn without_keyspace(server: impl Iterator<Item = &'static Command<ServerHandler>>) -> Self {
+        Self::extending(Vec::new(), server)
+    }
+
+    fn extending(mut entries: Vec<Entry>, server: impl Iterator<Item = &'static Command<ServerHandler>>) -> Self {
+        for command in server {
             // The subcommands of a container can be split between the keyspace and the server.
             let container = entries.iter().position(|entry| !entry.is_sub && entry.full_name == command.meta.name);
             let Some(container) = container else {

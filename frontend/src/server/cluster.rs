@@ -1,7 +1,7 @@
-//! CLUSTER: shows the group as a cluster of one shard, for clients that follow `-MOVED`.
+//! CLUSTER: shows the group as a cluster of one shard.
 //!
-//! Only if `follower-mode` is `redirect`. Otherwise it replies like Redis without cluster support, because clients do
-//! not benefit from connecting to every node.
+//! Only with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like Redis without cluster support,
+//! because some plain clients probe with CLUSTER NODES.
 
 use quorate_keyspace::args::Args;
 use quorate_keyspace::cx::ReadCx;
@@ -10,8 +10,10 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::slot_of;
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, flag};
 use quorate_keyspace::trie::Keyed;
-use quorate_raft::{GroupStatus, MemberStatus};
+use quorate_raft::GroupStatus;
+use quorate_shard::roster::{Listed, Presence};
 
+use crate::context::LOADING;
 use crate::dispatch::facts::{host_port, node_id, shard_id};
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
 
@@ -19,7 +21,7 @@ use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
 const SLOTS: i64 = 16_384;
 
 fn enabled(cx: &ServerCx<'_>) -> Result<(), CmdError> {
-    if cx.redirects() {
+    if cx.settings.cluster_enabled() {
         return Ok(());
     }
     Err(CmdError::fixed("ERR This instance has cluster support disabled"))
@@ -56,32 +58,71 @@ fn myshardid(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     Ok(())
 }
 
-/// All members, the leader first.
-fn in_order(status: &GroupStatus) -> Vec<&MemberStatus> {
-    let mut members: Vec<&MemberStatus> = status.members.iter().collect();
-    members.sort_by_key(|m| (status.leader != Some(m.id), m.id));
-    members
+/// The nodes of the cluster.
+struct Nodes {
+    status: GroupStatus,
+    /// The primary comes first. Other members that stop are left out.
+    members: Vec<Listed>,
+    group: String,
+}
+
+impl Nodes {
+    /// Without a leader that responds, the first member that serves counts as the primary, so that the slots always have an
+    /// owner. It forwards or redirects commands once the election is over.
+    async fn of(cx: &ServerCx<'_>) -> Result<Self, CmdError> {
+        enabled(cx)?;
+        cx.caller.inspect(|client| client.update(|view| view.knows_cluster = true));
+        let status = cx.group().await;
+        let mut members = cx.members(&status);
+        let leads = |member: &Listed| status.leader == Some(member.status.id) && member.presence != Presence::Down;
+        members
+            .retain(|member| member.presence != Presence::Stopping || leads(member) || member.status.id == status.id);
+        let primary = members.iter().position(leads).or_else(|| members.iter().position(Listed::serves));
+        if let Some(primary) = primary {
+            members[..=primary].rotate_right(1);
+        }
+        Ok(Self { status, members, group: cx.facts().group.clone() })
+    }
+
+    fn id(&self, member: &Listed) -> String {
+        node_id(&self.group, member.status.id)
+    }
+
+    /// The line of the member at this position in CLUSTER NODES.
+    fn line(&self, at: usize) -> String {
+        let member = &self.members[at];
+        let is_down = member.presence == Presence::Down;
+        format!(
+            "{} {}@{} {}{}{} {} 0 0 {} {}{}",
+            self.id(member),
+            member.status.member.client,
+            host_port(&member.status.member.peer).1,
+            if member.status.id == self.status.id { "myself," } else { "" },
+            if at == 0 { "master" } else { "slave" },
+            if is_down { ",fail" } else { "" },
+            if at == 0 { "-".to_owned() } else { self.id(&self.members[0]) },
+            self.status.term,
+            if is_down { "disconnected" } else { "connected" },
+            if at == 0 { " 0-16383" } else { "" },
+        )
+    }
 }
 
 fn slots<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        enabled(cx)?;
-        let status = cx.group().await;
-        if status.leader.is_none() {
-            out.array(0);
-            return Ok(());
-        }
-        let members = in_order(&status);
+        let nodes = Nodes::of(cx).await?;
+        let (primary, replicas) = nodes.members.split_first().ok_or(LOADING)?;
+        let members: Vec<&Listed> = [primary].into_iter().chain(replicas.iter().filter(|m| m.serves())).collect();
         out.array(1);
         out.array(2 + members.len());
         out.int(0);
         out.int(SLOTS - 1);
         for member in members {
-            let (host, port) = host_port(&member.member.client);
+            let (host, port) = host_port(&member.status.member.client);
             out.array(4);
             out.bulk(host.as_bytes());
             out.int(i64::from(port));
-            out.bulk(node_id(&cx.facts().group, member.id).as_bytes());
+            out.bulk(nodes.id(member).as_bytes());
             out.array(0);
         }
         Ok(())
@@ -90,9 +131,7 @@ fn slots<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> 
 
 fn shards<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        enabled(cx)?;
-        let status = cx.group().await;
-        let members = in_order(&status);
+        let nodes = Nodes::of(cx).await?;
         out.array(1);
         out.map(2);
         out.bulk(b"slots");
@@ -100,28 +139,30 @@ fn shards<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) ->
         out.int(0);
         out.int(SLOTS - 1);
         out.bulk(b"nodes");
-        out.array(members.len());
-        for member in members {
-            write_shard_node(cx, &status, member, out);
+        out.array(nodes.members.len());
+        for (at, member) in nodes.members.iter().enumerate() {
+            write_shard_node(&nodes, member, at == 0, out);
         }
         Ok(())
     })
 }
 
-fn write_shard_node(cx: &ServerCx<'_>, status: &GroupStatus, member: &MemberStatus, out: &mut ReplyBuf) {
-    let (host, port) = host_port(&member.member.client);
-    let leads = status.leader == Some(member.id);
-    let position = if member.id == status.id { status.applied } else { member.matched };
-    out.map(7);
-    let mut field = |name: &str, value: &[u8]| {
+fn write_shard_node(nodes: &Nodes, member: &Listed, is_primary: bool, out: &mut ReplyBuf) {
+    let (host, port) = host_port(&member.status.member.client);
+    let position = if member.status.id == nodes.status.id { nodes.status.applied } else { member.status.matched };
+    out.map(7 + usize::from(member.profile.zone.is_some()));
+    let mut field = |name: &str, value: &str| {
         out.bulk(name.as_bytes());
-        out.bulk(value);
+        out.bulk(value.as_bytes());
     };
-    field("id", node_id(&cx.facts().group, member.id).as_bytes());
-    field("ip", host.as_bytes());
-    field("endpoint", host.as_bytes());
-    field("role", if leads { b"master" } else { b"replica" });
-    field("health", if member.healthy == Some(false) { b"failed" } else { b"online" });
+    field("id", &nodes.id(member));
+    field("ip", host);
+    field("endpoint", host);
+    field("role", if is_primary { "master" } else { "replica" });
+    field("health", if is_primary || member.serves() { "online" } else { "failed" });
+    if let Some(zone) = &member.profile.zone {
+        field("availability-zone", zone);
+    }
     out.bulk(b"port");
     out.int(i64::from(port));
     out.bulk(b"replication-offset");
@@ -130,27 +171,26 @@ fn write_shard_node(cx: &ServerCx<'_>, status: &GroupStatus, member: &MemberStat
 
 fn nodes<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        enabled(cx)?;
-        let status = cx.group().await;
-        let group = &cx.facts().group;
-        let master = status.leader.map_or_else(|| "-".to_owned(), |id| node_id(group, id));
-        let mut text = String::new();
-        for member in in_order(&status) {
-            let leads = status.leader == Some(member.id);
-            let (_, peer_port) = host_port(&member.member.peer);
-            text.push_str(&format!(
-                "{} {}@{peer_port} {}{} {} 0 0 {} {}{}\n",
-                node_id(group, member.id),
-                member.member.client,
-                if member.id == status.id { "myself," } else { "" },
-                if leads { "master" } else { "slave" },
-                if leads { "-" } else { &master },
-                status.term,
-                if member.healthy == Some(false) { "disconnected" } else { "connected" },
-                if leads { " 0-16383" } else { "" },
-            ));
-        }
+        let nodes = Nodes::of(cx).await?;
+        let text: String = (0..nodes.members.len()).map(|at| nodes.line(at) + "\n").collect();
         out.verbatim("txt", text.as_bytes());
+        Ok(())
+    })
+}
+
+fn replicas<'a>(
+    cx: &'a ServerCx<'_>,
+    args: &'a [&'a [u8]],
+    out: &'a mut ReplyBuf,
+) -> BoxFuture<'a, Result<(), CmdError>> {
+    Box::pin(async move {
+        let nodes = Nodes::of(cx).await?;
+        match nodes.members.iter().position(|member| nodes.id(member).as_bytes() == args[2]) {
+            None => return Err(CmdError::new(format!("ERR Unknown node {}", args[2].escape_ascii()))),
+            Some(1..) => return Err(CmdError::fixed("ERR The specified node is not a master")),
+            Some(0) => out.array(nodes.members.len() - 1),
+        }
+        (1..nodes.members.len()).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
         Ok(())
     })
 }
@@ -222,6 +262,8 @@ fn cluster_help(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> 
             "    Return the id of this node's shard.",
             "NODES",
             "    List the nodes in the format of Redis' nodes.conf.",
+            "REPLICAS <node-id>",
+            "    List the replicas of the primary.",
             "SHARDS",
             "    Return the shards with their slots and nodes.",
             "SLOTS",
@@ -374,6 +416,21 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
         },
         Command {
             meta: Meta {
+                name: "replicas",
+                summary: "Lists the replicas of the primary in the format of CLUSTER NODES.",
+                since: "5.0.0",
+                group: Group::Cluster,
+                arity: 3,
+                flags: flag::ADMIN | flag::STALE,
+                tips: &["nondeterministic_output"],
+                args: &[Arg::string("node-id")],
+                ..Meta::BASE
+            },
+            handler: ServerHandler::Later(Place::Here, replicas),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
                 name: "shards",
                 summary: "Returns the shards with their slots and nodes.",
                 since: "7.0.0",
@@ -385,6 +442,22 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ..Meta::BASE
             },
             handler: ServerHandler::Later(Place::Here, shards),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "slaves",
+                summary: "Lists the replicas of the primary in the format of CLUSTER NODES.",
+                since: "3.0.0",
+                group: Group::Cluster,
+                arity: 3,
+                flags: flag::ADMIN | flag::STALE,
+                tips: &["nondeterministic_output"],
+                args: &[Arg::string("node-id")],
+                deprecated: Some(Deprecated { since: "5.0.0", replaced_by: "`CLUSTER REPLICAS`" }),
+                ..Meta::BASE
+            },
+            handler: ServerHandler::Later(Place::Here, replicas),
             subcommands: &[],
         },
         Command {

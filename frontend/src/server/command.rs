@@ -6,10 +6,10 @@ use quorate_keyspace::glob;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Begin, Command, Find, Group, KeySpec, Meta, acl, flag, key, keys_of, legacy_range};
 
-use super::catalog;
+use super::catalog_of;
 use super::docs::write_docs;
 use crate::dispatch::Entry;
-use crate::dispatch::{Place, ServerCx, ServerHandler};
+use crate::dispatch::{Catalog, Place, ServerCx, ServerHandler};
 
 /// Flags that Redis does not show.
 const HIDDEN: u32 = flag::MAY_REPLICATE
@@ -19,16 +19,16 @@ const HIDDEN: u32 = flag::MAY_REPLICATE
     | flag::TOUCHES_ARBITRARY_KEYS
     | flag::RETURNS_VALUE;
 
-fn all(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.array(catalog().commands().count());
-    for entry in catalog().commands() {
-        write_info(entry, out);
+fn all(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.array(catalog_of(cx).commands().count());
+    for entry in catalog_of(cx).commands() {
+        write_info(catalog_of(cx), entry, out);
     }
     Ok(())
 }
 
-fn count(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.int(catalog().commands().count() as i64);
+fn count(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.int(catalog_of(cx).commands().count() as i64);
     Ok(())
 }
 
@@ -38,29 +38,29 @@ fn info(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
     }
     out.array(args.remaining());
     for name in args.rest() {
-        match catalog().lookup_full(name) {
-            Some(entry) => write_info(entry, out),
+        match catalog_of(cx).lookup_full(name) {
+            Some(entry) => write_info(catalog_of(cx), entry, out),
             None => out.null(),
         }
     }
     Ok(())
 }
 
-fn docs(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn docs(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let entries: Vec<&Entry> = if args.is_empty() {
-        catalog().commands().collect()
+        catalog_of(cx).commands().collect()
     } else {
-        args.rest().iter().filter_map(|name| catalog().lookup_full(name)).collect()
+        args.rest().iter().filter_map(|name| catalog_of(cx).lookup_full(name)).collect()
     };
     out.map(entries.len());
     for entry in entries {
         out.bulk(entry.full_name.as_bytes());
-        write_docs(entry, out);
+        write_docs(catalog_of(cx), entry, out);
     }
     Ok(())
 }
 
-fn list(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn list(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let mut wanted: Box<dyn Fn(&Entry) -> bool + '_> = Box::new(|_| true);
     // As in Redis, the last of several filters applies.
     while !args.is_empty() {
@@ -79,7 +79,8 @@ fn list(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
             _ => return Err(CmdError::SYNTAX),
         };
     }
-    let names: Vec<&str> = catalog().entries().iter().filter(|e| wanted(e)).map(|e| e.full_name.as_str()).collect();
+    let names: Vec<&str> =
+        catalog_of(cx).entries().iter().filter(|e| wanted(e)).map(|e| e.full_name.as_str()).collect();
     out.array(names.len());
     for name in names {
         out.bulk(name.as_bytes());
@@ -110,7 +111,7 @@ fn getkeysandflags(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) 
 }
 
 fn find_keys(line: &[&[u8]]) -> Result<Vec<(usize, u32)>, CmdError> {
-    let Some(entry) = catalog().of_line(line) else {
+    let Some(entry) = super::catalog().of_line(line) else {
         return Err(CmdError::fixed("ERR Invalid command specified"));
     };
     if entry.meta.find_keys.is_none() && entry.meta.keys.is_empty() {
@@ -127,7 +128,7 @@ fn find_keys(line: &[&[u8]]) -> Result<Vec<(usize, u32)>, CmdError> {
 }
 
 /// Writes the ten fields of COMMAND INFO, including subcommands.
-fn write_info(entry: &Entry, out: &mut ReplyBuf) {
+fn write_info(catalog: &Catalog, entry: &Entry, out: &mut ReplyBuf) {
     let (first, last, step) = legacy_range(entry.meta);
     out.array(10);
     out.bulk(entry.full_name.as_bytes());
@@ -151,7 +152,7 @@ fn write_info(entry: &Entry, out: &mut ReplyBuf) {
     }
     out.array(entry.subcommands.len());
     for at in &entry.subcommands {
-        write_info(&catalog().entries()[*at], out);
+        write_info(catalog, &catalog.entries()[*at], out);
     }
 }
 

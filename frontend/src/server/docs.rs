@@ -3,11 +3,10 @@
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, ArgKind, Meta};
 
-use super::catalog;
-use crate::dispatch::Entry;
+use crate::dispatch::{Catalog, Entry};
 
 /// Writes the documentation of a command, including its subcommands.
-pub(super) fn write_docs(entry: &Entry, out: &mut ReplyBuf) {
+pub(super) fn write_docs(catalog: &Catalog, entry: &Entry, out: &mut ReplyBuf) {
     let meta = entry.meta;
     let flags = doc_flags(entry);
     let optional = [
@@ -43,9 +42,9 @@ pub(super) fn write_docs(entry: &Entry, out: &mut ReplyBuf) {
         out.bulk(b"subcommands");
         out.map(entry.subcommands.len());
         for at in &entry.subcommands {
-            let sub = &catalog().entries()[*at];
+            let sub = &catalog.entries()[*at];
             out.bulk(sub.full_name.as_bytes());
-            write_docs(sub, out);
+            write_docs(catalog, sub, out);
         }
     }
 }

@@ -125,6 +125,7 @@ fn server(facts: &Facts<'_>, out: &mut String) {
         "executable" => server.executable,
         "config_file" => server.config_file,
         "io_threads_active" => 0,
+        "availability_zone" => facts.cx.settings.zone().unwrap_or_default(),
     );
     let bind: String = setting(facts, "bind").split_whitespace().map(|host| format!("bind={host},")).collect();
     let _ = write!(out, "listener0:name=tcp,{bind}port={}\r\n", server.port);
@@ -531,7 +532,7 @@ fn latencystats(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn cluster(facts: &Facts<'_>, out: &mut String) {
-    fields!(out, "cluster_enabled" => u8::from(facts.cx.redirects()));
+    fields!(out, "cluster_enabled" => u8::from(facts.cx.settings.cluster_enabled()));
 }
 
 fn keyspace(facts: &Facts<'_>, out: &mut String) {

@@ -26,6 +26,7 @@ mod module;
 mod process;
 mod pubsub;
 mod scripts;
+mod sentinel;
 
 use std::sync::{Arc, LazyLock};
 
@@ -35,6 +36,7 @@ use quorate_keyspace::LEVEL;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::Command;
 use quorate_shard::executor::ServerCommandRunner;
+use quorate_shard::process::ProcessCx;
 
 use crate::context::Shared;
 use crate::dispatch::{Catalog, ServerCx, ServerHandler, admit};
@@ -68,6 +70,37 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
 pub fn catalog() -> &'static Catalog {
     static CATALOG: LazyLock<Catalog> = LazyLock::new(|| Catalog::new(TABLES));
     &CATALOG
+}
+
+/// The commands of the Sentinel port: its own, and those about the connection.
+fn sentinel_catalog() -> &'static Catalog {
+    const SHARED: &[&str] = &[
+        "auth",
+        "client",
+        "command",
+        "hello",
+        "psubscribe",
+        "punsubscribe",
+        "quit",
+        "reset",
+        "subscribe",
+        "unsubscribe",
+    ];
+    static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
+        let shared = TABLES.iter().copied().flatten().filter(|command| SHARED.contains(&command.meta.name));
+        Catalog::without_keyspace(shared.chain(sentinel::TABLE))
+    });
+    &CATALOG
+}
+
+/// The commands of a port.
+pub(crate) fn catalog_of(shared: &Shared) -> &'static Catalog {
+    if shared.watched.is_some() { sentinel_catalog() } else { catalog() }
+}
+
+/// The state that the sessions of a member's Sentinel port share.
+pub fn sentinel_of(member: &Arc<ProcessCx>) -> Arc<Shared> {
+    Shared::watching(member.without_data(sentinel_catalog().names()), Some(member.clone()))
 }
 
 /// Runs the server commands that other members forward to the leader.

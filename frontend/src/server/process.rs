@@ -44,6 +44,8 @@ fn shutdown<'a>(
             if options.save == Some(true) && !options.force && cx.executor().is_ok() {
                 checkpoint(cx).await?;
             }
+            // The caller keeps its connection open until the stop.
+            cx.stop.hurry();
             cx.stop.request(StopRequest { now: options.now });
             return Ok(());
         }

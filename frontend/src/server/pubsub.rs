@@ -1,6 +1,7 @@
 //! PUBSUB, and the table rows of SUBSCRIBE and its variants, which the session runs.
 //!
-//! PUBSUB counts the subscribers of all members, because a message reaches all of them.
+//! PUBSUB counts the subscribers of all members, because a message reaches all of them. Cluster clients get those of
+//! one member.
 
 use std::collections::BTreeSet;
 
@@ -46,11 +47,19 @@ fn names<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: &'a mu
     })
 }
 
+/// Whether the caller is a Cluster client that asks every member and adds up the replies.
+fn adds_up(cx: &ServerCx<'_>) -> bool {
+    cx.settings.cluster_enabled() && !cx.redirects() && cx.caller.is_some_and(|client| client.view().knows_cluster)
+}
+
 /// PUBSUB NUMSUB and SHARDNUMSUB.
 fn subscribers<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
     Box::pin(async move {
         let names: Vec<_> = args[2..].iter().map(|name| Bytes::copy_from_slice(name)).collect();
-        let counts = cx.pubsub.subscribers(kind, names).await;
+        let counts = match adds_up(cx) {
+            true => names.iter().map(|name| cx.hub.subscribers(kind, name)).collect(),
+            false => cx.pubsub.subscribers(kind, names).await,
+        };
         out.array(2 * counts.len());
         for (name, count) in args[2..].iter().zip(counts) {
             out.bulk(name);
@@ -62,7 +71,8 @@ fn subscribers<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: 
 
 fn numpat<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> Done<'a> {
     Box::pin(async move {
-        out.int(cx.pubsub.patterns().await as i64);
+        let patterns = if adds_up(cx) { cx.hub.totals()[Kind::Pattern as usize] } else { cx.pubsub.patterns().await };
+        out.int(patterns as i64);
         Ok(())
     })
 }

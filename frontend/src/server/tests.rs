@@ -525,7 +525,8 @@ async fn a_cluster_is_shown_only_where_clients_are_redirected() {
     assert_eq!(id.len(), 40);
     let slots = member.reply(Proto::Resp2, "cluster slots").await;
     let range = slots.elements().unwrap()[0].elements().unwrap();
-    assert_eq!((number(&range[0]), number(&range[1]), range.len()), (0, 16_383, 5));
+    // The learner has not reported that it has the data.
+    assert_eq!((number(&range[0]), number(&range[1]), range.len()), (0, 16_383, 4));
     let leader = range[2].elements().unwrap();
     assert_eq!((word(&leader[0]), number(&leader[1]), word(&leader[2])), ("127.0.0.1".to_owned(), 7001, id.clone()));
     let nodes = member.text("cluster nodes").await;
@@ -542,7 +543,13 @@ async fn a_cluster_is_shown_only_where_clients_are_redirected() {
     assert_eq!(member.text("cluster countkeysinslot 16384").await, "ERR Invalid slot");
     assert_eq!(member.text("cluster getkeysinslot 1 -1").await, "ERR Invalid number of keys");
     member.group.leader = None;
-    assert_eq!(member.reply(Proto::Resp2, "cluster slots").await, Reply::Array(Vec::new()));
+    member.group.members[1].healthy = Some(false);
+    let slots = member.reply(Proto::Resp2, "cluster slots").await;
+    assert_eq!(slots.elements().unwrap()[0].elements().unwrap().len(), 3, "an owner, and no dead member");
+    assert!(member.text("cluster nodes").await.contains(" slave,fail "));
+    let replicas = member.reply(Proto::Resp2, &format!("cluster replicas {id}")).await;
+    assert_eq!(replicas.elements().unwrap().len(), 2);
+    assert_eq!(member.text("cluster replicas x").await, "ERR Unknown node x");
     assert!(member.text("cluster info").await.starts_with("cluster_state:fail\r\n"));
 }
 

@@ -34,6 +34,8 @@ enum End {
     Timeout,
     /// CLIENT UNBLOCK ... ERROR
     Unblocked,
+    /// The member stops, and the call has taken nothing.
+    Dismissed,
     Failed(ExecError),
 }
 
@@ -63,7 +65,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.state.written = group.acknowledged();
         let seen = matches!(end, Some(End::Reply(_))).then_some(None);
         match end {
-            None => self.state.closing = true,
+            None | Some(End::Dismissed) => self.state.closing = true,
             Some(End::Reply(reply)) => self.answer(reply).await,
             Some(End::Timeout) => self.out.null_array(),
             Some(End::Unblocked) => self.out.fail(&UNBLOCKED),
@@ -99,10 +101,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             // A client that is not blocked gets the present number at once.
             if request.with_error { Err(UNBLOCKED) } else { permit.run(cx, &mut out).await }
         };
-        let done = self.unless_closed(run).await;
+        let done = self.unless_leaving(run).await;
         self.out = out;
         self.state.closing |= done.is_none();
         done.unwrap_or(Ok(()))
+    }
+
+    /// Like [`Self::unless_closed`], for work without effects: it also ends when the member stops.
+    pub(super) async fn unless_leaving<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let client = self.client.clone();
+        let work = async {
+            tokio::select! {
+                biased;
+                () = client.dismissed() => None,
+                done = work => Some(done),
+            }
+        };
+        self.unless_closed(work).await.flatten()
     }
 
     /// Waits for a result, unless the client disconnects or is killed before.
@@ -156,6 +171,7 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
             Err(error) => End::Failed(error),
         },
         request = blocked.requested() => Some(request),
+        () = client.dismissed() => None,
         () = sleep_until(began + limit.unwrap_or(LONGEST).min(LONGEST)) => None,
     };
     ticket.cancel();
@@ -173,6 +189,7 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
         // which would mean that the call took nothing.
         None if !reads && !ticket.has_not_run() => End::Failed(ExecError::unsettled()),
         None if with_error => End::Unblocked,
+        None if client.must_leave() => End::Dismissed,
         None => End::Timeout,
     }
 }

@@ -11,7 +11,7 @@ use super::Session;
 use crate::connection::state::Watches;
 use crate::context::LOADING;
 use crate::dispatch::{Admitted, Class, Entry, Permit, Resolved, SessionOp, slices};
-use crate::server::catalog;
+use crate::server::catalog_of;
 
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
 const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;
@@ -54,7 +54,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Whether CLIENT PAUSE does not delay a command: CLIENT UNPAUSE, and what clients send when they connect. In
     /// Redis, no client can end a pause that delays all commands.
     pub(super) fn ignores_pause(entry: &Entry) -> bool {
-        ["auth", "client|setinfo", "client|setname", "client|unpause", "hello", "select"].contains(&&*entry.full_name)
+        [
+            "auth",
+            "client|capa",
+            "client|maint_notifications",
+            "client|setinfo",
+            "client|setname",
+            "client|unpause",
+            "hello",
+            "select",
+        ]
+        .contains(&&*entry.full_name)
             || entry.full_name.starts_with("command")
     }
 
@@ -66,7 +76,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let shared = self.shared.clone();
         // Otherwise paused connections would stay after their clients have gone, until no new one is accepted.
-        let unpaused = self.unless_closed(shared.clients.may_run(writes)).await;
+        let unpaused = self.unless_leaving(shared.clients.may_run(writes)).await;
         self.state.closing |= unpaused.is_none();
         unpaused.is_some()
     }
@@ -95,10 +105,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             })
     }
 
-    /// Whether to redirect the client to the leader (`follower-mode redirect`).
+    /// Whether to redirect the client to the leader (`follower-mode redirect`, CLIENT CAPA redirect).
     pub(super) fn must_redirect(&self, run: Admitted<'_>) -> bool {
         let first = run.first();
-        self.shared.settings.follower_mode() == FollowerMode::Redirect
+        // During an election, it is better to forward the command of a client that only can follow redirections.
+        let knows_leader =
+            || self.shared.is_loaded() && self.shared.groups().of_call(&first).group().leader().is_some();
+        (self.shared.settings.follower_mode() == FollowerMode::Redirect
+            || self.state.follows_redirects && knows_leader())
             && !(self.state.read_only && first.entry.class != Class::Write)
             && self.shared.is_loaded()
             && !self.shared.groups().of_call(&first).group().is_leader()
@@ -163,6 +177,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         for (key, permit) in keys.into_iter().zip(run.iter()) {
             self.shared.metrics.commands.rejected(permit.entry.index);
             let line = match (self.shared.groups().of_call(&permit).group().leader(), key) {
+                (Some((_, leader)), _) if self.shared.settings.follower_mode() != FollowerMode::Redirect => {
+                    format!("REDIRECT {}", leader.client)
+                }
                 (Some((_, leader)), slot) => format!("MOVED {} {}", slot.unwrap_or(0), leader.client),
                 (None, _) => "CLUSTERDOWN No leader is known; nothing was done".into(),
             };
@@ -178,7 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             multi.broken = true;
         }
         // A command with a wrong number of arguments is still counted under its name.
-        if let Some(entry) = entry.or_else(|| catalog().of_line(&slices(command))) {
+        if let Some(entry) = entry.or_else(|| catalog_of(&self.shared).of_line(&slices(command))) {
             self.shared.metrics.commands.rejected(entry.index);
         }
         let line = if command[0].eq_ignore_ascii_case(b"exec") {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_common::acl;
 use quorate_common::tls::Tls;
 use quorate_raft::{Stream, Throttle};
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
@@ -93,7 +93,9 @@ fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, pe
             },
         };
         let settings = &shared.settings;
-        if settings.protected_mode() && settings.requirepass().is_none() && !peer.ip().to_canonical().is_loopback() {
+        // Sentinel clients often have the password of the data only, and the Sentinel port shows just addresses.
+        let has_password = shared.users.has_password() || settings.requirepass().is_some();
+        if settings.protected_mode() && !has_password && !peer.ip().to_canonical().is_loopback() {
             count_rejected(&shared);
             refuse(&mut stream, PROTECTED).await;
             return;
@@ -119,6 +121,13 @@ async fn refuse(stream: &mut Stream, reason: &[u8]) {
 /// leave no room.
 pub(super) async fn close(stream: &mut (impl AsyncWrite + Unpin)) {
     let _ = tokio::time::timeout(CLOSING, stream.shutdown()).await;
+}
+
+/// Reads until the client closes, after [`close`]. Closing with unread requests resets the connection, and the client could
+/// lose the last replies.
+pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
+    let mut ignored = vec![0; 4096];
+    let _ = tokio::time::timeout(CLOSING, async { while let Ok(1..) = stream.read(&mut ignored).await {} }).await;
 }
 
 /// Removes the connection from the registry when its task ends for any reason.

@@ -51,7 +51,7 @@ use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
 pub use crate::context::{LOADING, Shared, WritingScripts};
 use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, ServerCx, admit, slices};
-use crate::server::catalog;
+use crate::server::catalog_of;
 use blocking::may_block;
 use gate::is_of_http;
 use socket::Socket;
@@ -63,6 +63,10 @@ pub use listener::{Listener, listen};
 const BATCH_COMMANDS: usize = 1024;
 /// Maximum size of a batch in bytes; a single command may be larger.
 const BATCH_BYTES: usize = 1 << 20;
+/// Maximum size of an argument on the Sentinel port. It is often open without a password, and shares memory with the data.
+const SENTINEL_BULK_BYTES: usize = 1024;
+/// Maximum number of arguments, and of a connection's subscriptions, on the Sentinel port.
+const SENTINEL_ITEMS: usize = 64;
 /// Replies are sent once they reach this size, even in the middle of a batch.
 const FLUSH_BYTES: usize = ANSWER_BYTES;
 /// Maximum number of reads under one acquisition of the lock.
@@ -94,6 +98,9 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(
         session.socket.over_output_limit(bytes);
     }
     listener::close(&mut session.socket.stream.inner).await;
+    if session.client.must_leave() && !session.client.is_killed() {
+        listener::linger(&mut session.socket.stream.inner).await;
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -126,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     self.state.closing = true;
                 }
                 self.flush().await?;
-                if self.state.closing || self.client.is_killed() {
+                if self.state.closing || self.client.must_leave() {
                     return Ok(());
                 }
                 if none {
@@ -159,6 +166,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 idle = Some(idle.map_or(left, |idle| idle.min(left)));
             }
             let seen = self.socket.seen;
+            if self.client.must_leave() {
+                return Ok(false);
+            }
             tokio::select! {
                 biased;
                 // Read available data without registering for a wake-up. A kill is noticed after this batch.
@@ -196,11 +206,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
         let mut bytes = 0;
         while batch.len() < BATCH_COMMANDS && bytes < BATCH_BYTES {
-            let limits = Limits {
-                max_bulk_bytes: self.shared.settings.proto_max_bulk_len(),
-                max_args: Limits::MAX_ARGS,
-                authenticated: self.state.user.is_some(),
+            let (max_bulk_bytes, max_args) = match self.shared.watched {
+                Some(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
+                None => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
             };
+            let limits = Limits { max_bulk_bytes, max_args, authenticated: self.state.user.is_some() };
             match parser.next(&mut self.socket.stream.input, &limits) {
                 Ok(Some(command)) => {
                     bytes += command.wire_bytes();
@@ -228,10 +238,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             // A message that was published before a request was sent arrives before its reply.
             self.socket.send_waiting_notices(self.state.proto).await?;
         }
-        let level = self.shared.level();
-        let calls: SmallVec<[Resolved<'_>; 16]> = batch.iter().map(|request| catalog().call(request, level)).collect();
+        let (level, catalog) = (self.shared.level(), catalog_of(&self.shared));
+        let calls: SmallVec<[Resolved<'_>; 16]> = batch.iter().map(|request| catalog.call(request, level)).collect();
         let mut at = 0;
-        while at < calls.len() && !self.state.closing && !self.client.is_killed() {
+        while at < calls.len() && !self.state.closing && !self.client.must_leave() {
             if self.shared.clients.has_pause()
                 || calls[at].as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call))
             {

@@ -66,6 +66,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
             SessionOp::ReadOnly => {
                 self.state.read_only = true;
+                self.client.update(|view| view.knows_cluster = true);
                 self.out.ok();
                 Ok(())
             }
@@ -250,7 +251,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let settings = &self.shared.settings;
         let leads = self.shared.is_loaded() && self.shared.groups().main().group().is_leader();
         let out = &mut self.out;
-        out.map(7);
+        let (is_sentinel, zone) = (self.shared.watched.is_some(), settings.zone());
+        out.map(7 - usize::from(is_sentinel) + usize::from(zone.is_some()));
         out.bulk(b"server");
         out.bulk(b"redis");
         out.bulk(b"version");
@@ -260,11 +262,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         out.bulk(b"id");
         out.int(self.client.id as i64);
         out.bulk(b"mode");
-        out.bulk(if settings.follower_mode() == FollowerMode::Redirect { b"cluster" } else { b"standalone" });
-        out.bulk(b"role");
-        out.bulk(if settings.is_master(leads) { b"master" } else { b"replica" });
+        if is_sentinel {
+            out.bulk(b"sentinel");
+        } else {
+            out.bulk(if settings.follower_mode() == FollowerMode::Redirect { b"cluster" } else { b"standalone" });
+            out.bulk(b"role");
+            out.bulk(if settings.is_master(leads) { b"master" } else { b"replica" });
+        }
         out.bulk(b"modules");
         out.array(0);
+        if let Some(zone) = zone {
+            out.bulk(b"availability_zone");
+            out.bulk(zone.as_bytes());
+        }
     }
 
     async fn reset(&mut self) {
@@ -280,6 +290,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             view.subscriptions = [0; 3];
             view.no_evict = false;
             view.no_touch = false;
+            (view.maintenance, view.knows_cluster) = (None, false);
+            view.follows_redirects = false;
         });
         if self.state.user.is_none() {
             self.shared.clients.expect_authentication(&self.client, self.shared.settings.authentication_timeout());

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::hub::{Kind, Message};
+use quorate_common::hub::{Kind, Message, TooManyTopics};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::reply::Proto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::Session;
+use super::{SENTINEL_ITEMS, Session};
 use crate::dispatch::{Admitted, Call, Entry, SessionOp};
 
 /// How long PUBLISH waits for the revision of the client's last transaction.
@@ -63,6 +63,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn subscribe(&mut self, kind: Kind, names: &[Bytes]) -> Result<(), CmdError> {
         let (hub, id) = (self.shared.hub.clone(), self.client.id);
         let (before, mut added) = (self.state.subscriptions[kind as usize], Vec::new());
+        if self.shared.watched.is_some() && before + names.len() > SENTINEL_ITEMS {
+            return Err(CmdError::new(TooManyTopics.to_string()));
+        }
         for name in names {
             // A slice would keep the whole request in memory.
             let topic = kind.topic(Bytes::copy_from_slice(name));

@@ -4,6 +4,7 @@
 //! Writes continue until the successor lacks only the last few entries. Only then new writes wait, for at most one
 //! election timeout. So a successor that hangs or has just died does not affect the group.
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 #[cfg(madsim)]
@@ -41,6 +42,7 @@ impl Replica {
         }
         let (term, target) = (metrics.current_term, self.choose_successor(to, &metrics).await?);
         tracing::debug!(group = self.id, to = target, term, "transferring leadership");
+        let _announced = Announced::new(self);
         let leads = |m: &Metrics| m.state.is_leader() && m.current_term == term;
         let close = |m: &Metrics| matched(m, target).map(|index| index + CAUGHT_UP) >= m.last_log_index;
         let late = || stays(format_args!("member {target} did not catch up in time"));
@@ -130,6 +132,28 @@ impl Replica {
             }
         }
         Err(ChangeError::Refused("no other voter has free disk space".into()))
+    }
+}
+
+/// Counts the start of a transfer, and its end when it is dropped.
+struct Announced<'a>(&'a Replica);
+
+impl<'a> Announced<'a> {
+    fn new(replica: &'a Replica) -> Self {
+        let announced = Self(replica);
+        announced.count();
+        announced
+    }
+
+    fn count(&self) {
+        self.0.transfers.fetch_add(1, SeqCst);
+        self.0.leader_changed.notify();
+    }
+}
+
+impl Drop for Announced<'_> {
+    fn drop(&mut self) {
+        self.count();
     }
 }
 

@@ -184,7 +184,12 @@ impl Group {
         tokio::time::timeout(timeout, self.leadership().find(|| self.leader())).await.ok()
     }
 
-    /// Signals that [`Group::leader`], [`Group::cut_off`] or [`Group::is_removed`] may have changed.
+    /// Counts the starts and the ends of this member's transfers of leadership. So it is odd during one.
+    pub fn transfers(&self) -> u64 {
+        self.replica.transfers.load(SeqCst)
+    }
+
+    /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`] or [`Group::is_removed`] may have changed.
     pub fn leadership(&self) -> &Signal {
         &self.replica.leader_changed
     }
@@ -253,10 +258,15 @@ impl Group {
         self.replica.consensus.checkpoint(Duration::from_secs(15 * 60)).await
     }
 
-    /// Starts a checkpoint that is written at its normal pace.
+    /// Starts a checkpoint that is written at its normal pace, unless one is running.
     pub async fn checkpoint_soon(&self) {
-        // It fails only if the group has stopped.
-        let _ = self.replica.consensus.raft.trigger().snapshot().await;
+        let consensus = &self.replica.consensus;
+        let Some(target) = self.applied_index() else { return };
+        // openraft ignores the request for a moment after the previous checkpoint is durable, so it is repeated once.
+        let _ = consensus.raft.trigger().snapshot().await;
+        if !consensus.machine.checkpoints().wait_durable(target, Duration::from_millis(200)).await {
+            let _ = consensus.raft.trigger().snapshot().await;
+        }
     }
 
     /// Returns a view of this member's state once it has applied `after` (`None`: at once). Waits at most for

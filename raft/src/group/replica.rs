@@ -1,7 +1,7 @@
 //! This member's replica of a group: its consensus, and the state for maintenance.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -43,6 +43,8 @@ pub(crate) struct Replica {
     /// Also notified when this member is cut off or removed.
     pub(crate) leader_changed: Signal,
     pub(crate) cut_off: CutOff,
+    /// See [`super::Group::transfers`].
+    pub(crate) transfers: AtomicU64,
     /// Held during each change of the membership or the leadership, so that there is one at a time.
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// Ends the task that watches openraft's metrics.

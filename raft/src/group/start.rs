@@ -39,6 +39,7 @@ impl Group {
             leader: Mutex::new(LeaderInfo::default()),
             leader_changed: crate::signal::Signal::default(),
             cut_off: CutOff::default(),
+            transfers: 0.into(),
             changing: tokio::sync::Mutex::new(()),
             stop: Notify::new(),
             removed: AtomicBool::new(false),

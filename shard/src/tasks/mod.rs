@@ -2,6 +2,7 @@
 
 mod cached_values;
 mod events;
+mod profiles;
 pub mod subscribers;
 
 use std::sync::Arc;
@@ -63,6 +64,8 @@ pub(crate) async fn start(process: &Arc<ProcessCx>, executor: &Arc<Executor>, cr
         Task::on(&runtime, events::warn_if_not_contacted(executor.group().clone(), process.settings.advertise_peer())),
         Task::on(&runtime, raise_level(group())),
         Task::on(&runtime, expire_keys(process.clone(), group())),
+        Task::on(&runtime, profiles::exchange(process.clone(), group())),
+        Task::on(&runtime, profiles::follow_priority(process.clone(), group())),
         Task::on(&runtime, method!(cancel_calls)),
         Task::on(&runtime, method!(undo_pops)),
         Task::on(&runtime, method!(sweep_calls)),

@@ -208,6 +208,12 @@ impl Slot {
         arguments
     }
 
+    /// The Sentinel port, if it is free.
+    pub(super) fn free_sentinel_port(&self) -> Option<u16> {
+        let port = self.port.checked_add(19_378)?;
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok().then_some(port)
+    }
+
     /// Reports a port that another program uses, before anything is started.
     pub(super) fn check_ports(&self) -> anyhow::Result<()> {
         for port in [self.port, self.port + 10_000, self.port + 1_000] {

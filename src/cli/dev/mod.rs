@@ -43,7 +43,8 @@ pub(super) struct Dev {
     /// Number of members [default: 3, or that of the existing group]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     members: Option<u16>,
-    /// Client port of the first member; peer ports are 10000 higher, admin ports 1000 higher [default: 7001]
+    /// Client port of the first member; peer ports are 10000 higher, admin ports 1000, and Sentinel ports
+    /// 19378 [default: 7001]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=55_000))]
     base_port: Option<u16>,
     /// Directory for the data and logs of the members
@@ -97,6 +98,7 @@ impl Dev {
         }
         let mut group = Group {
             children: Vec::new(),
+            sentinels: Vec::new(),
             monitor: GroupMonitor::new(Instant::now()),
             dir,
             options: self,
@@ -111,6 +113,8 @@ impl Dev {
 
 struct Group {
     children: Vec<Child>,
+    /// The addresses of the Sentinel ports.
+    sentinels: Vec<String>,
     monitor: GroupMonitor,
     dir: DevDir,
     options: Dev,
@@ -157,6 +161,18 @@ impl Group {
             };
             let mut arguments = slot.arguments();
             arguments.extend(origin);
+            let is_given =
+                |flag: &str| self.options.serve_flags.iter().any(|given| given.split('=').next() == Some(flag));
+            if !is_given("--zone") && !is_given("--availability-zone") {
+                arguments.extend(["--zone", ["c", "a", "b"][usize::from(slot.number % 3)]].map(str::to_owned));
+            }
+            if let Some(port) = slot.free_sentinel_port().filter(|_| !is_given("--sentinel-port")) {
+                arguments.extend(["--sentinel-port".to_owned(), port.to_string()]);
+                if self.options.tls {
+                    arguments.push("--tls-sentinel=yes".to_owned());
+                }
+                self.sentinels.push(format!("127.0.0.1:{port}"));
+            }
             arguments.extend(self.options.serve_flags.iter().cloned());
             let child = Child::start(slot.clone(), arguments)?;
             say(format_args!("  member {}: process {}, port {}", slot.number, child.pid(), slot.port));
@@ -268,6 +284,9 @@ impl Group {
         say(format_args!(""));
         say(format_args!("{}", table(&["member", "process", "clients", "peers", "admin", "role"], &rows)));
         say(format_args!("Connect:      {}      (or any other member)", first.redis_cli()));
+        if !self.sentinels.is_empty() {
+            say(format_args!("Sentinel:     {}", self.sentinels.join(", ")));
+        }
         let admin = match first.cacert() {
             Some(cacert) => format!(" --admin {} --cacert {}", first.admin_url(), cacert.display()),
             None if first.admin_port() == 8001 => String::new(),

@@ -25,19 +25,34 @@ pub struct ClusterOptions {
     pub args: Vec<String>,
     /// The admin token, passed to every member and used by this client.
     pub admin_token: Option<String>,
+    /// Whether each member has a Sentinel port.
+    pub sentinels: bool,
 }
 
 impl ClusterOptions {
     /// Three members with default settings, but small log segments.
     #[must_use]
     pub fn new(binary: impl AsRef<Path>) -> ClusterOptions {
-        ClusterOptions { binary: binary.as_ref().to_path_buf(), members: 3, args: Vec::new(), admin_token: None }
+        ClusterOptions {
+            binary: binary.as_ref().to_path_buf(),
+            members: 3,
+            args: Vec::new(),
+            admin_token: None,
+            sentinels: false,
+        }
     }
 
     /// Log segments of the default size, for benchmarks.
     #[must_use]
     pub fn full_size(self) -> ClusterOptions {
         self.args("--segment-bytes 64mb")
+    }
+
+    /// A Sentinel port for each member.
+    #[must_use]
+    pub fn sentinels(mut self) -> ClusterOptions {
+        self.sentinels = true;
+        self
     }
 
     /// That many members.
@@ -74,6 +89,8 @@ pub struct Member {
     pub peer: SocketAddr,
     /// Where the admin HTTP listens.
     pub admin: SocketAddr,
+    /// Its Sentinel port, if it has one.
+    pub sentinel: Option<SocketAddr>,
     /// The data directory.
     pub dir: PathBuf,
     process: Option<Process>,
@@ -99,7 +116,17 @@ impl Member {
         command.extend(origin.iter().cloned());
         command.extend(args.iter().cloned());
         let binary = binary.to_path_buf();
-        Member { client, peer, admin, dir, process: None, command, binary, admin_token: None }
+        Member { client, peer, admin, sentinel: None, dir, process: None, command, binary, admin_token: None }
+    }
+
+    /// Applies the options that are more than arguments.
+    fn adopt(&mut self, options: &ClusterOptions, ports: &mut PortBlock) {
+        self.admin_token.clone_from(&options.admin_token);
+        if options.sentinels {
+            let port = ports.next_port();
+            self.sentinel = Some(SocketAddr::from(([127, 0, 0, 1], port)));
+            self.command.extend(["--sentinel-port".to_owned(), port.to_string()]);
+        }
     }
 
     /// Starts the process, with the same arguments each time.
@@ -294,7 +321,7 @@ impl Cluster {
         let mut ports = PortBlock::take();
         let origin = ["--bootstrap".to_owned()];
         let mut first = Member::new(&options.binary, root.path().join("m1"), &mut ports, &origin, &options.args);
-        first.admin_token.clone_from(&options.admin_token);
+        first.adopt(&options, &mut ports);
         Cluster { members: vec![first], ports, options, root }
     }
 
@@ -306,9 +333,15 @@ impl Cluster {
         }
         let dir = self.root.path().join(format!("m{}", self.members.len() + 1));
         let mut member = Member::new(&self.options.binary, dir, &mut self.ports, &origin, &self.options.args);
-        member.admin_token.clone_from(&self.options.admin_token);
+        member.adopt(&self.options, &mut self.ports);
         self.members.push(member);
         self.members.len() - 1
+    }
+
+    /// The Sentinel ports of all members.
+    #[must_use]
+    pub fn sentinels(&self) -> Vec<SocketAddr> {
+        self.members.iter().filter_map(|member| member.sentinel).collect()
     }
 
     /// The directory that holds all files of this group.

@@ -1,6 +1,7 @@
 //! A child process that ends with its handle, with its output in a file.
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+pub use rustix::process::Signal;
+use rustix::process::{Pid, kill_process, kill_process_group};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;

@@ -34,7 +34,8 @@ enum Condition {
     Age(u64),
     /// Its last command was at least this many seconds ago.
     Idle(u64),
-    /// The same for all connections: none is a replica or a master, and none has capabilities.
+    FollowsRedirects,
+    /// The same for all connections: none is a replica or a master.
     Constant(bool),
 }
 
@@ -74,7 +75,8 @@ impl Condition {
                 }
             },
             "flags" => Self::Flags(letters(FLAGS)?),
-            "capa" => Self::Constant(letters(b"r")?.is_empty()),
+            "capa" if letters(b"r")?.is_empty() => Self::Constant(true),
+            "capa" => Self::FollowsRedirects,
             "type" => match &value.to_ascii_lowercase()[..] {
                 b"normal" => Self::HasSubscriptions(false),
                 b"pubsub" => Self::HasSubscriptions(true),
@@ -104,6 +106,7 @@ impl Condition {
             Self::HasSubscriptions(wanted) => (view.subscriptions != [0; 3]) == *wanted,
             Self::Age(seconds) => now.duration_since(client.since).as_secs() >= *seconds,
             Self::Idle(seconds) => now.duration_since(view.active).as_secs() >= *seconds,
+            Self::FollowsRedirects => view.follows_redirects,
             Self::Constant(holds) => *holds,
         }
     }

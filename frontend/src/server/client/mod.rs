@@ -9,11 +9,12 @@ use bytes::Bytes;
 use quorate_keyspace::args::is;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
+use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 use tokio::time::Instant;
 
 use self::filter::{Filter, Purpose};
-use crate::connection::registry::PauseKind;
+use crate::connection::registry::{Maintenance, PauseKind};
 use crate::connection::state::ReplyMode;
 use crate::dispatch::{ClientCx, ServerHandler};
 
@@ -87,6 +88,36 @@ fn no_touch(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     Ok(())
 }
 
+/// As in Valkey, unknown capabilities are ignored.
+fn capabilities(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    cx.state.follows_redirects |= args.iter().any(|capability| is(capability, "redirect"));
+    cx.client.update(|view| view.follows_redirects = cx.state.follows_redirects);
+    cx.out.ok();
+    Ok(())
+}
+
+fn maintenance(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    // A member has one address for clients, whatever its kind.
+    const ADDRESSES: [&str; 4] = ["internal-ip", "internal-fqdn", "external-ip", "external-fqdn"];
+    let on = parse_yes_no(&args[0], "on", "off")?;
+    let wanted = match &args[1..] {
+        [] => Maintenance::WithAddress,
+        [option, _] if !is(option, "moving-endpoint-type") => return Err(CmdError::SYNTAX),
+        [_, kind] if is(kind, "none") => Maintenance::WithoutAddress,
+        [_, kind] if ADDRESSES.iter().any(|known| is(kind, known)) => Maintenance::WithAddress,
+        _ => return Err(CmdError::SYNTAX),
+    };
+    if on && cx.state.proto != Proto::Resp3 {
+        return Err(CmdError::fixed("ERR maintenance notifications are pushes: switch to RESP3 with HELLO 3 first"));
+    }
+    if on {
+        cx.client.mailbox.open();
+    }
+    cx.client.update(|view| view.maintenance = on.then_some(wanted));
+    cx.out.ok();
+    Ok(())
+}
+
 async fn unblock(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     at_most_two(cx, args)?;
     let with_error = match args.get(1) {
@@ -134,7 +165,18 @@ fn list(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     Ok(())
 }
 
+/// Anybody who reaches a Sentinel port without a password could otherwise keep all clients from finding the leader.
+fn may_disturb_others(cx: &ClientCx<'_>) -> Result<(), CmdError> {
+    if cx.shared.watched.is_some() && !cx.shared.users.has_password() {
+        return Err(CmdError::fixed(
+            "ERR this subcommand needs a password on this port, and nothing was changed: set 'sentinel-requirepass'",
+        ));
+    }
+    Ok(())
+}
+
 fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    may_disturb_others(cx)?;
     let old_form = args.len() == 1;
     let filter = match args {
         [addr] => Filter::of_addr(addr),
@@ -158,6 +200,7 @@ fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 }
 
 fn pause(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    may_disturb_others(cx)?;
     at_most_two(cx, args)?;
     let refusal = CmdError::fixed("ERR timeout is not an integer or out of range");
     let wait = parse_int(&args[0]).ok_or(refusal)?;
@@ -198,6 +241,8 @@ fn help(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
         &[
             "CACHING (YES|NO)",
             "    Enable or disable tracking for the keys of the next command.",
+            "CAPA <capability> [...]",
+            "    With REDIRECT, followers reply with -REDIRECT instead of forwarding commands.",
             "GETNAME",
             "    Return the name of this connection.",
             "GETREDIR",
@@ -211,6 +256,8 @@ fn help(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
             "    LIB-VER, DB, FLAGS and CAPA, each also with the prefix NOT-, and MAXAGE, IDLE and SKIPME.",
             "LIST [<filter> <value> ...]",
             "    List the open client connections, one per line. The filters are those of KILL.",
+            "MAINT_NOTIFICATIONS (ON|OFF) [MOVING-ENDPOINT-TYPE <type>]",
+            "    Enable or disable pushes about transfers of leadership and planned stops.",
             "NO-EVICT (ON|OFF)",
             "    Exempt this connection from client eviction.",
             "NO-TOUCH (ON|OFF)",
@@ -302,6 +349,21 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ..Meta::BASE
             },
             handler: ServerHandler::Client(tracking::caching),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "capa",
+                summary: "Declares capabilities of the client: with `redirect`, followers reply with -REDIRECT.",
+                since: "8.0.0",
+                group: Group::Connection,
+                arity: -3,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                acl: acl::CONNECTION,
+                args: &[Arg::string("capability").multiple()],
+                ..Meta::BASE
+            },
+            handler: ServerHandler::Client(capabilities),
             subcommands: &[],
         },
         Command {
@@ -426,6 +488,24 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ..Meta::BASE
             },
             handler: ServerHandler::Client(list),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "maint_notifications",
+                summary: "Enables or disables pushes about transfers of leadership and planned stops.",
+                since: "8.0.0",
+                group: Group::Connection,
+                arity: -3,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                acl: acl::CONNECTION,
+                args: &[
+                    Arg::one_of("enabled", &[Arg::word("on", "ON"), Arg::word("off", "OFF")]),
+                    Arg::string("type").token("MOVING-ENDPOINT-TYPE").optional(),
+                ],
+                ..Meta::BASE
+            },
+            handler: ServerHandler::Client(maintenance),
             subcommands: &[],
         },
         Command {

@@ -1,0 +1,106 @@
+//! Announces changes of the group to clients: Sentinel's events, and maintenance notifications.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_common::hub::Notice;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_shard::process::node_id;
+use quorate_shard::roster::{Listed, Presence};
+
+use crate::connection::registry::{Client, Maintenance};
+use crate::context::Shared;
+use crate::sentinel::Topology;
+
+/// The time for which FAILING_OVER asks clients to relax their timeouts, unless FAILED_OVER comes first.
+const TRANSFER_SECONDS: i64 = 10;
+
+/// Publishes the events of the Sentinel port. Call it once the group is open.
+pub async fn sentinel_events(sentinel: Arc<Shared>) {
+    let Some(process) = &sentinel.watched else { return };
+    let Some(group) = process.router().map(|router| router.main().group()) else { return };
+    let mut known: Option<Topology> = None;
+    loop {
+        let changed = process.roster.next_change(group);
+        let mut now = Topology::of(process, group.status().await);
+        let is_same = |(now, known): (&Topology, &Topology)| {
+            now.master.status.id == known.master.status.id && now.master.presence != Presence::Down
+        };
+        let mut events = Vec::new();
+        if !now.as_ref().zip(known.as_ref()).is_some_and(is_same) {
+            // Clients must not hear of a leader before it can serve them.
+            now = Topology::confirmed(process).await.ok();
+        }
+        match (&mut known, now) {
+            (Some(known), Some(mut now)) => {
+                // It has just answered, even if only through another member.
+                now.master.presence = Presence::Serving;
+                if known.master.presence == Presence::Down && known.master.status.id == now.master.status.id {
+                    events.push(now.master_is_back());
+                }
+                events.extend(now.events_since(known, |id| node_id(&process.facts().group, id)));
+                *known = now;
+            }
+            (Some(known), None) if known.master.presence != Presence::Down => {
+                known.master.presence = Presence::Down;
+                events.push(known.master_is_down());
+            }
+            (Some(_), None) => {}
+            (None, now) => known = now,
+        }
+        sentinel.hub.deliver(&events).await;
+        changed.await;
+    }
+}
+
+/// Pushes FAILING_OVER and FAILED_OVER around each transfer of leadership. Call it once the group is open.
+pub async fn transfers(shared: Arc<Shared>) {
+    let Some(group) = shared.router().map(|router| router.main().group()) else { return };
+    // For each member, the number of transfers that it has begun.
+    let (mut begun, mut open) = (BTreeMap::new(), None);
+    loop {
+        let changed = shared.roster.next_change(group);
+        let members = shared.members(&group.status().await);
+        let now: BTreeMap<_, _> = members.iter().map(|m| (m.status.id, m.profile.transfers.div_ceil(2))).collect();
+        // A short transfer may be over before this task looks.
+        if open.is_none() && now.iter().any(|(id, now)| begun.get(id).is_some_and(|before| now > before)) {
+            let id = *open.insert(shared.clients.next_notification());
+            push(&shared, "FAILING_OVER", &[id, TRANSFER_SECONDS], |_| None);
+        }
+        let is_transferring = |member: &Listed| member.presence != Presence::Down && member.profile.transfers % 2 == 1;
+        if open.take_if(|_| !members.iter().any(is_transferring)).is_some() {
+            push(&shared, "FAILED_OVER", &[shared.clients.next_notification()], |_| None);
+        }
+        begun = now;
+        changed.await;
+    }
+}
+
+/// Pushes MOVING: this member closes its connections within `time`. Spreads the clients over the members that serve.
+pub fn moving(shared: &Shared, members: &[Listed], time: Duration) {
+    let targets: Vec<&str> = members.iter().filter(|m| m.serves()).map(|m| &*m.status.member.client).collect();
+    if targets.is_empty() || !shared.settings.announce_moving() {
+        return;
+    }
+    let numbers = [shared.clients.next_notification(), time.as_secs().max(1).cast_signed()];
+    push(shared, "MOVING", &numbers, |client| {
+        let wants_address = client.view().maintenance == Some(Maintenance::WithAddress);
+        Some(wants_address.then(|| targets[client.id as usize % targets.len()]))
+    });
+}
+
+/// Sends a notification to all clients that want them. `address` returns its last element, if it has one.
+fn push<'a>(shared: &Shared, kind: &str, numbers: &[i64], address: impl Fn(&Client) -> Option<Option<&'a str>>) {
+    let [_, _, limit] = shared.settings.client_output_buffer_limits();
+    for client in shared.clients.list().iter().filter(|client| client.update(|view| view.maintenance.is_some())) {
+        let (mut out, address) = (ReplyBuf::new(Proto::Resp3), address(client));
+        out.push(1 + numbers.len() + usize::from(address.is_some()));
+        out.bulk(kind.as_bytes());
+        numbers.iter().for_each(|number| out.int(*number));
+        if let Some(address) = address {
+            out.bulk_or_null(address.map(str::as_bytes));
+        }
+        client.mailbox.post(Notice::Push(out.take()), limit);
+    }
+}

@@ -1,0 +1,241 @@
+//! The commands of the Sentinel port, apart from those about the connection.
+
+use bytes::Bytes;
+use quorate_keyspace::args::Args;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::spec::{Command, Group, Meta, flag};
+use quorate_shard::process::{ProcessCx, node_id};
+use quorate_shard::roster::Listed;
+
+use super::REDIS_VERSION;
+use super::group::refused;
+use crate::context::LOADING;
+use crate::dispatch::facts::host_port;
+use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, SessionOp};
+use crate::sentinel::Topology;
+
+const NO_MASTER: CmdError = CmdError::fixed("ERR No such master with that name");
+const NOT_NEEDED: CmdError = CmdError::fixed(
+    "ERR this subcommand is not needed, and nothing was changed: the members elect their leader themselves. Use 'quorate \
+     member' to add or remove members, and the settings that begin with 'sentinel-'",
+);
+const NEEDS_PASSWORD: CmdError = CmdError::fixed(
+    "ERR SENTINEL FAILOVER needs a password on this port, and nothing was changed: set 'sentinel-requirepass', or send \
+     FAILOVER to the leader",
+);
+
+type Fields = Vec<(&'static str, String)>;
+
+fn member<'a>(cx: &'a ServerCx<'_>) -> Result<&'a ProcessCx, CmdError> {
+    cx.watched.as_deref().ok_or(LOADING)
+}
+
+fn sentinel<'a>(
+    cx: &'a ServerCx<'_>,
+    args: &'a [&'a [u8]],
+    out: &'a mut ReplyBuf,
+) -> BoxFuture<'a, Result<(), CmdError>> {
+    Box::pin(async move {
+        let (process, own_name) = (member(cx)?, cx.settings.sentinel_master_name());
+        let sub = String::from_utf8_lossy(args[1]).to_ascii_lowercase();
+        let named = async |name: &[u8]| match name == own_name.as_bytes() {
+            true => Topology::confirmed(process).await,
+            false => Err(NO_MASTER),
+        };
+        match (sub.as_str(), &args[2..]) {
+            ("get-master-addr-by-name" | "get-primary-addr-by-name", [name]) if *name != own_name.as_bytes() => {
+                out.null_array();
+            }
+            ("get-master-addr-by-name" | "get-primary-addr-by-name", [name]) => {
+                let topology = named(name).await?;
+                let (host, port) = host_port(&topology.master.status.member.client);
+                out.array(2);
+                out.bulk(host.as_bytes());
+                out.bulk_int(i64::from(port));
+            }
+            ("masters" | "primaries", []) => write_all(vec![master(process, &named(own_name.as_bytes()).await?)], out),
+            ("master" | "primary", [name]) => write(&master(process, &named(name).await?), out),
+            ("replicas" | "slaves", [name]) => {
+                let topology = named(name).await?;
+                write_all(topology.replicas().map(|member| replica(process, &topology, member)).collect(), out);
+            }
+            ("sentinels", [name]) => {
+                let describe = |(member, address): (&Listed, &str)| {
+                    let id = node_id(&process.facts().group, member.status.id);
+                    instance(process, &id, address, "sentinel", member)
+                };
+                write_all(named(name).await?.sentinels().map(describe).collect(), out);
+            }
+            ("ckquorum", [name]) => {
+                let topology = named(name).await.map_err(|error| match *name == own_name.as_bytes() {
+                    true => CmdError::new(format!("NOQUORUM {}", error.text().split_once(' ').unwrap_or_default().1)),
+                    false => error,
+                })?;
+                let usable = topology.members.iter().filter(|member| member.serves() && member.status.voter).count();
+                out.simple(&format!("OK {usable} usable Sentinels. Quorum and failover authorization can be reached"));
+            }
+            ("myid", []) => out.bulk(process.facts().node_id.as_bytes()),
+            ("failover", [_]) if !cx.users.has_password() => return Err(NEEDS_PASSWORD),
+            ("failover", [name]) => failover(process, &named(name).await?, out).await?,
+            ("pending-scripts", []) => out.array(0),
+            ("help", []) => out.help("SENTINEL", HELP),
+            ("config" | "debug" | "flushconfig" | "monitor" | "remove" | "reset" | "set" | "simulate-failure", _)
+            | ("info-cache" | "is-master-down-by-addr" | "is-primary-down-by-addr", _) => return Err(NOT_NEEDED),
+            _ => return Err(CmdError::subcommand_syntax("SENTINEL", args[1])),
+        }
+        Ok(())
+    })
+}
+
+/// Names the successor, because a request that is forwarded again must not cause a second transfer.
+async fn failover(process: &ProcessCx, topology: &Topology, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let voters = topology.replicas().filter(|member| member.serves() && member.status.voter);
+    let successor = voters.max_by_key(|member| (member.profile.priority, member.status.matched));
+    let successor = &successor.ok_or(CmdError::fixed("NOGOODSLAVE No suitable replica to promote"))?.status;
+    let (executor, (host, port)) = (process.ready().ok_or(LOADING)?.main(), host_port(&successor.member.client));
+    let command = ["FAILOVER", "TO", host, &port.to_string()].map(|word| Bytes::from(word.to_owned()));
+    match executor.run_on_leader(Proto::Resp2, 0, &command).await? {
+        Some(reply) => out.raw(&reply),
+        None => executor.group().transfer(Some(successor.id)).await.map(|_| out.ok()).map_err(refused)?,
+    }
+    Ok(())
+}
+
+const HELP: &[&str] = &[
+    "CKQUORUM <name>",
+    "    Check that a majority of the voters responds.",
+    "FAILOVER <name>",
+    "    Transfer leadership to another voter. Needs 'sentinel-requirepass'.",
+    "GET-MASTER-ADDR-BY-NAME <name>",
+    "    Return the host and the port of the leader.",
+    "MASTER <name>, MASTERS",
+    "    Describe the leader.",
+    "MYID",
+    "    Return the id of this member.",
+    "REPLICAS <name>",
+    "    Describe the other members.",
+    "SENTINELS <name>",
+    "    Describe the Sentinel ports of the other members.",
+];
+
+/// The fields that all kinds of instances have.
+fn instance(process: &ProcessCx, name: &str, address: &str, kind: &str, member: &Listed) -> Fields {
+    let (host, port) = host_port(address);
+    // The master has just answered.
+    let trouble = if kind == "master" || member.serves() { "" } else { ",s_down,disconnected" };
+    vec![
+        ("name", name.to_owned()),
+        ("ip", host.to_owned()),
+        ("port", port.to_string()),
+        ("runid", node_id(&process.facts().group, member.status.id)),
+        ("flags", format!("{kind}{trouble}")),
+        ("down-after-milliseconds", process.settings.election_timeout().0.as_millis().to_string()),
+    ]
+}
+
+fn master(process: &ProcessCx, topology: &Topology) -> Fields {
+    let mut fields =
+        instance(process, &topology.name, &topology.master.status.member.client, "master", &topology.master);
+    fields.extend([
+        ("role-reported", "master".to_owned()),
+        ("config-epoch", topology.status.term.to_string()),
+        ("num-slaves", topology.replicas().count().to_string()),
+        ("num-other-sentinels", topology.sentinels().count().to_string()),
+        ("quorum", topology.quorum().to_string()),
+    ]);
+    fields
+}
+
+fn replica(process: &ProcessCx, topology: &Topology, member: &Listed) -> Fields {
+    let (address, (host, port)) = (&member.status.member.client, host_port(&topology.master.status.member.client));
+    let mut fields = instance(process, address, address, "slave", member);
+    fields.extend([
+        ("role-reported", "slave".to_owned()),
+        ("master-link-status", if member.serves() { "ok" } else { "err" }.to_owned()),
+        ("master-host", host.to_owned()),
+        ("master-port", port.to_string()),
+        ("slave-repl-offset", member.status.matched.unwrap_or(0).to_string()),
+        ("replica-announced", "1".to_owned()),
+    ]);
+    fields
+}
+
+fn write(fields: &Fields, out: &mut ReplyBuf) {
+    out.map(fields.len());
+    for (name, value) in fields {
+        out.bulk(name.as_bytes());
+        out.bulk(value.as_bytes());
+    }
+}
+
+fn write_all(instances: Vec<Fields>, out: &mut ReplyBuf) {
+    out.array(instances.len());
+    instances.into_iter().for_each(|fields| write(&fields, out));
+}
+
+/// Never waits for a leader, because monitors use it.
+fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+    Box::pin(async move {
+        let (process, name) = (member(cx)?, cx.settings.sentinel_master_name());
+        let topology = match process.ready() {
+            Some(router) => Topology::of(process, router.main().group().status().await),
+            None => None,
+        };
+        let master = topology.filter(|topology| topology.status.cut_off.is_none()).map_or_else(
+            || "status=sdown,address=:0,slaves=0,sentinels=1".to_owned(),
+            |topology| {
+                let (replicas, sentinels) = (topology.replicas().count(), topology.sentinels().count() + 1);
+                let address = &topology.master.status.member.client;
+                format!("status=ok,address={address},slaves={replicas},sentinels={sentinels}")
+            },
+        );
+        let facts = process.facts();
+        let server = format!(
+            "redis_version:{REDIS_VERSION}\r\nquorate_version:{}\r\nredis_mode:sentinel\r\nprocess_id:{}\r\nrun_id:{}\r\n\
+             tcp_port:{}\r\nuptime_in_seconds:{}\r\n",
+            env!("CARGO_PKG_VERSION"),
+            std::process::id(),
+            facts.run_id,
+            cx.settings.sentinel_port(),
+            facts.started.elapsed().as_secs(),
+        );
+        let sections = [
+            ("Server", server),
+            ("Clients", format!("connected_clients:{}\r\n", cx.clients.count())),
+            ("Sentinel", format!("sentinel_masters:1\r\nsentinel_tilt:0\r\nmaster0:name={name},{master}\r\n")),
+        ];
+        let is_named = |name: &str| args[1..].iter().any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
+        let all = args.len() == 1 || ["all", "default", "everything"].into_iter().any(is_named);
+        let wanted = sections.iter().filter(|(title, _)| all || is_named(title));
+        let text: Vec<String> = wanted.map(|(title, fields)| format!("# {title}\r\n{fields}")).collect();
+        out.verbatim("txt", text.join("\r\n").as_bytes());
+        Ok(())
+    })
+}
+
+fn role(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.array(2);
+    out.bulk(b"sentinel");
+    out.array(1);
+    out.bulk(cx.settings.sentinel_master_name().as_bytes());
+    Ok(())
+}
+
+fn publish(_cx: &ServerCx<'_>, _args: &mut Args<'_>, _out: &mut ReplyBuf) -> Result<(), CmdError> {
+    Err(CmdError::fixed("ERR only the member publishes on the Sentinel port: use the client port"))
+}
+
+/// The context of this port is always loading, so each command needs that flag.
+const fn row(name: &'static str, arity: i32, summary: &'static str, handler: ServerHandler) -> Command<ServerHandler> {
+    let meta = Meta { name, summary, arity, group: Group::Server, flags: flag::LOADING | flag::STALE, ..Meta::BASE };
+    Command { meta, handler, subcommands: &[] }
+}
+
+pub(super) static TABLE: &[Command<ServerHandler>] = &[
+    row("info", -1, "Returns the state of this Sentinel.", ServerHandler::Later(Place::Here, info)),
+    row("ping", -1, "Returns PONG, or the argument if there is one.", ServerHandler::Session(SessionOp::Ping)),
+    row("publish", 3, "Fails: only the member publishes here.", ServerHandler::Now(Place::Here, publish)),
+    row("role", 1, "Returns the name of the service.", ServerHandler::Now(Place::Here, role)),
+    row("sentinel", -2, "Describes the leader and the other members.", ServerHandler::Later(Place::Here, sentinel)),
+];

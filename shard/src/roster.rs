@@ -1,0 +1,161 @@
+//! What members know about each other without the log: zones, priorities, Sentinel ports and planned stops.
+//!
+//! Each member sends its [`Profile`] to the others when it changes, and after either side has restarted
+//! (`tasks/profiles.rs`). Profiles only steer clients and leadership; no guarantee depends on them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_common::config::Settings;
+use quorate_keyspace::Level;
+use quorate_raft::{Group, GroupStatus, MemberId, MemberStatus, Signal};
+use serde::{Deserialize, Serialize};
+
+use crate::executor::Executor;
+
+/// Health depends on how long a member has been silent, so it can change without a notification.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// From this feature level on, every member sends its profile.
+const ALL_SEND: Level = 4;
+
+/// What a member says about itself. JSON between members; unknown fields are ignored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Profile {
+    /// The address of its Sentinel port.
+    pub sentinel: Option<String>,
+    /// Its `zone`.
+    pub zone: Option<String>,
+    /// Its `leader-priority`, or 0 while its disk is full.
+    pub priority: u32,
+    /// Whether an orderly stop has begun.
+    pub stopping: bool,
+    /// Whether it receives a snapshot.
+    pub catching_up: bool,
+    /// See [`Group::transfers`].
+    pub transfers: u64,
+}
+
+/// That of a member that has sent none, for example because it runs an earlier version.
+impl Default for Profile {
+    fn default() -> Self {
+        Self { sentinel: None, zone: None, priority: 1, stopping: false, catching_up: false, transfers: 0 }
+    }
+}
+
+/// Whether clients should use a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Presence {
+    /// They should.
+    Serving,
+    /// It still works, but they should leave.
+    Stopping,
+    /// It does not respond, or does not have the data yet.
+    Down,
+}
+
+/// A member of the group with all that is known about it.
+#[derive(Clone, Debug)]
+pub struct Listed {
+    /// Its state in the group.
+    pub status: MemberStatus,
+    /// Its last profile.
+    pub profile: Profile,
+    /// Whether clients should use it.
+    pub presence: Presence,
+}
+
+impl Listed {
+    /// Whether clients should use it.
+    pub fn serves(&self) -> bool {
+        self.presence == Presence::Serving
+    }
+}
+
+/// The profiles of all members.
+pub struct Roster {
+    settings: Settings,
+    /// Each with the run of the process that has sent it.
+    others: Mutex<BTreeMap<MemberId, (Option<u128>, Profile)>>,
+    is_stopping: AtomicBool,
+    changed: Signal,
+}
+
+impl Roster {
+    pub(crate) fn new(settings: Settings) -> Self {
+        Self { settings, others: Mutex::default(), is_stopping: AtomicBool::new(false), changed: Signal::default() }
+    }
+
+    /// Announces that this member stops.
+    pub fn set_stopping(&self) {
+        self.is_stopping.store(true, SeqCst);
+        self.changed.notify();
+    }
+
+    pub(crate) fn receive(&self, group: &Group, from: MemberId, profile: Profile) {
+        let members = group.members();
+        let mut others = self.others.lock();
+        others.retain(|known, _| members.iter().any(|(id, ..)| id == known));
+        others.insert(from, (group.connected_run(from), profile));
+        drop(others);
+        self.changed.notify();
+    }
+
+    /// Resolves when the result of [`Roster::list`] may differ from that at the time of this call.
+    pub fn next_change(&self, group: &Group) -> impl Future<Output = ()> {
+        let (profiles, leadership) = (self.changed.next(), group.leadership().next());
+        async move {
+            tokio::select! {
+                biased;
+                () = profiles => {}
+                () = leadership => {}
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+            }
+        }
+    }
+
+    /// The members in `status`, in the order of their ids.
+    pub fn list(&self, executor: &Executor, status: &GroupStatus) -> Vec<Listed> {
+        let (group, all_send) = (executor.group(), executor.engine().level() >= ALL_SEND);
+        let listed = |member: &MemberStatus| {
+            let known = self.others.lock().get(&member.id).cloned();
+            let (is_starting, profile) = match known {
+                _ if member.id == status.id => (false, self.own(group, status)),
+                Some((run, profile)) if run.is_none() || run == group.connected_run(member.id) => (false, profile),
+                // It has restarted. Below that level, it may now run a version without profiles.
+                Some((_, profile)) => (all_send, Profile { stopping: false, catching_up: false, ..profile }),
+                None => (all_send && !member.voter, Profile::default()),
+            };
+            let presence = match () {
+                () if is_starting || profile.catching_up || member.healthy == Some(false) => Presence::Down,
+                () if profile.stopping => Presence::Stopping,
+                () => Presence::Serving,
+            };
+            Listed { status: member.clone(), profile, presence }
+        };
+        status.members.iter().map(listed).collect()
+    }
+
+    pub(crate) fn own(&self, group: &Group, status: &GroupStatus) -> Profile {
+        Profile {
+            sentinel: self.settings.advertise_sentinel(),
+            zone: self.settings.zone().map(|zone| zone.to_string()),
+            priority: if status.no_room { 0 } else { self.settings.leader_priority() },
+            stopping: self.is_stopping.load(SeqCst),
+            catching_up: status.receiving_snapshot,
+            transfers: group.transfers(),
+        }
+    }
+
+    /// The other voter that should lead next: of those that serve, the one with the highest priority, and then with the
+    /// longest log.
+    pub fn successor(&self, executor: &Executor, status: &GroupStatus) -> Option<Listed> {
+        let may_lead = |member: &Listed| {
+            member.serves() && member.status.voter && member.status.id != status.id && member.status.trouble.is_none()
+        };
+        let candidates = self.list(executor, status).into_iter().filter(may_lead);
+        candidates.max_by_key(|member| (member.profile.priority, member.status.matched))
+    }
+}

@@ -1,0 +1,94 @@
+//! Exchanges the members' profiles, and moves leadership to the member with the highest priority.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_raft::{BoxFuture, Group, MemberId, Pieces, Service};
+use tokio::time::Instant;
+
+use crate::executor::Executor;
+use crate::process::ProcessCx;
+
+/// The number of this service between peers.
+const SERVICE: u8 = 4;
+/// Timeout for a member to confirm a profile. The next round sends it again.
+const TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a preferred member must be healthy before it gets the leadership. Doubles with each transfer, so that a member
+/// that fails again and again gets it less and less often.
+const PROBATION: Duration = Duration::from_secs(5);
+/// Maximum number of doublings.
+const DOUBLINGS: u32 = 6;
+/// After this time without a transfer, the probation is short again.
+const CALM: Duration = Duration::from_secs(30 * 60);
+/// A member that lacks more entries does not get the leadership.
+const LAG: u64 = 1000;
+
+struct Receiver(Arc<ProcessCx>, Group);
+
+impl Service for Receiver {
+    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
+        match serde_json::from_slice(&body) {
+            Ok(profile) => self.0.roster.receive(&self.1, from, profile),
+            Err(error) => tracing::warn!(from, %error, "ignored the profile of another member"),
+        }
+        Box::pin(std::future::ready(Vec::new()))
+    }
+}
+
+/// Sends this member's profile to each member whose process does not have it yet.
+pub(super) async fn exchange(process: Arc<ProcessCx>, executor: Arc<Executor>) {
+    let (node, group) = (executor.node(), executor.group());
+    node.serve(group.service(SERVICE), Arc::new(Receiver(process.clone(), group.clone())));
+    let mut confirmed = BTreeMap::new();
+    loop {
+        let changed = process.roster.next_change(group);
+        let status = group.status().await;
+        let own = process.roster.own(group, &status);
+        let runs = status.members.iter().filter_map(|member| Some((member.id, group.connected_run(member.id)?)));
+        let runs: Vec<(MemberId, u128)> = runs.filter(|(id, _)| *id != status.id).collect();
+        confirmed.retain(|run, profile| runs.contains(run) && *profile == own);
+        let body = || Bytes::from(serde_json::to_vec(&own).unwrap_or_default());
+        let calls = runs.iter().filter(|run| !confirmed.contains_key(*run)).map(|&(id, run)| async move {
+            node.call(id, group.service(SERVICE), body(), TIMEOUT).await.ok().map(|_| (id, run))
+        });
+        let answers = join_all(calls.collect::<Vec<_>>()).await;
+        confirmed.extend(answers.into_iter().flatten().map(|run| (run, own.clone())));
+        changed.await;
+    }
+}
+
+/// While this member leads, hands leadership to a healthy member with a higher priority.
+pub(super) async fn follow_priority(process: Arc<ProcessCx>, executor: Arc<Executor>) {
+    let (roster, group) = (&process.roster, executor.group());
+    let (mut preferred, mut transfers, mut last_transfer) = (None, 0, Instant::now());
+    loop {
+        if !group.is_leader() {
+            preferred = None;
+            group.leadership().until(|| group.is_leader()).await;
+        }
+        roster.next_change(group).await;
+        let status = group.status().await;
+        let own = roster.own(group, &status).priority;
+        let better = roster
+            .successor(&executor, &status)
+            .filter(|member| member.profile.priority > own && member.status.lag.is_some_and(|lag| lag <= LAG));
+        let Some(id) = better.map(|member| member.status.id) else {
+            preferred = None;
+            continue;
+        };
+        let (_, since) = *preferred.insert(preferred.filter(|(known, _)| *known == id).unwrap_or((id, Instant::now())));
+        if last_transfer.elapsed() >= CALM {
+            transfers = 0;
+        }
+        if since.elapsed() >= PROBATION * ((1 << transfers) - u32::from(own == 0)) {
+            match group.transfer(Some(id)).await {
+                Ok(to) => tracing::info!(to, "leadership transferred to a member with a higher priority"),
+                Err(error) => tracing::info!(%error, "cannot transfer leadership to a member with a higher priority"),
+            }
+            (preferred, transfers, last_transfer) = (None, DOUBLINGS.min(transfers + 1), Instant::now());
+        }
+    }
+}

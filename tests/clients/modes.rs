@@ -1,0 +1,108 @@
+//! Client libraries in plain, Sentinel and Cluster mode, while leaders are killed and all members restart.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::SeqCst;
+
+use quorate_testkit::{Cluster, ClusterOptions, wait_until};
+use redis::sentinel::{SentinelClient, SentinelServerType};
+use redis::{ConnectionLike, RedisResult};
+
+use crate::balancer::Balancer;
+use crate::{BINARY, Program, node, python};
+
+fn start(cluster: &Cluster, library: &str, mode: &str, addrs: &[SocketAddr]) -> Program {
+    let (interpreter, args) = match library {
+        "redis-py" => (python(), vec!["modes.py", mode]),
+        _ => (node(), vec!["modes.js", library, mode]),
+    };
+    let args = args.into_iter().map(str::to_owned).chain(addrs.iter().map(SocketAddr::to_string));
+    Program::spawn(&interpreter, args, &[], cluster.root().join(format!("{library}-{mode}")))
+}
+
+fn restart(cluster: &mut Cluster, at: usize) {
+    assert!(cluster.members[at].stop().success());
+    cluster.members[at].start();
+    cluster.members[at].wait_ready();
+    cluster.wait_settled();
+}
+
+/// The `redis` crate. Its connections to single servers leave reconnecting to the application.
+struct RustClient {
+    mode: &'static str,
+    urls: Vec<String>,
+    connection: Option<Box<dyn ConnectionLike>>,
+    acknowledged: i64,
+}
+
+impl RustClient {
+    fn connect(&self) -> RedisResult<Box<dyn ConnectionLike>> {
+        let urls = self.urls.clone();
+        Ok(match self.mode {
+            "plain" => Box::new(redis::Client::open(&*urls[0])?.get_connection()?),
+            "cluster" => Box::new(redis::cluster::ClusterClient::new(urls)?.get_connection()?),
+            _ => Box::new(
+                SentinelClient::build(urls, "mymaster".to_owned(), None, SentinelServerType::Master)?
+                    .get_connection()?,
+            ),
+        })
+    }
+
+    fn progress(&mut self) {
+        let count = wait_until(self.mode, || {
+            let mut connection = self.connection.take().or_else(|| self.connect().ok())?;
+            let count: i64 = redis::cmd("INCR").arg(self.mode).query(&mut *connection).ok()?;
+            assert_eq!(redis::cmd("GET").arg(self.mode).query::<i64>(&mut *connection).ok()?, count);
+            self.connection = Some(connection);
+            Some(count)
+        });
+        assert!(count > std::mem::replace(&mut self.acknowledged, count), "an acknowledged write is lost");
+    }
+}
+
+#[test]
+fn all_libraries_follow_the_group_in_all_modes() {
+    let options = ClusterOptions::new(BINARY).sentinels().args("--cluster-enabled yes --shutdown-timeout 4");
+    let mut cluster = Cluster::start(options);
+    let balancer = Balancer::start(cluster.ports.next_port(), cluster.addrs());
+    let (mut programs, mut clients) = (Vec::new(), Vec::new());
+    for (mode, addrs) in
+        [("plain", vec![balancer.addr]), ("sentinel", cluster.sentinels()), ("cluster", cluster.addrs())]
+    {
+        programs.extend(["redis-py", "ioredis", "node-redis"].map(|library| start(&cluster, library, mode, &addrs)));
+        let urls = addrs.iter().map(|addr| format!("redis://{addr}")).collect();
+        clients.push(RustClient { mode, urls, connection: None, acknowledged: 0 });
+    }
+    let mut progress = || {
+        programs.iter_mut().for_each(Program::progress);
+        clients.iter_mut().for_each(RustClient::progress);
+    };
+    progress();
+    for _ in 0..2 {
+        let leader = cluster.leader();
+        cluster.members[leader].kill();
+        progress();
+        cluster.members[leader].start();
+        cluster.wait_settled();
+    }
+    for at in 0..3 {
+        restart(&mut cluster, at);
+        progress();
+    }
+    programs.into_iter().for_each(Program::finish);
+}
+
+#[test]
+fn a_rolling_restart_causes_no_error_in_clients_that_follow_notifications() {
+    // A member stops only after its clients have left.
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--announce-moving yes --shutdown-timeout 600"));
+    let mut programs = ["ioredis", "node-redis"].map(|library| start(&cluster, library, "plain", &cluster.addrs()));
+    for at in [0, 1, 2, 0] {
+        programs.iter_mut().for_each(Program::progress);
+        restart(&mut cluster, at);
+    }
+    for mut program in programs {
+        program.progress();
+        assert_eq!(program.failed.load(SeqCst), 0, "{}", program.errors());
+        program.finish();
+    }
+}

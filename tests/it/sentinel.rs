@@ -1,0 +1,147 @@
+//! The Sentinel port, with raw clients. `tests/clients` has client libraries.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+
+use crate::BINARY;
+
+fn start(args: &str) -> Cluster {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).sentinels().args(args));
+    for at in 0..3 {
+        let others = || sentinel(&cluster, at).cmd("SENTINEL SENTINELS mymaster").unwrap();
+        // With a password, the reply is an error.
+        wait_until("the members know each other", || {
+            Some(others()).filter(|all| all.error().is_some() || all.items().len() == 2)
+        });
+    }
+    cluster
+}
+
+fn sentinel(cluster: &Cluster, at: usize) -> Conn {
+    Conn::open(cluster.members[at].sentinel.unwrap()).unwrap()
+}
+
+fn texts(value: &Value) -> Vec<String> {
+    value.items().iter().map(|item| item.as_text().unwrap_or_default()).collect()
+}
+
+fn fields(instance: &Value) -> BTreeMap<String, String> {
+    texts(instance).chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
+}
+
+fn spaced(address: SocketAddr) -> String {
+    format!("{} {}", address.ip(), address.port())
+}
+
+fn master(conn: &mut Conn) -> String {
+    texts(&conn.cmd("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").unwrap()).join(" ")
+}
+
+/// Reads events until all of these have come, in this order.
+fn expect_events(conn: &mut Conn, wanted: &[(&str, String)]) {
+    for (channel, payload) in wanted {
+        while texts(&conn.read().unwrap_or_else(|error| panic!("no {channel} {payload}: {error}")))[2..]
+            != [*channel, payload]
+        {}
+    }
+}
+
+#[test]
+fn every_member_describes_the_group_and_gives_no_access_to_data() {
+    let cluster = start("--requirepass secret");
+    let leader = cluster.members[cluster.leader()].client;
+    for at in 0..3 {
+        let mut conn = sentinel(&cluster, at);
+        assert_eq!(master(&mut conn), spaced(leader));
+        assert_eq!(conn.cmd("SENTINEL GET-PRIMARY-ADDR-BY-NAME other").unwrap(), Value::Null);
+        let found = fields(&conn.cmd("SENTINEL MASTERS").unwrap().items()[0]);
+        let wanted = [("name", "mymaster"), ("flags", "master"), ("num-slaves", "2"), ("num-other-sentinels", "2")];
+        wanted.iter().for_each(|(name, value)| assert_eq!(found[*name], *value, "{name}"));
+        let replicas = conn.cmd("SENTINEL REPLICAS mymaster").unwrap().items();
+        assert!(replicas.len() == 2 && replicas.iter().all(|replica| fields(replica)["flags"] == "slave"));
+        for other in conn.cmd("SENTINEL SENTINELS mymaster").unwrap().items().iter().map(fields) {
+            let id = Conn::open(format!("{}:{}", other["ip"], other["port"])).unwrap().cmd("SENTINEL MYID").unwrap();
+            assert_eq!(id, Value::bulk(&other["runid"]));
+        }
+        assert!(conn.cmd("SENTINEL CKQUORUM mymaster").unwrap().as_text().unwrap().starts_with("OK 3 usable"));
+        assert_eq!(conn.info("server", "redis_mode"), "sentinel");
+        assert_eq!(conn.cmd("ROLE").unwrap().items()[0], Value::bulk("sentinel"));
+        assert_eq!(fields(&conn.cmd("HELLO 2").unwrap())["mode"], "sentinel");
+        assert!(conn.cmd("COMMAND").unwrap().items().len() < 20);
+        for (line, error) in [
+            ("GET k", "ERR unknown command"),
+            ("EVAL return 0", "ERR unknown command"),
+            ("CONFIG GET requirepass", "ERR unknown command"),
+            ("MONITOR", "ERR unknown command"),
+            ("SHUTDOWN", "ERR unknown command"),
+            ("PUBLISH +switch-master x", "ERR only the member publishes"),
+            ("SENTINEL MASTER other", "ERR No such master"),
+            ("SENTINEL MONITOR a 127.0.0.1 1 2", "ERR this subcommand is not needed"),
+            ("SENTINEL FAILOVER mymaster", "ERR SENTINEL FAILOVER needs a password"),
+            ("CLIENT PAUSE 100000", "ERR this subcommand needs a password"),
+            ("CLIENT KILL TYPE normal", "ERR this subcommand needs a password"),
+        ] {
+            let reply = conn.cmd(line).unwrap();
+            assert!(reply.error().is_some_and(|text| text.starts_with(error)), "{line}: {reply:?}");
+        }
+    }
+    // Channels and connections of the two ports are separate.
+    let (mut listener, mut data) = (sentinel(&cluster, 0), cluster.members[0].conn());
+    listener.cmd("PSUBSCRIBE *").unwrap();
+    assert_eq!(data.cmd("AUTH secret").unwrap(), Value::ok());
+    assert_eq!(data.cmd("PUBLISH +switch-master x").unwrap(), Value::Int(0));
+    assert!(data.cmd("SENTINEL MASTERS").unwrap().error().is_some());
+    assert!(!sentinel(&cluster, 0).cmd("CLIENT LIST").unwrap().as_text().unwrap().contains("cmd=publish"));
+
+    // A client without a password cannot take much memory.
+    let names = |from: usize| (from..from + 40).map(|number| format!(" {number}")).collect::<String>();
+    for too_much in [format!("PING {}", "x".repeat(2000)), format!("SUBSCRIBE{}{}", names(0), names(40))] {
+        assert!(sentinel(&cluster, 0).cmd(&too_much).unwrap().error().unwrap().starts_with("ERR Protocol error"));
+    }
+    listener.cmd(&format!("SUBSCRIBE{}", names(0))).unwrap();
+    (1..40).for_each(|_| drop(listener.read().unwrap()));
+    assert!(listener.cmd(&format!("SUBSCRIBE{}", names(40))).unwrap().error().unwrap().contains("too many"));
+}
+
+#[test]
+fn a_failover_is_announced_once_the_new_leader_serves() {
+    let mut cluster = start("");
+    let (old, follower) = (cluster.leader(), cluster.follower());
+    let (mut asking, mut events) = (sentinel(&cluster, follower), sentinel(&cluster, follower));
+    events.cmd("PSUBSCRIBE *").unwrap();
+    let gone = cluster.members[old].client;
+    cluster.members[old].kill();
+    // The reply waits for the election.
+    let new = master(&mut asking);
+    assert_eq!(new, spaced(cluster.members[cluster.leader()].client));
+    let replica = format!("slave {gone} {} @ mymaster {new}", spaced(gone));
+    let switch = format!("mymaster {} {new}", spaced(gone));
+    expect_events(&mut events, &[("+switch-master", switch), ("+slave", replica.clone()), ("+sdown", replica.clone())]);
+    let replicas = asking.cmd("SENTINEL REPLICAS mymaster").unwrap().items();
+    assert!(
+        replicas.iter().map(fields).any(|found| found["name"] == gone.to_string() && found["flags"].contains("s_down"))
+    );
+    cluster.members[old].start();
+    expect_events(&mut events, &[("-sdown", replica)]);
+
+    (0..3).filter(|at| *at != follower).for_each(|at| cluster.members[at].kill());
+    for (line, code) in [("SENTINEL MASTERS", "CLUSTERDOWN"), ("SENTINEL CKQUORUM mymaster", "NOQUORUM")] {
+        let reply = asking.cmd(line).unwrap();
+        assert!(reply.error().is_some_and(|text| text.starts_with(code)), "{reply:?}");
+    }
+}
+
+#[test]
+fn the_password_of_the_port_allows_a_transfer() {
+    let cluster = start("--requirepass data --sentinel-requirepass watch --sentinel-master-name cache");
+    for at in [cluster.follower(), cluster.follower(), cluster.leader()] {
+        let (mut conn, before) = (sentinel(&cluster, at), cluster.leader());
+        assert!(conn.cmd("SENTINEL MASTERS").unwrap().error().unwrap().starts_with("NOAUTH"));
+        assert!(conn.cmd("AUTH data").unwrap().error().unwrap().starts_with("WRONGPASS"));
+        assert_eq!(conn.cmd("AUTH watch").unwrap(), Value::ok());
+        assert_eq!(conn.cmd("SENTINEL FAILOVER cache").unwrap(), Value::ok());
+        wait_until("another member leads", || (cluster.leader() != before).then_some(()));
+    }
+}
