@@ -1,9 +1,10 @@
 //! Measures how long clients wait when the leader is killed, and when it hands over leadership.
 //!
 //! Clients are blocking threads, like most real ones. A gap is the time between two acknowledgements to one client; the
-//! result for each fault is the longest gap of any client.
+//! result for each fault is the longest gap of any client. Each client increments a counter of its own, so a reply that
+//! is too low shows how many acknowledged writes were lost.
 
-use quorate_testkit::{Cluster, Conn, Value, http, wait_until};
+use quorate_testkit::{Cluster, Conn, Value, http, wait_for};
 use serde_json::json;
 use std::io;
 use std::net::SocketAddr;
@@ -21,6 +22,26 @@ pub struct Gaps {
     pub errors: u64,
     pub broken: u64,
     pub first_error: Option<String>,
+    /// Acknowledged writes that were lost.
+    pub lost: u64,
+}
+
+/// What the addresses are that clients start with.
+#[derive(Clone, Copy)]
+pub enum Route {
+    Direct,
+    Sentinel,
+}
+
+impl Route {
+    fn open(self, address: SocketAddr) -> Option<Conn> {
+        let mut conn = Conn::open_with(address, Duration::from_secs(30)).ok()?;
+        let Route::Sentinel = self else { return Some(conn) };
+        let master =
+            conn.cmd("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").ok().filter(|reply| reply.error().is_none())?;
+        let [host, port] = &master.items()[..] else { return None };
+        Route::Direct.open(format!("{}:{}", host.as_text()?, port.as_text()?).parse().ok()?)
+    }
 }
 
 impl Gaps {
@@ -39,16 +60,18 @@ struct Client {
     unknown: AtomicU64,
     errors: AtomicU64,
     broken: AtomicU64,
+    lost: AtomicU64,
 }
 
-struct Writers {
+/// Clients that write without a pause.
+pub struct Writers {
     clients: Vec<Arc<Client>>,
     threads: Vec<JoinHandle<Option<String>>>,
     stop: Arc<AtomicBool>,
 }
 
 impl Writers {
-    fn start(count: usize, addrs: &[SocketAddr]) -> Writers {
+    pub fn start(count: usize, addrs: &[SocketAddr], route: Route) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let clients: Vec<Arc<Client>> = (0..count).map(|_| Arc::default()).collect();
         let threads = clients
@@ -56,30 +79,32 @@ impl Writers {
             .enumerate()
             .map(|(number, client)| {
                 let (client, stop, addrs) = (client.clone(), stop.clone(), addrs.to_vec());
-                std::thread::spawn(move || write(number, &client, &stop, &addrs))
+                std::thread::spawn(move || write(number, &client, &stop, &addrs, route))
             })
             .collect();
         Writers { clients, threads, stop }
     }
 
     /// Starts a measurement: only gaps that end later count.
-    fn begin_window(&self) -> Vec<u64> {
+    pub fn begin_window(&self) -> Vec<u64> {
         self.clients.iter().for_each(|client| client.longest_ns.store(0, Relaxed));
         self.clients.iter().map(|client| client.acks.load(Relaxed)).collect()
     }
 
     /// Waits until every client is served again, and a moment longer for later gaps.
-    fn end_window(&self, before: &[u64]) -> Duration {
-        wait_until("every client is served again", || {
+    pub fn end_window(&self, before: &[u64]) -> Duration {
+        // A Sentinel election that fails is repeated after six minutes.
+        let served = wait_for(Duration::from_secs(600), || {
             let served = |(client, before): (&Arc<Client>, &u64)| client.acks.load(Relaxed) > before + 2;
             self.clients.iter().zip(before).all(served).then_some(())
         });
+        assert!(served.is_some(), "some clients are not served again");
         sleep(Duration::from_millis(1500));
         let longest = self.clients.iter().map(|client| client.longest_ns.load(Relaxed)).max();
         Duration::from_nanos(longest.unwrap_or(0))
     }
 
-    fn stop(self, gaps: &mut Gaps) {
+    pub fn stop(self, gaps: &mut Gaps) {
         self.stop.store(true, Relaxed);
         for thread in self.threads {
             let error = thread.join().expect("a writing client");
@@ -91,12 +116,13 @@ impl Writers {
         gaps.unknown += sum(|client| &client.unknown);
         gaps.errors += sum(|client| &client.errors);
         gaps.broken += sum(|client| &client.broken);
+        gaps.lost += sum(|client| &client.lost);
     }
 }
 
-fn write(number: usize, client: &Client, stop: &AtomicBool, addrs: &[SocketAddr]) -> Option<String> {
+fn write(number: usize, client: &Client, stop: &AtomicBool, addrs: &[SocketAddr], route: Route) -> Option<String> {
     let key = format!("key:{number:012}");
-    let value = "x".repeat(100);
+    let mut counted: i64 = 0;
     let mut at = number;
     let mut conn = None;
     let mut last_ack = Instant::now();
@@ -104,14 +130,16 @@ fn write(number: usize, client: &Client, stop: &AtomicBool, addrs: &[SocketAddr]
     while !stop.load(Relaxed) {
         let Some(open) = &mut conn else {
             at += 1;
-            conn = Conn::open_with(addrs[at % addrs.len()], Duration::from_secs(30)).ok();
+            conn = route.open(addrs[at % addrs.len()]);
             if conn.is_none() {
-                sleep(Duration::from_millis(1));
+                sleep(Duration::from_millis(10));
             }
             continue;
         };
-        match open.call(&["SET", &key, &value]) {
-            Ok(Value::Simple(_)) => {
+        match open.call(&["INCR", &key]) {
+            Ok(Value::Int(count)) => {
+                client.lost.fetch_add(u64::try_from(counted + 1 - count).unwrap_or(0), Relaxed);
+                counted = count;
                 let now = Instant::now();
                 client.longest_ns.fetch_max((now - last_ack).as_nanos() as u64, Relaxed);
                 last_ack = now;
@@ -137,7 +165,7 @@ fn write(number: usize, client: &Client, stop: &AtomicBool, addrs: &[SocketAddr]
 /// Kills the leader `kills` times under load. The second result covers the restarts of the killed members.
 pub fn kill_leader(cluster: &mut Cluster, clients: usize, kills: usize) -> (Gaps, Gaps) {
     let (mut killed, mut returned) = (Gaps::default(), Gaps::default());
-    let writers = Writers::start(clients, &cluster.addrs());
+    let writers = Writers::start(clients, &cluster.addrs(), Route::Direct);
     for number in 1..=kills {
         sleep(Duration::from_millis(700));
         let leader = cluster.leader();
@@ -158,7 +186,7 @@ pub fn kill_leader(cluster: &mut Cluster, clients: usize, kills: usize) -> (Gaps
 /// Hands leadership over `times` times under load.
 pub fn hand_over(cluster: &Cluster, clients: usize, times: usize) -> io::Result<Gaps> {
     let mut gaps = Gaps::default();
-    let writers = Writers::start(clients, &cluster.addrs());
+    let writers = Writers::start(clients, &cluster.addrs(), Route::Direct);
     for number in 1..=times {
         sleep(Duration::from_millis(500));
         let leader = cluster.leader();

@@ -13,6 +13,7 @@ mod plot;
 mod report;
 mod restart;
 mod rounds;
+mod sentinel;
 mod sides;
 mod slow;
 mod soak;
@@ -85,6 +86,8 @@ fn main() -> anyhow::Result<()> {
         let (killed, returned) = failover::kill_leader(&mut cluster, 50, options.kills);
         report.killed = Some(killed);
         report.returned = Some(returned);
+        drop(cluster);
+        report.through_sentinel = sentinel::measure(&options);
     }
     if options.wants("handover") {
         let Side::Ours(cluster) = Side::start_ours(&options.binary) else {

@@ -1,7 +1,8 @@
-//! Draws the latency percentiles of both sides: a small SVG diagram for each workload.
+//! Draws results as SVG: the latency percentiles of both sides for each workload, and the gaps of failovers.
 //!
-//! Both axes are logarithmic: percentiles (50 %, 90 %, 99 %, …) and milliseconds.
+//! Both axes of a latency diagram are logarithmic: percentiles (50 %, 90 %, 99 %, …) and milliseconds.
 
+use crate::failover::Gaps;
 use crate::rounds::Run;
 use hdrhistogram::Histogram;
 use std::fmt::Write as _;
@@ -41,6 +42,26 @@ pub fn svg(panels: &[Panel<'_>]) -> String {
     }
     out.push_str("</svg>\n");
     out
+}
+
+/// Draws a bar for the median gap of each deployment.
+pub fn gaps(rows: &[(&str, Gaps)]) -> String {
+    let median = |gaps: &Gaps| gaps.percentile(50).as_secs_f64();
+    let (longest, height) = (rows.iter().map(|(_, gaps)| median(gaps)).fold(0.0, f64::max), 44 + 30 * rows.len());
+    let mut out = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 860 {height}\" font-family=\"sans-serif\" font-size=\"13\">\n\
+         <rect width=\"860\" height=\"{height}\" fill=\"white\"/>\n\
+         <text x=\"16\" y=\"22\" font-weight=\"bold\">Time without writes after kill -9 of the master (median)</text>\n"
+    );
+    for (number, (name, gaps)) in rows.iter().enumerate() {
+        let (y, width) = (52 + 30 * number, 340.0 * median(gaps) / longest);
+        let colour = if name.starts_with("Redis") { "#c0392b" } else { "#1f6fb2" };
+        let label = format!("{:.1} s; {} writes lost in {} kills", median(gaps), gaps.lost, gaps.longest.len());
+        let _ = writeln!(out, "<text x=\"16\" y=\"{y}\">{name}</text>");
+        let _ = writeln!(out, "<path d=\"M260 {}h{width:.1}\" stroke=\"{colour}\" stroke-width=\"20\"/>", y - 4);
+        let _ = writeln!(out, "<text x=\"{:.1}\" y=\"{y}\">{label}</text>", 268.0 + width);
+    }
+    out + "</svg>\n"
 }
 
 fn draw(panel: &Panel<'_>, out: &mut String) {

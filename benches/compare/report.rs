@@ -36,6 +36,7 @@ pub struct Report {
     pub killed: Option<Gaps>,
     pub returned: Option<Gaps>,
     pub handed_over: Option<Gaps>,
+    pub through_sentinel: Vec<(&'static str, Gaps)>,
 }
 
 impl Report {
@@ -59,6 +60,7 @@ impl Report {
             killed: None,
             returned: None,
             handed_over: None,
+            through_sentinel: Vec::new(),
         }
     }
 
@@ -75,7 +77,7 @@ impl Report {
         out
     }
 
-    /// Writes `compare.md`, and `compare.svg` when there was load.
+    /// Writes `compare.md`, `compare.svg` when there was load, and `failover.svg` when there were kills.
     pub fn write(&self, options: &Options) -> anyhow::Result<()> {
         fs::create_dir_all(&options.out)?;
         fs::write(options.out.join("compare.md"), self.markdown())?;
@@ -89,6 +91,9 @@ impl Report {
             .collect();
         if !panels.is_empty() {
             fs::write(options.out.join("compare.svg"), plot::svg(&panels))?;
+        }
+        if !self.through_sentinel.is_empty() {
+            fs::write(options.out.join("failover.svg"), plot::gaps(&self.through_sentinel))?;
         }
         println!("written to {}", options.out.display());
         Ok(())
@@ -174,19 +179,20 @@ impl Report {
             ("restart of the killed member", &self.returned, "–"),
             ("planned leadership transfer", &self.handed_over, "max < 100 ms, no error"),
         ];
-        if rows.iter().all(|(_, gaps, _)| gaps.is_none()) {
+        let rows = rows.into_iter().filter_map(|(name, gaps, target)| Some((name, gaps.as_ref()?, target)));
+        let rows: Vec<_> = rows.chain(self.through_sentinel.iter().map(|(name, gaps)| (*name, gaps, "–"))).collect();
+        if rows.is_empty() {
             return;
         }
         out.push_str("\n| longest interruption of any of 50 writing clients | runs | p50 | p99 | max | target ");
         out.push_str(
-            "| `-UNKNOWN` | other errors | broken connections |\n|---|---:|---:|---:|---:|---|---:|---:|---:|\n",
+            "| `-UNKNOWN` | other errors | broken connections | writes lost |\n|---|---:|---:|---:|---:|---|---:|---:|---:|---:|\n",
         );
         for (name, gaps, target) in rows {
-            let Some(gaps) = gaps else { continue };
             let ms = |gap: Duration| format!("{} ms", gap.as_millis());
             let _ = writeln!(
                 out,
-                "| {name} | {} | {} | {} | {} | {target} | {} | {} | {} |",
+                "| {name} | {} | {} | {} | {} | {target} | {} | {} | {} | {} |",
                 gaps.longest.len(),
                 ms(gaps.percentile(50)),
                 ms(gaps.percentile(99)),
@@ -194,6 +200,7 @@ impl Report {
                 gaps.unknown,
                 gaps.errors,
                 gaps.broken,
+                gaps.lost,
             );
             if let Some(error) = &gaps.first_error {
                 let _ = writeln!(out, "\nThe first other error: `{error}`\n");

@@ -41,6 +41,27 @@ impl RedisServer {
             args.push(format!("--{name}"));
             args.extend(value.split(' ').map(str::to_owned));
         }
+        Self::spawn(addr, args, dir)
+    }
+
+    /// Starts one of three Sentinels that watch `master` as `mymaster`.
+    ///
+    /// # Panics
+    /// As [`RedisServer::start`].
+    #[must_use]
+    pub fn start_sentinel(ports: &mut PortBlock, master: SocketAddr, down_after_ms: u64) -> RedisServer {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let (addr, file) = (SocketAddr::from(([127, 0, 0, 1], ports.next_port())), dir.path().join("sentinel.conf"));
+        let lines = [
+            format!("bind 127.0.0.1\nport {}", addr.port()),
+            format!("sentinel monitor mymaster {} {} 2", master.ip(), master.port()),
+            format!("sentinel down-after-milliseconds mymaster {down_after_ms}"),
+        ];
+        std::fs::write(&file, lines.join("\n")).expect("a configuration file");
+        Self::spawn(addr, vec![file.display().to_string(), "--sentinel".to_owned()], dir)
+    }
+
+    fn spawn(addr: SocketAddr, args: Vec<String>, dir: TempDir) -> RedisServer {
         let process = Process::spawn(&binary(), &args, &dir.path().join("output"))
             .expect("redis-server must be installed for this (Debian: apt-get install redis-server)");
         let server = RedisServer { process, addr, args, dir };
