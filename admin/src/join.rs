@@ -165,7 +165,7 @@ async fn ask_once(target: &Target, access: &Access, wish: &AddMember) -> Result<
     Ok(added)
 }
 
-async fn request<T: DeserializeOwned>(
+pub(super) async fn request<T: DeserializeOwned>(
     target: &Target,
     method: &str,
     path: &str,

@@ -20,6 +20,7 @@ pub mod http;
 pub mod join;
 pub mod leave;
 mod metrics;
+pub mod moved;
 pub mod service;
 pub mod skip;
 pub mod waiting;

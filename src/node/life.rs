@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use quorate_admin::api::Request;
 use quorate_admin::backend::PEER_SERVICE;
+use quorate_admin::join::Access;
 use quorate_admin::service::PeerService;
 use quorate_admin::waiting::{self, Waiting};
-use quorate_admin::{AdminService, LiveBackend, forming};
+use quorate_admin::{AdminService, LiveBackend, forming, moved};
 use quorate_common::config::{Appendfsync, Id, Settings, TlsMode};
 use quorate_common::stop::{Stop, StopRequest};
 use quorate_frontend::announce;
@@ -95,6 +96,10 @@ impl Member {
         if start != Start::Bootstrap {
             self.ports.open_to_clients();
         }
+        let urls = match &start {
+            Start::Form { members: urls, .. } | Start::Join(urls) | Start::Rebuild(urls) => urls.clone(),
+            Start::Bootstrap | Start::Resume => Vec::new(),
+        };
         let (found, initial_members) = self.find_identity(start, environment).await?;
         let skips = Arc::new(Skips::read(environment.disk(), self.dir.path(), FIRST_GROUP, Arc::default())?);
         let backend = LiveBackend::new(found.member, self.process.clone());
@@ -112,6 +117,10 @@ impl Member {
             tokio::spawn(until_formed(self.process.clone(), admin.clone(), group.clone(), initial_members));
         } else {
             self.process.set_ready();
+        }
+        if found.has_run_before() {
+            let access = Access::new(&self.process.settings, environment.tls());
+            tokio::spawn(moved::find_members(group.clone(), found.cluster.to_string(), urls, access));
         }
         self.ports.open(&admin, environment);
         environment.up(node, group);

@@ -180,6 +180,42 @@ fn a_restart_corrects_a_wrong_advertised_address() {
     cluster.wait_caught_up();
 }
 
+#[test]
+fn a_group_finds_itself_after_all_addresses_have_changed() {
+    let mut cluster = three_members();
+    assert_eq!(cluster.members[0].conn().cmd("SET k v").unwrap(), Value::ok());
+    cluster.members.iter_mut().for_each(Member::kill);
+    // First new addresses, and then each member gets those of another.
+    let dirs: Vec<_> = cluster.members.iter().map(|member| member.dir.clone()).collect();
+    let moved = |dir: &std::path::PathBuf| Member::new(Path::new(BINARY), dir.clone(), &mut cluster.ports, &[], &[]);
+    cluster.members = dirs.iter().map(moved).collect();
+    let listed = cluster.members.iter().map(|member| member.admin.to_string()).collect::<Vec<_>>().join(",");
+    for shift in 0..2 {
+        for (at, member) in cluster.members.iter_mut().enumerate() {
+            member.dir.clone_from(&dirs[(at + shift) % 3]);
+            let dir = member.dir.display().to_string();
+            let command = member.command_mut();
+            let place = command.iter().position(|word| word == "--dir").unwrap();
+            command[place + 1] = dir;
+            if shift == 0 {
+                command.extend(["--initial-members".to_owned(), listed.clone()]);
+            }
+            member.start();
+        }
+        let wanted = |member: &Member| Some((member.status()?["id"].as_u64()?, member.peer.to_string()));
+        wait_until("all know the new addresses", || {
+            let wanted: Vec<_> = cluster.members.iter().map(wanted).collect::<Option<_>>()?;
+            let known = cluster.members[0].members()?;
+            let is_known =
+                |(id, peer): &(u64, String)| known.iter().any(|row| row["id"] == *id && row["peer"] == **peer);
+            wanted.iter().all(is_known).then_some(())
+        });
+        cluster.wait_settled();
+        assert_eq!(cluster.members[1].conn().cmd("APPEND k v").unwrap(), Value::Int(2 + shift as i64));
+        cluster.members.iter_mut().for_each(Member::kill);
+    }
+}
+
 fn log_tool(tool: &str, dir: &Path) -> (Option<i32>, String) {
     let output = Command::new(BINARY).args(["log", tool, "--dir"]).arg(dir).output().expect("it runs");
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())

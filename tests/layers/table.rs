@@ -89,7 +89,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_admin",
         root: "admin/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
-        layers: &["api", "join metrics skip", "backend forming leave waiting", "service", "health", "http"],
+        layers: &["api", "join metrics skip", "backend forming leave moved waiting", "service", "health", "http"],
     },
     Crate {
         name: "quorate",
@@ -125,7 +125,8 @@ pub const CRATES: &[Crate] = &[
             "load options subscribers",
             "sides",
             "checkpoint failover memory restart rounds slow soak",
-            "plot report",
+            "plot sentinel",
+            "report",
         ],
     },
     Crate {

@@ -169,6 +169,11 @@ impl Group {
         self.replica.transport.connected_run(id)
     }
 
+    /// Looks for a member also at this peer address, while the membership has an outdated one.
+    pub fn suggest_address(&self, id: MemberId, address: &str) {
+        self.replica.transport.suggest_address(id, address);
+    }
+
     /// Returns a number that changes whenever a connection to another member begins or ends.
     pub fn connection_changes(&self) -> u64 {
         self.replica.transport.connection_changes()

@@ -31,6 +31,7 @@ pub(super) fn peer_in(shared: &Arc<Shared>, peers: &mut BTreeMap<MemberId, Arc<P
 
 /// Dials a peer whenever there is no connection to it, until it is stopped.
 async fn keep_connected(peer: Arc<Peer>, shared: Arc<Shared>) {
+    let mut tries_suggested = false;
     loop {
         peer.until(|peer| peer.is_stopped() || peer.may_dial()).await;
         if peer.is_stopped() {
@@ -42,7 +43,9 @@ async fn keep_connected(peer: Arc<Peer>, shared: Arc<Shared>) {
             () = peer.until(|peer| peer.is_stopped() || !peer.may_dial()) => continue,
             () = tokio::time::sleep(left) => {}
         }
-        let Some(address) = peer.address.lock().clone() else { continue };
+        tries_suggested = !tries_suggested;
+        let suggested = peer.suggested.lock().clone().filter(|_| tries_suggested);
+        let Some(address) = suggested.or_else(|| peer.address.lock().clone()) else { continue };
         peer.dialling.store(true, SeqCst);
         let attempt = tokio::time::timeout(handshake::TIMEOUT, dial(&peer, &shared, &address));
         let dialled = tokio::select! {

@@ -164,6 +164,13 @@ impl Transport {
         peer
     }
 
+    /// Dials a known peer also at this address, until its own changes.
+    pub(crate) fn suggest_address(&self, id: MemberId, address: &str) {
+        if let Some(peer) = self.shared.peer(id) {
+            *peer.suggested.lock() = Some(address.to_owned());
+        }
+    }
+
     /// Returns a peer whose connection stays until this is dropped, even if the directory does not know it.
     pub(crate) fn hold(&self, id: MemberId, member: &Member) -> HeldPeer {
         let mut holders = self.shared.holders.lock();

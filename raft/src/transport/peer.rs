@@ -54,6 +54,8 @@ pub(crate) struct Peer {
     me: MemberId,
     /// Unknown if the peer has dialled before the group knows it.
     pub(super) address: Mutex<Option<String>>,
+    /// Where the peer may be instead. Every second dial goes there.
+    pub(super) suggested: Mutex<Option<String>>,
     /// Whether this node needs a connection and dials.
     wanted: AtomicBool,
     connection: Mutex<Option<Arc<Connection>>>,
@@ -75,6 +77,7 @@ impl Peer {
             id,
             me,
             address: Mutex::new(None),
+            suggested: Mutex::new(None),
             wanted: AtomicBool::new(false),
             connection: Mutex::new(None),
             dialling: AtomicBool::new(false),
@@ -96,6 +99,7 @@ impl Peer {
             }
             now.replace(address.to_owned())
         };
+        *self.suggested.lock() = None;
         let old = self.connection.lock().clone().filter(|old| before.is_some() && old.dialled_here);
         if let Some(old) = old {
             old.break_off("its address has changed");
