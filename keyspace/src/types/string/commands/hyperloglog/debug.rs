@@ -18,8 +18,10 @@ const NOT_SPARSE: CmdError = CmdError::fixed("ERR HLL encoding is not sparse");
 pub(super) fn pfdebug(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (what, key) = (args.next()?, args.next()?);
     let mut value = HyperLogLog::open(cx.string(key)?.ok_or(NO_KEY)?)?;
-    out.meter().charge(16 * value.bytes().len() as u64)?;
     let was_dense = value.is_dense();
+    if is(what, "getreg") || !was_dense && !is(what, "encoding") {
+        out.meter().charge(16 * value.bytes().len() as u64)?;
+    }
     if is(what, "getreg") {
         // Redis converts the stored value here, too.
         value.make_dense()?;
