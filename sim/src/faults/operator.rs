@@ -221,9 +221,10 @@ async fn look_after(run: &Run, machine: &Arc<Machine>) {
             let peer = machine.address(PEER_PORT);
             // Identify it by id from here on: a later member can have the same address.
             let known = members(run, &run.other_than(machine.number)).await;
-            let id = known.and_then(|view| view.members.iter().find(|member| member.peer == peer).map(|m| m.id));
+            // An interrupted attempt may have removed it already.
+            let id = known.map(|view| view.members.iter().find(|member| member.peer == peer).map(|m| m.id));
             if let Some(id) = id
-                && remove(run, machine, &|member| member.id == id).await
+                && remove(run, machine, &|member| id.map_or(member.peer == peer, |id| member.id == id)).await
             {
                 // It may have been restarted meanwhile: stop the process before replacing its disk.
                 machine.kill(true);
