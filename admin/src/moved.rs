@@ -7,29 +7,37 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_raft::Group;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::api::StatusView;
 use crate::join::{Access, Target, request};
 
-/// The pause before each round of questions, and the timeout of an answer.
-const PAUSE: Duration = Duration::from_secs(2);
+/// The timeout of an answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between the first two rounds of questions. It doubles up to [`TIMEOUT`].
+const FIRST_RETRY: Duration = Duration::from_millis(125);
 
 /// Asks the admin ports at `urls` for their members' peer addresses, until this member is connected to the leader and a
-/// majority. `uuid` is that of its group.
-pub async fn find_members(group: Group, uuid: String, urls: Vec<String>, access: Access) {
+/// majority, and the group knows its address `peer`. `uuid` is that of its group.
+pub async fn find_members(group: Group, uuid: String, peer: String, urls: Vec<String>, access: Access) {
     let targets: Vec<Target> = urls.iter().filter_map(|url| Target::parse(url, &access).ok()).collect();
-    while !targets.is_empty() {
-        sleep(PAUSE).await;
-        if group.is_removed() || is_connected(&group) {
-            return;
+    // Connections alone prove too little: the leader that a member remembers from before its start may no longer lead.
+    let is_known = || group.members().iter().any(|(id, member, _)| *id == group.member_id() && member.peer == peer);
+    let is_done = || targets.is_empty() || group.is_removed() || is_known() && is_connected(&group);
+    let (group, uuid, access) = (&group, &uuid, &access);
+    let ask = |target| async move {
+        if let Ok(Ok(found)) = timeout(TIMEOUT, request::<StatusView>(target, "GET", "/v1/status", access, b"")).await
+            && found.group == *uuid
+        {
+            group.suggest_address(found.id, &found.peer);
         }
-        let ask = |target| timeout(PAUSE, request::<StatusView>(target, "GET", "/v1/status", &access, b""));
-        for found in join_all(targets.iter().map(ask).collect::<Vec<_>>()).await.into_iter().flatten().flatten() {
-            if found.group == uuid {
-                group.suggest_address(found.id, &found.peer);
-            }
-        }
+    };
+    let mut retry = FIRST_RETRY;
+    while !is_done() {
+        join_all(targets.iter().map(ask).collect::<Vec<_>>()).await;
+        // Nothing signals that another member has started, so the questions are repeated.
+        let _ = timeout(retry, group.leadership().until(is_done)).await;
+        retry = TIMEOUT.min(retry * 2);
     }
 }
 

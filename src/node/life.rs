@@ -120,7 +120,8 @@ impl Member {
         }
         if found.has_run_before() {
             let access = Access::new(&self.process.settings, environment.tls());
-            tokio::spawn(moved::find_members(group.clone(), found.cluster.to_string(), urls, access));
+            let (uuid, peer) = (found.cluster.to_string(), self.process.addresses().peer);
+            tokio::spawn(moved::find_members(group.clone(), uuid, peer, urls, access));
         }
         self.ports.open(&admin, environment);
         environment.up(node, group);
