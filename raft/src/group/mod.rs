@@ -35,7 +35,10 @@ use crate::error::{ChangeError, ProposeError, ReadError};
 use crate::events::{Event, Events};
 use crate::runtime::Instant;
 use crate::signal::Signal;
-use crate::types::{GroupId, LeaderId, Member, MemberId};
+use crate::types::{GroupId, LeaderId, Member, MemberId, Metrics};
+
+/// How long a caller waits for a checkpoint.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// A consistent, committed state of a group, and its position in the log.
 pub struct Capture {
@@ -260,18 +263,23 @@ impl Group {
 
     /// Takes a checkpoint now and waits until it is durable. Returns the last index in it.
     pub async fn checkpoint(&self) -> Result<u64, ChangeError> {
-        self.replica.consensus.checkpoint(Duration::from_secs(15 * 60)).await
+        self.replica.consensus.checkpoint(CHECKPOINT_TIMEOUT).await
     }
 
     /// Starts a checkpoint that is written at its normal pace, unless one is running.
     pub async fn checkpoint_soon(&self) {
         let consensus = &self.replica.consensus;
-        let Some(target) = self.applied_index() else { return };
-        // openraft ignores the request for a moment after the previous checkpoint is durable, so it is repeated once.
-        let _ = consensus.raft.trigger().snapshot().await;
-        if !consensus.machine.checkpoints().wait_durable(target, Duration::from_millis(200)).await {
-            let _ = consensus.raft.trigger().snapshot().await;
+        if self.applied_index().is_none() {
+            return;
         }
+        // openraft ignores the request until it has learned that the previous checkpoint has ended. That is later than
+        // the moment at which it is durable, and if its cleanup fails, openraft never learns its position.
+        let durable = consensus.machine.checkpoints().durable.index();
+        let has_ended = |metrics: &Metrics| {
+            metrics.snapshot.map(|id| id.index()) >= durable || consensus.counters.checkpoint_error.lock().is_some()
+        };
+        consensus.wait_for(Instant::now() + CHECKPOINT_TIMEOUT, has_ended).await;
+        let _ = consensus.raft.trigger().snapshot().await;
     }
 
     /// Returns a view of this member's state once it has applied `after` (`None`: at once). Waits at most for
