@@ -149,11 +149,14 @@ impl Roster {
         }
     }
 
-    /// The other voter that should lead next: of those that serve, the one with the highest priority, and then with the
+    /// The voter that should follow the leader: of those that serve, the one with the highest priority, and then with the
     /// longest log.
     pub fn successor(&self, executor: &Executor, status: &GroupStatus) -> Option<Listed> {
         let may_lead = |member: &Listed| {
-            member.serves() && member.status.voter && member.status.id != status.id && member.status.trouble.is_none()
+            member.serves()
+                && member.status.voter
+                && Some(member.status.id) != status.leader
+                && member.status.trouble.is_none()
         };
         let candidates = self.list(executor, status).into_iter().filter(may_lead);
         candidates.max_by_key(|member| (member.profile.priority, member.status.matched))

@@ -90,10 +90,10 @@ fn sentinel<'a>(
 
 /// Names the successor, because a request that is forwarded again must not cause a second transfer.
 async fn failover(process: &ProcessCx, topology: &Topology, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let voters = topology.replicas().filter(|member| member.serves() && member.status.voter);
-    let successor = voters.max_by_key(|member| (member.profile.priority, member.status.matched));
+    let executor = process.ready().ok_or(LOADING)?.main();
+    let successor = process.roster.successor(executor, &topology.status);
     let successor = &successor.ok_or(CmdError::fixed("NOGOODSLAVE No suitable replica to promote"))?.status;
-    let (executor, (host, port)) = (process.ready().ok_or(LOADING)?.main(), host_port(&successor.member.client));
+    let (host, port) = host_port(&successor.member.client);
     let command = ["FAILOVER", "TO", host, &port.to_string()].map(|word| Bytes::from(word.to_owned()));
     match executor.run_on_leader(Proto::Resp2, 0, &command).await? {
         Some(reply) => out.raw(&reply),
