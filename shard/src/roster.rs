@@ -95,6 +95,7 @@ impl Roster {
     }
 
     pub(crate) fn receive(&self, group: &Group, from: MemberId, profile: Profile) {
+        group.set_stands_back(from, profile.priority == 0);
         let members = group.members();
         let mut others = self.others.lock();
         others.retain(|known, _| members.iter().any(|(id, ..)| id == known));

@@ -61,6 +61,13 @@ impl Shard {
                 .upgrade()
                 .inspect(|group| group.set_limits(settings.write_timeout(), settings.reply_memory_limit()));
         });
+        let ranked = Arc::downgrade(&executor);
+        process.settings.follow(&[Id::LeaderPriority], move |settings| {
+            if let Some(executor) = ranked.upgrade() {
+                let group = executor.group();
+                group.set_stands_back(group.member_id(), settings.leader_priority() == 0);
+            }
+        });
         process.register(Router::new(executor.clone()));
         executor.set_command_runner(runner);
         let running = tasks::start(process, &executor, creates).await;

@@ -150,7 +150,11 @@ fn leadership_returns_to_the_highest_priority_and_leaves_priority_zero() {
     leads(&cluster, preferred);
     set(&cluster, first, "leader-priority 0");
     set(&cluster, preferred, "leader-priority 0");
-    leads(&cluster, 3 - first - preferred);
+    let last = 3 - first - preferred;
+    leads(&cluster, last);
+    // Only members with priority 0 remain.
+    cluster.members[last].kill();
+    wait_until("one of them leads", || cluster.find_leader());
 }
 
 #[test]

@@ -131,7 +131,7 @@ settings! {
     Zone "zone" or "availability-zone", Kind::Shaped(shapes::optional_name), "", NONE,
         "Rack or availability zone of this member";
     LeaderPriority "leader-priority", Kind::Int(0, 1000), "1", NONE,
-        "Leadership moves to the healthy voter with the highest priority; with 0, a member hands it on at once";
+        "Leadership moves to the healthy voter with the highest priority; with 0, a member leads only if no other can";
     FollowerMode "follower-mode", Kind::Enum(FOLLOWER_MODES), "proxy", NONE,
         "How followers handle commands: forward them to the leader, or redirect the client with -MOVED";
     FollowerRole "follower-role", Kind::Enum(&["replica", "master"]), "replica", NONE,

@@ -21,6 +21,7 @@ pub(crate) mod proposer;
 pub(crate) mod receive_snapshot;
 pub(crate) mod requests;
 pub(crate) mod send_snapshot;
+pub(crate) mod stand_back;
 pub(crate) mod state_machine;
 pub(crate) mod successor;
 
@@ -52,6 +53,7 @@ use crate::consensus::panics::Panics;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::requests::Requests;
+use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::consensus::successor::Successor;
 use crate::counters::Counters;
@@ -73,6 +75,7 @@ pub(crate) struct Consensus {
     pub(crate) followers: Arc<Followers>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
+    pub(crate) stand_back: Arc<StandBack>,
     pub(crate) health: Arc<Health>,
     pub(crate) counters: Arc<Counters>,
     /// Says that this directory has held a log of the group.
@@ -112,6 +115,7 @@ impl Consensus {
         let votes_from = opened_at + guard;
 
         let (followers, last_contact) = (Arc::new(Followers::default()), LastContact::default());
+        let stand_back = Arc::new(StandBack::new(me, timings.election_max));
         let network = Network {
             group,
             transport: transport.clone(),
@@ -119,6 +123,7 @@ impl Consensus {
             machine: adapter.clone(),
             followers: followers.clone(),
             last_contact: last_contact.clone(),
+            stand_back: stand_back.clone(),
             counters: counters.clone(),
             piece_bytes: limits.snapshot_frame_bytes,
             snapshot_rate: limits.snapshot_rate,
@@ -162,6 +167,7 @@ impl Consensus {
             followers,
             catch_up,
             successor,
+            stand_back,
             health,
             counters,
             begun,

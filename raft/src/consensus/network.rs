@@ -28,6 +28,7 @@ use crate::codec::rpc::{put_append, put_transfer, put_vote_request, read_append_
 use crate::codec::wire::Malformed;
 use crate::consensus::followers::{Followers, Sending};
 use crate::consensus::lease::LastContact;
+use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapter};
 use crate::counters::Counters;
 use crate::events::Event;
@@ -58,6 +59,7 @@ pub(crate) struct Network {
     pub(crate) machine: StateMachineAdapter,
     pub(crate) followers: Arc<Followers>,
     pub(crate) last_contact: LastContact,
+    pub(crate) stand_back: Arc<StandBack>,
     pub(crate) counters: Arc<Counters>,
     /// Bytes of a snapshot in one message.
     pub(crate) piece_bytes: usize,
@@ -301,6 +303,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        if self.network.stand_back.withholds_request(rpc.vote.leader_id().term, Instant::now()) {
+            return Err(RPCError::Network(NetworkError::from_string("this member lets the others try first")));
+        }
         self.ask_vote(Kind::PreVote, &rpc, &option).await
     }
 

@@ -27,12 +27,16 @@ fn matched(metrics: &Metrics, id: MemberId) -> Option<u64> {
     matched.get(&id).cloned().flatten().map(|log_id| log_id.index())
 }
 
+fn has_caught_up(metrics: &Metrics, id: MemberId) -> bool {
+    matched(metrics, id).map(|index| index + CAUGHT_UP) >= metrics.last_log_index
+}
+
 fn stays(why: impl std::fmt::Display) -> ChangeError {
     ChangeError::Refused(format!("{why}; leadership stays with this member"))
 }
 
 impl Replica {
-    /// Hands leadership to `to`, or to the voter with the most complete log, and returns the new leader.
+    /// Hands leadership to `to`, or to the best successor, and returns the new leader.
     ///
     /// [`ChangeError::Unknown`]: another member leads, or none. With any other error nothing has changed.
     pub(crate) async fn hand_over(&self, to: Option<MemberId>) -> Result<MemberId, ChangeError> {
@@ -44,7 +48,7 @@ impl Replica {
         tracing::debug!(group = self.id, to = target, term, "transferring leadership");
         let _announced = Announced::new(self);
         let leads = |m: &Metrics| m.state.is_leader() && m.current_term == term;
-        let close = |m: &Metrics| matched(m, target).map(|index| index + CAUGHT_UP) >= m.last_log_index;
+        let close = |m: &Metrics| has_caught_up(m, target);
         let late = || stays(format_args!("member {target} did not catch up in time"));
         let caught_up = self.consensus.wait_for(Instant::now() + CATCH_UP_TIMEOUT, |m| !leads(m) || close(m)).await;
         caught_up.ok_or_else(late)?;
@@ -88,6 +92,14 @@ impl Replica {
         self.step_down(term, Some(successor)).await;
     }
 
+    /// Sorts successors: first those that have caught up and do not stand back, and then by the length of their logs.
+    fn rank(&self, candidates: &mut [MemberId], metrics: &Metrics) {
+        candidates.sort_by_key(|id| {
+            let is_preferred = has_caught_up(metrics, *id) && !self.consensus.stand_back.contains(*id);
+            std::cmp::Reverse((is_preferred, matched(metrics, *id)))
+        });
+    }
+
     /// Chooses a voter that answers right now. A hanging one still counts as healthy for a while.
     async fn choose_successor(&self, to: Option<MemberId>, metrics: &Metrics) -> Result<MemberId, ChangeError> {
         let mut candidates: Vec<MemberId> = match to {
@@ -100,7 +112,7 @@ impl Replica {
             Some(id) => vec![id],
             None => self.answering(metrics).into_iter().filter(|id| *id != self.me.member).collect(),
         };
-        candidates.sort_by_key(|id| std::cmp::Reverse(matched(metrics, *id)));
+        self.rank(&mut candidates, metrics);
         for id in candidates {
             #[cfg(madsim)]
             if mutants::on(Mutant::SuccessorNotProbed) {
@@ -118,7 +130,7 @@ impl Replica {
         let metrics = self.leading()?;
         let mut others: Vec<MemberId> =
             self.answering(&metrics).into_iter().filter(|id| *id != self.me.member).collect();
-        others.sort_by_key(|id| std::cmp::Reverse(matched(&metrics, *id)));
+        self.rank(&mut others, &metrics);
         for id in others {
             let body = Request::Room.encode(self.id);
             let answer = self.transport.call(id, SERVICE, body, ROOM_TIMEOUT).await;

@@ -192,6 +192,12 @@ impl Group {
         tokio::time::timeout(timeout, self.leadership().find(|| self.leader())).await.ok()
     }
 
+    /// Sets whether a member should lead only if no other one can. If it is this member, it starts elections late. If
+    /// it is another, [`Group::transfer`] chooses it last.
+    pub fn set_stands_back(&self, id: MemberId, stands_back: bool) {
+        self.replica.consensus.stand_back.set(id, stands_back);
+    }
+
     /// Counts the starts and the ends of this member's transfers of leadership. So it is odd during one.
     pub fn transfers(&self) -> u64 {
         self.replica.transfers.load(SeqCst)

@@ -128,3 +128,18 @@ async fn an_entry_that_cannot_be_applied_stops_the_member_with_an_error() {
     assert!(group.propose(Bytes::from_static(b"add n 1")).await.is_err());
     assert!(group.read_index().await.is_err());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_member_that_stands_back_leads_only_if_no_other_can() {
+    let mut cluster = Cluster::new(3).await;
+    let stand_back = |id| cluster.running.values().for_each(|running| running.group.set_stands_back(id, true));
+    let first = cluster.leader().await;
+    // Of two equal logs, a transfer would choose that of the lower id.
+    let others: Vec<MemberId> = (1..=3).filter(|id| *id != first).collect();
+    stand_back(others[0]);
+    cluster.agree().await;
+    assert_eq!(cluster.running[&first].group.transfer(None).await.unwrap(), others[1]);
+    stand_back(first);
+    cluster.kill(others[1]);
+    assert_eq!(cluster.add("n", 1).await.unwrap(), 1);
+}
