@@ -227,19 +227,23 @@ impl Running {
 
     /// Stops in order: leave the lists that clients get, hand over leadership, let clients move, close their connections
     /// between two commands, take a checkpoint.
+    ///
+    /// Clients have `shutdown-timeout` to move. The later steps share the same time again, and their limits add up to less,
+    /// so that some is left for the checkpoint.
     pub(super) async fn bring_down(self, request: StopRequest) {
         let Self { member, shard, admin } = self;
         let (limit, began) = (member.process.settings.shutdown_timeout(), Instant::now());
+        let left = || (limit * 2).saturating_sub(began.elapsed());
         let (node, group) = (shard.executor().node().clone(), shard.executor().group());
         admin.set_stopping();
         member.process.roster.set_stopping();
         if !request.now {
             member.hand_over(shard.executor()).await;
             let is_stuck = group.is_leader();
-            member.let_clients_move(group, (limit / 2).saturating_sub(began.elapsed())).await;
+            member.let_clients_move(group, limit.saturating_sub(began.elapsed())).await;
             if !is_stuck {
                 // It may have been elected meanwhile.
-                member.hand_over(shard.executor()).await;
+                let _ = timeout(limit / 8, member.hand_over(shard.executor())).await;
             }
         }
         member.ports.close_to_clients();
@@ -249,9 +253,9 @@ impl Running {
         }
         member.ports.kill_clients();
         let _ = timeout(limit / 16, member.sessions.clients.all_closed()).await;
-        shard.close(limit.saturating_sub(began.elapsed()).min(limit / 4)).await;
+        shard.close(left().min(limit / 4)).await;
         member.ports.close_admin();
-        node.shutdown(limit.saturating_sub(began.elapsed())).await;
+        node.shutdown(left()).await;
         tracing::info!("stopped");
     }
 }

@@ -61,7 +61,7 @@ impl RustClient {
 
 #[test]
 fn all_libraries_follow_the_group_in_all_modes() {
-    let options = ClusterOptions::new(BINARY).sentinels().args("--cluster-enabled yes --shutdown-timeout 4");
+    let options = ClusterOptions::new(BINARY).sentinels().args("--cluster-enabled yes --shutdown-timeout 2");
     let mut cluster = Cluster::start(options);
     let balancer = Balancer::start(cluster.ports.next_port(), cluster.addrs());
     let (mut programs, mut clients) = (Vec::new(), Vec::new());

@@ -92,6 +92,26 @@ fn a_member_that_stops_announces_it_and_serves_until_its_clients_have_moved() {
 }
 
 #[test]
+fn a_client_that_stays_gets_the_whole_timeout_and_then_loses_its_connection() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--announce-moving yes --shutdown-timeout 600"));
+    let at = cluster.follower();
+    let mut conn = cluster.members[at].conn();
+    notified(&mut conn, "none");
+    cluster.members[at].process().signal(Signal::TERM);
+    let seconds = conn.read().unwrap().items()[2].as_int().unwrap();
+    assert!((500..=600).contains(&seconds), "MOVING announces {seconds} s");
+    drop(conn);
+    assert!(cluster.members[at].wait_end().success());
+
+    cluster.members[at].start();
+    cluster.wait_settled();
+    let mut conn = cluster.members[at].conn();
+    assert_eq!(conn.cmd("CONFIG SET shutdown-timeout 1").unwrap(), Value::ok());
+    assert!(cluster.members[at].stop().success());
+    assert!(conn.read().is_err());
+}
+
+#[test]
 fn after_a_planned_stop_exactly_the_acknowledged_writes_have_run() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--shutdown-timeout 600"));
     for at in [cluster.leader(), cluster.follower()] {

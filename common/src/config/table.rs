@@ -195,7 +195,7 @@ settings! {
     IoThreads "io-threads", Kind::Int(0, 128), "0", FIXED,
         "Number of threads that serve clients and peers; 0: the number of cores minus one";
     ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", NONE,
-        "Maximum seconds for a clean shutdown; after a signal, clients have half of them to move to other members";
+        "Seconds that clients have to move to other members after a signal; the whole stop takes at most twice as long";
 
     ["Value encodings"]
     HashMaxListpackEntries "hash-max-listpack-entries" or "hash-max-ziplist-entries", Kind::Int(0, ANY), "512",

@@ -97,7 +97,7 @@ fn settings(machine: &Machine) -> Settings {
         ("write-timeout", tuning.write_timeout_ms.to_string()),
         ("read-mode", if machine.has(Mutant::LocalReads) { "local" } else { tuning.read_mode }.to_owned()),
         ("follower-mode", tuning.follower_mode.to_owned()),
-        ("shutdown-timeout", "3".into()),
+        ("shutdown-timeout", "2".into()),
         ("enable-debug-command", "yes".into()),
         ("notify-keyspace-events", "KA".into()),
         // Scripts that exceed it really run that long.

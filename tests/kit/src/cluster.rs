@@ -109,9 +109,12 @@ impl Member {
         command.extend(["--port".to_owned(), client.port().to_string()]);
         command.extend(["--peer".to_owned(), peer.to_string()]);
         command.extend(["--admin".to_owned(), admin.to_string()]);
-        // Each start fills its segments with zeros, which at the default size takes most of a short test.
-        if !origin.iter().chain(args).any(|arg| arg == "--segment-bytes") {
-            command.extend(["--segment-bytes", "4mb"].map(str::to_owned));
+        // Each start fills its segments with zeros, which at the default size takes most of a short test. And a stop waits
+        // for the connections that a test keeps open.
+        for (flag, value) in [("--segment-bytes", "4mb"), ("--shutdown-timeout", "5")] {
+            if !origin.iter().chain(args).any(|arg| arg == flag) {
+                command.extend([flag, value].map(str::to_owned));
+            }
         }
         command.extend(origin.iter().cloned());
         command.extend(args.iter().cloned());
