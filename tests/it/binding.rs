@@ -5,7 +5,7 @@ use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http};
 use serde_json::json;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -69,12 +69,13 @@ fn the_admin_port_asks_for_its_token() {
     assert_eq!(http::get(admin, "/livez").expect("an answer").status, 200, "health needs no token");
 }
 
-/// An address of this machine other than loopback, if it has one: the source address of outgoing packets.
-fn own_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    // Connecting a UDP socket sends nothing; it only selects a route.
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_loopback() && !address.is_unspecified())
+/// An address of this machine other than loopback, if Linux lists one.
+fn own_address() -> Option<Ipv4Addr> {
+    let routes = std::fs::read_to_string("/proc/net/fib_trie").ok()?;
+    let local = routes.lines().zip(routes.lines().skip(1)).filter(|(_, kind)| kind.trim() == "/32 host LOCAL");
+    local
+        .filter_map(|(line, _)| line.rsplit(' ').next()?.parse::<Ipv4Addr>().ok())
+        .find(|address| !address.is_loopback())
 }
 
 #[test]
@@ -83,14 +84,27 @@ fn protected_mode_serves_only_this_machine_until_there_is_a_password() {
         println!("this machine has no address but loopback: nobody could come from elsewhere");
         return;
     };
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args("--bind 0.0.0.0"));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels().args("--bind 0.0.0.0"));
     let outside = SocketAddr::from((address, cluster.members[0].client.port()));
     let mut inside = cluster.members[0].conn();
     assert_eq!(inside.cmd("PING").unwrap(), Value::Simple("PONG".into()));
-    let mut conn = Conn::open(outside).expect("it listens there");
-    let answer = String::from_utf8_lossy(&conn.read_to_end().expect("it closes")).into_owned();
-    assert!(answer.starts_with("-DENIED "), "{answer}");
+    let sentinel = SocketAddr::from((address, cluster.sentinels()[0].port()));
+    let is_denied = |port| {
+        let answer = Conn::open(port).expect("it listens there").read_to_end().expect("it closes");
+        assert!(answer.starts_with(b"-DENIED "), "{}", String::from_utf8_lossy(&answer));
+    };
+    is_denied(outside);
+    is_denied(sentinel);
+
+    // The password of the Sentinel port opens only that port.
+    assert_eq!(inside.cmd("CONFIG SET sentinel-requirepass watch").unwrap(), Value::ok());
+    assert_eq!(Conn::open(sentinel).unwrap().cmd("AUTH watch").unwrap(), Value::ok());
+    is_denied(outside);
+    assert_eq!(inside.call(&["CONFIG", "SET", "sentinel-requirepass", ""]).unwrap(), Value::ok());
+    is_denied(sentinel);
+
     assert_eq!(inside.cmd("CONFIG SET requirepass sesame").unwrap(), Value::ok());
+    assert_eq!(Conn::open(sentinel).unwrap().cmd("SENTINEL MASTERS").unwrap().items().len(), 1);
     let mut conn = Conn::open(outside).expect("it listens there");
     assert!(conn.cmd("GET k").unwrap().error().is_some_and(|text| text.starts_with("NOAUTH")));
     assert_eq!(conn.cmd("AUTH sesame").unwrap(), Value::ok());
@@ -100,9 +114,9 @@ fn protected_mode_serves_only_this_machine_until_there_is_a_password() {
 #[test]
 fn a_default_member_listens_on_loopback_only() {
     let Some(address) = own_address() else { return };
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels());
     let member = &cluster.members[0];
-    for port in [member.client.port(), member.peer.port(), member.admin.port()] {
+    for port in [cluster.sentinels()[0].port(), member.client.port(), member.peer.port(), member.admin.port()] {
         assert!(Conn::open(SocketAddr::from((address, port))).is_err(), "port {port} is open to the network");
     }
 }

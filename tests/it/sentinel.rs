@@ -145,3 +145,13 @@ fn the_password_of_the_port_allows_a_transfer() {
         wait_until("another member leads", || (cluster.leader() != before).then_some(()));
     }
 }
+
+#[test]
+fn maxclients_counts_the_connections_of_the_port_separately() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels());
+    let (mut data, mut first) = (cluster.members[0].conn(), sentinel(&cluster, 0));
+    assert_eq!(data.cmd("CONFIG SET maxclients 2").unwrap(), Value::ok());
+    let mut second = sentinel(&cluster, 0);
+    assert_eq!(master(&mut first), master(&mut second));
+    assert!(sentinel(&cluster, 0).read().unwrap().error().unwrap().contains("max number of clients"));
+}

@@ -28,6 +28,9 @@ fn cluster_clients_share_the_port_with_plain_ones_and_the_slots_always_have_an_o
     assert_eq!(conn.cmd("MSET a 1 b 2").unwrap(), Value::ok());
     assert_eq!(conn.info("server", "redis_mode"), "standalone");
 
+    let primary = cluster.members[leader].conn().cmd("CLUSTER MYID").unwrap().as_text().unwrap();
+    assert_eq!(conn.call(&["CLUSTER", "REPLICAS", &primary]).unwrap().items().len(), 2);
+
     let mut subscriber = cluster.members[leader].conn();
     subscriber.cmd("SUBSCRIBE news").unwrap();
     let count = |conn: &mut Conn| conn.cmd("PUBSUB NUMSUB news").unwrap().items()[1].as_int().unwrap();

@@ -93,6 +93,8 @@ fn dev_restarts_a_killed_member_and_ctrl_c_keeps_the_data() {
         assert!(introduction.contains(&dev.client(at).port().to_string()), "and where to connect: {introduction}");
     }
     assert!(introduction.contains("redis-cli -p"), "and how: {introduction}");
+    let zones = [0, 1, 2].map(|at| Conn::open(dev.client(at)).unwrap().info("server", "availability_zone"));
+    assert_eq!(zones, ["a", "b", "c"]);
 
     let addrs: Vec<SocketAddr> = (0..3).map(|at| dev.client(at)).collect();
     let load = Load::start(10, &addrs);

@@ -200,6 +200,25 @@ fn clients_are_authenticated_by_their_certificates() {
 }
 
 #[test]
+fn the_sentinel_port_can_require_tls() {
+    let dir = tempfile::tempdir().unwrap();
+    let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).sentinels().args("--tls-sentinel yes"));
+    let (addr, member) = (cluster.sentinels()[0], &mut cluster.members[0]);
+    member.command_mut().extend(files(&ours.certificate("server"), &ours));
+    member.start();
+    member.wait_ready();
+    let ask = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
+    let master = |own: Option<&Certificate>| Secure::open(addr, &ours.file, own).and_then(|mut conn| conn.cmd(ask));
+    assert_eq!(
+        master(Some(&ours.certificate("good"))).unwrap().items()[1],
+        Value::bulk(member.client.port().to_string())
+    );
+    assert!(master(None).is_err() && master(Some(&theirs.certificate("wrong"))).is_err());
+    assert!(Conn::open(addr).unwrap().cmd(ask).is_err(), "no reply without TLS");
+}
+
+#[test]
 fn certificates_are_replaced_while_the_server_runs() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::new(dir.path(), "authority");
