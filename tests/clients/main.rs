@@ -13,8 +13,9 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use balancer::Balancer;
 use quorate_testkit::{Cluster, ClusterOptions, TIMEOUT, wait_for, wait_until};
@@ -29,6 +30,8 @@ struct Program {
     child: Child,
     done: Arc<AtomicUsize>,
     failed: Arc<AtomicUsize>,
+    /// The longest time between two finished jobs.
+    longest_gap: Arc<Mutex<Duration>>,
     errors: PathBuf,
 }
 
@@ -52,11 +55,19 @@ impl Program {
         });
         let [done, failed] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
         let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-        let counts = [done.clone(), failed.clone()];
+        let longest_gap = Arc::new(Mutex::new(Duration::ZERO));
+        let (counts, longest) = ([done.clone(), failed.clone()], longest_gap.clone());
         std::thread::spawn(move || {
-            lines.map_while(Result::ok).for_each(|line| _ = counts[usize::from(line == "error")].fetch_add(1, SeqCst))
+            let mut last_job = None;
+            for is_error in lines.map_while(Result::ok).map(|line| line == "error") {
+                if !is_error && let Some(last) = last_job.replace(Instant::now()) {
+                    let mut longest = longest.lock().unwrap();
+                    *longest = last.elapsed().max(*longest);
+                }
+                counts[usize::from(is_error)].fetch_add(1, SeqCst);
+            }
         });
-        Program { child, done, failed, errors }
+        Program { child, done, failed, longest_gap, errors }
     }
 
     fn errors(&self) -> String {

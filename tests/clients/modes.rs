@@ -95,13 +95,16 @@ fn all_libraries_follow_the_group_in_all_modes() {
 fn a_rolling_restart_causes_no_error_in_clients_that_follow_notifications() {
     // A member stops only after its clients have left.
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--announce-moving yes --shutdown-timeout 600"));
-    let mut programs = ["ioredis", "node-redis"].map(|library| start(&cluster, library, "plain", &cluster.addrs()));
+    let libraries = ["ioredis", "node-redis"];
+    let mut programs = libraries.map(|library| start(&cluster, library, "plain", &cluster.addrs()));
     for at in [0, 1, 2, 0] {
         programs.iter_mut().for_each(Program::progress);
         restart(&mut cluster, at);
     }
-    for mut program in programs {
+    for (library, mut program) in libraries.into_iter().zip(programs) {
         program.progress();
+        // For docs/benchmarks.md. It depends on the machine's load, so the test has no limit for it.
+        println!("{library}: longest gap {} ms", program.longest_gap.lock().unwrap().as_millis());
         assert_eq!(program.failed.load(SeqCst), 0, "{}", program.errors());
         program.finish();
     }
