@@ -76,7 +76,16 @@ impl Program {
 
     /// Waits until more jobs are done.
     fn progress(&mut self) {
-        let before = self.done.load(SeqCst);
+        self.progress_since(self.done.load(SeqCst));
+    }
+
+    /// Waits until each program has done more jobs. They do them at the same time.
+    fn all_progress(programs: &mut [Program]) {
+        let before: Vec<usize> = programs.iter().map(|program| program.done.load(SeqCst)).collect();
+        programs.iter_mut().zip(before).for_each(|(program, before)| program.progress_since(before));
+    }
+
+    fn progress_since(&mut self, before: usize) {
         let done = wait_for(TIMEOUT, || {
             if let Some(status) = self.child.try_wait().expect("a child process") {
                 panic!("the program ended with {status}:\n{}", self.errors());

@@ -73,7 +73,7 @@ fn all_libraries_follow_the_group_in_all_modes() {
         clients.push(RustClient { mode, urls, connection: None, acknowledged: 0 });
     }
     let mut progress = || {
-        programs.iter_mut().for_each(Program::progress);
+        Program::all_progress(&mut programs);
         clients.iter_mut().for_each(RustClient::progress);
     };
     progress();
@@ -98,7 +98,7 @@ fn a_rolling_restart_causes_no_error_in_clients_that_follow_notifications() {
     let libraries = ["ioredis", "node-redis"];
     let mut programs = libraries.map(|library| start(&cluster, library, "plain", &cluster.addrs()));
     for at in [0, 1, 2, 0] {
-        programs.iter_mut().for_each(Program::progress);
+        Program::all_progress(&mut programs);
         restart(&mut cluster, at);
     }
     for (library, mut program) in libraries.into_iter().zip(programs) {
