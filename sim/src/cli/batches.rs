@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::record::coverage::Coverage;
 use crate::run::report::{Figures, Report};
 
-/// Seeds per process.
+/// Maximum number of seeds per process.
 const BATCH: u64 = 25;
 
 /// What to run.
@@ -143,7 +143,8 @@ fn batch(options: &BatchOptions, began: Instant, todo: &Mutex<Range<u64>>, sende
     }
     let mine = {
         let mut todo = todo.lock();
-        let fair = (options.seeds.end - options.seeds.start).div_ceil(options.jobs.max(1) as u64);
+        // Batches shrink towards the end, so that all jobs finish at about the same time.
+        let fair = (todo.end - todo.start).div_ceil(2 * options.jobs.max(1) as u64);
         let to = todo.end.min(todo.start + fair.clamp(1, BATCH));
         let mine = todo.start..to;
         todo.start = to;

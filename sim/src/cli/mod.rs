@@ -47,6 +47,9 @@ struct Options {
     /// Run each seed twice and compare the events
     #[arg(long)]
     twice: bool,
+    /// With --scenarios: run them in reverse order, which must not change their events
+    #[arg(long, requires = "scenarios")]
+    reverse: bool,
     /// Continue after a failure
     #[arg(long)]
     keep_going: bool,
@@ -107,12 +110,15 @@ pub fn main() -> ExitCode {
 
 /// Runs the scenarios whose name contains `name`.
 fn scenarios(options: &Options, name: &str) -> ExitCode {
-    let wanted: Vec<Scenario> =
+    let mut wanted: Vec<Scenario> =
         scenarios::ALL.iter().filter(|scenario| scenario.name.contains(name)).copied().collect();
     if wanted.is_empty() || options.html.is_some() && wanted.len() > 1 {
         let names: Vec<&str> = scenarios::ALL.iter().map(|scenario| scenario.name).collect();
         eprintln!("{} scenarios have \"{name}\" in their name; there are:\n  {}", wanted.len(), names.join("\n  "));
         return ExitCode::FAILURE;
+    }
+    if options.reverse {
+        wanted.reverse();
     }
     if name.is_empty() {
         quorate_raft::run_openrafts_suite();
