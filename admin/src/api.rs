@@ -181,6 +181,9 @@ pub struct StatusView {
     /// they meet.
     #[serde(default)]
     pub time_ahead_ms: u64,
+    /// Settings of this member that have no effect, and how to apply them.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// Why the member has failed, if it has.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub failed: Option<String>,
@@ -228,6 +231,9 @@ pub struct MemberView {
     /// Its rack or availability zone; null if it has none, or the answering member does not know it.
     #[serde(default)]
     pub zone: Option<String>,
+    /// Its `maxmemory` in bytes; null if it has none, or the answering member does not know it.
+    #[serde(default)]
+    pub maxmemory: Option<u64>,
     /// The snapshot being sent to it.
     pub progress: Option<ProgressView>,
 }
@@ -250,6 +256,9 @@ pub struct MembersView {
     /// The answering member was removed, so it shows the group as of its removal.
     #[serde(default)]
     pub removed: bool,
+    /// The group's `maxmemory-policy`; null for `noeviction`.
+    #[serde(default)]
+    pub eviction_policy: Option<String>,
 }
 
 impl MembersView {
@@ -502,6 +511,8 @@ pub enum Request {
     Snapshot,
     /// Compare the data of all members.
     Check,
+    /// Let the user `default` do everything again.
+    ResetDefaultUser,
     /// Confirm with a majority that this member leads.
     Barrier,
 }
@@ -509,7 +520,7 @@ pub enum Request {
 impl Request {
     /// True if only the leader can answer it.
     pub fn needs_leader(&self) -> bool {
-        !matches!(self, Self::Status | Self::Snapshot)
+        !matches!(self, Self::Status | Self::Snapshot | Self::ResetDefaultUser)
     }
 }
 

@@ -49,6 +49,14 @@ pub trait Local: Send + Sync + 'static {
     fn memory_warning(&self) -> Option<String> {
         None
     }
+    /// Warnings about settings of this member that have no effect.
+    fn unapplied_settings(&self) -> Vec<String> {
+        Vec::new()
+    }
+    /// The group's eviction policy, unless it is `noeviction`.
+    fn eviction_policy(&self) -> Option<String> {
+        None
+    }
     /// Adds the metrics that are counted outside the group.
     fn metrics(&self, page: &mut Page);
     /// The members in this status, with their profiles.
@@ -88,6 +96,12 @@ impl Local for ProcessCx {
     }
     fn memory_warning(&self) -> Option<String> {
         self.metrics.memory_warning()
+    }
+    fn unapplied_settings(&self) -> Vec<String> {
+        ProcessCx::unapplied_settings(self)
+    }
+    fn eviction_policy(&self) -> Option<String> {
+        self.main()?.engine().has_policy().then(|| self.settings.get("maxmemory-policy"))?
     }
     fn metrics(&self, page: &mut Page) {
         crate::metrics::process_metrics(page, self);

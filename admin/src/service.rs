@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_keyspace::level::required_version;
 use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, Trouble};
+use quorate_shard::executor::ExecError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -227,6 +228,16 @@ impl AdminService {
                 Ok(json!({ "id": self.backend.status().await.id, "index": index }))
             }
             Request::Check => Ok(to_value(CheckView::from(self.backend.check().await?))),
+            Request::ResetDefaultUser => {
+                let loading = || ChangeError::Refused("this member is still loading its data: try again later".into());
+                let reset = self.backend.local().main().ok_or_else(loading)?.reset_default_user().await;
+                reset.map_err(|error| match error {
+                    ExecError::NotDone(refusal) => ChangeError::Refused(refusal.to_string()).into(),
+                    ExecError::Unknown(_) => ApiError::unknown_outcome("no majority confirmed the change in time"),
+                })?;
+                tracing::warn!("the user 'default' was reset on request");
+                Ok(json!({ "user": "default" }))
+            }
             Request::Barrier => {
                 self.backend.barrier().await?;
                 Ok(Value::Null)
@@ -260,6 +271,7 @@ impl AdminService {
             keys: local.keys(),
             clock_skew_ms: status.members.iter().find(|m| m.id == status.id).and_then(|m| m.clock_skew_ms),
             time_ahead_ms: status.time_ahead.as_millis() as u64,
+            warnings: local.unapplied_settings(),
             failed: status.failed.or_else(|| local.disk_failure()),
         }
     }
@@ -271,7 +283,8 @@ impl AdminService {
         let mut members: Vec<_> =
             status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
         for (view, listed) in members.iter_mut().zip(self.backend.local().profiles(&status)) {
-            view.zone = listed.profile.zone;
+            (view.zone, view.maxmemory) =
+                (listed.profile.zone, Some(listed.profile.maxmemory).filter(|bytes| *bytes > 0));
         }
         MembersView {
             members,
@@ -281,6 +294,7 @@ impl AdminService {
             // The last change that this member knows is its own removal, which it may not know to be committed.
             changing: status.membership_changing && !status.removed,
             removed: status.removed,
+            eviction_policy: self.backend.local().eviction_policy(),
         }
     }
 
@@ -427,6 +441,7 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
         clock_skew_ms: member.clock_skew_ms,
         encrypted: member.encrypted,
         zone: None,
+        maxmemory: None,
         progress: member.snapshot.map(|s| ProgressView {
             bytes: s.bytes_sent,
             total: (s.bytes_sent * s.chunks_total).checked_div(s.chunks_done).unwrap_or(0).max(s.bytes_sent),

@@ -4,6 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_common::acl::{Login, Proof, User};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::executor::Router;
@@ -51,6 +52,27 @@ impl Shared {
             writing_scripts: WritingScripts::default(),
             watched,
         })
+    }
+
+    /// Authenticates a client as a user, if the proof suffices.
+    pub(crate) fn login(&self, user: Arc<User>, proof: Proof) -> Option<Login> {
+        self.users.login(user, proof, self.clock.now_ms())
+    }
+
+    /// The login of a client that has sent no password, if `default` needs none.
+    pub(crate) fn default_login(&self) -> Option<Login> {
+        self.login(self.users.default_user().clone(), Proof::None)
+    }
+
+    /// Closes the connections with the largest buffers while all together exceed `maxmemory-clients`. Returns whether
+    /// it did.
+    pub fn evict_clients(&self) -> bool {
+        let closed = self.settings.maxmemory_clients().map_or(0, |limit| self.clients.evict(limit));
+        if closed > 0 {
+            self.metrics.evicted_clients.add(closed);
+            tracing::warn!(closed, "closed the connections with the largest buffers, because of maxmemory-clients");
+        }
+        closed > 0
     }
 
     pub(crate) fn is_loaded(&self) -> bool {

@@ -7,6 +7,7 @@
 //! | [`dispatch`] | command look-up and the permission check |
 //! | [`connection`] | the state of connections |
 //! | [`announce`] | Sentinel's events and maintenance notifications |
+//! | [`revocation`] | closing connections when users change |
 //! | [`pubsub`] | messages between members |
 //! | [`migrate`] | MIGRATE |
 
@@ -16,6 +17,7 @@ mod context;
 pub mod dispatch;
 pub mod migrate;
 pub mod pubsub;
+pub mod revocation;
 mod sentinel;
 pub mod server;
 pub mod session;

@@ -9,6 +9,7 @@ mod scripts;
 
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
 use crate::base::error::CmdError;
+use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
 use crate::base::settings::Settings;
@@ -17,6 +18,7 @@ use crate::effects::Event;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Place};
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::users::StoredUser;
 pub use crate::state::waiters::Wait;
 use crate::trie::{FreeInSteps, Keyed};
 use crate::types::string::{LONG, RAW, Str, StringValue, TEXT};
@@ -97,6 +99,11 @@ impl<'a> WriteCx<'a> {
     /// Whether a script calls the command.
     pub(crate) fn in_script(&self) -> bool {
         self.state.account.in_script
+    }
+
+    /// The client's user, if it has restrictions.
+    pub(crate) fn user(&self) -> Option<&StoredUser> {
+        self.state.account.user.as_deref()
     }
 
     /// The random numbers of this entry: the same on all members.
@@ -450,6 +457,13 @@ impl<'a> WriteCx<'a> {
             }
             None
         });
+    }
+
+    /// Sets the count of a key's uses, if the eviction policy has one (RESTORE ... FREQ).
+    pub(crate) fn set_frequency(&mut self, key: &[u8], count: u8) {
+        if let Some((item, frequency)) = self.get(key).zip(Frequency::of(self.settings(), self.now_ms)) {
+            item.set_access(frequency.counted(count));
+        }
     }
 
     /// Stores the value of another item under this key and overwrites any previous value (RENAME, MOVE, COPY).

@@ -8,7 +8,7 @@ mod scripts;
 
 use bytes::Bytes;
 
-pub use self::scripts::{CallCounts, ScriptCalls};
+pub use self::scripts::{CallCounts, DeniedCall, ScriptCalls};
 
 /// Classes of events, as `notify-keyspace-events` selects them. A type's class also stands for the type itself.
 pub mod event {
@@ -32,8 +32,10 @@ pub mod event {
     pub const NEW: u16 = 1 << 8;
     /// `m`: reads of keys that do not exist. Not part of `A`, and no effect of an entry ([`Moment`](crate::Moment)).
     pub const MISS: u16 = 1 << 9;
+    /// `e`: keys that were evicted.
+    pub const EVICTED: u16 = 1 << 10;
     /// `A`: all but `n` and `m`.
-    pub const ALL: u16 = NEW - 1;
+    pub const ALL: u16 = (NEW - 1) | EVICTED;
 
     /// The class of a letter; 0 for letters that select no events of applied entries.
     pub fn class(letter: char) -> u16 {
@@ -45,6 +47,7 @@ pub mod event {
             'h' => HASH,
             'z' => ZSET,
             'x' => EXPIRED,
+            'e' => EVICTED,
             't' => STREAM,
             'n' => NEW,
             'm' => MISS,
@@ -72,6 +75,9 @@ impl Event {
 
     /// A read of a key that does not exist.
     pub const MISSED: Self = Self::new(event::MISS, "keymiss");
+
+    /// A key was evicted.
+    pub const EVICTED: Self = Self::new(event::EVICTED, "evicted");
 
     /// Fields of a hash have expired.
     pub const ELEMENTS_EXPIRED: Self = Self::hash("hexpired");

@@ -5,12 +5,14 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::base::admission::Admission;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::{self, Reader};
 use crate::effects::Outcome;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
+use crate::state::users::UserChange;
 use crate::state::waiters::{Call, CallId};
 
 /// The version at feature level 0.
@@ -71,6 +73,8 @@ const ORIGIN: u8 = 12;
 const SUSPEND: u8 = 13;
 const SCRIPT: u8 = 14;
 const ACKNOWLEDGE: u8 = 15;
+const USERS: u8 = 16;
+const EVICT: u8 = 17;
 const SUBSCRIBERS: u8 = 18;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
@@ -107,24 +111,31 @@ pub fn encode_unit<'a, A: AsRef<[u8]> + 'a>(
     head: UnitHead<'_>,
     commands: impl Iterator<Item = (u16, &'a [A])>,
 ) -> Bytes {
+    encode_admitted_unit(head, &Admission::DEFAULT, commands)
+}
+
+/// The same with another admission.
+pub fn encode_admitted_unit<'a, A: AsRef<[u8]> + 'a>(
+    head: UnitHead<'_>,
+    admission: &Admission<'_>,
+    commands: impl Iterator<Item = (u16, &'a [A])>,
+) -> Bytes {
     let mut out = BytesMut::with_capacity(256);
     out.put_u8(match head.kind {
         UnitKind::Batch => BATCH,
         UnitKind::Transaction => TRANSACTION,
     });
-    put_commands(&mut out, head, commands);
+    put_commands(&mut out, head, admission, commands);
     out.freeze()
 }
 
 fn put_commands<'a, A: AsRef<[u8]> + 'a>(
     out: &mut BytesMut,
     head: UnitHead<'_>,
+    admission: &Admission<'_>,
     commands: impl Iterator<Item = (u16, &'a [A])>,
 ) {
-    out.put_u8(match head.proto {
-        Proto::Resp2 => 2,
-        Proto::Resp3 => 3,
-    });
+    admission.put(head.proto, out);
     wire::put_len(out, head.watches.len());
     for watch in head.watches {
         wire::put_u64(out, u64::from(watch.db));
@@ -160,7 +171,7 @@ pub struct Origin {
 impl Origin {
     /// Whether a unit can have an origin: clients have caused it, and it does not wait.
     pub fn fits(unit: &[u8]) -> bool {
-        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC)))
+        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS)))
     }
 
     /// The bytes that go before such a unit.
@@ -180,11 +191,22 @@ impl Origin {
 
 /// A unit with a blocking command, which waits if it finds nothing. Its reply is a [`CallReply`].
 pub fn encode_call_unit<A: AsRef<[u8]>>(id: CallId, proto: Proto, db: u16, args: &[A]) -> Bytes {
+    encode_admitted_call_unit(id, proto, &Admission::DEFAULT, db, args)
+}
+
+/// The same with another admission.
+pub fn encode_admitted_call_unit<A: AsRef<[u8]>>(
+    id: CallId,
+    proto: Proto,
+    admission: &Admission<'_>,
+    db: u16,
+    args: &[A],
+) -> Bytes {
     let mut out = begin(CALL, id.owner);
     wire::put_u64(&mut out, id.epoch);
     wire::put_u64(&mut out, id.number);
     let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
-    put_commands(&mut out, head, std::iter::once((db, args)));
+    put_commands(&mut out, head, admission, std::iter::once((db, args)));
     out.freeze()
 }
 
@@ -194,7 +216,7 @@ pub fn encode_call_unit<A: AsRef<[u8]>>(id: CallId, proto: Proto, db: u16, args:
 /// If `call` is none.
 pub fn encode_waiting_call_unit(id: CallId, call: &[u8]) -> Result<Bytes, Corrupt> {
     let call = Call::read(call)?;
-    Ok(encode_call_unit(id, call.proto, call.db, &call.args))
+    Ok(encode_admitted_call_unit(id, call.proto, &call.admission, call.db, &call.args))
 }
 
 /// A unit that opens a new epoch for the blocking calls of a member. `keep`: those that wait go on waiting. Otherwise the
@@ -270,6 +292,26 @@ fn read_subscribers(mut reader: Reader<'_>) -> Result<SubscriberReport<'_>, Corr
     Ok(SubscriberReport { member, follows, id, counts })
 }
 
+/// A unit that changes users. Its reply is [`USERS_CHANGED`](crate::USERS_CHANGED) if it had no effect.
+pub fn encode_users_unit(admission: &Admission<'_>, change: &UserChange<'_>) -> Bytes {
+    let mut out = BytesMut::with_capacity(256);
+    out.put_u8(USERS);
+    admission.put(Proto::Resp2, &mut out);
+    wire::put_u64(&mut out, change.follows.map_or(0, |version| version + 1));
+    out.put_u8(u8::from(change.replaces));
+    wire::put_len(&mut out, change.users.len());
+    change.users.iter().flat_map(|user| <[&[u8]; 2]>::from(*user)).for_each(|bytes| wire::put_bytes(&mut out, bytes));
+    out.freeze()
+}
+
+fn read_users(mut reader: Reader<'_>) -> Result<Unit<'_>, Corrupt> {
+    let (_, admission) = Admission::read(&mut reader)?;
+    let (follows, replaces) = (reader.u64()?.checked_sub(1), reader.u8()? != 0);
+    let users = (0..reader.count(2)?).map(|_| Ok((reader.bytes()?, reader.bytes()?))).collect::<Result<_, _>>()?;
+    reader.end()?;
+    Ok(Unit::Users(admission, UserChange { follows, replaces, users }))
+}
+
 fn begin(kind: u8, owner: u128) -> BytesMut {
     let mut out = BytesMut::with_capacity(64);
     out.put_u8(kind);
@@ -330,8 +372,17 @@ impl CallReply {
 
 /// A unit that removes those of the keys that have expired by the entry's time.
 pub fn encode_expire_unit<'a>(keys: impl ExactSizeIterator<Item = (u16, &'a [u8])>) -> Bytes {
-    let mut out = BytesMut::with_capacity(256);
-    out.put_u8(EXPIRE);
+    with_keys(BytesMut::from(&[EXPIRE][..]), keys)
+}
+
+/// A unit that evicts keys, which the leader has chosen at this revision.
+pub(crate) fn encode_evict_unit<'a>(chosen_at: u64, keys: impl ExactSizeIterator<Item = (u16, &'a [u8])>) -> Bytes {
+    let mut out = BytesMut::from(&[EVICT][..]);
+    wire::put_u64(&mut out, chosen_at);
+    with_keys(out, keys)
+}
+
+fn with_keys<'a>(mut out: BytesMut, keys: impl ExactSizeIterator<Item = (u16, &'a [u8])>) -> Bytes {
     wire::put_len(&mut out, keys.len());
     for (db, key) in keys {
         wire::put_u64(&mut out, u64::from(db));
@@ -469,6 +520,11 @@ impl<'a> Entry<'a> {
                 let left = reader.count(2)?;
                 Unit::Expire(KeyList { reader, left })
             }
+            EVICT => {
+                let (chosen_at, left) = (reader.u64()?, reader.count(2)?);
+                Unit::Evict(chosen_at, KeyList { reader, left })
+            }
+            USERS => read_users(reader)?,
             SETTING => {
                 let name = std::str::from_utf8(reader.bytes()?).map_err(|_| reader.corrupt("setting's name"))?;
                 let value = reader.u64_le()?.cast_signed();
@@ -538,6 +594,9 @@ impl<'a> Entry<'a> {
 pub(crate) enum Unit<'a> {
     Commands(Commands<'a>),
     Expire(KeyList<'a>),
+    /// Keys, and the revision at which they were chosen.
+    Evict(u64, KeyList<'a>),
+    Users(Admission<'a>, UserChange<'a>),
     Setting(&'a str, i64),
     Create(u16, [u64; 2]),
     Level(Level),
@@ -580,13 +639,17 @@ impl Unit<'_> {
     }
 }
 
-/// The keys of an expire unit.
+/// The keys of a unit that expires or evicts them.
 pub(crate) struct KeyList<'a> {
     reader: Reader<'a>,
     left: usize,
 }
 
 impl<'a> KeyList<'a> {
+    pub(crate) fn len(&self) -> usize {
+        self.left
+    }
+
     pub(crate) fn next_key(&mut self) -> Result<Option<(u16, &'a [u8])>, Corrupt> {
         if self.left == 0 {
             self.reader.end()?;
@@ -606,6 +669,7 @@ type WatchRef<'a> = (u16, &'a [u8], u64);
 pub(crate) struct Commands<'a> {
     pub(crate) transaction: bool,
     pub(crate) proto: Proto,
+    pub(crate) admission: Admission<'a>,
     reader: Reader<'a>,
     watches: usize,
     /// 0 until all watched keys were read.
@@ -614,14 +678,10 @@ pub(crate) struct Commands<'a> {
 
 impl<'a> Commands<'a> {
     fn open(transaction: bool, mut reader: Reader<'a>) -> Result<Self, Corrupt> {
-        let proto = match reader.u8()? {
-            2 => Proto::Resp2,
-            3 => Proto::Resp3,
-            _ => return Err(reader.corrupt("unknown dialect")),
-        };
+        let (proto, admission) = Admission::read(&mut reader)?;
         let watches = reader.count(3)?;
         let left = if watches == 0 { reader.u32_le()? as usize } else { 0 };
-        Ok(Self { transaction, proto, reader, watches, left })
+        Ok(Self { transaction, proto, admission, reader, watches, left })
     }
 
     /// The number of commands that were not read yet. Read the watched keys first.

@@ -1,10 +1,11 @@
 //! Decodes a log entry for people: the output of `quorate log dump`.
 //!
-//! Nothing is applied. The group's secret seed, which its first entry contains, is not shown.
+//! Nothing is applied. The group's secret seed, which its first entry contains, is not shown, nor are the digests of
+//! passwords.
 
 use crate::base::error::Corrupt;
 use crate::base::level;
-use crate::entry::{Commands, Entry, NO_COMMAND, Stamp, Unit};
+use crate::entry::{Commands, Entry, KeyList, NO_COMMAND, Stamp, Unit};
 
 /// A command and its database.
 pub type CommandFacts = (u16, Vec<Vec<u8>>);
@@ -56,6 +57,10 @@ pub enum UnitFacts {
     Script(Vec<u8>),
     /// A member reports the subscribers of this number of topics.
     Subscribers(u64, usize),
+    /// Keys to evict, each with its database.
+    Evict(Vec<(u16, Vec<u8>)>),
+    /// Changes or removes the users with these names; with `true`, also removes all others.
+    Users(Vec<Vec<u8>>, bool),
 }
 
 /// Decodes an entry.
@@ -79,6 +84,14 @@ fn read_commands(mut open: Commands<'_>) -> Result<Vec<CommandFacts>, Corrupt> {
     Ok(commands)
 }
 
+fn read_keys(mut list: KeyList<'_>) -> Result<Vec<(u16, Vec<u8>)>, Corrupt> {
+    let mut keys = Vec::new();
+    while let Some((db, key)) = list.next_key()? {
+        keys.push((db, key.to_vec()));
+    }
+    Ok(keys)
+}
+
 fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
     match unit {
         Unit::Commands(mut open) => {
@@ -99,12 +112,10 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Acknowledge { owner, revision } => Ok(UnitFacts::Acknowledge(owner, revision)),
         Unit::Subscribers(report) => Ok(UnitFacts::Subscribers(report.member, report.counts.len())),
         Unit::Script(source) => Ok(UnitFacts::Script(source.to_vec())),
-        Unit::Expire(mut list) => {
-            let mut keys = Vec::new();
-            while let Some((db, key)) = list.next_key()? {
-                keys.push((db, key.to_vec()));
-            }
-            Ok(UnitFacts::Expire(keys))
+        Unit::Expire(list) => read_keys(list).map(UnitFacts::Expire),
+        Unit::Evict(_, list) => read_keys(list).map(UnitFacts::Evict),
+        Unit::Users(_, change) => {
+            Ok(UnitFacts::Users(change.users.iter().map(|(name, _)| name.to_vec()).collect(), change.replaces))
         }
         Unit::Setting(name, value) => Ok(UnitFacts::Setting(name.to_owned(), value)),
         Unit::Create(databases, _) => Ok(UnitFacts::Create(databases)),

@@ -3,9 +3,12 @@
 //!
 //! Views share items, so only the methods here change them: they copy what is shared.
 
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
 use triomphe::{Arc, ThinArc};
 
 use crate::base::error::Corrupt;
+use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::Hasher;
 use crate::base::wire::{self, Reader};
 use crate::chunking::{self, AnyPart, Element, Elements};
@@ -20,8 +23,8 @@ use crate::types::value::{Value, ValueRef};
 
 /// A key and its value.
 ///
-/// The bytes after the metadata are the expiry if the key has one, the key, and the value unless it has its own
-/// allocation. A small collection is written as the number of its elements, and the bytes that `Packed` names.
+/// The bytes after the metadata are the expiry if the key has one, the length of a long key, the key, and the value unless
+/// it has its own allocation. A small collection is written as the number of its elements, and the bytes that `Packed` names.
 #[derive(Clone)]
 pub struct Item(ThinArc<Fixed, u8>);
 
@@ -29,25 +32,26 @@ pub struct Item(ThinArc<Fixed, u8>);
 const _: () = assert!(size_of::<Item>() == 8);
 
 /// The part of an item that is always there.
-#[derive(Clone)]
 struct Fixed {
     revision: u64,
     value: Option<Box<Value>>,
-    /// The length of the key, and [`TIMED`].
-    key_len: u32,
+    /// The length of the key or [`LONG_KEY`], [`TIMED`], and above them the [`Access`], which reads change.
+    shape: AtomicU32,
     /// The note of the [`Head`]. A small collection has [`PACKED`] and its form in place of the flags.
     note: u32,
 }
 
-/// Set in the length of the key if an expiry comes first. No argument of a command is so long that its length needs this bit.
-const TIMED: u32 = 1 << 31;
+/// Set in the shape if an expiry comes first.
+const TIMED: u32 = 0x80;
+/// In place of this length of a key or a greater one.
+const LONG_KEY: u32 = 0x7f;
 const END_BYTES: usize = size_of::<u64>();
 /// Set in the note of a small collection.
 const PACKED: u32 = 0x80;
 
 impl Fixed {
     fn is_timed(&self) -> bool {
-        self.key_len & TIMED != 0
+        self.shape.load(Relaxed) & TIMED != 0
     }
 
     fn is_packed(&self) -> bool {
@@ -93,8 +97,10 @@ impl Item {
         const ON_STACK: usize = 256;
         let end = head.expire_at.to_le_bytes();
         let (end, expires) = if head.expire_at == NEVER { (&[][..], 0) } else { (&end[..], TIMED) };
-        let fixed = Fixed { revision: head.revision, value, key_len: head.key_len | expires, note: head.note };
-        let parts = [end, key, parts[0], parts[1]];
+        let shape = AtomicU32::new(head.key_len.min(LONG_KEY) | expires);
+        let (fixed, len) =
+            (Fixed { revision: head.revision, value, shape, note: head.note }, head.key_len.to_le_bytes());
+        let parts = [end, if head.key_len < LONG_KEY { &[] } else { &len }, key, parts[0], parts[1]];
         if parts.iter().map(|part| part.len()).sum::<usize>() > ON_STACK {
             return Self(ThinArc::from_header_and_slice(fixed, &parts.concat()));
         }
@@ -112,9 +118,14 @@ impl Item {
 
     /// The key, and the bytes after it.
     fn parts(&self) -> (&[u8], &[u8]) {
-        let fixed = self.fixed();
-        let from = if fixed.is_timed() { END_BYTES } else { 0 };
-        self.0.slice[from..].split_at((fixed.key_len & !TIMED) as usize)
+        let shape = self.fixed().shape.load(Relaxed);
+        let bytes = &self.0.slice[if shape & TIMED == 0 { 0 } else { END_BYTES }..];
+        if shape & LONG_KEY == LONG_KEY
+            && let Some((len, bytes)) = bytes.split_first_chunk()
+        {
+            return bytes.split_at(u32::from_le_bytes(*len) as usize);
+        }
+        bytes.split_at((shape & LONG_KEY) as usize)
     }
 
     fn end(&self) -> u64 {
@@ -128,8 +139,8 @@ impl Item {
     }
 
     pub(crate) fn head(&self) -> Head {
-        let Fixed { revision, key_len, note, .. } = *self.fixed();
-        Head { revision, expire_at: self.end(), key_len: key_len & !TIMED, note: note & !self.form() }
+        let Fixed { revision, note, .. } = *self.fixed();
+        Head { revision, expire_at: self.end(), key_len: self.key().len() as u32, note: note & !self.form() }
     }
 
     /// The revision of the last change; never 0.
@@ -179,6 +190,27 @@ impl Item {
     /// Seconds since the last write, in 24 bits: it wraps after 194 days.
     pub fn idle_seconds(&self, now_ms: u64) -> u64 {
         u64::from(((now_ms / 1000) as u32).wrapping_sub(self.head().note >> 8) & 0x00ff_ffff)
+    }
+
+    /// This member's record of the key's use.
+    pub(crate) fn access(&self) -> Access {
+        Access(self.fixed().shape.load(Relaxed) >> 8)
+    }
+
+    /// Changes that record, also in all views. If two threads do so at once, one of the uses is lost.
+    pub(crate) fn set_access(&self, access: Access) {
+        let shape = &self.fixed().shape;
+        shape.store(shape.load(Relaxed) & 0xff | access.0 << 8, Relaxed);
+    }
+
+    /// Seconds since the last write, or the last read that this member knows of.
+    pub fn unused_seconds(&self, now_ms: u64) -> u64 {
+        self.access().idle_seconds(now_ms, self.idle_seconds(now_ms))
+    }
+
+    /// This member's logarithmic count of the key's uses.
+    pub(crate) fn frequency(&self, frequency: Frequency) -> u8 {
+        frequency.count(self.access(), self.idle_seconds(frequency.now_ms))
     }
 
     /// Its value.
@@ -307,6 +339,7 @@ impl Item {
     pub(crate) fn set_idle(&mut self, seconds: u64, now_ms: u64) {
         let written = (now_ms / 1000).saturating_sub(seconds.min(0x00ff_ffff)) as u32;
         self.edit_head(|head| head.note = head.note & FLAGS | written << 8);
+        self.set_access(Access::default());
     }
 
     pub(crate) fn set_expire(&mut self, expire_at: u64, revision: u64, now_ms: u64) {
@@ -405,10 +438,12 @@ impl Item {
         let mut head = Head { expire_at, ..self.head() };
         head.key_len = u32::try_from(key.len()).unwrap_or(u32::MAX);
         head.touch(revision, now_ms);
-        match &self.fixed().value {
+        let copy = match &self.fixed().value {
             Some(value) => Self::object(head, key, Value::clone(value)),
             None => Self::new(Head { note: head.note | self.form(), ..head }, key, None, [self.parts().1, &[]]),
-        }
+        };
+        copy.set_access(self.access());
+        copy
     }
 }
 

@@ -3,8 +3,11 @@
 //! All changes go through `apply`. It depends only on the entry's bytes: time and randomness are part of the entry, and
 //! time never goes back. Reads hide expired keys at once; only entries remove them.
 
+mod eviction;
+mod idempotency;
 mod scripts;
 mod units;
+mod users;
 mod waiting;
 
 use std::cell::RefCell;
@@ -12,22 +15,25 @@ use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 
+pub use self::eviction::Evictor;
+use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::hasher::{Hasher, Rng};
 use crate::base::level::{self, Level};
 use crate::base::reply::{self, Proto, ReplyBuf};
-use crate::base::settings::{Setting, Settings};
+use crate::base::settings::Setting;
 use crate::commands;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::{Effect, Effects, Event, Interests};
 use crate::entry::{CallReply, Entry, KeyList, Origin, Unit};
 use crate::item::Item;
 use crate::panics;
-use crate::spec::{Command, Handler, keys_of};
-use crate::state::db::{Expiries, Place, Slot, Slots};
+use crate::spec::{Command, Handler, flag, keys_of};
+use crate::state::db::{Expiries, Place, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::records::RECORDS;
 use crate::state::view::{ShowView, View};
 use crate::state::waiters::CallOwner;
 use crate::trie::Keyed;
@@ -87,7 +93,10 @@ const EXPIRE_ELEMENTS: usize = 128;
 
 impl From<Keyspace> for Garbage {
     fn from(keyspace: Keyspace) -> Self {
-        Garbage::databases(keyspace.state.view.dbs, keyspace.state.due)
+        let KeyspaceState { mut view, mut due, record_index, .. } = keyspace.state;
+        view.dbs.push(view.records);
+        due.push(record_index.due);
+        Garbage::databases(view.dbs, due)
     }
 }
 
@@ -95,23 +104,7 @@ impl Keyspace {
     /// Creates empty databases. `seed` is a secret of the group: the same on every member, and part of every view's
     /// header.
     pub fn new(databases: u16, seed: [u64; 2]) -> Self {
-        let (dbs, hasher) = (vec![Slots::default(); usize::from(databases.max(1))], Hasher::new(seed));
-        let (settings, waiting, scripts) = (Settings::default(), Slot::default(), Slot::default());
-        let view = View {
-            dbs,
-            waiting,
-            scripts,
-            channels: Slot::default(),
-            patterns: Slot::default(),
-            hasher,
-            settings,
-            level: 0,
-            revision: 0,
-            now_ms: 0,
-            script_us: 0,
-            writes: 0,
-        };
-        Self::from_view(&view)
+        Self::from_view(&View::new(usize::from(databases.max(1)), seed))
     }
 
     /// Limits the supported feature levels, for tests that upgrade a group.
@@ -200,14 +193,15 @@ impl Keyspace {
     pub fn due(&self, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         let now_ms = now_ms.max(self.state.now_ms);
         let mut found = Vec::new();
-        for (number, (slots, due)) in self.state.dbs.iter().zip(&self.state.due).enumerate() {
+        let records = ((&self.state.records, &self.state.record_index.due), RECORDS);
+        for ((slots, due), number) in self.state.dbs.iter().zip(&self.state.due).zip(0..).chain([records]) {
             let left = limit.saturating_sub(found.len());
             due.due(slots, now_ms, left, |item| {
                 let left = limit.saturating_sub(found.len()).max(1);
                 let elements = if item.is_expired(now_ms) { 0 } else { item.expired(now_ms, left * EXPIRE_ELEMENTS) };
                 let mentions = elements.div_ceil(EXPIRE_ELEMENTS).max(1);
                 let key = Bytes::copy_from_slice(item.key());
-                found.extend(std::iter::repeat_n((number as u16, key), mentions));
+                found.extend(std::iter::repeat_n((number, key), mentions));
             });
         }
         found
@@ -238,6 +232,11 @@ impl Keyspace {
     /// Number of expired keys removed since the process started.
     pub fn expired_keys(&self) -> u64 {
         self.state.expired
+    }
+
+    /// Number of keys evicted since the process started.
+    pub fn evicted_keys(&self) -> u64 {
+        self.state.evicted
     }
 
     /// Number of expired fields of hashes removed since the process started.
@@ -281,6 +280,13 @@ impl Deref for Keyspace {
     }
 }
 
+/// The reply to a unit that was admitted under other users.
+#[cold]
+fn reject(out: &mut ReplyBuf) {
+    out.bound(usize::MAX);
+    out.raw(USERS_CHANGED);
+}
+
 impl KeyspaceState {
     /// Applies the group's first unit. Ignored if anything else was applied before, because keys stored under another
     /// seed could not be found.
@@ -307,9 +313,23 @@ impl KeyspaceState {
         args: &mut Vec<&'e [u8]>,
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
+        (self.account.user, self.account.no_touch) = (None, false);
         self.open_account();
         match unit {
-            Unit::Commands(commands) => return self.run_unit(commands, sender, args, out),
+            Unit::Commands(commands) => {
+                return match commands.admission.idempotency_key {
+                    _ if !self.admit(&commands.admission, out) => Ok(()),
+                    Some(key) => self.run_once(key, commands, sender, args, out),
+                    None => self.run_unit(commands, sender, args, out),
+                };
+            }
+            Unit::Users(admission, change) => {
+                if self.restricted_user(&admission).is_err() || !self.change_users(&change)? {
+                    reject(out);
+                    return Ok(());
+                }
+            }
+            Unit::Evict(chosen_at, keys) => return self.run_evict(chosen_at, keys, out),
             Unit::Call(id, commands) => return self.run_call(id, commands, args, out),
             Unit::Expire(keys) => return self.run_expire(keys, out),
             Unit::Open { owner, epoch, keep } => self.run_open(owner, epoch, keep)?,
@@ -336,6 +356,17 @@ impl KeyspaceState {
         }
         out.ok();
         Ok(())
+    }
+
+    /// Begins the commands of a client. Returns false, with the reply, if its user has changed since their admission.
+    #[inline]
+    fn admit(&mut self, admission: &Admission<'_>, out: &mut ReplyBuf) -> bool {
+        let Ok(user) = self.view.restricted_user(admission) else {
+            reject(out);
+            return false;
+        };
+        (self.account.user, self.account.no_touch) = (user.cloned(), admission.no_touch);
+        true
     }
 
     /// Runs a command and writes its reply, or writes and returns its error. `may_wait`: see [`KeyspaceState::run_command`].
@@ -396,14 +427,19 @@ impl KeyspaceState {
                     let keys = keys_of(&command.meta, args.all()).unwrap_or_default();
                     keys.iter().for_each(|(at, _)| self.effects.read(client, db, args.all()[*at]));
                 }
-                // Without replies, a read has no effect except drawing its seed.
+                let wait = RefCell::new(None);
+                let touches = !self.account.no_touch && command.meta.flags & flag::NO_TOUCH == 0;
+                let cx = ReadCx::new(self, self.now_ms, seed, db).of_client(self.account.user.as_deref(), touches);
+                let cx = cx.waiting(&wait).called_by_script(self.account.in_script);
+                // Without replies, a read only draws its seed and counts as a use of its keys.
                 if out.is_muted() && !may_wait {
+                    if touches && self.settings.ranks_by_use() {
+                        let keys = keys_of(&command.meta, args.all()).unwrap_or_default();
+                        keys.iter().for_each(|(at, _)| _ = cx.get(args.all()[*at]));
+                    }
                     return Ok(());
                 }
                 out.bound(self.longest_reply(may_wait));
-                let wait = RefCell::new(None);
-                let cx =
-                    ReadCx::new(self, self.now_ms, seed, db).waiting(&wait).called_by_script(self.account.in_script);
                 let done = panics::read(run, &cx, args, out);
                 if may_wait {
                     self.wait = wait.into_inner();
@@ -428,6 +464,9 @@ impl KeyspaceState {
         self.revision += 1;
         let mut removed = 0;
         while let Some((db, key)) = keys.next_key()? {
+            if db == RECORDS {
+                self.live_record(key);
+            }
             if db >= self.databases() {
                 continue;
             }

@@ -9,6 +9,7 @@
 //! | layer | holds |
 //! |---|---|
 //! | `base` | errors, arguments, replies, numbers, patterns, settings |
+//! | `acl` | the definitions of users |
 //! | `trie` | the ordered map that holds keys and elements |
 //! | `effects` | events, changed keys and messages of an entry |
 //! | `chunking`, `rdb`, `sequence` | splitting values into chunks, the value format of DUMP, and ordered collections |
@@ -19,6 +20,7 @@
 //! | `commands`, `types::*::commands` | the commands |
 //! | `scripts`, `keyspace`, `read`, `entry`, `snapshot`, `work` | running scripts, entries and reads; the bytes of the log and of snapshots |
 
+pub mod acl;
 pub mod base;
 mod chunking;
 pub mod commands;
@@ -41,30 +43,33 @@ pub mod trie;
 mod types;
 pub mod work;
 
+pub use base::admission::{Admission, USERS_CHANGED};
 pub use base::args::Args;
 pub use base::error::{CmdError, Corrupt};
 pub use base::hasher::slot_of;
 pub use base::level::{LEVEL, Level};
 pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
-pub use base::{args, error, glob, level, number, reply, settings};
+pub use base::{args, error, eviction, glob, level, number, reply, settings};
 pub use commands::undo_pop;
 pub use cx::{Moment, ScriptSwitch};
-pub use effects::{Effect, Event, Interests, Outcome, ScriptCalls};
+pub use effects::{DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};
 pub use entry::{
     CallReply, Origin, Stamp, UnitHead, UnitKind, Watch, encode_call_unit, encode_cancel_unit, encode_close_unit,
     encode_create_unit, encode_entry, encode_entry_at, encode_expire_unit, encode_level_unit, encode_open_unit,
     encode_panic_unit, encode_script_unit, encode_setting_unit, encode_suspend_unit, encode_unit,
     encode_waiting_call_unit,
 };
-pub use keyspace::{Applied, ApplyOptions, Keyspace};
+pub use keyspace::{Applied, ApplyOptions, Evictor, Keyspace};
 pub use portable::Portable;
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
-pub use scripts::SERVER_COMMANDS;
+pub use scripts::{SERVER_COMMANDS, categories_in_scripts};
 pub use snapshot::Restore;
 pub use state::garbage::Garbage;
 pub use state::prefetch::Prefetch;
 pub use state::subscribers::{SubscriberReport, TopicKind};
+pub use state::users::{StoredUser, StoredUsers, UserChange};
+pub use state::uses::KeyUse;
 pub use state::view::{DbInfo, ShowView, View};
 pub use state::waiters::{CallId, CallOwner};

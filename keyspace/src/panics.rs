@@ -65,6 +65,8 @@ impl KeyspaceState {
                     expired_elements,
                     effects,
                     guard,
+                    account: self.account.renewed(),
+                    evicted: self.evicted,
                     memory_left,
                     calls_memory_left,
                     ..KeyspaceState::of(&before)

@@ -3,8 +3,11 @@
 //! They work on a [`View`], and the live keyspace is one, too. A caller that holds the keyspace's lock sets a
 //! [`Budget`], because entries wait for that lock. A read that exceeds it runs on a view of its own.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
@@ -17,10 +20,11 @@ use crate::item::Item;
 use crate::panics;
 use crate::portable::Portable;
 use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
-use crate::spec::{Command, Handler, Script};
+use crate::spec::{Command, Handler, Script, flag};
 use crate::state::db::Place;
 use crate::state::programs::LONG_SOURCE;
 use crate::state::script_account::Loads;
+use crate::state::users::StoredUser;
 use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::string::Str;
@@ -63,6 +67,22 @@ impl Budget {
 }
 
 impl View {
+    /// Begins the reads of a client. Returns false, with [`USERS_CHANGED`] as their only reply, if its user has changed since
+    /// their admission.
+    #[inline]
+    pub fn admit(&self, moment: &Moment, admission: &Admission<'_>, out: &mut ReplyBuf) -> bool {
+        moment.no_touch.set(admission.no_touch);
+        match self.restricted_user(admission) {
+            Ok(Some(user)) => _ = moment.user.set(user.clone()),
+            Ok(None) => {}
+            Err(_) => {
+                out.raw(USERS_CHANGED);
+                return false;
+            }
+        }
+        true
+    }
+
     /// Runs a read command at a moment, which counts what was read. The caller has resolved the command and checked its
     /// arity. `seed` is this command's.
     pub fn read_at(
@@ -74,7 +94,12 @@ impl View {
         args: Args<'_>,
         out: &mut ReplyBuf,
     ) {
-        ReadCx::at(self, moment, seed, db).run(command, args, out);
+        self.read_cx(moment, seed, db, command).run(command, args, out);
+    }
+
+    fn read_cx<'a>(&'a self, moment: &'a Moment, seed: u64, db: u16, command: &Command<Handler>) -> ReadCx<'a> {
+        let touches = !moment.no_touch.get() && command.meta.flags & flag::NO_TOUCH == 0;
+        ReadCx::at(self, moment, seed, db).of_client(moment.user.get().map(Arc::as_ref), touches)
     }
 
     /// Runs a unit of reads that another member forwards, or that is too long for the lock. Returns the number of
@@ -96,6 +121,9 @@ impl View {
     ) -> Result<u32, Corrupt> {
         let mut commands = entry::open_commands(unit)?;
         out.set_proto(commands.proto);
+        if !self.admit(moment, &commands.admission, out) {
+            return Ok(1);
+        }
         if !budget.allows(commands.watches()) {
             return Ok(0);
         }
@@ -411,6 +439,10 @@ impl Runner for Reader<'_> {
         self.view
     }
 
+    fn user(&self) -> Option<Arc<StoredUser>> {
+        self.moment.user.get().cloned()
+    }
+
     fn now_us(&self) -> u64 {
         (self.moment.now_ms.max(self.view.now_ms) * 1000).max(self.view.script_us)
     }
@@ -443,7 +475,7 @@ impl Runner for Reader<'_> {
         }
         self.seed = self.seed.wrapping_add(1);
         out.bound(LARGEST);
-        ReadCx::at(self.view, self.moment, self.seed, db).called_by_script(true).run(command, args, out);
+        self.view.read_cx(self.moment, self.seed, db, command).called_by_script(true).run(command, args, out);
         if out.take_overflow().is_some() { Err(End::Memory) } else { Ok(()) }
     }
 }

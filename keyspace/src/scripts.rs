@@ -10,10 +10,12 @@
 mod server_commands;
 
 use std::mem::replace;
+use std::sync::Arc;
 
 use quorate_lua::{Call, Flags, Function, Halt, Host, Library, Program, Stop, declared_flags};
 
-pub use self::server_commands::SERVER_COMMANDS;
+pub use self::server_commands::{SERVER_COMMANDS, categories_in_scripts};
+use crate::acl::Request;
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::level;
@@ -22,9 +24,10 @@ use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::commands;
 use crate::effects::ScriptCalls;
-use crate::spec::{Command, Group, Handler, Script, ScriptCode, flag, keys_of, resolve};
+use crate::spec::{Command, Group, Handler, Meta, Script, ScriptCode, flag, keys_of, resolve};
 use crate::state::programs;
 use crate::state::script_account::Loads;
+use crate::state::users::StoredUser;
 use crate::state::view::View;
 
 /// A unit of the interpreter's budget is about a microsecond: this many steps of [`crate::work`].
@@ -183,8 +186,8 @@ impl<'a> Invocation<'a> {
         let call = Call { keys: self.keys, argv: self.argv, seed, budget, resp3, rules };
         let reply = ReplyBuf::new(Proto::Resp2);
         let no_memory = runner.has_no_memory() && !self.flags.is_some_and(|flags| flags.allow_oom);
-        let mut host =
-            ScriptHost { runner, db, read_only: self.is_read_only(), no_memory, left: budget, reply, end: None };
+        let (user, read_only) = (runner.user(), self.is_read_only());
+        let mut host = ScriptHost { runner, user, db, read_only, no_memory, left: budget, checks: 0, reply, end: None };
         let start = out.len();
         let done = match &self.code {
             Code::Script(program) => quorate_lua::run(program, &call, &mut host, out),
@@ -205,6 +208,8 @@ impl<'a> Invocation<'a> {
 pub(crate) trait Runner {
     /// The current keyspace, including the script's own changes.
     fn view(&self) -> &View;
+    /// The script's user, if that has restrictions.
+    fn user(&self) -> Option<Arc<StoredUser>>;
     /// The script's time in microseconds since 1970.
     fn now_us(&self) -> u64;
     /// Collects what the script calls.
@@ -231,12 +236,15 @@ pub(crate) trait Runner {
 
 struct ScriptHost<'h> {
     runner: &'h mut dyn Runner,
+    user: Option<Arc<StoredUser>>,
     /// SELECT changes it for the rest of the script.
     db: u16,
     read_only: bool,
     no_memory: bool,
     /// The budget for commands. The interpreter counts theirs together with its own.
     left: u64,
+    /// The work of permission checks that the next call has to pay for.
+    checks: u64,
     reply: ReplyBuf,
     end: Option<End>,
 }
@@ -252,11 +260,38 @@ impl From<CmdError> for Refusal {
     }
 }
 
+/// A call for the permission check. Its command is in the keyspace's table or among those of the server.
+fn request<'a>(args: &'a [&'a [u8]]) -> Request<'a> {
+    let of_table = commands::lookup(args[0]);
+    let command = of_table.or_else(|| server_commands::lookup(args));
+    match command.map(|command| args.get(1).and_then(|sub| command.subcommand(sub)).unwrap_or(command)) {
+        Some(command) if of_table.is_some() => command.request(args),
+        command => command.map_or(&Meta::BASE, |command| &command.meta).request(0, categories_in_scripts(args), args),
+    }
+}
+
 impl ScriptHost<'_> {
+    /// Checks a call against the rules of the script's user. `names` are those of the command and the subcommand.
+    fn check_permission(&mut self, names: [&str; 2], args: &[&[u8]]) -> Result<(), CmdError> {
+        let Some(user) = &self.user else { return Ok(()) };
+        let request = request(args);
+        self.checks += user.definition.steps(&request) * cost::SCAN / NANOSECONDS_PER_UNIT;
+        if self.checks > self.left {
+            // The script ends as soon as it pays.
+            return Err(End::Budget.into());
+        }
+        let Err(denial) = user.definition.check(&request) else { return Ok(()) };
+        let name = names.join("|");
+        let object = denial.object(name.trim_end_matches('|'), args);
+        self.runner.calls().deny(&user.name, denial.reason(), object);
+        Err(CmdError::new(format!("ERR ACL failure in script: {}", denial.text(&user.name, object, false))))
+    }
+
     /// Finds a command that the script may call. Returns it with the index of its first own argument.
     fn check(
-        &self,
+        &mut self,
         command: &'static Command<Handler>,
+        names: [&str; 2],
         args: &[&[u8]],
     ) -> Result<(&'static Command<Handler>, usize), CmdError> {
         let level = self.runner.view().level();
@@ -269,6 +304,7 @@ impl ScriptHost<'_> {
         if flags & flag::NOSCRIPT != 0 {
             return Err(NOT_ALLOWED);
         }
+        self.check_permission(names, args)?;
         if self.read_only && flags & (flag::WRITE | flag::MAY_REPLICATE) != 0 {
             return Err(READ_ONLY);
         }
@@ -292,7 +328,7 @@ impl ScriptHost<'_> {
         };
         let sub = args.get(1).and_then(|sub| command.subcommand(sub));
         let names = [command.meta.name, sub.map_or("", |sub| sub.meta.name)];
-        let (command, at) = match self.check(command, args) {
+        let (command, at) = match self.check(command, names, args) {
             Ok(found) => found,
             Err(error) => {
                 self.runner.calls().rejected(names);
@@ -341,6 +377,9 @@ impl ScriptHost<'_> {
     fn run_other(&mut self, args: &[&[u8]]) -> Result<(), CmdError> {
         let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
         let known = SERVER_COMMANDS.iter().copied().find(|known| known.as_bytes() == name).ok_or(UNKNOWN_COMMAND)?;
+        if matches!(known, "ping" | "echo" | "select" | "time" | "wait") {
+            self.check_permission([known, ""], args).inspect_err(|_| self.runner.calls().rejected([known, ""]))?;
+        }
         let done = self.run_server_command(known, &args[1..]);
         let calls = self.runner.calls();
         if matches!(&done, Err(error) if [WRONG_ARGS, NOT_ALLOWED].contains(error)) {
@@ -412,7 +451,7 @@ impl Host for ScriptHost<'_> {
             self.runner.calls().failed(line);
         }
         reply.extend_from_slice(self.reply.bytes());
-        Ok(work)
+        Ok(work + std::mem::take(&mut self.checks))
     }
 
     fn is_killed(&self) -> bool {
@@ -422,7 +461,13 @@ impl Host for ScriptHost<'_> {
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool> {
         let name = args.first()?.to_ascii_lowercase();
         let is_known = commands::is_known(args) || SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name);
-        is_known.then_some(true)
+        let Some(user) = self.user.as_ref().filter(|_| is_known) else { return is_known.then_some(true) };
+        // The interpreter cannot charge this work, so it is taken from the budget for commands.
+        let request = request(args);
+        let work = user.definition.steps(&request) * cost::SCAN / NANOSECONDS_PER_UNIT;
+        let is_paid = work <= self.left;
+        self.left = self.left.saturating_sub(work);
+        Some(is_paid && user.definition.check(&request).is_ok())
     }
 
     fn log(&mut self, level: u8, message: &[u8]) {

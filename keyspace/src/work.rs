@@ -148,9 +148,15 @@ impl KeyspaceState {
             {
                 work.steps = work.steps.saturating_add(self.waiters.outcomes.steps(owner));
             }
-            if let Unit::Subscribers(report) = &unit {
-                work.steps = work.steps.saturating_add(self.steps_of_report(report));
-            }
+            work.steps = work.steps.saturating_add(match &unit {
+                Unit::Subscribers(report) => self.steps_of_report(report),
+                Unit::Evict(_, keys) => 10 * keys.len() as u64,
+                Unit::Users(_, change) => {
+                    let bytes: usize = change.users.iter().map(|(_, definition)| definition.len()).sum();
+                    (bytes + 2 * self.users.by_name.len()) as u64
+                }
+                _ => 0,
+            });
             let (Unit::Commands(mut commands) | Unit::Call(_, mut commands)) = unit else { continue };
             if !work.add_arguments(commands.watches()) {
                 return Ok(work);
@@ -186,7 +192,7 @@ impl KeyspaceState {
                     }
                     (Handler::Write(_) | Handler::Publish(_), _) => self.steps_of(db, command, &args),
                     // The reply is built here in any case: no budget limits it.
-                    (Handler::Read(_), _) if has_reader(origin) => {
+                    (Handler::Read(_), _) if has_reader(origin) || commands.admission.idempotency_key.is_some() => {
                         self.steps_of(db, command, &args).max(self.steps_of_values(db, command, &args))
                     }
                     (Handler::Read(_) | Handler::Script(_) | Handler::Container, _) => continue,

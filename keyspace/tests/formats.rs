@@ -4,14 +4,14 @@
 #[path = "../../tests/formats/mod.rs"]
 mod golden;
 
-use crate::common::{Member, fingerprint};
+use crate::common::{Member, admitted_unit, fingerprint, user_unit};
 use bytes::{Bytes, BytesMut};
 use golden::Files;
 use quorate_keyspace::snapshot::Restore;
 use quorate_keyspace::{
-    CallId, Keyspace, LEVEL, Proto, Stamp, UnitHead, UnitKind, View, Watch, encode_call_unit, encode_create_unit,
-    encode_entry, encode_entry_at, encode_expire_unit, encode_level_unit, encode_open_unit, encode_setting_unit,
-    encode_unit,
+    Admission, CallId, Evictor, Keyspace, LEVEL, Proto, Stamp, UnitHead, UnitKind, View, Watch, encode_call_unit,
+    encode_create_unit, encode_entry, encode_entry_at, encode_expire_unit, encode_level_unit, encode_open_unit,
+    encode_setting_unit, encode_unit,
 };
 
 const ENTRIES_V1: &str = include_str!("../../tests/formats/entries-v1.hex");
@@ -23,6 +23,7 @@ const VIEW_V2_SET: &str = include_str!("../../tests/formats/view-v2-set.hex");
 const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.hex");
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
+const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
 const VIEW_V5_SCRIPTS: &str = include_str!("../../tests/formats/view-v5-scripts.hex");
 const VIEW_V6_STREAM_MARKS: &str = include_str!("../../tests/formats/view-v6-stream-marks.hex");
@@ -287,6 +288,23 @@ fn outcomes_are_restored_and_written_unchanged() {
     let view = member.keyspace.view();
     golden::check("outcomes", VIEW_V6_OUTCOMES, &view_files(&view));
     golden::check("restored outcomes", VIEW_V6_OUTCOMES, &view_files(&crate::common::restore(&view)));
+}
+
+#[test]
+fn users_records_and_evictions_are_written_unchanged() {
+    let (mut member, mut files) = (Member::newest(), Files::new());
+    member.set("maxmemory-policy", 3);
+    member.run("SET evicted value EX 100");
+    let evict = Evictor::new(1).choose(&member.keyspace, member.now_ms, 1).unwrap();
+    let admission = Admission { user: Some(b"ann"), version: 99, idempotency_key: Some(b"once"), ..Admission::DEFAULT };
+    let user = user_unit("ann", &format!("on #{} %R~r:* &news +@read -keys \"(~n +incr)\"", "0f".repeat(32)));
+    for (name, unit) in [("evict", evict), ("user", user), ("admitted", admitted_unit(&admission, &["INCR n"]))] {
+        files.push((name.to_owned(), unit.to_vec()));
+        member.apply(unit);
+    }
+    for view in [member.keyspace.view(), member.restored().keyspace.view()] {
+        golden::check("users and records", USERS_V6, &[files.clone(), view_files(&view)].concat());
+    }
 }
 
 #[test]

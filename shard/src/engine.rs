@@ -12,15 +12,17 @@ mod loader;
 mod scripts;
 #[cfg(test)]
 mod tests;
+mod uses;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, RwLock};
+use quorate_common::acl::Users;
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
@@ -29,8 +31,8 @@ use quorate_keyspace::entry::{Stamp, encode_entry_at, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
-    Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Interests, Keyspace, Level, LocalFailure, Moment,
-    ShowView,
+    Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Evictor, Interests, Keyspace, Level,
+    LocalFailure, Moment, ShowView,
 };
 use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, Signal, StateMachine, View};
 #[cfg(madsim)]
@@ -40,6 +42,7 @@ use tokio::time::Instant;
 pub use self::calls::{CallOutcome, Calls, Fate, SentWrite, Step, Ticket, UndeliveredReply};
 use self::freeing::FreedInBackground;
 pub use self::scripts::RunningScripts;
+pub use self::uses::Uses;
 
 fn failed(error: Corrupt) -> ApplyError {
     ApplyError { words: error.to_string(), of_other_version: error.is_of_other_version(), panicked: false }
@@ -76,6 +79,9 @@ pub struct Engine {
     known_level: Level,
     /// The listeners on this member, once the log is replayed.
     hub: OnceLock<Arc<Hub>>,
+    users: Option<Arc<Users>>,
+    has_policy: AtomicBool,
+    uses: Uses,
     calls: Arc<Calls>,
     scripts: RunningScripts,
     applying: Arc<Applying>,
@@ -104,6 +110,9 @@ impl Engine {
             progress: Signal::default(),
             known_level,
             hub: OnceLock::new(),
+            users: None,
+            has_policy: AtomicBool::new(false),
+            uses: Uses::default(),
             calls: Arc::default(),
             scripts: RunningScripts::default(),
             applying: Arc::default(),
@@ -116,6 +125,12 @@ impl Engine {
         Self { clock, applying, ..self }
     }
 
+    /// Copies the group's users to these, from [`Engine::report_to`] on.
+    #[must_use]
+    pub fn with_users(self, users: Arc<Users>) -> Self {
+        Self { users: Some(users), ..self }
+    }
+
     /// Reports the effects of entries from now on: to the hub, and the outcomes of this member's blocking calls to
     /// [`Engine::calls`]. `incarnation` is this member's.
     pub fn report_to(&self, hub: Arc<Hub>, incarnation: u128) {
@@ -123,7 +138,7 @@ impl Engine {
         let hub = self.hub.get_or_init(|| hub);
         // Without this, PUBLISH would wait for the effects of a transaction from before the restart.
         hub.skip(self.with(keyspace_view::View::revision));
-        self.share_settings();
+        self.share_settings(true);
     }
 
     /// Waits until listeners have got the effects of all writes up to a revision, at most for `timeout`.
@@ -135,10 +150,39 @@ impl Engine {
 
     /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace is
     /// created, the process keeps its own settings, because they may become those of the group.
-    fn share_settings(&self) {
-        if let Some(hub) = self.hub.get() {
-            self.with(|keyspace| keyspace.is_created().then(|| hub.adopt_settings(keyspace)));
+    fn share_settings(&self, is_snapshot: bool) {
+        let Some(hub) = self.hub.get() else { return };
+        self.with(|keyspace| {
+            if keyspace.is_created() {
+                hub.adopt_settings(keyspace);
+                self.users.as_ref().inspect(|users| users.adopt(keyspace.users(), is_snapshot));
+            }
+        });
+    }
+
+    /// Records the size of the data, and whether keys can be evicted. Invariant: see [`Metrics::note_data`].
+    fn note_data(&self, (footprint, has_policy, has_evictable_keys): (u64, bool, bool)) {
+        self.metrics.note_data(footprint);
+        self.metrics.note_evictable(has_evictable_keys);
+        if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
+            self.metrics.log_memory.set(0);
+            quorate_common::metrics::allocator::count_finely(has_policy);
         }
+    }
+
+    /// Whether the group has an eviction policy.
+    pub fn has_policy(&self) -> bool {
+        self.has_policy.load(Ordering::Relaxed)
+    }
+
+    /// A unit that evicts about this many bytes. `None` while a long entry is applied.
+    pub fn choose_evictions(&self, evictor: &mut Evictor, bytes: u64) -> Option<Bytes> {
+        self.unless_busy(|keyspace| evictor.choose(keyspace, self.now_ms(), bytes))?
+    }
+
+    /// The reads that other members do not know of yet.
+    pub fn uses(&self) -> &Uses {
+        &self.uses
     }
 
     /// Signals that an entry was applied or a snapshot installed.
@@ -301,12 +345,18 @@ impl Engine {
     /// Publishes `keymiss` events for reads, and counts the commands that scripts have called.
     pub fn report_reads(&self, moment: &Moment) {
         moment.take_scripts().iter().for_each(|script| self.report_script(script));
+        self.uses.add(moment.take_uses());
         let missed = moment.take_missed();
         if let Some(hub) = self.hub.get().filter(|_| !missed.is_empty()) {
             let events = missed.into_iter().map(|(db, key)| Effect::Event { db, key, event: Event::MISSED });
             self.metrics.messages_lost.add(hub.announce(&events.collect::<Vec<_>>(), 0) as u64);
         }
     }
+}
+
+/// The argument of [`Engine::note_data`].
+fn data_of(keyspace: &Keyspace) -> (u64, bool, bool) {
+    (keyspace.footprint(), keyspace.settings().policy().is_some(), keyspace.has_evictable_keys())
 }
 
 /// The estimated duration of applying an entry.
@@ -360,6 +410,7 @@ impl Engine {
             options
         };
         let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
+        let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
         let settings = (keyspace.is_created(), keyspace.settings().clone());
         let writing = work.runs_script.then(|| self.scripts.write());
         let before_unit = |unit| {
@@ -387,19 +438,21 @@ impl Engine {
         drop(writing);
         self.clock.observe(keyspace.now_ms());
         self.level.store(keyspace.level(), Ordering::Relaxed);
-        let (garbage, revision, footprint) = (keyspace.take_garbage(), keyspace.revision(), keyspace.footprint());
+        let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
+        self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
-        let has_new_settings = (settings.0, &settings.1) != (keyspace.is_created(), keyspace.settings());
+        let has_new_settings =
+            (settings.0, &settings.1, users) != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
         drop(shown);
         drop(keyspace);
         if has_new_settings {
-            self.share_settings();
+            self.share_settings(false);
         }
         if let Some(garbage) = garbage {
             freeing::free_values(garbage, self.metrics.clone());
         }
-        self.metrics.note_data(footprint);
+        self.note_data(data);
         if timeout.is_some() {
             self.worked(work.steps);
         }
@@ -493,7 +546,7 @@ impl StateMachine for Engine {
         let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
         let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
         self.clock.observe(keyspace.now_ms());
-        self.metrics.note_data(keyspace.footprint());
+        self.note_data(data_of(&keyspace));
         // Freeing millions of keys takes a while.
         let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
         freeing::free(old);
@@ -504,7 +557,7 @@ impl StateMachine for Engine {
             hub.everything_changed();
             hub.skip(view.0.revision());
         }
-        self.share_settings();
+        self.share_settings(true);
         self.applied.store(view.0.revision(), Ordering::Release);
         self.progress.notify();
     }

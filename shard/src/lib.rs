@@ -7,6 +7,7 @@
 //! | [`process`] | what exists once per process, and the registry of groups |
 //! | [`roster`] | zones, priorities and planned stops of the members |
 //! | [`tasks`] | periodic tasks of a group |
+//! | [`users`] | changes of the users |
 //! | [`backup`] | backups |
 //!
 //! [`Shard`] opens and closes all parts of a group.
@@ -18,5 +19,6 @@ pub mod process;
 pub mod roster;
 mod shard;
 pub mod tasks;
+pub mod users;
 
 pub use shard::{Shard, ShardConfig};

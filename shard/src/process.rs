@@ -14,6 +14,7 @@ use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
+use quorate_keyspace::View;
 use quorate_raft::{GroupClock, GroupStatus, LoadProgress, Member};
 
 use crate::executor::{LongReads, Router};
@@ -28,7 +29,7 @@ pub struct ProcessCx {
     /// Counters, the slow log and the latency monitor.
     pub metrics: Arc<Metrics>,
     /// Who may connect.
-    pub users: Users,
+    pub users: Arc<Users>,
     /// Delivers notices to listening clients.
     pub hub: Arc<Hub>,
     /// Encrypts connections; `None` in the simulator.
@@ -45,6 +46,8 @@ pub struct ProcessCx {
     pub progress: Arc<LoadProgress>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
     pub active_expire: AtomicBool,
+    /// `maxmemory-policy` in the configuration. The group's replaces it in the settings.
+    configured_policy: Arc<str>,
     facts: Mutex<Arc<ServerFacts>>,
     router: OnceLock<Router>,
     is_ready: AtomicBool,
@@ -72,7 +75,8 @@ impl ProcessCx {
         });
         Arc::new(Self {
             facts: Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env))),
-            users: Users::new(settings.clone()),
+            users: Arc::new(Users::new(settings.clone())),
+            configured_policy: settings.text(Id::MaxmemoryPolicy),
             hub: Arc::new(Hub::new(settings.clone())),
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
             long_reads: Arc::default(),
@@ -95,13 +99,35 @@ impl ProcessCx {
         let mut process =
             Self::new(self.settings.clone(), self.env.clone(), self.tls.clone(), Arc::default(), commands);
         Arc::get_mut(&mut process).expect("it is new").users =
-            Users::with_password(self.settings.clone(), Id::SentinelRequirepass);
+            Arc::new(Users::with_password(self.settings.clone(), Id::SentinelRequirepass));
         process
     }
 
     /// The members in a status of the main group, with their profiles.
     pub fn members(&self, status: &GroupStatus) -> Vec<Listed> {
         self.router().map_or_else(Vec::new, |router| self.roster.list(router.main(), status))
+    }
+
+    /// Warnings about settings of this member that have no effect, because the group existed before them.
+    pub fn unapplied_settings(&self) -> Vec<String> {
+        let Some(view) = self.router().map(|router| router.main().engine().current()).filter(View::is_created) else {
+            return Vec::new();
+        };
+        let (mut warnings, policy) = (Vec::new(), &self.configured_policy);
+        if **policy != *"noeviction" && view.settings().policy().is_none() {
+            warnings.push(format!(
+                "the group evicts no keys, although this member's configuration has maxmemory-policy {policy}: to start \
+                 evicting, run CONFIG SET maxmemory-policy {policy}"
+            ));
+        }
+        if !view.users().were_loaded && (self.settings.aclfile().is_some() || self.settings.user_lines().is_some()) {
+            warnings.push(
+                "the users in this member's configuration were never loaded, so their passwords and rules do not apply: to \
+                 replace the group's users with them, run ACL LOAD on this member"
+                    .to_owned(),
+            );
+        }
+        warnings
     }
 
     /// The groups, once they are open. The admin service and other members use them before clients may.

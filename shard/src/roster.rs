@@ -30,6 +30,8 @@ pub struct Profile {
     pub zone: Option<String>,
     /// Its `leader-priority`, or 0 while its disk is full.
     pub priority: u32,
+    /// Its `maxmemory`.
+    pub maxmemory: u64,
     /// Whether an orderly stop has begun.
     pub stopping: bool,
     /// Whether it receives a snapshot.
@@ -41,7 +43,15 @@ pub struct Profile {
 /// That of a member that has sent none, for example because it runs an earlier version.
 impl Default for Profile {
     fn default() -> Self {
-        Self { sentinel: None, zone: None, priority: 1, stopping: false, catching_up: false, transfers: 0 }
+        Self {
+            sentinel: None,
+            zone: None,
+            priority: 1,
+            maxmemory: 0,
+            stopping: false,
+            catching_up: false,
+            transfers: 0,
+        }
     }
 }
 
@@ -144,6 +154,7 @@ impl Roster {
             sentinel: self.settings.advertise_sentinel(),
             zone: self.settings.zone().map(|zone| zone.to_string()),
             priority: if status.no_room { 0 } else { self.settings.leader_priority() },
+            maxmemory: self.settings.maxmemory(),
             stopping: self.is_stopping.load(SeqCst),
             catching_up: status.receiving_snapshot,
             transfers: group.transfers(),

@@ -45,7 +45,7 @@ impl Shard {
         let ShardConfig { id, start, known_level, applying, consensus, runner } = config;
         let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
         let engine = Engine::new(keyspace, process.env.clone(), process.metrics.clone());
-        let engine = Arc::new(engine.sharing(process.clock.clone(), applying));
+        let engine = Arc::new(engine.sharing(process.clock.clone(), applying).with_users(process.users.clone()));
         let (Start::Bootstrap(me) | Start::Open(me)) = &start;
         let (incarnation, creates) = (me.incarnation.as_u128(), matches!(start, Start::Bootstrap(_)));
         let (host, machine) = (node.clone(), machine(engine.clone()));
@@ -69,8 +69,8 @@ impl Shard {
             }
         });
         process.register(Router::new(executor.clone()));
-        executor.set_command_runner(runner);
-        let running = tasks::start(process, &executor, creates).await;
+        executor.set_command_runner(runner.clone());
+        let running = tasks::start(process, &executor, runner, creates).await;
         Ok(Self { executor, _tasks: running })
     }
 

@@ -1,4 +1,4 @@
-//! `quorate leader`, `quorate snapshot` and `quorate check`.
+//! `quorate leader`, `quorate snapshot`, `quorate check` and `quorate reset-default-user`.
 
 use clap::{Args, Subcommand};
 use quorate_admin::api::{ApiError, CheckView, MembersView, TransferTo};
@@ -64,6 +64,29 @@ impl Snapshot {
             http::print_json(&answer);
         } else {
             println!("The checkpoint is complete.");
+        }
+        Ok(())
+    }
+}
+
+/// Let the user 'default' do everything again, after a lockout
+///
+/// Its password is then each member's requirepass, or none if that is not set. All other users stay as they are.
+#[derive(Debug, Args)]
+pub(super) struct ResetDefaultUser {
+    #[command(flatten)]
+    pub(super) target: Target,
+}
+
+impl ResetDefaultUser {
+    pub(super) fn run(&self) -> Result<(), Problem> {
+        let answer = self.target.client()?.post("/v1/users/default/reset", &json!({}))?;
+        if self.target.json {
+            http::print_json(&answer);
+        } else {
+            println!(
+                "The user 'default' may do everything again, with each member's requirepass as its password, if it has one."
+            );
         }
         Ok(())
     }

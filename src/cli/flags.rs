@@ -1,7 +1,7 @@
 //! Creates a flag for every setting from the table of settings.
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use quorate_common::config::{INERT, Kind, REPLICATED, SENSITIVE, Spec, WORDS, specs};
+use quorate_common::config::{INERT, Kind, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS, specs};
 
 /// Names and values given as flags or, for secrets, as environment variables.
 #[derive(Clone, Debug, Default)]
@@ -11,7 +11,8 @@ impl FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let given = specs().filter_map(|spec| {
             let values = matches.get_many::<String>(spec.name)?;
-            Some((spec.name.to_owned(), values.map(String::as_str).collect::<Vec<_>>().join(" ")))
+            let separator = if spec.has(REPEATED) { "\n" } else { " " };
+            Some((spec.name.to_owned(), values.map(String::as_str).collect::<Vec<_>>().join(separator)))
         });
         Ok(SettingFlags(given.collect()))
     }
@@ -36,7 +37,7 @@ fn flag(spec: &'static Spec) -> Arg {
     let mut arg = Arg::new(spec.name)
         .long(spec.name)
         .value_name(placeholder(spec))
-        .action(ArgAction::Set)
+        .action(if spec.has(REPEATED) { ArgAction::Append } else { ArgAction::Set })
         .allow_negative_numbers(true)
         .help_heading(spec.topic);
     if spec.has(WORDS) {
@@ -45,7 +46,7 @@ fn flag(spec: &'static Spec) -> Arg {
     if !spec.alias.is_empty() {
         arg = arg.alias(spec.alias);
     }
-    if spec.has(SENSITIVE) && !spec.has(INERT) {
+    if spec.has(SENSITIVE) && !spec.has(INERT | REPEATED) {
         // Every user of the machine can see flags, but not the environment.
         arg = arg.env(variable(spec.name)).hide_env_values(true);
     }

@@ -66,6 +66,7 @@ impl Serve {
         let mut problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         if self.check_config {
             problems.extend(unwritable(&settings));
+            problems.extend(quorate_frontend::server::configured_users(&settings).err());
             problems.extend(quorate_common::tls::check(&settings).err().map(|error| error.to_string()));
         }
         match &problems[..] {

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use quorate_admin::api::{ApiError, MemberView, MembersView, StatusView};
+use quorate_common::metrics::process::human_bytes;
 
 use super::Target;
 use super::http::{self, Problem};
@@ -58,6 +59,7 @@ impl Status {
                 duration(status.time_ahead_ms / 1000)
             );
         }
+        status.warnings.iter().for_each(|warning| println!("  WARNING     {warning}"));
         if let Some(failed) = &status.failed {
             println!("  FAILED      {failed}");
         }
@@ -102,6 +104,17 @@ pub(super) fn members_table(view: &MembersView) -> String {
     let mut text = table(&head[..head.len() - usize::from(!has_zones)], &rows);
     if let Some(warning) = view.zone_warning() {
         text.push_str(&format!("  Warning: {warning}.\n"));
+    }
+    if let Some(policy) = &view.eviction_policy {
+        let limits =
+            view.members.iter().filter(|member| member.voter).filter_map(|member| Some((member.maxmemory?, member.id)));
+        text.push_str(&match limits.min() {
+            Some((bytes, id)) => format!(
+                "  Eviction ({policy}): the smallest maxmemory of a voter decides, {} on member {id}.\n",
+                human_bytes(bytes)
+            ),
+            None => format!("  Eviction ({policy}): no voter has a maxmemory, so no key is evicted.\n"),
+        });
     }
     if view.removed {
         text.push_str(

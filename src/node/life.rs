@@ -12,10 +12,10 @@ use quorate_admin::waiting::{self, Waiting};
 use quorate_admin::{AdminService, LiveBackend, forming, moved};
 use quorate_common::config::{Appendfsync, Id, Settings, TlsMode};
 use quorate_common::stop::{Stop, StopRequest};
-use quorate_frontend::announce;
 use quorate_frontend::server::{Forwarded, catalog};
 use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
+use quorate_frontend::{announce, revocation};
 use quorate_keyspace::View;
 use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips};
 use quorate_shard::executor::Executor;
@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::environment::MemberEnvironment;
 use super::identity::{self, MemberIdentity};
 use super::ports::Ports;
-use super::{FIRST_GROUP, Start};
+use super::{FIRST_GROUP, Start, users};
 
 /// A unit that runs for this many times `write-timeout` counts as hanging.
 const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
@@ -67,6 +67,7 @@ pub(super) async fn bring_up(
     let dir = DataDir::open(environment.disk(), &settings.dir())?;
     let process =
         ProcessCx::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
+    users::prepare(&process, &dir)?;
     let sessions = Shared::new(process.clone());
     // Before the member joins or creates a group.
     let ports = Ports::bind(&process, sessions.clone()).await?;
@@ -110,7 +111,13 @@ impl Member {
             // From here on clients get -LOADING, and health checks see a live process.
             self.ports.open(&admin, environment);
         }
+        if found.begins_group() {
+            users::mark_seeding(&self.process, &self.dir)?;
+        }
         let shard = self.load(&found, skips, environment).await?;
+        if !found.begins_group() && (!found.has_run_before() || !shard.executor().engine().with(View::is_created)) {
+            self.process.users.doubt();
+        }
         self.serve(&admin, environment);
         let (node, group) = (shard.executor().node(), shard.executor().group());
         if is_forming {
@@ -214,7 +221,12 @@ impl Member {
         if let Some(sentinel) = &self.ports.sentinel {
             tokio::spawn(announce::sentinel_events(sentinel.clone()));
         }
-        tokio::spawn(sample_metrics(process.clone()));
+        tokio::spawn(revocation::follow_users(self.sessions.clone()));
+        tokio::spawn(users::mark_later(process.clone(), &self.dir));
+        if process.router().is_some_and(|router| router.main().engine().with(View::revision) > 1) {
+            process.unapplied_settings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        }
+        tokio::spawn(sample_metrics(self.sessions.clone()));
         tokio::spawn(compare_after_panics(process.clone(), admin.clone()));
     }
 }
@@ -314,9 +326,10 @@ async fn until_formed(process: Arc<ProcessCx>, admin: Arc<AdminService>, group: 
     admin.set_forming(false);
 }
 
-async fn sample_metrics(process: Arc<ProcessCx>) {
+async fn sample_metrics(sessions: Arc<Shared>) {
     loop {
-        process.metrics.tick(process.env.wall_ms());
+        sessions.metrics.tick(sessions.env.wall_ms());
+        sessions.evict_clients();
         sleep(TICK).await;
     }
 }

@@ -15,6 +15,7 @@ mod rebuild;
 mod restart;
 #[cfg(not(madsim))]
 mod threads;
+mod users;
 #[cfg(not(madsim))]
 mod watchdog;
 

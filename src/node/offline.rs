@@ -16,7 +16,7 @@ use quorate_common::env::SystemEnv;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
-use quorate_keyspace::Keyspace;
+use quorate_keyspace::{Keyspace, Restore};
 use quorate_raft::{Member, NewGroup, NodeDir, Survey, begin_group, survey};
 use quorate_shard::backup::{self, Facts};
 use quorate_shard::engine::{self, Engine};
@@ -27,9 +27,9 @@ use quorate_storage::identity::DataDir;
 use quorate_storage::wal::{Inspection, WalConfig};
 use serde::Serialize;
 
-use super::FIRST_GROUP;
 use super::identity::{self, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
+use super::{FIRST_GROUP, users};
 
 const IDENTITY: &str = "IDENTITY";
 const CHECKPOINT: &str = "checkpoint";
@@ -117,6 +117,9 @@ pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)>
     let part = begin(dir, &new, &head.state, chunks)?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
+    if Restore::new(&head.state)?.has_users() {
+        users::mark(&lock)()?;
+    }
     drop(lock);
     Ok((CreatedGroup { group, member, index: head.index, kept }, facts))
 }

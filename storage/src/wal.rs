@@ -335,6 +335,7 @@ impl Wal {
         WalStats {
             queue_bytes: state.queue_bytes as u64,
             cache_bytes: state.cache_bytes as u64,
+            index_bytes: state.index_bytes(),
             entries: state.entries(),
             ..stats
         }

@@ -12,11 +12,13 @@ mod clients;
 mod compat;
 mod durability;
 mod entries;
+mod eviction;
 mod failing_disk;
 mod forming;
 mod fsync;
 mod full_disk;
 mod hostile;
+mod idempotency;
 mod identity;
 mod large_replies;
 mod large_writes;
@@ -49,12 +51,26 @@ mod steering;
 mod supervisor;
 mod tls;
 mod tracking;
+mod users;
 
-use quorate_testkit::{Cluster, ClusterOptions};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
 
 /// Three members with default settings.
 fn three_members() -> Cluster {
     Cluster::start(ClusterOptions::new(BINARY))
+}
+
+/// Runs a command that must reply OK.
+#[track_caller]
+fn ok(conn: &mut Conn, line: &str) {
+    assert_eq!(conn.cmd(line).unwrap(), Value::ok(), "{line}");
+}
+
+/// Runs a command that must fail with an error that begins like this.
+#[track_caller]
+fn fails(conn: &mut Conn, line: &str, begin: &str) {
+    let reply = conn.cmd(line).unwrap();
+    assert!(reply.error().is_some_and(|error| error.starts_with(begin)), "{line}: {reply:?}");
 }

@@ -1,9 +1,9 @@
 //! TLS: clients, admin HTTP and peers, with certificates that are made here.
 
-use crate::BINARY;
 use crate::backup::{quorate, said};
 use crate::forming::with_one_command_line;
 use crate::relay::{Relay, three_members_behind_relays};
+use crate::{BINARY, ok};
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::Process;
 use quorate_testkit::resp::{decode, encode, reply_length, split_line};
@@ -571,4 +571,26 @@ fn an_unsupported_algorithm_is_named() {
             quorate(&[&["serve", "--check-config", "--dir", &data, "--tls-replication", "yes"], &tls[..]].concat());
         assert!(!output.status.success() && said(&output).contains("uses the curve P-521"), "{}", said(&output));
     }
+}
+
+#[test]
+fn a_certificate_can_name_its_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let ours = Authority::new(dir.path(), "ours");
+    let (cluster, addr) = secure_member(&ours.certificate("server"), &ours);
+    let mut plain = cluster.members[0].conn();
+    let mut params = named("ann");
+    params.subject_alt_names.push(rcgen::SanType::URI("spiffe://example.org/shop".try_into().unwrap()));
+    let (ann, unknown) = (ours.sign("ann", params), ours.certificate("nobody"));
+    let who = |own| Secure::open(addr, &ours.file, Some(own)).unwrap().cmd("ACL WHOAMI").unwrap();
+    for name in ["ann", "spiffe://example.org/shop"] {
+        ok(&mut plain, &format!("ACL SETUSER {name} on >secret +acl|whoami"));
+    }
+    for (field, user) in [("off", "default"), ("URI", "spiffe://example.org/shop"), ("CN", "ann")] {
+        ok(&mut plain, &format!("CONFIG SET tls-auth-clients-user {field}"));
+        assert_eq!((who(&ann), who(&unknown)), (Value::bulk(user), Value::bulk("default")), "{field}");
+    }
+    ok(&mut plain, "ACL SETUSER ann off");
+    ok(&mut plain, "CONFIG SET requirepass sesame");
+    assert!([&ann, &unknown].iter().all(|own| who(own).error() == Some("NOAUTH Authentication required.")));
 }

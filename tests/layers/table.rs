@@ -45,7 +45,7 @@ pub const CRATES: &[Crate] = &[
         crates: &["quorate_lua"],
         layers: &[
             "base effects trie",
-            "chunking rdb sequence",
+            "acl chunking rdb sequence",
             "types item",
             "state",
             "cx",
@@ -71,19 +71,26 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_common",
         root: "common/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
-        layers: &["background config env errors metrics resp stop tls wire", "acl hub"],
+        layers: &["background config env errors metrics resp stop tls wire", "acl", "hub"],
     },
     Crate {
         name: "quorate_shard",
         root: "shard/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
-        layers: &["engine", "backup executor roster", "process", "tasks", "shard"],
+        layers: &["engine", "backup executor roster", "process", "users", "tasks", "shard"],
     },
     Crate {
         name: "quorate_frontend",
         root: "frontend/src/lib.rs",
         crates: &["quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
-        layers: &["connection migrate pubsub", "context", "dispatch", "sentinel", "announce server", "session"],
+        layers: &[
+            "connection migrate pubsub",
+            "context",
+            "dispatch revocation",
+            "sentinel",
+            "announce server",
+            "session",
+        ],
     },
     Crate {
         name: "quorate_admin",

@@ -1,84 +1,76 @@
-//! Users and what they may do.
+//! The users as this member knows them: who may connect, and under which rules.
 //!
-//! `dispatch::admit` checks every command here before it runs. There is one user, `default`, who may run every command
-//! but has to authenticate if `requirepass` is set.
-//!
-//! To add a permission rule, give it a field in [`Rules`]. [`User::may_run`] checks rules on commands. A rule on keys or
-//! channels needs a method of its own here; `dispatch::admit::denial` passes it the keys of each call.
+//! Definitions are replicated state ([`quorate_keyspace::acl`]). The engine copies them here when it has applied a change.
+//! `dispatch::admit` checks each command against this copy, and the group rejects a unit whose copy was outdated.
 
 mod attempts;
+mod denials;
+mod rules;
+mod user;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
-use parking_lot::RwLock;
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use quorate_keyspace::StoredUsers;
+pub use quorate_keyspace::acl::DEFAULT;
+use quorate_keyspace::acl::{Definition, Digest, Passwords};
+use quorate_raft::Signal;
+use tokio::time::Instant;
 
 pub use self::attempts::{Attempts, TooManyAttempts};
+pub use self::denials::{DenialLog, Denied, LoggedDenial};
+pub use self::rules::{UserList, apply_rules, digest, line_of, parse_users};
+use self::user::Superseded;
+pub use self::user::{Rules, User};
 use crate::config::{Id, Settings};
 
-/// The name of the user that exists in every group.
-pub const DEFAULT: &str = "default";
-
-/// A user. Connections share it, so new rules apply to them from their next command on.
-#[derive(Debug)]
-pub struct User {
-    name: String,
-    /// The rules forbid nothing. For most commands, only this is checked.
-    unrestricted: AtomicBool,
-    rules: RwLock<Rules>,
+/// How a client has shown who it is.
+#[derive(Clone, Copy, Debug)]
+pub enum Proof {
+    /// Not at all.
+    None,
+    /// With the password of this digest.
+    Password(Digest),
+    /// With a certificate.
+    Certificate,
 }
 
-/// What a user may not do.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
-    /// Full names of the commands that the user may not run: `get`, `config|set`.
-    pub denied_commands: BTreeSet<String>,
-}
-
-impl User {
-    /// A user who may do everything.
-    pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), unrestricted: AtomicBool::new(true), rules: RwLock::default() }
-    }
-
-    /// The user's name.
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Returns whether the user may do everything.
-    pub fn is_unrestricted(&self) -> bool {
-        self.unrestricted.load(Ordering::Acquire)
-    }
-
-    /// A copy of the user's rules.
-    pub fn rules(&self) -> Rules {
-        self.rules.read().clone()
-    }
-
-    /// Replaces the rules, also for the connections that the user has open.
-    pub fn set_rules(&self, rules: Rules) {
-        let mut current = self.rules.write();
-        self.unrestricted.store(rules == Rules::default(), Ordering::Release);
-        *current = rules;
-    }
-
-    /// Whether the user may run a command, given by its full name.
-    pub fn may_run(&self, command: &str) -> bool {
-        self.is_unrestricted() || !self.rules.read().denied_commands.contains(command)
-    }
+/// The authentication of a connection.
+#[derive(Clone, Debug)]
+pub struct Login {
+    /// The user.
+    pub user: Arc<User>,
+    proof: Proof,
+    /// When the definition that has accepted the proof was replaced.
+    superseded: Superseded,
+    /// The group time, unless the leader has confirmed that this member had the latest users.
+    pub unconfirmed_at_ms: Option<u64>,
 }
 
 /// The users of this member.
 pub struct Users {
     default: Arc<User>,
+    all: RwLock<BTreeMap<Bytes, Arc<User>>>,
     member: User,
     settings: Settings,
     /// The setting with the password.
     password: Id,
+    version: AtomicU64,
+    is_unknown: AtomicBool,
+    is_doubted: AtomicBool,
+    /// Until when the copy may be used without asking the leader.
+    trusted_until: Mutex<Option<Instant>>,
+    /// Signals that the users have changed.
+    pub changed: Signal,
+    /// The users of this member's configuration, for a new group.
+    pub initial_users: OnceLock<UserList>,
     /// Attempts to authenticate.
     pub attempts: Attempts,
+    /// ACL LOG.
+    pub denials: DenialLog,
 }
 
 impl Users {
@@ -89,23 +81,119 @@ impl Users {
 
     /// The user `default`, with the password in this setting.
     pub fn with_password(settings: Settings, password: Id) -> Self {
+        let default = Arc::new(User::new(DEFAULT));
         Self {
-            password,
-            default: Arc::new(User::new(DEFAULT)),
+            all: RwLock::new([(Bytes::from(DEFAULT), default.clone())].into()),
+            default,
             member: User::new("member"),
-            settings,
+            password,
+            version: AtomicU64::new(0),
+            is_unknown: AtomicBool::new(false),
+            is_doubted: AtomicBool::new(false),
+            trusted_until: Mutex::default(),
+            changed: Signal::default(),
+            initial_users: OnceLock::new(),
             attempts: Attempts::default(),
+            denials: DenialLog::new(settings.clone()),
+            settings,
         }
     }
 
-    /// All users.
-    pub fn all(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
-        std::iter::once(&self.default)
+    /// Replaces the copy with the users of the replicated state. Connections get the new rules with their next command.
+    /// `is_snapshot`: there may have been other changes before.
+    pub fn adopt(&self, stored: &StoredUsers, is_snapshot: bool) {
+        let mut all = self.all.write();
+        all.retain(|name, user| match stored.by_name.get(name).filter(|now| now.created == user.stored().created) {
+            Some(now) => {
+                if now.revision != user.stored().revision {
+                    user.replace(now.clone(), if is_snapshot { 0 } else { now.changed_at_ms });
+                }
+                true
+            }
+            None if name == DEFAULT => true,
+            None => {
+                user.remove();
+                false
+            }
+        });
+        for (name, user) in &stored.by_name {
+            all.entry(name.clone()).or_insert_with(|| Arc::new(User::of(user.clone())));
+        }
+        if !self.needs_confirmations() && stored.version > 0 {
+            self.confirm(Instant::now());
+        }
+        // Invariant: whoever reads a version finds rules that are at least as new.
+        self.version.store(stored.version, SeqCst);
+        self.is_unknown.fetch_and(stored.version == 0, SeqCst);
+        drop(all);
+        self.changed.notify();
+    }
+
+    /// The version of the users; 0 if they were never changed.
+    #[inline]
+    pub fn version(&self) -> u64 {
+        self.version.load(SeqCst)
+    }
+
+    /// Admits nobody until this member has the users that it expects, or [knows](Users::confirm) that there are none.
+    pub fn expect_stored(&self) {
+        self.is_unknown.store(true, SeqCst);
+    }
+
+    /// See [`Users::expect_stored`].
+    pub fn is_unknown(&self) -> bool {
+        self.is_unknown.load(SeqCst)
+    }
+
+    /// Whether this member has users in its configuration, for a group that has none yet.
+    pub fn awaits_seeding(&self) -> bool {
+        self.is_unknown() && self.initial_users.get().is_some()
+    }
+
+    /// Treats the copy as outdated until it is confirmed, because this member is new in its group.
+    pub fn doubt(&self) {
+        self.is_doubted.store(true, SeqCst);
+        self.changed.notify();
+    }
+
+    /// False in a group that has never changed its users.
+    #[inline]
+    pub fn needs_confirmations(&self) -> bool {
+        self.version() > 0 || self.is_doubted.load(SeqCst) || self.is_unknown()
+    }
+
+    /// Records that the copy has all changes that were acknowledged before this moment.
+    pub fn confirm(&self, at: Instant) {
+        let mut until = self.trusted_until.lock();
+        *until = (*until).max(Some(at + self.settings.staleness_limit()));
+        self.is_doubted.store(false, SeqCst);
+        self.is_unknown.store(false, SeqCst);
+    }
+
+    /// When the copy becomes [outdated](Users::is_outdated) without another confirmation.
+    pub fn trusted_until(&self) -> Option<Instant> {
+        *self.trusted_until.lock()
+    }
+
+    /// Whether this member may have missed a change for too long.
+    #[inline]
+    pub fn is_outdated(&self) -> bool {
+        self.needs_confirmations() && self.trusted_until().is_none_or(|until| until <= Instant::now())
+    }
+
+    /// All users, in the order of their names.
+    pub fn all(&self) -> impl ExactSizeIterator<Item = Arc<User>> + use<> {
+        self.all.read().values().cloned().collect::<Vec<_>>().into_iter()
     }
 
     /// Returns the user with this name.
-    pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
-        self.all().find(|user| user.name().as_bytes() == name)
+    pub fn get(&self, name: &[u8]) -> Option<Arc<User>> {
+        self.all.read().get(name).cloned()
+    }
+
+    /// The user `default`.
+    pub fn default_user(&self) -> &Arc<User> {
+        &self.default
     }
 
     /// The other members of the group. They have checked what they forward against the rules of their client's user.
@@ -115,53 +203,110 @@ impl Users {
 
     /// The user of a new connection. `None`: the client has to authenticate first.
     pub fn initial(&self) -> Option<Arc<User>> {
-        (!self.has_password()).then(|| self.default.clone())
+        self.accepts(&self.default, Proof::None).then(|| self.default.clone())
     }
 
     /// Whether the user `default` has a password.
     pub fn has_password(&self) -> bool {
-        !self.settings.text(self.password).is_empty()
+        self.passwords(&self.default.stored().definition) != Passwords::Any
+    }
+
+    /// The passwords of a definition on this member.
+    pub fn passwords(&self, definition: &Definition) -> Passwords {
+        match (&definition.passwords, self.settings.text(self.password)) {
+            (Passwords::Configured, password) if password.is_empty() => Passwords::Any,
+            (Passwords::Configured, password) => Passwords::Listed(vec![digest(password.as_bytes())]),
+            (passwords, _) => passwords.clone(),
+        }
+    }
+
+    /// A user's definition with the passwords on this member.
+    pub fn effective(&self, user: &User) -> Definition {
+        let mut definition = user.stored().definition.clone();
+        definition.passwords = self.passwords(&definition);
+        definition
+    }
+
+    /// Whether a client with this proof may act as the user.
+    pub fn accepts(&self, user: &User, proof: Proof) -> bool {
+        let definition = &user.stored().definition;
+        definition.is_enabled
+            && match (self.passwords(definition), proof) {
+                (Passwords::Any, _) | (_, Proof::Certificate) => true,
+                (Passwords::Listed(wanted), Proof::Password(given)) => {
+                    wanted.iter().any(|one| same_secret(&given, one))
+                }
+                _ => false,
+            }
+    }
+
+    /// Accepts a proof at this group time, if it fits the user.
+    pub fn login(&self, user: Arc<User>, proof: Proof, now_ms: u64) -> Option<Login> {
+        let superseded = user.superseded();
+        self.accepts(&user, proof).then_some(Login { user, proof, superseded, unconfirmed_at_ms: Some(now_ms) })
     }
 
     /// Returns the user with this name if the password is correct. A user without a password accepts any.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
-        let user = self.get(name)?;
-        let wanted = self.settings.text(self.password);
-        (wanted.is_empty() || same_secret(password, wanted.as_bytes())).then(|| user.clone())
+        // First, so that the time does not show whether the user exists.
+        let proof = Proof::Password(digest(password));
+        self.get(name).filter(|user| self.accepts(user, proof))
+    }
+
+    /// Whether a connection has to end: its user was removed, or it got in only because this member learned late of a change.
+    /// As in Redis, a later change of passwords ends no connection.
+    pub fn is_revoked(&self, login: &Login) -> bool {
+        let was_late = login.superseded.get().is_some_and(|at_ms| login.unconfirmed_at_ms > Some(*at_ms));
+        login.user.is_removed() || was_late && !self.accepts(&login.user, login.proof)
     }
 }
 
 /// Compares in a time that does not depend on the position of the difference.
-fn same_secret(given: &[u8], wanted: &[u8]) -> bool {
-    let difference = given.iter().zip(wanted).fold(0, |seen, (a, b)| seen | (a ^ b));
-    difference == 0 && given.len() == wanted.len()
+fn same_secret(given: &Digest, wanted: &Digest) -> bool {
+    given.iter().zip(wanted).fold(0, |seen, (a, b)| seen | (a ^ b)) == 0
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_keyspace::StoredUser;
+
     use super::*;
 
-    #[test]
-    fn new_rules_apply_to_those_who_share_the_user() {
-        let users = Users::new(Settings::with_file(None));
-        let connected = users.initial().unwrap();
-        assert!(connected.may_run("get"));
-        let rules = Rules { denied_commands: BTreeSet::from(["get".to_owned()]) };
-        users.get(b"default").unwrap().set_rules(rules);
-        assert!(!connected.may_run("get") && connected.may_run("set"));
-        connected.set_rules(Rules::default());
-        assert!(connected.is_unrestricted());
+    fn users(password: &str) -> Users {
+        Users::new(Settings::of(&[("requirepass", password)]).unwrap())
+    }
+
+    /// The users after one change of `default`.
+    fn with_password(password: &[u8], revision: u64, changed_at_ms: u64) -> StoredUsers {
+        let mut definition = Definition::of_default();
+        definition.passwords = Passwords::Listed(vec![digest(password)]);
+        let user = StoredUser { name: DEFAULT.into(), definition, created: 0, revision, changed_at_ms, bytes: 0 };
+        StoredUsers { by_name: [(DEFAULT.into(), user.into())].into(), version: revision, were_loaded: false }
     }
 
     #[test]
-    fn a_password_is_asked_for_where_one_is_set() {
-        let open = Users::new(Settings::with_file(None));
-        assert!(open.authenticate(b"default", b"any").is_some() && open.authenticate(b"eve", b"any").is_none());
-        let closed = Users::new(Settings::of(&[("requirepass", "hunter2")]).unwrap());
-        assert!(closed.initial().is_none());
-        for wrong in [&b""[..], b"hunter", b"hunter22", b"Hunter2"] {
-            assert!(closed.authenticate(b"default", wrong).is_none());
+    fn the_setting_is_the_password_until_the_group_has_one() {
+        assert!(users("").initial().is_some() && users("").authenticate(b"default", b"any").is_some());
+        let users = users("secret");
+        assert!(users.initial().is_none() && users.authenticate(b"default", b"secret").is_some());
+        for (name, password) in [("default", "secre"), ("default", "secret!"), ("default", ""), ("eve", "secret")] {
+            assert!(users.authenticate(name.as_bytes(), password.as_bytes()).is_none(), "{name} {password}");
         }
-        assert_eq!(closed.authenticate(b"default", b"hunter2").unwrap().name(), DEFAULT);
+        users.adopt(&with_password(b"new", 7, 0), false);
+        assert!(
+            users.authenticate(b"default", b"secret").is_none() && users.authenticate(b"default", b"new").is_some()
+        );
+    }
+
+    #[test]
+    fn a_new_password_ends_only_the_connections_that_came_after_it() {
+        for (is_snapshot, expected) in [(false, [false, false, true]), (true, [false, true, true])] {
+            let users = users("");
+            let login = users.login(users.initial().unwrap(), Proof::None, 0).unwrap();
+            users.adopt(&with_password(b"new", 7, 1000), is_snapshot);
+            users.adopt(&with_password(b"newer", 8, 2000), false);
+            let logins = [None, Some(999), Some(1001)].map(|at| Login { unconfirmed_at_ms: at, ..login.clone() });
+            assert_eq!(logins.map(|login| users.is_revoked(&login)), expected);
+        }
     }
 }

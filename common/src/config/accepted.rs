@@ -1,7 +1,7 @@
 //! Redis settings without effect here. Tools and test suites set them, so Quorate validates and stores them like Redis,
 //! and CONFIG GET shows them. A setting is a [`FACT`], readable but not changeable, if another value would promise
 //! behaviour that Quorate does not have, and a user could lose data, memory or availability by relying on it. Values
-//! that a release has accepted stay accepted (`tests/releases`), apart from the eviction policies.
+//! that a release has accepted stay accepted (`tests/releases`).
 
 use super::shapes;
 use super::spec::{FACT, FIXED, HIDDEN, INERT, Kind, PROTECTED, SENSITIVE, Spec, WORDS};
@@ -26,25 +26,9 @@ const fn with(flags: u32, spec: Spec) -> Spec {
     Spec { flags: spec.flags | flags, ..spec }
 }
 
-const POLICIES: &[&str] = &[
-    "volatile-lru",
-    "volatile-lfu",
-    "volatile-random",
-    "volatile-ttl",
-    "allkeys-lru",
-    "allkeys-lfu",
-    "allkeys-random",
-    "noeviction",
-];
-
 pub(super) static INERT_SETTINGS: &[Spec] = &[
     // Memory and eviction.
-    fact("it never deletes keys to free memory", inert("maxmemory-policy", Kind::Enum(POLICIES), "noeviction")),
-    inert("maxmemory-samples", Kind::Int(1, INT_MAX), "5"),
     inert("maxmemory-eviction-tenacity", Kind::Int(0, 100), "10"),
-    inert("maxmemory-clients", Kind::MemoryOrPercent(100), "0"),
-    inert("lfu-log-factor", Kind::Int(0, INT_MAX), "10"),
-    inert("lfu-decay-time", Kind::Int(0, INT_MAX), "1"),
     inert("lazyfree-lazy-eviction", Kind::Bool, "no"),
     inert("lazyfree-lazy-expire", Kind::Bool, "no"),
     inert("lazyfree-lazy-server-del", Kind::Bool, "no"),
@@ -148,9 +132,6 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     inert("crash-log-enabled", Kind::Bool, "yes"),
     inert("crash-memcheck-enabled", Kind::Bool, "yes"),
     inert("ignore-warnings", Kind::Text, ""),
-    inert("acllog-max-len", Kind::Int(0, ANY), "128"),
-    inert("acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels"),
-    with(FIXED, fact("there is one user, and requirepass sets its password", inert("aclfile", Kind::Text, ""))),
     with(FIXED, inert("enable-protected-configs", Kind::Enum(&["no", "yes", "local"]), "no")),
     with(FIXED, inert("enable-module-command", Kind::Enum(&["no", "yes", "local"]), "no")),
 ];

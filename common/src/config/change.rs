@@ -3,7 +3,7 @@
 use thiserror::Error;
 
 use super::settings::Settings;
-use super::spec::{FIXED, INERT, PINNED, PROTECTED, REPLICATED, Value};
+use super::spec::{FIXED, INERT, Kind, PINNED, PROTECTED, REPLICATED, Value};
 use super::table::Id;
 
 /// Why CONFIG SET fails; the texts are Redis'.
@@ -146,6 +146,20 @@ impl Settings {
             }
         }
         Ok(())
+    }
+
+    /// The number that the group stores for a valid value of a setting.
+    pub fn replicated_number(&self, name: &str, value: &str) -> Option<i64> {
+        Some(self.spec_at(self.index(name)?).kind.read(value, value).ok()?.number)
+    }
+
+    /// The reverse of [`Settings::replicated_number`].
+    pub fn replicated_text(&self, name: &str, number: i64) -> String {
+        let word = self.index(name).and_then(|index| match self.spec_at(index).kind {
+            Kind::Enum(words) => words.get(usize::try_from(number).ok()?),
+            _ => None,
+        });
+        word.map_or_else(|| number.to_string(), |word| (*word).to_owned())
     }
 
     /// Applies a group setting from the log. Ignores names and values that this version does not know, because a newer

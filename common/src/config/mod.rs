@@ -21,11 +21,12 @@ mod typed;
 
 pub use change::{Change, SetError};
 pub use file::FileError;
-pub use rewrite::RewriteError;
+pub use rewrite::{RewriteError, write_whole};
 pub use settings::{InvalidCombination, LoadError, Settings, specs};
 pub use shapes::BufferLimit;
 pub use spec::{
-    FACT, FIXED, HIDDEN, INERT, Kind, NEVER_SHOWN, PINNED, PROTECTED, REPLICATED, SENSITIVE, Spec, Value, WORDS,
+    FACT, FIXED, HIDDEN, INERT, Kind, NEVER_SHOWN, PINNED, PROTECTED, REPEATED, REPLICATED, SENSITIVE, Spec, Value,
+    WORDS,
 };
 pub use table::Id;
 pub use typed::{Allowance, Appendfsync, FollowerMode, LogFormat, LogLevel, ReadMode, TlsMode};

@@ -8,7 +8,7 @@ use toml_edit::{DocumentMut, Item, Value as TomlValue};
 
 use super::file::as_text;
 use super::settings::Settings;
-use super::spec::{FACT, Kind, REPLICATED, SENSITIVE, Spec};
+use super::spec::{FACT, Kind, REPEATED, REPLICATED, SENSITIVE, Spec};
 
 /// Why CONFIG REWRITE fails; the texts are Redis'.
 #[derive(Debug, Error)]
@@ -42,7 +42,7 @@ impl Settings {
         let mut document: DocumentMut = text.parse().map_err(|_| RewriteError::Syntax)?;
         for index in 0..self.count() {
             let spec = self.spec_at(index);
-            if spec.has(REPLICATED | FACT) {
+            if spec.has(REPLICATED | FACT | REPEATED) {
                 continue;
             }
             let value = self.text_at(index);
@@ -98,7 +98,10 @@ fn others_may_read(path: &Path) -> bool {
 }
 
 /// Replaces the file with the same permissions, because it may contain secrets.
-fn write_whole(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+///
+/// # Errors
+/// If the new file cannot be written. The old one is then unchanged.
+pub fn write_whole(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt;
     // Replace the target of a link, not the link.
     let path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());

@@ -49,6 +49,9 @@ pub const INERT: u32 = 1 << 8;
 /// CONFIG GET never shows it, because clients are not operators of the group.
 pub const NEVER_SHOWN: u32 = 1 << 9;
 
+/// Can be given several times, and each value is a line. In the file, each element of an array is one.
+pub const REPEATED: u32 = 1 << 10;
+
 /// The type of a setting.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {

@@ -1,7 +1,9 @@
 //! The settings with an effect, in one table for flags, file, CONFIG and `--help`.
 
+use quorate_keyspace::eviction::POLICIES;
+
 use super::shapes;
-use super::spec::{FACT, FIXED, Kind, NEVER_SHOWN, PINNED, PROTECTED, REPLICATED, SENSITIVE, Spec, WORDS};
+use super::spec::{FACT, FIXED, Kind, NEVER_SHOWN, PINNED, PROTECTED, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS};
 
 macro_rules! settings {
     ($( [$topic:literal]
@@ -56,7 +58,13 @@ settings! {
         "Seconds between TCP keepalives to clients; 0: disabled";
 
     ["Security"]
-    Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password that clients must send with AUTH";
+    Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password of the user 'default', until an ACL command sets its passwords";
+    Aclfile "aclfile", Kind::Text, "", FIXED, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
+    User "user", Kind::Text, "", FIXED | REPEATED | SENSITIVE | NEVER_SHOWN,
+        "Name and ACL rules of a user of a new group; can be repeated";
+    AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,
+        "Channels of the users and selectors that are created through this member";
+    AcllogMaxLen "acllog-max-len", Kind::Int(0, ANY), "128", NONE, "Maximum number of entries in ACL LOG";
     AuthenticationTimeout "authentication-timeout", Kind::Int(0, INT_MAX), "60", NONE,
         "Seconds after which a client that has not sent its password is disconnected; 0: never";
     ProtectedMode "protected-mode", Kind::Bool, "yes", NONE,
@@ -77,6 +85,8 @@ settings! {
         "Certificate authorities that sign the certificates of clients and members (PEM)";
     TlsAuthClients "tls-auth-clients", Kind::Enum(TLS_MODES), "yes", NONE,
         "Whether clients on tls-port must have a certificate; optional: verify it if they have one";
+    TlsAuthClientsUser "tls-auth-clients-user", Kind::Enum(&["off", "CN", "URI"]), "off", NONE,
+        "Field of a client's certificate that names its user: the common name, or a URI among its alternative names";
     TlsReplication "tls-replication", Kind::Enum(TLS_MODES), "no", PINNED,
         "Whether members use TLS among each other; optional: with members that support it";
     TlsCluster "tls-cluster", Kind::Bool, "no", NONE,
@@ -110,12 +120,29 @@ settings! {
     ClientOutputBufferLimit "client-output-buffer-limit", Kind::Shaped(shapes::buffer_limits),
         "normal 0 0 0 slave 256mb 64mb 60 pubsub 32mb 8mb 60", WORDS,
         "Disconnect clients that read too slowly: class, hard limit, soft limit, seconds above the soft limit";
+    MaxmemoryClients "maxmemory-clients", Kind::MemoryOrPercent(100), "0", NONE,
+        "Disconnect the clients with the largest buffers while all together take more than this, or than this percentage \
+         of maxmemory; 0: no limit";
+    IdempotencyTtl "idempotency-ttl", Kind::Int(1, INT_MAX), "600", REPLICATED,
+        "Seconds for which the group remembers an idempotency key";
+    IdempotencyMemoryLimit "idempotency-memory-limit", Kind::Memory(0, ANY), "64mb", REPLICATED,
+        "Maximum memory for the idempotency keys of each user; new keys beyond it are refused";
+    IdempotencyReplyLimit "idempotency-reply-limit", Kind::Memory(0, 1 << 20), "64kb", REPLICATED,
+        "Maximum size of a reply that is stored with an idempotency key";
     TrackingTableMaxKeys "tracking-table-max-keys", Kind::Int(0, ANY), "1000000", NONE,
         "Maximum number of keys that clients can cache with CLIENT TRACKING; 0: no limit";
 
     ["Memory"]
     Maxmemory "maxmemory", Kind::Memory(0, ANY), "0", NONE,
-        "Reject commands that need more memory while more than this is allocated; 0: no limit";
+        "Evict keys, or reject commands that need more memory, while more than this is allocated; 0: no limit";
+    MaxmemoryPolicy "maxmemory-policy", Kind::Enum(POLICIES), "noeviction", REPLICATED,
+        "Keys to evict when a voter reaches its maxmemory";
+    MaxmemorySamples "maxmemory-samples", Kind::Int(1, INT_MAX), "5", REPLICATED,
+        "Higher values choose the keys to evict more exactly, and cost more time";
+    LfuLogFactor "lfu-log-factor", Kind::Int(0, INT_MAX), "10", REPLICATED,
+        "With higher values, the access count of a key grows more slowly";
+    LfuDecayTime "lfu-decay-time", Kind::Int(0, INT_MAX), "1", REPLICATED,
+        "Minutes after which the access count of an unused key falls by one; 0: never";
     WriteMemoryLimit "write-memory-limit", Kind::Memory(1 << 20, 4 << 30), "512mb", REPLICATED,
         "Maximum memory that one command or transaction may allocate, and maximum length of a string";
     ScriptWorkLimit "script-work-limit", Kind::Int(1, 600_000), "2000", REPLICATED,

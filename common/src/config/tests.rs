@@ -98,11 +98,7 @@ fn errors_match_those_of_redis() {
 #[test]
 fn a_setting_that_would_promise_what_quorate_does_not_do_is_refused() {
     let settings = Settings::default();
-    for (name, kept, refused) in [
-        ("appendonly", "yes", "no"),
-        ("maxmemory-policy", "noeviction", "allkeys-lru"),
-        ("min-replicas-to-write", "0", "1"),
-    ] {
+    for (name, kept, refused) in [("appendonly", "yes", "no"), ("min-replicas-to-write", "0", "1")] {
         assert_eq!(set(&settings, &[(name, kept)]), Ok(()), "{name}");
         let error = set(&settings, &[(name, refused)]).unwrap_err();
         assert!(error.contains(&format!("Quorate supports only the value '{kept}': ")), "{error}");

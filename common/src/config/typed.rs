@@ -564,6 +564,31 @@ impl Settings {
         }
     }
 
+    /// The longest time for which this member may miss a change that concerns cached values or users. An election usually ends
+    /// before. A notice can wait for one more election timeout, while a command of the client is pending.
+    pub fn staleness_limit(&self) -> Duration {
+        self.election_timeout().0 * 9
+    }
+
+    /// `aclfile`
+    pub fn aclfile(&self) -> Option<Arc<str>> {
+        self.given_text(Id::Aclfile)
+    }
+
+    /// The lines of `user`.
+    pub fn user_lines(&self) -> Option<Arc<str>> {
+        self.given_text(Id::User)
+    }
+
+    /// `maxmemory-clients` in bytes; `None`: no limit.
+    pub fn maxmemory_clients(&self) -> Option<u64> {
+        /// As in Redis, so that a mistake cannot lock out the client that would correct it.
+        const LEAST: u64 = 128 << 10;
+        let number = self.number(Id::MaxmemoryClients);
+        let bytes = u64::try_from(number).unwrap_or(self.maxmemory() / 100 * number.unsigned_abs().min(100));
+        (bytes > 0).then_some(bytes.max(LEAST))
+    }
+
     /// The group settings with this member's initial values, to bootstrap a group.
     pub fn replicated(&self) -> Vec<(&'static str, String)> {
         (0..self.count())

@@ -13,9 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::mailbox::{Mailbox, Notice};
+use crate::acl::User;
 use crate::config::BufferLimit;
 
 /// Maximum number of cached values for each key that `tracking-table-max-keys` allows.
@@ -57,6 +59,8 @@ pub struct Tracking {
     pub redirect: Option<Redirect>,
     /// The client of REDIRECT had disconnected when a message was due.
     pub broken: AtomicBool,
+    /// The client's user. With BCAST, it learns only of keys that it may read.
+    pub user: Mutex<Option<Arc<User>>>,
 }
 
 impl Tracking {
@@ -344,11 +348,22 @@ impl Caches {
             let authors: BTreeSet<u64> = changes.values().flatten().copied().collect();
             for client in self.prefixes.get(&prefix).into_iter().flatten() {
                 let Some(tracker) = self.trackers.get(client) else { continue };
-                if !tracker.options.no_loop || !authors.contains(client) {
+                let user = tracker
+                    .options
+                    .user
+                    .lock()
+                    .as_ref()
+                    .filter(|user| !user.is_unrestricted())
+                    .map(|user| user.stored());
+                let hides_own = tracker.options.no_loop && authors.contains(client);
+                if !hides_own && user.is_none() {
                     tracker.invalidate(Some(keys.clone()), post);
                     continue;
                 }
-                let others = changes.iter().filter(|(_, by)| **by != Some(*client));
+                let others = changes.iter().filter(|(key, by)| {
+                    !(hides_own && **by == Some(*client))
+                        && user.as_ref().is_none_or(|user| user.definition.may_read(key))
+                });
                 let keys: Arc<[Bytes]> = others.map(|(key, _)| key.clone()).collect();
                 if !keys.is_empty() {
                     tracker.invalidate(Some(keys), post);

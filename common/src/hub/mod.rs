@@ -560,7 +560,7 @@ impl Hub {
     pub fn adopt_settings(&self, keyspace: &View) {
         for (name, _) in self.settings.replicated() {
             if let Some(value) = keyspace.get_setting(name) {
-                self.settings.set_replicated(name, &value.to_string());
+                self.settings.set_replicated(name, &self.settings.replicated_text(name, value));
             }
         }
     }

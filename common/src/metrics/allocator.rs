@@ -7,14 +7,16 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
 use quorate_raft::Applying;
 use tokio::sync::Notify;
 
 /// The total is accurate to this many bytes for each thread.
-const BATCH: usize = 64 << 10;
+static BATCH: AtomicUsize = AtomicUsize::new(COARSE);
+const COARSE: usize = 64 << 10;
+const FINE: usize = 1 << 10;
 
 static TOTAL: AtomicIsize = AtomicIsize::new(0);
 
@@ -68,7 +70,7 @@ fn counted(block: *mut u8, change: isize) -> *mut u8 {
 
 #[cold]
 fn flush() {
-    let limit = FLUSH_AT_EXIT.try_with(|_| BATCH).unwrap_or(0);
+    let limit = FLUSH_AT_EXIT.try_with(|_| BATCH.load(Relaxed)).unwrap_or(0);
     PENDING.with(|pending| {
         pending.limit.set(limit);
         TOTAL.fetch_add(pending.bytes.take(), Relaxed);
@@ -112,6 +114,11 @@ unsafe impl GlobalAlloc for CountingAllocator {
 /// Bytes that are allocated and not freed. 0 in a program with another global allocator.
 pub fn live_bytes() -> u64 {
     TOTAL.load(Relaxed).max(0) as u64
+}
+
+/// Makes the total accurate to about the size of a key, as eviction needs it. Threads then contend for it more often.
+pub fn count_finely(is_wanted: bool) {
+    BATCH.store(if is_wanted { FINE } else { COARSE }, Relaxed);
 }
 
 /// MEMORY PURGE signals this to the task that makes all threads call [`collect`].

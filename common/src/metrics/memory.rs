@@ -6,6 +6,8 @@
 //!
 //! The allocator cannot tell these bytes from others. While such work runs, the count therefore starts from the last
 //! sample without it, and follows the estimated size of the data.
+//!
+//! With an eviction policy, the memory of the log is left out as well. Each eviction is an entry, and would cause the next.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
@@ -16,6 +18,11 @@ use super::{Metrics, allocator};
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
 const NEAR_PERCENT: u64 = 90;
+
+/// Eviction frees one of this many parts of `maxmemory` ahead of time, so that one entry makes room for many writes.
+const AHEAD_PARTS: u64 = 1000;
+/// Writes do not wait for eviction until a member exceeds `maxmemory` by one of this many parts.
+const SLACK_PARTS: u64 = 50;
 
 /// Number of [`Hold`]s. Global, like the allocator.
 static HOLDS: AtomicUsize = AtomicUsize::new(0);
@@ -36,11 +43,6 @@ impl Drop for Hold {
     }
 }
 
-/// The allocated bytes, without those that are known to take no memory.
-fn allocated_bytes() -> u64 {
-    allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
-}
-
 /// The state behind the decision.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
@@ -48,6 +50,12 @@ pub(super) struct Accounting {
     data: AtomicU64,
     /// Allocated bytes minus `data`, at the last sample without a [`Hold`].
     rest: AtomicI64,
+    /// `data` at that sample.
+    sampled_data: AtomicU64,
+    /// The group's policy allows to evict some key.
+    has_evictable_keys: AtomicBool,
+    /// Only voters cause evictions.
+    is_learner: AtomicBool,
     /// The limit was exceeded at some time since the last sample.
     was_exceeded: AtomicBool,
     history: Mutex<History>,
@@ -65,6 +73,50 @@ struct History {
 }
 
 impl Metrics {
+    /// The allocated bytes, without those that are known to take no memory, and without [`Metrics::log_memory`].
+    fn allocated_bytes(&self) -> u64 {
+        if cfg!(madsim) {
+            // Simulated members share one allocator.
+            return self.accounting.data.load(SeqCst);
+        }
+        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + self.log_memory.get())
+    }
+
+    /// Records whether the group's policy allows to evict any key.
+    pub fn note_evictable(&self, has_keys: bool) {
+        self.accounting.has_evictable_keys.store(has_keys, Relaxed);
+    }
+
+    /// Records whether this member votes.
+    pub fn set_voter(&self, votes: bool) {
+        self.accounting.is_learner.store(!votes, Relaxed);
+    }
+
+    /// Whether eviction can make room for this member.
+    fn evicts(&self) -> bool {
+        self.accounting.has_evictable_keys.load(Relaxed) && !self.accounting.is_learner.load(Relaxed)
+    }
+
+    /// The bytes that count beyond `maxmemory`.
+    fn beyond_limit(&self) -> u64 {
+        match self.memory_limit.get() {
+            0 => 0,
+            limit => self.counted_memory(self.allocated_bytes()).saturating_sub(limit),
+        }
+    }
+
+    /// The bytes that eviction should free; 0 if there is room, or no key to evict.
+    pub fn excess_memory(&self) -> u64 {
+        let beyond = if self.evicts() { self.beyond_limit() } else { 0 };
+        if beyond == 0 { 0 } else { beyond + self.memory_limit.get() / AHEAD_PARTS }
+    }
+
+    /// Whether commands that need memory have to wait for eviction.
+    #[inline]
+    pub fn is_eviction_behind(&self) -> bool {
+        self.evicts() && self.beyond_limit() > self.memory_limit.get() / SLACK_PARTS
+    }
+
     /// Records the estimated size of the data. Invariant: what was removed is freed by now, or has a [`Hold`].
     pub fn note_data(&self, bytes: u64) {
         self.accounting.data.store(bytes, SeqCst);
@@ -79,9 +131,10 @@ impl Metrics {
     pub fn refresh_memory(&self) -> u64 {
         let data = self.accounting.data.load(SeqCst);
         let was_held = HOLDS.load(SeqCst) > 0;
-        let bytes = allocated_bytes();
+        let bytes = self.allocated_bytes();
         if !was_held && HOLDS.load(SeqCst) == 0 {
             self.accounting.rest.store(bytes.cast_signed() - data.cast_signed(), Relaxed);
+            self.accounting.sampled_data.store(data, Relaxed);
         }
         self.memory.set(bytes);
         self.memory_peak.raise(bytes);
@@ -93,18 +146,19 @@ impl Metrics {
         if HOLDS.load(SeqCst) == 0 {
             return allocated;
         }
-        let Accounting { data, rest, .. } = &self.accounting;
-        allocated.min(data.load(SeqCst).saturating_add_signed(rest.load(Relaxed)))
+        let Accounting { data, rest, sampled_data, .. } = &self.accounting;
+        let (data, mut rest, sampled) = (data.load(SeqCst), rest.load(Relaxed), sampled_data.load(Relaxed));
+        let grown = rest - self.memory_at_start.get().cast_signed();
+        if self.evicts() && data < sampled && grown > 0 {
+            // A part of it belongs to keys that are gone. If that counted, eviction could remove all the others.
+            rest -= (grown as f64 * (1.0 - data as f64 / sampled as f64)) as i64;
+        }
+        allocated.min(data.saturating_add_signed(rest))
     }
 
-    /// Whether this member uses more memory than `maxmemory`.
+    /// Whether this member uses more memory than `maxmemory`, and eviction cannot help.
     pub fn is_memory_used_up(&self) -> bool {
-        let limit = self.memory_limit.get();
-        if limit == 0 {
-            return false;
-        }
-        let allocated = allocated_bytes();
-        let is_used_up = allocated > limit && self.counted_memory(allocated) > limit;
+        let is_used_up = !self.accounting.has_evictable_keys.load(Relaxed) && self.beyond_limit() > 0;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
         }
@@ -113,8 +167,8 @@ impl Metrics {
 
     /// A warning for operators, if this member is at or near `maxmemory`.
     pub fn memory_warning(&self) -> Option<String> {
-        let (used, limit) = (self.counted_memory(allocated_bytes()), self.memory_limit.get());
-        if limit == 0 || used <= limit / 100 * NEAR_PERCENT {
+        let (used, limit) = (self.counted_memory(self.allocated_bytes()), self.memory_limit.get());
+        if limit == 0 || self.accounting.has_evictable_keys.load(Relaxed) || used <= limit / 100 * NEAR_PERCENT {
             return None;
         }
         let (state, effect) = if used > limit { ("has reached", "rejects") } else { ("is near", "will reject") };

@@ -30,6 +30,9 @@ use text::{Page, Unit};
 /// Like Redis, stop distinguishing error prefixes after this many, because scripts can invent new ones.
 const ERROR_KINDS: usize = 128;
 
+/// The reasons in the order of [`Metrics::denials`].
+const DENIALS: [&str; 3] = ["command", "key", "channel"];
+
 /// All statistics.
 #[derive(Debug)]
 pub struct Metrics {
@@ -73,6 +76,10 @@ pub struct Metrics {
     pub misses: Counter,
     /// Keys removed because they had expired.
     pub expired_keys: Counter,
+    /// Keys removed because of `maxmemory`.
+    pub evicted_keys: Counter,
+    /// Connections closed because of `maxmemory-clients`.
+    pub evicted_clients: Counter,
     /// Fields of hashes removed because they had expired.
     pub expired_fields: Counter,
     /// Removed values that the background thread has not freed yet.
@@ -83,6 +90,8 @@ pub struct Metrics {
     pub messages_lost: Counter,
     /// Failed AUTH and HELLO AUTH.
     pub auth_failures: Counter,
+    /// Commands that were denied because of the command, a key, and a channel.
+    pub denials: [Counter; 3],
     /// Units that ended as an error because a command panicked.
     pub panics: Counter,
     /// Nanoseconds from the proposal of a unit to its reply.
@@ -105,6 +114,8 @@ pub struct Metrics {
     pub memory: Gauge,
     /// `maxmemory`; 0: no limit.
     pub memory_limit: Gauge,
+    /// The memory of the log that is left out of all other figures, in bytes.
+    pub log_memory: Gauge,
     /// Highest allocated memory at any tick, in bytes.
     pub memory_peak: Gauge,
 
@@ -146,11 +157,14 @@ impl Metrics {
             hits: Counter::new(),
             misses: Counter::new(),
             expired_keys: Counter::new(),
+            evicted_keys: Counter::new(),
+            evicted_clients: Counter::new(),
             expired_fields: Counter::new(),
             lazyfree_pending: Gauge::new(),
             lazyfreed: Counter::new(),
             messages_lost: Counter::new(),
             auth_failures: Counter::new(),
+            denials: [Counter::new(), Counter::new(), Counter::new()],
             panics: Counter::new(),
             last_checkpoint_s: Gauge::new(),
             checkpoint_writes: Gauge::new(),
@@ -161,6 +175,7 @@ impl Metrics {
             memory_at_start: Gauge::new(),
             memory: Gauge::new(),
             memory_limit: Gauge::new(),
+            log_memory: Gauge::new(),
             memory_peak: Gauge::new(),
             accounting: memory::Accounting::default(),
             ops: Sampler::default(),
@@ -180,6 +195,12 @@ impl Metrics {
         self.errors.inc();
         let word = line.split(|b| *b == b' ').next().unwrap_or_default();
         self.count_errors(String::from_utf8_lossy(&word[..word.len().min(64)]).into_owned(), 1);
+    }
+
+    /// Counts a denial by its reason in ACL LOG.
+    pub fn count_denial(&self, reason: &str) {
+        let at = DENIALS.iter().position(|known| *known == reason);
+        at.map_or(&self.auth_failures, |at| &self.denials[at]).inc();
     }
 
     fn count_errors(&self, word: String, count: u64) {
@@ -246,9 +267,12 @@ impl Metrics {
             &self.lazyfreed,
             &self.messages_lost,
             &self.auth_failures,
+            &self.evicted_keys,
+            &self.evicted_clients,
         ] {
             counter.reset();
         }
+        self.denials.iter().for_each(Counter::reset);
         for sampler in [&self.ops, &self.net_in_rate, &self.net_out_rate] {
             sampler.reset();
         }
@@ -320,11 +344,23 @@ impl Metrics {
                 &self.messages_lost,
             ),
             ("quorate_auth_failures_total", "Failed authentication attempts.", &self.auth_failures),
+            ("quorate_evicted_keys_total", "Keys removed because a voter reached maxmemory.", &self.evicted_keys),
+            (
+                "quorate_evicted_clients_total",
+                "Connections closed because of maxmemory-clients.",
+                &self.evicted_clients,
+            ),
             ("quorate_panics_total", "Units of commands that panicked and were not applied.", &self.panics),
         ];
         for (name, help, counter) in counters {
             page.counter(name, help, counter.get());
         }
+        let denials = DENIALS.iter().zip(&self.denials);
+        page.counters(
+            "quorate_acl_denials_total",
+            "Commands that the rules of their user denied.",
+            denials.map(|(reason, count)| (vec![("reason", (*reason).to_owned())], count.get() as f64)),
+        );
     }
 
     fn write_commands(&self, page: &mut Page) {

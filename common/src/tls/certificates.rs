@@ -217,12 +217,12 @@ impl Certificates {
 
     /// Completes the handshake of a connection to this port. Logs why it failed, unless the other side has just closed the
     /// connection, as some health checks do.
-    fn accept_on(
+    fn accept_on<T: Send + 'static>(
         &self,
         port: &Port,
         address: io::Result<SocketAddr>,
-        handshake: impl Future<Output = io::Result<Stream>> + Send + 'static,
-    ) -> BoxFuture<io::Result<Stream>> {
+        handshake: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> BoxFuture<io::Result<T>> {
         let (port, turns, rejections) = (port.name, port.turns.clone(), self.rejections.clone());
         Box::pin(async move {
             let accepted = in_time(in_turn(turns, handshake)).await;
@@ -267,10 +267,23 @@ async fn refuse_http(mut stream: TcpStream) -> io::Result<()> {
 
 impl Tls for Certificates {
     fn accept_client(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>> {
-        let acceptor = self.contexts().clients.clone();
+        let accepted = self.accept_named_client(stream);
+        Box::pin(async { Ok(accepted.await?.0) })
+    }
+
+    fn accept_named_client(&self, stream: TcpStream) -> BoxFuture<io::Result<(Stream, Vec<Vec<u8>>)>> {
+        let (acceptor, field) = (self.contexts().clients.clone(), self.settings.text(Id::TlsAuthClientsUser));
         self.accept_on(&self.client_port, stream.peer_addr(), async move {
             let stream = acceptor.ok_or_else(missing)?.accept(stream).await?;
-            Ok(Stream::Tls(Box::new(stream)))
+            // The handshake has verified it.
+            let certificate =
+                stream.get_ref().1.peer_certificates().and_then(|chain| super::x509::Fields::of(chain.first()?));
+            let names = match (certificate, &*field) {
+                (Some(certificate), "CN") => certificate.common_name().into_iter().map(<[u8]>::to_vec).collect(),
+                (Some(certificate), "URI") => certificate.uris().map(<[u8]>::to_vec).collect(),
+                _ => Vec::new(),
+            };
+            Ok((Stream::Tls(Box::new(stream)), names))
         })
     }
 

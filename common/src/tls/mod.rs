@@ -28,6 +28,11 @@ pub use trust::{Authorities, provider};
 pub trait Tls: PeerTls {
     /// Accepts a client on `tls-port`.
     fn accept_client(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
+    /// The same. Also returns the user names in the client's certificate, as `tls-auth-clients-user` selects them.
+    fn accept_named_client(&self, stream: TcpStream) -> BoxFuture<io::Result<(Stream, Vec<Vec<u8>>)>> {
+        let accepted = self.accept_client(stream);
+        Box::pin(async { Ok((accepted.await?, Vec::new())) })
+    }
     /// Accepts a connection to the admin port, with or without TLS: the peer chooses, as far as `tls-admin` allows.
     fn accept_admin(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
     /// Begins a session on a connection to the admin port of the member at `host`.

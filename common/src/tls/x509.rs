@@ -6,6 +6,11 @@ use rustls::pki_types::CertificateDer;
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
 
+/// The tag of a URI among the alternative names.
+const URI: u8 = 0x86;
+/// The object identifier of the common name.
+const COMMON_NAME: &[u8] = b"\x55\x04\x03";
+
 /// Object identifiers of extensions, in DER.
 pub(super) const ALTERNATIVE_NAMES: &[u8] = b"\x55\x1d\x11";
 pub(super) const NAME_CONSTRAINTS: &[u8] = b"\x55\x1d\x1e";
@@ -75,6 +80,18 @@ impl<'a> Fields<'a> {
     /// The value of the extension with this object identifier.
     pub(super) fn extension(&self, id: &[u8]) -> Option<&'a [u8]> {
         contents(contents(self.extensions).find(|extension| contents(extension).next() == Some(id))?).last()
+    }
+
+    /// The first common name of the subject.
+    pub(super) fn common_name(&self) -> Option<&'a [u8]> {
+        let mut attributes = contents(self.subject).flat_map(contents);
+        contents(attributes.find(|attribute| contents(attribute).next() == Some(COMMON_NAME))?).nth(1)
+    }
+
+    /// The URIs among the alternative names.
+    pub(super) fn uris(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let names = self.extension(ALTERNATIVE_NAMES).into_iter().flat_map(contents).flat_map(values);
+        names.filter(|(tag, _)| *tag == URI).map(|(_, uri)| uri)
     }
 
     /// Whether the certificate may serve this purpose: [`SERVER`] or [`CLIENT`].

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_common::acl;
+use quorate_common::acl::{self, Login};
 use quorate_common::hub::Mailbox;
 use quorate_common::hub::caches::Tracking;
 use quorate_keyspace::reply::Proto;
@@ -93,6 +93,8 @@ pub struct ClientView {
     pub last_command: &'static str,
     /// Bytes in the input buffer.
     pub input_bytes: u64,
+    /// Bytes of queued commands and watched keys.
+    pub transaction_bytes: u64,
     /// Bytes of unsent replies, if there are many.
     pub output_bytes: u64,
     /// Time of the last command.
@@ -208,6 +210,7 @@ pub struct Client {
     pub blocking: Blocking,
     /// Set until the client has authenticated.
     pending: Mutex<Option<Pending>>,
+    login: Mutex<Option<Login>>,
     is_dismissed: AtomicBool,
     on_dismissal: Signal,
 }
@@ -220,6 +223,31 @@ impl Client {
             view.authenticate_until = None;
         });
         *self.pending.lock() = None;
+    }
+
+    /// How the client has authenticated.
+    pub(crate) fn login(&self) -> Option<Login> {
+        self.login.lock().clone()
+    }
+
+    /// Records that.
+    pub(crate) fn set_login(&self, login: Option<Login>) {
+        match &login {
+            Some(login) => self.authenticated(login.user.name()),
+            None => self.update(|view| acl::DEFAULT.clone_into(&mut view.user)),
+        }
+        *self.login.lock() = login;
+    }
+
+    /// Whether the client gets messages, commands or the names of keys without asking for each.
+    pub(crate) fn listens(&self) -> bool {
+        let view = self.view.lock();
+        view.monitor || view.subscriptions != [0; 3] || view.tracking.as_ref().is_some_and(|on| on.prefixes.is_some())
+    }
+
+    /// The bytes in its buffers.
+    fn buffer_bytes(&self) -> u64 {
+        self.update(|view| view.input_bytes + view.transaction_bytes + view.output_bytes) + self.mailbox.size().1
     }
 
     /// A copy of the public state.
@@ -424,6 +452,7 @@ impl Clients {
                 knows_cluster: false,
                 last_command: "NULL",
                 input_bytes: 0,
+                transaction_bytes: 0,
                 output_bytes: 0,
                 active: now,
                 authenticate_until: None,
@@ -431,6 +460,7 @@ impl Clients {
             mailbox: Arc::default(),
             blocking: Blocking::default(),
             pending: Mutex::default(),
+            login: Mutex::default(),
             is_dismissed: AtomicBool::new(false),
             on_dismissal: Signal::default(),
         });
@@ -490,6 +520,25 @@ impl Clients {
     /// Number of open connections.
     pub fn count(&self) -> usize {
         self.open.lock().len()
+    }
+
+    /// Closes connections, the one with the largest buffers first, until the others take at most `limit` bytes. Returns their
+    /// number.
+    pub(crate) fn evict(&self, limit: u64) -> u64 {
+        let open = self.list().into_iter().filter(|client| !client.is_killed());
+        let counted = open.filter(|client| !client.update(|view| view.no_evict));
+        let mut sizes: Vec<(u64, Arc<Client>)> = counted.map(|client| (client.buffer_bytes(), client)).collect();
+        let (mut total, mut closed) = (sizes.iter().map(|(bytes, _)| bytes).sum::<u64>(), 0);
+        if total > limit {
+            sizes.sort_by_key(|(bytes, _)| *bytes);
+        }
+        while total > limit
+            && let Some((bytes, client)) = sizes.pop()
+        {
+            client.kill();
+            (total, closed) = (total - bytes, closed + 1);
+        }
+        closed
     }
 
     /// Totals for INFO.

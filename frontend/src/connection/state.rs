@@ -8,6 +8,7 @@ use quorate_common::acl::User;
 use quorate_common::hub::Hub;
 use quorate_common::hub::caches::Tracking;
 use quorate_common::resp::Command;
+use quorate_keyspace::Admission;
 use quorate_keyspace::entry::Watch;
 use quorate_keyspace::reply::Proto;
 use quorate_shard::executor::Executor;
@@ -26,6 +27,15 @@ pub enum ReplyMode {
     SkipNext,
     /// The current command gets no reply.
     Skip,
+}
+
+/// CLIENT IDEMPOTENCY-KEY, until the command that it belongs to has a reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IdempotencyKey {
+    /// The key.
+    Given(Bytes),
+    /// It was refused, so that command must not run.
+    Refused,
 }
 
 /// An open transaction.
@@ -103,6 +113,12 @@ pub struct State {
     pub db: u16,
     /// The client's user; `None` before it has authenticated.
     pub user: Option<Arc<User>>,
+    /// The version of the users at the last permission check.
+    pub users_version: u64,
+    /// CLIENT IDEMPOTENCY-KEY.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// CLIENT NO-TOUCH, in a group that supports it.
+    pub no_touch: bool,
     /// The open transaction.
     pub multi: Option<Multi>,
     /// WATCHed keys.
@@ -138,6 +154,9 @@ impl State {
             proto: Proto::Resp2,
             db: 0,
             user,
+            users_version: 0,
+            idempotency_key: None,
+            no_touch: false,
             multi: None,
             watches: Watches::default(),
             reply: ReplyMode::On,
@@ -151,6 +170,16 @@ impl State {
             written: 0,
             in_exec: false,
             closing: false,
+        }
+    }
+
+    /// The admission of the commands that were just checked.
+    #[inline]
+    pub fn admission(&self) -> Admission<'_> {
+        let of_default = Admission { no_touch: self.no_touch, ..Admission::DEFAULT };
+        match self.user.as_ref().filter(|user| user.is_stored() || user.is_removed()) {
+            Some(user) => Admission { user: Some(user.raw_name()), version: self.users_version, ..of_default },
+            None => of_default,
         }
     }
 

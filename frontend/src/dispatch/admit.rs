@@ -6,11 +6,12 @@
 use bytes::Bytes;
 use quorate_common::acl::User;
 use quorate_common::resp::Command;
-use quorate_keyspace::Level;
+use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{self, Handler, flag};
+use quorate_keyspace::{Level, StoredUser};
 use quorate_shard::executor::{ClientCommand, Permitted};
 use smallvec::SmallVec;
 
@@ -71,9 +72,10 @@ pub fn admit<'a>(user: Option<&User>, calls: &'a [Resolved<'a>]) -> Result<Admit
     if user.is_some_and(User::is_unrestricted) {
         return Ok(Admitted(calls));
     }
+    let user = user.map(User::stored);
     for (at, call) in calls.iter().enumerate() {
         let refusal = match call {
-            Ok(call) => refusal(user, call),
+            Ok(call) => refusal(user.as_deref(), call),
             Err(error) => Some(error.clone()),
         };
         match refusal {
@@ -85,25 +87,27 @@ pub fn admit<'a>(user: Option<&User>, calls: &'a [Resolved<'a>]) -> Result<Admit
     Ok(Admitted(calls))
 }
 
-fn refusal(user: Option<&User>, call: &Call<'_>) -> Option<CmdError> {
-    if call.entry.has(flag::NO_AUTH) {
-        return None;
+fn refusal(user: Option<&StoredUser>, call: &Call<'_>) -> Option<CmdError> {
+    match user {
+        None => (!call.entry.has(flag::NO_AUTH)).then_some(NOAUTH),
+        Some(user) => explain(user, call, false).map(|why| CmdError::new(format!("NOPERM {why}"))),
     }
-    let Some(user) = user else { return Some(NOAUTH) };
-    denial(user, call).map(|why| CmdError::new(format!("NOPERM {why}")))
 }
 
-/// Returns why a user may not make a call, in Redis' words, or `None`. Checks every rule: on commands by the name of the
-/// entry, on keys by those that [`spec::keys_of`] finds in the request.
+/// Checks a call with these arguments against a user's rules. Scripts check their own calls while they run.
+pub(crate) fn check(user: &StoredUser, call: &Call<'_>, args: &[&[u8]]) -> Result<(), Denial> {
+    user.definition.check(&call.entry.meta.request(call.entry.flags, call.entry.acl, args))
+}
+
+fn explain(user: &StoredUser, call: &Call<'_>, is_verbose: bool) -> Option<String> {
+    let args = slices(call.request);
+    let denial = check(user, call, &args).err()?;
+    Some(denial.text(&user.name, denial.object(&call.entry.full_name, &args), is_verbose))
+}
+
+/// Returns why a user may not make a call, as ACL DRYRUN words it, or `None`.
 pub fn denial(user: &User, call: &Call<'_>) -> Option<String> {
-    let (name, command) = (user.name(), &call.entry.full_name);
-    // Every member runs a script, and the log does not name its user. So that user must be allowed to make any call.
-    let may = if call.entry.runs_script {
-        user.is_unrestricted()
-    } else {
-        call.entry.has(flag::NO_AUTH) || user.may_run(command)
-    };
-    (!may).then(|| format!("User {name} has no permissions to run the '{command}' command"))
+    explain(&user.stored(), call, true)
 }
 
 impl<'a> Admitted<'a> {
@@ -240,16 +244,6 @@ mod tests {
         let calls = resolve(&requests);
         assert_eq!(error(None, &calls).as_deref(), Some("NOAUTH Authentication required."));
         assert!(error(None, &calls[1..]).is_none());
-    }
-
-    #[test]
-    fn a_script_cannot_bypass_the_rules_of_its_user() {
-        let user = User::new("eve");
-        user.set_rules(Rules { denied_commands: ["get".to_owned()].into() });
-        let requests = requests(&["eval s 0", "evalsha_ro s 0", "fcall f 0"]);
-        for call in resolve(&requests) {
-            assert!(error(Some(&user), &[call]).unwrap().starts_with("NOPERM"));
-        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use quorate_keyspace::commands;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, Command, Handler, HasAccess, Meta};
 
-use super::cx::{ServerHandler, SessionOp};
+use super::cx::{Place, ServerHandler, SessionOp};
 
 /// `redis-cli --rdb` shows this error, and so do replicas of Redis.
 const NO_SYNC: CmdError = CmdError::fixed(
@@ -70,6 +70,12 @@ impl Entry {
     /// Whether it is a server command that can wait as long as the client wants.
     pub fn blocks(&self) -> bool {
         matches!(self.code, Code::Server(Command { handler: ServerHandler::Blocking(_), .. }))
+    }
+
+    /// Whether it is a server command that the leader answers.
+    pub fn runs_on_leader(&self) -> bool {
+        use ServerHandler::{Later, Now};
+        matches!(self.code, Code::Server(Command { handler: Now(Place::Leader, _) | Later(Place::Leader, _), .. }))
     }
 
     /// Whether its handler needs the state of the connection.

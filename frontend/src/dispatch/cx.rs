@@ -11,7 +11,7 @@ use quorate_common::resp::Command as Request;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::spec::{Command, Handler, Meta, ReadFn};
+use quorate_keyspace::spec::{Command, Handler, Meta, ReadFn, flag};
 use quorate_keyspace::{Keyspace, View};
 use quorate_raft::GroupStatus;
 use quorate_shard::executor::{ClientCommand, Executor};
@@ -207,7 +207,8 @@ pub async fn read(
     first: usize,
     out: &mut ReplyBuf,
 ) -> Result<(), CmdError> {
-    let command = Command { meta: Meta::BASE, handler: Handler::Read(run), subcommands: &[] };
+    let command =
+        Command { meta: Meta { flags: flag::NO_TOUCH, ..Meta::BASE }, handler: Handler::Read(run), subcommands: &[] };
     let (db, mark) = (cx.db, out.mark());
     let mut look = |keyspace: &View, moment: &quorate_keyspace::Moment| {
         out.truncate(mark);

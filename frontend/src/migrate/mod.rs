@@ -20,7 +20,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::tls::{self, Tls};
-use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_unit};
+use quorate_keyspace::Admission;
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Stream;
@@ -58,6 +59,7 @@ pub struct Migration<'a> {
     tls: Option<&'a Arc<dyn Tls>>,
     db: u16,
     plan: &'a Plan,
+    admission: Admission<'a>,
     pieces: usize,
     found: bool,
     taken: Vec<SentKey>,
@@ -70,7 +72,14 @@ pub struct Migration<'a> {
 impl<'a> Migration<'a> {
     /// Creates a migration of keys in database `db`. `tls` encrypts the connection to the target, if it is to be.
     pub fn new(executor: &'a Executor, tls: Option<&'a Arc<dyn Tls>>, db: u16, plan: &'a Plan) -> Self {
-        Self { executor, tls, db, plan, pieces: 0, found: false, taken: Vec::new(), refused: None, broken: None }
+        let (admission, taken) = (Admission::DEFAULT, Vec::new());
+        Self { executor, tls, db, plan, admission, pieces: 0, found: false, taken, refused: None, broken: None }
+    }
+
+    /// Names the client's user: no key is removed once that has changed.
+    #[must_use]
+    pub fn admitted(self, admission: Admission<'a>) -> Self {
+        Self { admission, ..self }
     }
 
     /// Sends the keys without changing them on this server. [`Self::finish`] completes the command.
@@ -172,7 +181,7 @@ impl<'a> Migration<'a> {
             ReadMode::Quorum,
             &mut out,
             |view, moment, budget, out| u32::from(view.read_transaction(moment, &watches, empty(), budget, out)),
-            || Unit::of_member(encode_unit(head, empty::<(u16, &[Bytes])>())),
+            || Unit::of_member(encode_admitted_unit(head, &self.admission, empty::<(u16, &[Bytes])>())),
         );
         let replies = reading.await.map_err(|error| self.kept(&error))?.replies;
         Ok([out.bytes(), &replies.concat()].concat() == b"*0\r\n")
@@ -210,7 +219,7 @@ impl<'a> Migration<'a> {
         let keys = watches.iter().map(|watch| &watch.key[..]);
         let line: Vec<&[u8]> = std::iter::once(&b"UNLINK"[..]).chain(keys).collect();
         let head = UnitHead { kind: UnitKind::Transaction, proto: Proto::Resp2, watches: &watches };
-        Unit::of_member(encode_unit(head, std::iter::once((self.db, &line[..]))))
+        Unit::of_member(encode_admitted_unit(head, &self.admission, std::iter::once((self.db, &line[..]))))
     }
 
     /// A key was changed meanwhile.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_common::config::{REPLICATED, SetError, specs};
-use quorate_keyspace::args::Args;
+use quorate_keyspace::args::{Args, is};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::settings::Settings as GroupSettings;
@@ -11,6 +11,7 @@ use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, encode_setting_unit};
 use quorate_shard::executor::Unit;
 
+use super::acl::set_default_password;
 use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
@@ -30,7 +31,9 @@ pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
                 format!("{host} {port}")
             }))
         }
-        name if spec.has(REPLICATED) => Some(executor.engine().with(|view| view.get_setting(name))?.to_string()),
+        name if spec.has(REPLICATED) && GroupSettings::level_of(name) <= executor.engine().level() => {
+            Some(cx.settings.replicated_text(name, executor.engine().with(|view| view.get_setting(name))?))
+        }
         _ => None,
     });
     of_group.or_else(|| cx.settings.get(name))
@@ -40,14 +43,26 @@ pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
 async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdError> {
     let failed = |error: SetError| CmdError::new(error.to_string());
     let change = cx.settings.plan(pairs).map_err(failed)?;
-    for (name, _) in change.replicated() {
-        if GroupSettings::level_of(name) > cx.executor()?.engine().level() {
+    let level = if change.replicated().is_empty() { 0 } else { cx.executor()?.engine().level() };
+    for (name, text) in change.replicated() {
+        // Earlier versions accept these without an effect.
+        let is_harmless =
+            matches!(*name, "maxmemory-samples" | "lfu-log-factor" | "lfu-decay-time") || text == "noeviction";
+        if GroupSettings::level_of(name) > level && !is_harmless {
             let problem = "not all members run a version that supports this setting".to_owned();
             return Err(failed(SetError::Failed { name: (*name).to_owned(), problem }));
         }
     }
+    if let Some((_, password)) = pairs.iter().find(|(name, _)| is(name, "requirepass")) {
+        set_default_password(cx, password).await?;
+    }
     for (name, text) in change.replicated() {
-        let (executor, value) = (cx.executor()?, text.parse().map_err(|_| CmdError::NOT_INTEGER)?);
+        if GroupSettings::level_of(name) > level {
+            cx.settings.set_replicated(name, text);
+            continue;
+        }
+        let (executor, value) =
+            (cx.executor()?, cx.settings.replicated_number(name, text).ok_or(CmdError::NOT_INTEGER)?);
         executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
         // The client must see its new setting here. Leaders of the first release report no revision to wait for. The
         // wait has a timeout, because another client may have changed the setting again.
@@ -57,6 +72,14 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     }
     cx.settings.apply(&change).map_err(failed)?;
     cx.hub.follow_settings();
+    if let Some(executor) = cx
+        .executor()
+        .ok()
+        .filter(|_| pairs.iter().any(|(name, _)| is(name, "maxmemory") || is(name, "maxmemory-policy")))
+    {
+        // As in Redis, a lower limit shows at once. A long eviction goes on in the background.
+        executor.await_room(|metrics| metrics.excess_memory() > 0).await;
+    }
     Ok(())
 }
 

@@ -54,6 +54,7 @@ pub(super) struct MemoryUse {
 impl MemoryUse {
     pub(super) fn of(cx: &ServerCx<'_>) -> Self {
         let (metrics, storage) = (&cx.metrics, cx.storage());
+        let _ = cx.executor().inspect(|executor| executor.note_log_memory());
         let total = metrics.refresh_memory();
         let [.., scripts, libraries] = cx.keyspace().script_counts();
         Self {

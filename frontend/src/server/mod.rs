@@ -40,7 +40,8 @@ use quorate_shard::process::ProcessCx;
 
 use crate::context::Shared;
 use crate::dispatch::{Catalog, ServerCx, ServerHandler, admit};
-pub(crate) use client::check_name;
+pub use acl::configured_users;
+pub(crate) use client::{check_name, idempotency_key};
 
 /// The version of Redis whose commands and replies Quorate implements.
 pub const REDIS_VERSION: &str = "7.2.5";
@@ -107,6 +108,10 @@ pub fn sentinel_of(member: &Arc<ProcessCx>) -> Arc<Shared> {
 pub struct Forwarded(pub Arc<Shared>);
 
 impl ServerCommandRunner for Forwarded {
+    fn evict_clients(&self) -> bool {
+        self.0.evict_clients()
+    }
+
     fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> quorate_raft::BoxFuture<Bytes> {
         let shared = self.0.clone();
         Box::pin(async move {

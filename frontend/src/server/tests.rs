@@ -10,6 +10,10 @@ use super::*;
 
 /// Deliberate differences from Redis 7.0.15: the command, the field of its line, and the reason.
 const DIFFERENCES: &[(&str, usize, &str)] = &[
+    ("acl|deluser", 2, LOADED),
+    ("acl|load", 2, LOADED),
+    ("acl|save", 2, LOADED),
+    ("acl|setuser", 2, LOADED),
     ("client|setname", 7, TIPS),
     ("config|resetstat", 7, TIPS),
     ("config|rewrite", 7, TIPS),
@@ -40,6 +44,7 @@ const DIFFERENCES: &[(&str, usize, &str)] = &[
     ("xinfo|help", 6, READS),
 ];
 
+const LOADED: &str = "the users are part of the data, so it cannot run while that is loading";
 const TIPS: &str = "7.2 gives more tips";
 const SCRIPTS: &str = "7.2 lets scripts call it";
 const READS: &str = "the handler's type says that it reads";

@@ -92,6 +92,9 @@ fn redacted<'c>(call: &Call<'c>) -> Cow<'c, [Bytes]> {
             let names = (2..command.len().saturating_sub(1)).step_by(2);
             names.filter(|at| Settings::is_sensitive(&command[*at])).map(|at| at + 1).collect()
         }
+        "acl|setuser" => (2..command.len()).collect(),
+        // Its arguments are those of any command.
+        "acl|dryrun" => (4..command.len()).collect(),
         "migrate" => return redact(command.args()).into(),
         _ => return command.args().into(),
     };

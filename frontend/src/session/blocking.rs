@@ -8,10 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use quorate_common::hub::Take;
-use quorate_keyspace::CallId;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::flag;
+use quorate_keyspace::{Admission, CallId};
 use quorate_raft::Pieces;
 use quorate_shard::engine::CallOutcome;
 use quorate_shard::executor::{CallStart, ExecError, Executor, Unit};
@@ -58,18 +58,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let (proto, db, client) = (self.state.proto, self.state.db, self.client.clone());
         let group = self.shared.groups().of_call(&permit).clone();
-        let unit = |id| Unit::of_blocking_client(id, proto, db, permit);
+        let Admission { user, version, .. } = self.state.admission();
+        let user = user.map(<[u8]>::to_vec);
+        let admission = Admission { user: user.as_deref(), version, ..Admission::DEFAULT };
+        let unit = |id| Unit::admitted_call(id, proto, &admission, db, permit);
         let reads = permit.entry.class == Class::Read;
         let cached = self.begin_read(&group, std::iter::once((db, permit)));
         let end = self.unless_closed(run(&group, &client, reads, unit)).await;
         self.state.written = group.acknowledged();
+        let end = end.map(|end| match end {
+            End::Reply(reply) => ExecError::unless_outdated(reply).map_or_else(End::Failed, End::Reply),
+            end => end,
+        });
         let seen = matches!(end, Some(End::Reply(_))).then_some(None);
         match end {
             None | Some(End::Dismissed) => self.state.closing = true,
             Some(End::Reply(reply)) => self.answer(reply).await,
             Some(End::Timeout) => self.out.null_array(),
             Some(End::Unblocked) => self.out.fail(&UNBLOCKED),
-            Some(End::Failed(error)) => self.out.error(&error.to_string()),
+            Some(End::Failed(error)) => self.fail(error, 1).await,
         }
         self.end_read(cached, seen);
     }

@@ -1,6 +1,7 @@
 //! Conditions that delay, reject or redirect a command: CLIENT PAUSE, `maxmemory`, and `follower-mode redirect`.
 
 use quorate_common::config::FollowerMode;
+use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, flag};
@@ -8,9 +9,10 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use crate::connection::state::Watches;
+use super::idempotency::sets_key;
+use crate::connection::state::{IdempotencyKey, Watches};
 use crate::context::LOADING;
-use crate::dispatch::{Admitted, Class, Entry, Permit, Resolved, SessionOp, slices};
+use crate::dispatch::{Admitted, Call, Class, Entry, Permit, Resolved, SessionOp, slices};
 use crate::server::catalog_of;
 
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
@@ -36,7 +38,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if entry.session_op() == Some(SessionOp::Migrate) {
             return Some(MIGRATE_IN_MULTI);
         }
-        (!entry.ends_multi() && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
+        let may_repeat = self.state.idempotency_key.is_some() || entry.meta.name == "idempotency-key";
+        (!entry.ends_multi() && !may_repeat && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
     }
 
     /// Why a command is not allowed while the data is loading. As in Redis.
@@ -81,9 +84,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         unpaused.is_some()
     }
 
+    /// The same before a run. If the users may have changed meanwhile, its commands must be checked again.
+    pub(super) async fn may_begin(&mut self, run: Admitted<'_>) -> bool {
+        let was_outdated = self.shared.users.is_outdated();
+        if !self.unpaused(self.may_change(run)).await {
+            return false;
+        }
+        let users = &self.shared.users;
+        if users.version() != self.state.users_version || users.is_outdated() && !was_outdated {
+            self.unanswered = run.len();
+        }
+        self.unanswered == 0
+    }
+
     /// Rejects EXEC if it needs memory and memory is exhausted.
     pub(super) fn exec_out_of_memory(&self, entry: &Entry) -> Option<CmdError> {
-        let is_exec = entry.session_op() == Some(SessionOp::Exec);
+        let is_exec = entry.session_op() == Some(SessionOp::Exec) && self.state.idempotency_key.is_none();
         (is_exec && self.queued(flag::DENYOOM) && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
     }
 
@@ -128,14 +144,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         sent
     }
 
+    fn may_need_memory(&self, call: &Call<'_>) -> bool {
+        let needs_memory = call.entry.has(flag::DENYOOM) || call.entry.runs_script || self.state.multi.is_some();
+        needs_memory && self.shared.is_loaded() && self.state.user.is_some()
+    }
+
+    /// Delays a command that needs memory while eviction is far behind, at most for `write-timeout`. As in Redis, it then runs.
+    pub(super) async fn await_eviction(&mut self, call: &Resolved<'_>) {
+        let Some(call) = call.as_ref().ok().filter(|call| self.may_need_memory(call)) else { return };
+        self.shared.groups().of_call(call).await_room(Metrics::is_eviction_behind).await;
+    }
+
     /// Waits until this member has applied all acknowledged writes, if `maxmemory` may reject the call: a follower may
     /// be over its limit only because it has not applied a deletion yet.
     pub(super) async fn see_deletions(&mut self, call: &Resolved<'_>) {
-        let Ok(call) = call else { return };
-        let needs_memory = call.entry.has(flag::DENYOOM) || call.entry.runs_script || self.state.multi.is_some();
-        if !needs_memory || !self.shared.is_loaded() || self.state.user.is_none() {
-            return;
-        }
+        let Some(call) = call.as_ref().ok().filter(|call| self.may_need_memory(call)) else { return };
         let group = self.shared.groups().of_call(call);
         if !group.group().is_leader()
             && let Ok(revision) = group.latest_revision().await
@@ -193,6 +216,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn refuse(&mut self, command: &Command, error: &CmdError, entry: Option<&Entry>) {
         if let Some(multi) = &mut self.state.multi {
             multi.broken = true;
+        }
+        if sets_key(command) {
+            self.state.idempotency_key = Some(IdempotencyKey::Refused);
         }
         // A command with a wrong number of arguments is still counted under its name.
         if let Some(entry) = entry.or_else(|| catalog_of(&self.shared).of_line(&slices(command))) {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_common::acl;
+use quorate_common::acl::Proof;
 use quorate_common::tls::Tls;
 use quorate_raft::{Stream, Throttle};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -20,6 +20,9 @@ const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
 const PROTECTED: &[u8] = b"-DENIED This member runs in protected mode: it has no password and this connection does \
     not come from its own machine. Set 'requirepass', or set 'protected-mode no' if the network is trusted, or connect \
     from the same machine.\r\n";
+
+/// The error while a member does not know its users.
+const NO_USERS_YET: &[u8] = b"-LOADING Redis is loading the dataset in memory, including its users\r\n";
 
 /// Maximum time to close a connection.
 const CLOSING: Duration = Duration::from_secs(1);
@@ -75,34 +78,38 @@ fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, pe
     let client = shared.clients.open(peer, local);
     shared.metrics.clients.inc();
     // A TLS handshake takes time, too. Until it ends, the connection must be able to make room for others.
-    if tls.is_some() || shared.users.has_password() {
+    if tls.is_some() || shared.users.initial().is_none() {
         shared.clients.expect_authentication(&client, shared.settings.authentication_timeout());
     }
     let shared = shared.clone();
     tokio::spawn(async move {
         let _open = Open { shared: shared.clone(), client: client.clone() };
-        let mut stream = match tls {
-            None => Stream::Plain(stream),
+        let (mut stream, names) = match tls {
+            None => (Stream::Plain(stream), Vec::new()),
             Some(tls) => tokio::select! {
                 biased;
                 () = client.killed() => return,
-                accepted = tls.accept_client(stream) => match accepted {
-                    Ok(stream) => stream,
+                accepted = tls.accept_named_client(stream) => match accepted {
+                    Ok(accepted) => accepted,
                     Err(_) => return,
                 },
             },
         };
-        let settings = &shared.settings;
+        if shared.users.is_unknown() {
+            refuse(&mut stream, NO_USERS_YET).await;
+            return linger(&mut stream).await;
+        }
         // Sentinel clients often have the password of the data only, and the Sentinel port shows just addresses.
-        let has_password = shared.users.has_password() || settings.requirepass().is_some();
-        if settings.protected_mode() && !has_password && !peer.ip().to_canonical().is_loopback() {
+        let is_open = shared.users.initial().is_some()
+            && shared.watched.as_ref().is_none_or(|member| member.users.initial().is_some());
+        if shared.settings.protected_mode() && is_open && !peer.ip().to_canonical().is_loopback() {
             count_rejected(&shared);
             refuse(&mut stream, PROTECTED).await;
             return;
         }
-        if !shared.users.has_password() {
-            client.authenticated(acl::DEFAULT);
-        }
+        // Certificates name no user of the Sentinel port, which has a password of its own.
+        let mut named = names.iter().filter(|_| shared.watched.is_none()).filter_map(|name| shared.users.get(name));
+        client.set_login(named.find_map(|user| shared.login(user, Proof::Certificate)));
         super::serve(shared, stream, client).await;
     });
 }

@@ -14,6 +14,7 @@
 mod account;
 mod blocking;
 mod gate;
+mod idempotency;
 mod listener;
 #[cfg(test)]
 mod notice_tests;
@@ -25,6 +26,7 @@ mod socket;
 mod subscribe;
 mod tracking;
 mod transaction;
+mod users;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +34,13 @@ use std::time::Duration;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::resp::{Command, Limits, Parser, skip_reply};
-use quorate_keyspace::Prefetch;
-use quorate_keyspace::ReadRun;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::spec::flag;
+use quorate_keyspace::{Admission, Prefetch, ReadRun};
 use quorate_shard::executor::{ANSWER_BYTES, ExecError, Unit};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -50,7 +51,7 @@ pub use crate::connection::registry;
 use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
 pub use crate::context::{LOADING, Shared, WritingScripts};
-use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, ServerCx, admit, slices};
+use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, ServerCx, SessionOp, admit, slices};
 use crate::server::catalog_of;
 use blocking::may_block;
 use gate::is_of_http;
@@ -82,6 +83,8 @@ struct Session<S> {
     out: ReplyBuf,
     /// Unparsed bytes in the input buffer: before the current batch was removed, and after it.
     unread: [usize; 2],
+    /// How many commands at the end of the last run have not run, because their permissions must be checked again.
+    unanswered: usize,
 }
 
 /// Serves a connection until either side closes it.
@@ -105,10 +108,12 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     fn new(shared: Arc<Shared>, stream: S, client: Arc<Client>) -> Self {
-        let state = State::new(shared.users.initial());
+        let (state, login) = (State::new(None), client.login().or_else(|| shared.default_login()));
         let out = ReplyBuf::new(state.proto);
         let socket = Socket::new(stream, shared.clone(), client.clone());
-        Self { shared, socket, client, state, out, unread: [0; 2] }
+        let mut session = Self { shared, socket, client, state, out, unread: [0; 2], unanswered: 0 };
+        session.log_in(login);
+        session
     }
 
     async fn run(&mut self) -> std::io::Result<()> {
@@ -249,23 +254,37 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 // subscription come before its end.
                 self.flush().await?;
             }
-            if self.memory_is_used_up() {
+            if self.shared.metrics.is_eviction_behind() {
                 // Boxed, to keep the future of every session small.
+                Box::pin(self.await_eviction(&calls[at])).await;
+            }
+            if self.memory_is_used_up() {
                 Box::pin(self.see_deletions(&calls[at])).await;
             }
+            if !self.follow_users() {
+                break;
+            }
             let caching = self.state.caching;
-            match self.next_run(&calls[at..]) {
+            let taken = match self.next_run(&calls[at..]) {
                 Some(run) => {
                     self.keyspace_run(run).await;
-                    at += run.len();
+                    run.len()
                 }
                 None => {
                     self.one(&batch[at], &calls[at]).await;
-                    at += 1;
+                    1
                 }
+            };
+            let answered = taken - std::mem::take(&mut self.unanswered);
+            if answered == 0 {
+                continue;
             }
+            at += answered;
             if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
                 self.state.caching = false;
+            }
+            if self.state.idempotency_key.is_some() {
+                self.spend_key(&batch[at - 1], &calls[at - 1]);
             }
             // Notices may be sent while the next command waits, and must not overtake replies.
             let listens = self.client.mailbox.in_use() && self.state.reply == ReplyMode::On;
@@ -285,6 +304,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             view.db = state.db;
             view.proto = state.proto;
             view.multi = state.multi.as_ref().map(|multi| multi.queued.len());
+            view.transaction_bytes =
+                (state.multi.as_ref().map_or(0, |multi| multi.bytes) + state.watches.bytes()) as u64;
             view.watching = state.watches.len();
             view.read_only = state.read_only;
             view.input_bytes = unread as u64;
@@ -297,9 +318,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Returns the adjacent commands of the pipeline that can run together. `None`: the next command runs alone.
     fn next_run<'a>(&self, calls: &'a [Resolved<'a>]) -> Option<Admitted<'a>> {
-        let class = calls[0].as_ref().ok()?.entry.class;
+        let entry = calls[0].as_ref().ok()?.entry;
+        let class = entry.class;
         let plain = self.shared.is_loaded() && self.state.multi.is_none() && self.state.reply == ReplyMode::On;
         if !plain || class == Class::Server || self.is_restricted() || self.state.monitor {
+            return None;
+        }
+        if self.state.idempotency_key.is_some() || self.relies_on_copy(entry) && self.shared.users.is_outdated() {
             return None;
         }
         // CLIENT CACHING applies to exactly one command.
@@ -312,6 +337,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let mark = self.out.mark();
         let skipped = self.state.reply;
         self.one_in_any_state(request, call).await;
+        if self.unanswered > 0 {
+            return;
+        }
         // CLIENT REPLY OFF and SKIP suppress the reply, including that of CLIENT REPLY itself. The command that turns
         // replies on is answered. Subscriptions are confirmed in any case.
         if skipped != ReplyMode::On && self.state.reply != ReplyMode::On && !call.as_ref().is_ok_and(is_confirmed) {
@@ -325,16 +353,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     async fn one_in_any_state(&mut self, request: &Command, call: &Resolved<'_>) {
-        let entry = match call {
-            Ok(call) => call.entry,
+        let (resolved, entry) = match call {
+            Ok(call) => (call, call.entry),
             Err(_) if is_of_http(&request[0]) => return self.hang_up(),
             Err(error) => return self.refuse(request, error, None),
         };
+        if let Err(error) = self.update_users(resolved).await {
+            return self.refuse(request, &error, Some(entry));
+        }
+        if !self.follow_users() {
+            return;
+        }
         let admitted = match admit(self.state.user.as_deref(), std::slice::from_ref(call)) {
             Ok(admitted) => admitted,
-            Err(error) => return self.refuse(request, &error, Some(entry)),
+            Err(error) => {
+                self.log_denial(resolved, &entry.full_name);
+                return self.refuse(request, &error, Some(entry));
+            }
         };
-        if let Some(error) = self.unfit_for_subscriber(entry) {
+        if let Some(error) = self.unfit_for_subscriber(entry).or_else(|| self.unfit_for_key(resolved)) {
             return self.refuse(request, &error, Some(entry));
         }
         if self.state.monitor && entry.class != Class::Server {
@@ -351,10 +388,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if let Some(error) = self.exec_out_of_memory(entry) {
             return self.refuse(request, &error, Some(entry));
         }
-        if self.shared.clients.has_pause()
-            && !Self::ignores_pause(entry)
-            && !self.unpaused(self.may_change(admitted)).await
-        {
+        if self.shared.clients.has_pause() && !Self::ignores_pause(entry) && !self.may_begin(admitted).await {
             return;
         }
         if self.state.multi.is_some() && !entry.runs_in_multi() {
@@ -374,10 +408,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if class != Class::Publish && self.must_redirect(run) && self.redirect(run) {
             return;
         }
-        if class == Class::Write && self.out_of_memory(run) {
+        let has_key = self.state.idempotency_key.is_some() && class != Class::Read;
+        if class == Class::Write && !has_key && self.out_of_memory(run) {
             return;
         }
-        if !self.unpaused(self.may_change(run)).await {
+        if self.shared.clients.has_pause() && !self.may_begin(run).await {
             return;
         }
         if run.first().entry.runs_script || may_block(&run.first()) {
@@ -386,7 +421,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let mut began = Instant::now();
         let start = self.out.bytes().len();
-        if run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await {
+        if has_key {
+            self.writes(run).await;
+        } else if run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await {
             // The script has written nothing, and its reply is in the output.
         } else if may_block(&run.first()) {
             self.blocking_call(run).await;
@@ -402,7 +439,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         } else {
             self.reads_in_pieces(run).await;
         }
-        self.account(run, began, start);
+        if self.unanswered < run.len() {
+            self.account(run.range(0..run.len() - self.unanswered), began, start);
+        }
     }
 
     /// Runs commands through the log. Returns how many at their end have not run, because scripts before them took long.
@@ -414,7 +453,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.report_own_subscriptions().await;
         }
         let group = self.shared.groups().of_call(&run.first());
-        let unit = batch(self.state.proto, self.state.db, run).sent_by(self.sender(run.iter()));
+        let unit = batch(self.state.proto, self.state.db, &self.write_admission(run.iter()), run)
+            .sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
         let mut replies = self.socket.meanwhile(notices, group.write(unit)).await;
@@ -425,7 +465,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         match replies {
             Ok(replies) => self.answer(replies).await,
-            Err(error) => run.iter().for_each(|_| self.out.error(&error.to_string())),
+            Err(error) => self.fail(error, run.len()).await,
         }
         left
     }
@@ -442,6 +482,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     at += done;
                     cut_short = at < end;
                 }
+                Err(error) if error == ExecError::USERS_CHANGED => return self.fail(error, run.len() - at).await,
                 Err(error) => {
                     for _ in at..end {
                         self.out.error(&error.to_string());
@@ -472,10 +513,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.state.see_writes(group).await;
         }
         let cached = self.begin_read(group, run.iter().map(|permit| (db, permit)));
+        let admission = self.state.admission();
         let reading = group.read(
             mode,
             &mut self.out,
             |keyspace, moment, budget, out| {
+                if !keyspace.admit(moment, &admission, out) {
+                    return 1;
+                }
                 let mut reads = ReadRun::begin(budget, out);
                 let mut ahead = Prefetch::new(keyspace);
                 run.iter().filter_map(|permit| permit.request.get(1)).for_each(|key| ahead.add(db, key));
@@ -492,7 +537,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 }
                 reads.end(out)
             },
-            || batch(proto, db, run),
+            || batch(proto, db, &admission, run),
         );
         let answered = self.socket.meanwhile(notices, reading).await;
         let seen = answered.as_ref().ok().map(|answered| answered.revision);
@@ -536,7 +581,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         };
         if let Err(error) = done {
             self.out.truncate(mark);
-            self.out.fail(&error);
+            // EXEC has checked its commands again already.
+            if permit.entry.session_op() == Some(SessionOp::Exec) {
+                self.out.fail(&error)
+            } else {
+                self.fail(error, 1).await
+            }
+            if self.unanswered > 0 {
+                return;
+            }
         }
         let start = start.min(self.out.bytes().len());
         self.account(call, began, start);
@@ -575,9 +628,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 }
 
 /// Encodes a run as one unit.
-fn batch(proto: Proto, db: u16, run: Admitted<'_>) -> Unit {
+fn batch(proto: Proto, db: u16, admission: &Admission<'_>, run: Admitted<'_>) -> Unit {
     let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
-    Unit::of_client(head, run.iter().map(|permit| (db, permit)))
+    Unit::admitted(head, admission, run.iter().map(|permit| (db, permit)))
 }
 
 /// Splits a sequence of replies.

@@ -1,9 +1,9 @@
 //! Commands that concern the connection itself.
 
 use bytes::Bytes;
-use quorate_common::acl;
 use quorate_common::config::FollowerMode;
 use quorate_common::hub::Take;
+use quorate_keyspace::Admission;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
@@ -11,16 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use crate::connection::state::{State, Watches};
-use crate::dispatch::{Permit, SessionOp};
+use crate::dispatch::{Call, Permit, SessionOp};
 use crate::migrate::{Migration, Outcome, Plan};
 use crate::server::{REDIS_VERSION, check_name};
-
-const WRONG_PASSWORD: CmdError = CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
-
-const TOO_MANY_ATTEMPTS: CmdError = CmdError::fixed(
-    "ERR Too many failed authentication attempts from this address; the password was not checked. Try again in a few \
-     seconds",
-);
 
 const NOT_AN_INT: CmdError =
     CmdError::fixed("ERR value is out of range, value must between -2147483648 and 2147483647");
@@ -51,15 +44,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.out.ok();
                 Ok(())
             }
-            SessionOp::Auth => self.auth(args).await,
-            SessionOp::Hello => self.hello(args).await,
+            SessionOp::Auth => self.auth(&permit, args).await,
+            SessionOp::Hello => self.hello(&permit, args).await,
             SessionOp::Reset => {
                 self.state.end_tracking(&self.shared.hub, &self.client).await;
                 self.set_monitor(false);
                 self.reset().await;
                 Ok(())
             }
-            SessionOp::Subscribe(kind) => self.subscribe(kind, args),
+            SessionOp::Subscribe(kind) => {
+                self.subscribe(kind, args)?;
+                // A change since the permission check may have missed the new subscriptions.
+                self.follow_users();
+                Ok(())
+            }
             SessionOp::Unsubscribe(kind) => {
                 self.unsubscribe(kind, args).await;
                 Ok(())
@@ -107,7 +105,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn migrate(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         let plan = Plan::parse(permit.request.args())?;
         let (shared, client) = (self.shared.clone(), self.client.clone());
-        let mut migration = Migration::new(shared.groups().of_call(&permit), shared.tls.as_ref(), self.state.db, &plan);
+        let Admission { user, version, .. } = self.state.admission();
+        let user = user.map(<[u8]>::to_vec);
+        let mut migration = Migration::new(shared.groups().of_call(&permit), shared.tls.as_ref(), self.state.db, &plan)
+            .admitted(Admission { user: user.as_deref(), version, ..Admission::DEFAULT });
         let sent = async {
             tokio::select! {
                 biased;
@@ -147,54 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         Ok(())
     }
 
-    /// Checks user name and password. Counts failures and returns the error.
-    async fn check_password(&mut self, user: &[u8], password: &[u8]) -> Result<(), CmdError> {
-        let users = &self.shared.users;
-        // Do not throttle if there is no password to guess, or if the client has already authenticated.
-        let attempt = match users.has_password() && self.state.user.is_none() {
-            true => tokio::select! {
-                biased;
-                attempt = users.attempts.begin(self.client.addr.ip(), password) => {
-                    Some(attempt.map_err(|_| TOO_MANY_ATTEMPTS)?)
-                }
-                () = self.client.killed() => return Err(TOO_MANY_ATTEMPTS),
-            },
-            false => None,
-        };
-        let Some(user) = users.authenticate(user, password) else {
-            if let Some(attempt) = attempt {
-                attempt.failed();
-            }
-            self.shared.metrics.auth_failures.inc();
-            return Err(WRONG_PASSWORD);
-        };
-        if let Some(attempt) = attempt {
-            attempt.succeeded();
-        }
-        self.client.authenticated(user.name());
-        self.state.user = Some(user);
-        Ok(())
-    }
-
-    async fn auth(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
-        match args {
-            [password] => {
-                if !self.shared.users.has_password() {
-                    return Err(CmdError::fixed(
-                        "ERR AUTH <password> called without any password configured for the default user. Are you \
-                         sure your configuration is correct?",
-                    ));
-                }
-                self.check_password(acl::DEFAULT.as_bytes(), password).await?;
-            }
-            [user, password] => self.check_password(user, password).await?,
-            _ => return Err(CmdError::SYNTAX),
-        }
-        self.out.ok();
-        Ok(())
-    }
-
-    async fn hello(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
+    async fn hello(&mut self, call: &Call<'_>, args: &[Bytes]) -> Result<(), CmdError> {
         let mut proto = self.state.proto;
         let mut rest = args;
         if let Some((version, more)) = args.split_first() {
@@ -229,7 +183,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
         }
         if let Some((who, password)) = user {
-            self.check_password(who, password).await?;
+            self.check_password(call, who, password).await?;
         }
         if self.state.user.is_none() {
             return Err(CmdError::fixed(
@@ -282,11 +236,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             tokio::task::yield_now().await;
         }
         self.send_last_messages().await;
-        self.state = State::new(self.shared.users.initial());
+        self.state = State::new(None);
+        self.log_in(self.shared.default_login());
         self.out.set_proto(self.state.proto);
         self.client.update(|view| {
             view.name.clear();
-            acl::DEFAULT.clone_into(&mut view.user);
             view.subscriptions = [0; 3];
             view.no_evict = false;
             view.no_touch = false;

@@ -35,7 +35,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let (mark, start) = (self.out.mark(), self.out.bytes().len());
         if let Err(error) = self.reads(call).await {
-            self.out.error(&error.to_string());
+            self.fail(error, 1).await;
             return true;
         }
         let reply = self.out.bytes().get(start..).unwrap_or_default();

@@ -19,10 +19,11 @@ use quorate_shard::executor::{ExecError, Unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use super::idempotency::sets_key;
 use super::{Session, split_replies};
-use crate::connection::state::{Multi, Queued, ReplyMode, Watches};
+use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit, slices};
-use crate::server::catalog;
+use crate::server::{catalog, idempotency_key};
 
 /// The revision of keys watched while the data is loading. No key ever has it, so EXEC returns null and the client
 /// retries.
@@ -31,11 +32,19 @@ const UNKNOWN_REVISION: u64 = u64::MAX;
 const WATCH_KEYS: usize = 4096;
 /// As in Redis, which allows SUBSCRIBE.
 const SSUBSCRIBE_IN_MULTI: CmdError = CmdError::fixed("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+
 /// The reply to a queued command if its user is no longer permitted to run it at EXEC.
-const DENIED_SINCE: CmdError = CmdError::fixed(
-    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no \
-     longer allowed for the following reason: no permission to execute the command or subcommand",
-);
+fn denied_since(denial: &CmdError) -> CmdError {
+    let reason = match denial.text().strip_prefix("NOPERM No permissions to access a ") {
+        Some("key") => "no permission to touch the specified keys",
+        Some(_) => "no permission to access one of the channels used as arguments",
+        None => "no permission to execute the command or subcommand",
+    };
+    CmdError::new(format!(
+        "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no \
+         longer allowed for the following reason: {reason}"
+    ))
+}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Queues a command for EXEC.
@@ -45,6 +54,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let permit = call.first();
         let (command, entry, flags) = (permit.request, permit.entry, self.flags_of(permit));
+        if sets_key(command) {
+            // It belongs to this transaction. Many libraries cannot send a command before MULTI.
+            let key = idempotency_key(&command[2], self.shared.level());
+            self.state.idempotency_key = Some(key.unwrap_or(IdempotencyKey::Refused));
+        }
         if let Some(multi) = &mut self.state.multi {
             multi.bytes += command.wire_bytes();
             multi.queued.push(Queued { db: multi.db, flags, command: command.clone() });
@@ -117,28 +131,42 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.out.array(0);
             return Ok(());
         }
+        while let Err(error) = self.run_transaction(&multi, &watches).await {
+            self.readmit(error).await?;
+            if !self.follow_users() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The rules may have changed since a command was queued.
+    fn admit_queued<'c>(&self, call: &'c Resolved<'c>) -> Result<Admitted<'c>, CmdError> {
+        let admitted = admit(self.state.user.as_deref(), std::slice::from_ref(call)).map_err(|denial| {
+            let _ = call.as_ref().inspect(|call| self.log_denial(call, "exec"));
+            denied_since(&denial)
+        })?;
+        match admitted.first().entry.session_op() {
+            Some(SessionOp::Subscribe(Kind::ShardChannel)) => Err(SSUBSCRIBE_IN_MULTI),
+            _ => Ok(admitted),
+        }
+    }
+
+    /// Checks the permissions again, and runs the queued commands. On an error, none has run or replied.
+    async fn run_transaction(&mut self, multi: &Multi, watches: &[Watch]) -> Result<(), CmdError> {
         let level = self.shared.level();
         let calls: Vec<Resolved<'_>> =
             multi.queued.iter().map(|queued| catalog().call(&queued.command, level)).collect();
-        let user = self.state.user.as_deref();
-        // The rules may have changed since the command was queued.
-        let admitted = |call| {
-            let admitted = admit(user, std::slice::from_ref(call)).map_err(|_| DENIED_SINCE)?;
-            match admitted.first().entry.session_op() {
-                Some(SessionOp::Subscribe(Kind::ShardChannel)) => Err(SSUBSCRIBE_IN_MULTI),
-                _ => Ok(admitted),
-            }
-        };
         let steps: Vec<Step<'_>> = multi
             .queued
             .iter()
             .zip(&calls)
-            .map(|(queued, call)| Step { db: queued.db, call: admitted(call) })
+            .map(|(queued, call)| Step { db: queued.db, resolved: call, call: self.admit_queued(call) })
             .collect();
         // Messages that the transaction publishes come after its reply.
         let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
-        let plan = Plan { steps: &steps, watches: &watches, notices };
+        let plan = Plan { steps: &steps, watches, notices };
         let calls = |name| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.full_name == name);
         // The keyspace commands run before CLIENT CACHING and CLIENT TRACKING, so the client may cache more than it asks for.
         let opts_in = self.state.tracking.as_ref().is_some_and(|tracking| tracking.opt_in);
@@ -153,8 +181,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         } else {
             self.run_mixed(&plan).await.map(|()| Vec::new())
         };
-        self.state.caching = false;
         let replies = done?;
+        self.state.caching = false;
         // A null or an error means that nothing has run.
         let begin = replies.first().map_or(&self.out.bytes()[start..], |piece| &piece[..]);
         if let [b'*', b'0'..=b'9', ..] = begin {
@@ -182,10 +210,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// `out` or returned.
     async fn run_plan(&mut self, plan: &Plan<'_>, out: &mut ReplyBuf) -> Result<Pieces, ExecError> {
         let proto = out.proto();
-        let unit = || {
-            let head = UnitHead { kind: UnitKind::Transaction, proto, watches: plan.watches };
-            Unit::of_client(head, plan.keyspace())
-        };
+        let head = UnitHead { kind: UnitKind::Transaction, proto, watches: plan.watches };
         let group = match plan.keyspace().next() {
             Some((_, permit)) => self.shared.groups().of_call(&permit),
             None => self.shared.groups().main(),
@@ -198,7 +223,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.state.has_published = true;
                 self.report_own_subscriptions().await;
             }
-            let unit = unit().sent_by(self.sender(plan.keyspace().map(|(_, permit)| permit)));
+            let permits = || plan.keyspace().map(|(_, permit)| permit);
+            let unit =
+                Unit::admitted(head, &self.write_admission(permits()), plan.keyspace()).sent_by(self.sender(permits()));
             let replies = self.socket.meanwhile(plan.notices, group.write(unit)).await;
             self.state.written = group.acknowledged();
             return replies;
@@ -208,10 +235,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if mode == ReadMode::Local {
             self.state.see_writes(group).await;
         }
+        let admission = self.state.admission();
         let reading = group.read(
             mode,
             out,
             |keyspace, moment, budget, out| {
+                if !keyspace.admit(moment, &admission, out) {
+                    return 1;
+                }
                 if !plan.keyspace().all(|(_, permit)| budget.allows(permit.request.len())) {
                     return 0;
                 }
@@ -220,7 +251,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     lines.iter().map(|(db, permit, args)| (*db, permit.keyspace(), Args::new(args, permit.first_arg)));
                 u32::from(keyspace.read_transaction(moment, plan.watches, commands, budget, out))
             },
-            unit,
+            || Unit::admitted(head, &admission, plan.keyspace()),
         );
         let answered = self.socket.meanwhile(plan.notices, reading).await;
         self.end_read(cached, answered.as_ref().ok().map(|answered| answered.revision));
@@ -250,7 +281,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let (mark, silent) = (self.out.mark(), self.state.reply == ReplyMode::Off);
             match &step.call {
                 Err(denied) => self.out.fail(denied),
-                Ok(call) if call.first().entry.class == Class::Server => Box::pin(self.local(*call)).await,
+                Ok(call) if call.first().entry.class == Class::Server => {
+                    Box::pin(self.server_step(step.resolved)).await
+                }
                 Ok(_) => self.out.raw(answered.next().unwrap_or(b"-ERR a reply is missing\r\n")),
             }
             // After CLIENT REPLY OFF nothing more is sent, as in Redis, which leaves an incomplete array.
@@ -261,11 +294,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.state.in_exec = false;
         Ok(())
     }
+
+    /// Runs a queued server command under the present rules, which the commands before it may have changed.
+    async fn server_step<'c>(&mut self, call: &'c Resolved<'c>) {
+        while self.follow_users() {
+            match self.admit_queued(call) {
+                Ok(admitted) => self.local(admitted).await,
+                Err(denied) => self.out.fail(&denied),
+            }
+            if std::mem::take(&mut self.unanswered) == 0 {
+                break;
+            }
+        }
+    }
 }
 
 /// A queued command when EXEC runs it.
 struct Step<'a> {
     db: u16,
+    resolved: &'a Resolved<'a>,
     /// The command, or an error reply if its user is no longer permitted to run it.
     call: Result<Admitted<'a>, CmdError>,
 }

@@ -59,3 +59,12 @@ pub const NEWER_OPTIONS: Level = 4;
 
 /// From this level on, every member supports `quorate skip`, and has the units that test it.
 pub(crate) const SKIPS: Level = 4;
+
+/// From this level on, a group has users, and units can have an [`Admission`](crate::Admission).
+pub const USERS: Level = 4;
+
+/// From this level on, units can have an idempotency key.
+pub const IDEMPOTENCY_KEYS: Level = 4;
+
+/// From this level on, a group can have an eviction policy.
+pub const EVICTION: Level = 4;

@@ -1,9 +1,12 @@
 //! The base layer: errors, arguments, replies, numbers, patterns, hashes, settings, byte encoding.
 
+pub mod admission;
 pub mod args;
 pub(crate) mod buffer;
 pub mod deferred;
 pub mod error;
+pub mod eviction;
+pub(crate) mod flags;
 pub mod glob;
 mod grisu;
 pub mod hasher;

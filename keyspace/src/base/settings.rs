@@ -21,7 +21,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 15] = [
+static SPECS: [Spec; 22] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -37,6 +37,14 @@ static SPECS: [Spec; 15] = [
     spec("proto-max-bulk-len", "", 512 * 1024 * 1024),
     since(level::BOUNDED, spec("write-memory-limit", "", 512 * 1024 * 1024)),
     since(level::SCRIPTS, spec("script-work-limit", "", 2000)),
+    since(level::IDEMPOTENCY_KEYS, spec("idempotency-ttl", "", 600)),
+    since(level::IDEMPOTENCY_KEYS, spec("idempotency-memory-limit", "", 64 * 1024 * 1024)),
+    since(level::IDEMPOTENCY_KEYS, spec("idempotency-reply-limit", "", 64 * 1024)),
+    // The index of `noeviction`.
+    since(level::EVICTION, spec("maxmemory-policy", "", 7)),
+    since(level::EVICTION, spec("maxmemory-samples", "", 5)),
+    since(level::EVICTION, spec("lfu-log-factor", "", 10)),
+    since(level::EVICTION, spec("lfu-decay-time", "", 1)),
 ];
 
 /// The settings by name.
@@ -58,6 +66,13 @@ pub enum Setting {
     ProtoMaxBulkLen,
     WriteMemoryLimit,
     ScriptWorkLimit,
+    IdempotencyTtl,
+    IdempotencyMemoryLimit,
+    IdempotencyReplyLimit,
+    MaxmemoryPolicy,
+    MaxmemorySamples,
+    LfuLogFactor,
+    LfuDecayTime,
 }
 
 /// The values of all settings.
@@ -88,6 +103,7 @@ impl Settings {
     }
 
     /// A limit that cannot be negative.
+    #[inline]
     pub fn limit(&self, setting: Setting) -> usize {
         usize::try_from(self.get(setting)).unwrap_or(0)
     }

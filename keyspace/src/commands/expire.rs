@@ -177,7 +177,7 @@ const fn sets(
 }
 
 const fn reads(name: &'static str, since: &'static str, summary: &'static str, handler: ReadFn) -> Command<Handler> {
-    let meta = Meta { since, summary, flags: flag::FAST, keys: LOOKED_AT, args: &[KEY], ..Meta::BASE };
+    let meta = Meta { since, summary, flags: flag::FAST | flag::NO_TOUCH, keys: LOOKED_AT, args: &[KEY], ..Meta::BASE };
     generic(name, 2, Handler::Read(handler), meta)
 }
 

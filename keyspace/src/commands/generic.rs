@@ -199,7 +199,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Returns how many of the given keys exist.",
             complexity: "O(N) for N keys",
             work: Work::Arguments,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::NO_TOUCH,
             keys: &[KeySpec::range(1, -1, 1, key::RO)],
             args: &[KEY.multiple()],
             tips: MULTI_SHARD,
@@ -277,7 +277,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         -2,
         Handler::Read(exists),
         Meta {
-            summary: "Returns how many of the given keys exist. Does not change their idle time.",
+            summary: "Marks keys as used, and returns how many of them exist.",
             since: "3.2.1",
             complexity: "O(N) for N keys",
             work: Work::Arguments,
@@ -294,7 +294,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Handler::Read(type_of),
         Meta {
             summary: "Returns the type of the value stored at a key.",
-            flags: flag::FAST,
+            flags: flag::FAST | flag::NO_TOUCH,
             keys: &[KeySpec::one(key::RO)],
             args: &[KEY],
             ..Meta::BASE

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::eviction::{FIRST_COUNT, Frequency};
+use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
@@ -21,6 +23,11 @@ const BUSY_KEY: CmdError = CmdError::fixed("BUSYKEY Target key name already exis
 const NO_FREQUENCY: CmdError = CmdError::fixed(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
      between policies at runtime LRU and LFU data will take some time to adjust.",
+);
+
+const NO_IDLE_TIME: CmdError = CmdError::fixed(
+    "ERR An LFU maxmemory policy is selected, idle time not tracked. Please note that when switching between policies at \
+     runtime LRU and LFU data will take some time to adjust.",
 );
 
 /// Looks up a key and writes a reply about it, or null.
@@ -46,15 +53,23 @@ fn encoding(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     })
 }
 
-/// Access frequencies are needed only for eviction, which does not exist here.
+/// Counts differ between members, so a log entry sees that of a new key.
 fn freq(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    about(cx, args, out, |_, _| Err(NO_FREQUENCY))
+    about(cx, args, out, |item, out| {
+        let frequency = Frequency::of(cx.settings(), cx.now_ms()).ok_or(NO_FREQUENCY)?;
+        out.int(if cx.is_local() { item.frequency(frequency) } else { FIRST_COUNT }.into());
+        Ok(())
+    })
 }
 
-/// Time since the last write: reads change nothing here, not even a time.
+/// The times of reads differ between members, so a log entry sees the time since the last write.
 fn idletime(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     about(cx, args, out, |item, out| {
-        out.int(item.idle_seconds(cx.now_ms()).cast_signed());
+        if Frequency::of(cx.settings(), cx.now_ms()).is_some() {
+            return Err(NO_IDLE_TIME);
+        }
+        let seconds = if cx.is_local() { item.unused_seconds(cx.now_ms()) } else { item.idle_seconds(cx.now_ms()) };
+        out.int(seconds.cast_signed());
         Ok(())
     })
 }
@@ -66,13 +81,18 @@ fn refcount(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     about(cx, args, out, |item, out| {
         let int = item.as_str().filter(|_| item.encoding() == "int");
         let int = int.and_then(Str::flat).and_then(number::parse_int);
-        let shared = int.is_some_and(|int| SHARED.contains(&int));
+        let shared = int.is_some_and(|int| SHARED.contains(&int)) && !cx.settings().ranks_by_use();
         out.int(if shared { i32::MAX.into() } else { 1 });
         Ok(())
     })
 }
 
-fn help(_cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn help(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    // Scripts can read the text.
+    let idle = match cx.group().level {
+        level::EVICTION.. => "    Return the number of seconds since <key> was last used.",
+        _ => "    Return the number of seconds since <key> was last written.",
+    };
     out.help(
         "OBJECT",
         &[
@@ -81,7 +101,7 @@ fn help(_cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
             "FREQ <key>",
             "    Return the access frequency of <key> on a logarithmic scale.",
             "IDLETIME <key>",
-            "    Return the number of seconds since <key> was last written.",
+            idle,
             "REFCOUNT <key>",
             "    Return the reference count of the value of <key>.",
         ],
@@ -100,13 +120,13 @@ fn dump(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
     })
 }
 
-/// The options of RESTORE. A frequency is validated and ignored.
+/// The options of RESTORE.
 #[derive(Default)]
 struct Options {
     replace: bool,
     absolute: bool,
     idle_seconds: Option<i64>,
-    frequency: bool,
+    frequency: Option<u8>,
 }
 
 impl Options {
@@ -117,12 +137,12 @@ impl Options {
                 options.replace = true;
             } else if args.keyword("ABSTTL") {
                 options.absolute = true;
-            } else if !options.frequency && args.keyword("IDLETIME") {
+            } else if options.frequency.is_none() && args.keyword("IDLETIME") {
                 let wrong = CmdError::fixed("ERR Invalid IDLETIME value, must be >= 0");
                 options.idle_seconds = Some(args.int_in(0, i64::MAX, wrong)?);
             } else if options.idle_seconds.is_none() && args.keyword("FREQ") {
-                args.int_in(0, 255, CmdError::fixed("ERR Invalid FREQ value, must be >= 0 and <= 255"))?;
-                options.frequency = true;
+                let wrong = CmdError::fixed("ERR Invalid FREQ value, must be >= 0 and <= 255");
+                options.frequency = Some(args.int_in(0, 255, wrong)? as u8);
             } else {
                 return Err(CmdError::SYNTAX);
             }
@@ -195,6 +215,9 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     if let Some(seconds) = options.idle_seconds {
         cx.set_idle(key, seconds.unsigned_abs());
     }
+    if let Some(count) = options.frequency {
+        cx.set_frequency(key, count);
+    }
     out.ok();
     Ok(())
 }
@@ -214,7 +237,8 @@ const KEY: Arg = Arg::key("key", 0);
 const SECOND: &[KeySpec] = &[KeySpec::at(2, key::RO)];
 
 const fn object(name: &'static str, since: &'static str, summary: &'static str, handler: ReadFn) -> Command<Handler> {
-    let meta = Meta { since, summary, keys: SECOND, args: &[KEY], tips: &["nondeterministic_output"], ..Meta::BASE };
+    let (flags, tips) = (flag::NO_TOUCH, &["nondeterministic_output"]);
+    let meta = Meta { since, summary, flags, keys: SECOND, args: &[KEY], tips, ..Meta::BASE };
     generic(name, 3, Handler::Read(handler), meta)
 }
 
@@ -259,7 +283,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                     ..Meta::BASE
                 },
             ),
-            object("idletime", "2.2.3", "Returns the number of seconds since a key was last written.", idletime),
+            object("idletime", "2.2.3", "Returns the number of seconds since a key was last used.", idletime),
             object("refcount", "2.2.3", "Returns the reference count of a value.", refcount),
         ],
     },

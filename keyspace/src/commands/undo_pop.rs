@@ -76,6 +76,7 @@ fn texts(mut reply: &[u8]) -> Vec<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Admission;
     use crate::base::reply::Proto;
 
     #[test]
@@ -100,7 +101,7 @@ mod tests {
             ("xread BLOCK 0 STREAMS a 0", "*1\r\n$1\r\na\r\n", None),
         ] {
             let args: Vec<&[u8]> = call.split(' ').map(str::as_bytes).collect();
-            let encoded = Call::new(3, Proto::Resp2, &args).encode();
+            let encoded = Call::new(3, Proto::Resp2, Admission::DEFAULT, &args).encode();
             let expected = expected.map(|words| (3, words.iter().map(|word| word.as_bytes()).collect()));
             assert_eq!(undo_pop(&encoded, reply.as_bytes()), Vec::from_iter(expected), "{call}");
         }
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn many_large_elements_go_back_in_several_commands() {
-        let call = Call::new(0, Proto::Resp2, &[b"BLMPOP", b"0", b"1", b"k", b"LEFT"]).encode();
+        let call = Call::new(0, Proto::Resp2, Admission::DEFAULT, &[b"BLMPOP", b"0", b"1", b"k", b"LEFT"]).encode();
         let large = ["a", "b", "c"].map(|letter| letter.repeat(400 << 10));
         let strings = large.iter().map(|text| format!("${}\r\n{text}\r\n", text.len())).collect::<String>();
         let reply = format!("*2\r\n$1\r\nk\r\n*3\r\n{strings}");

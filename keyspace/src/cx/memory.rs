@@ -18,7 +18,6 @@ use crate::base::level;
 use crate::base::meter::Meter;
 use crate::base::settings::Setting;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::script_account::ScriptAccount;
 use crate::types::string::{LONG, PAGE};
 
 /// Budget of a unit in a group with earlier builds, which have no limit. No member could apply more than this.
@@ -36,7 +35,7 @@ impl KeyspaceState {
             _ => UNBOUNDED,
         };
         self.calls_memory_left = self.memory_left;
-        self.account = ScriptAccount::default();
+        self.account = self.account.renewed();
     }
 }
 

@@ -1,6 +1,6 @@
 //! The interface of read handlers to the keyspace.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,6 +12,8 @@ use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
 use crate::item::Item;
 use crate::state::db::{Place, Slots};
+use crate::state::users::StoredUser;
+use crate::state::uses::KeyUse;
 use crate::state::view::View;
 use crate::state::waiters::Wait;
 use crate::types::string::Str;
@@ -58,6 +60,11 @@ pub struct Moment {
     missed: Option<RefCell<Vec<(u16, Bytes)>>>,
     scripts: RefCell<Vec<ScriptCalls>>,
     is_monitored: bool,
+    /// The user of the reads, if that has restrictions.
+    pub(crate) user: OnceCell<Arc<StoredUser>>,
+    /// CLIENT NO-TOUCH.
+    pub(crate) no_touch: Cell<bool>,
+    uses: RefCell<Vec<KeyUse>>,
 }
 
 impl Moment {
@@ -65,7 +72,22 @@ impl Moment {
     pub fn new(now_ms: u64, seed: u64) -> Self {
         let [hits, misses, hidden, steps] = [const { Cell::new(0) }; 4];
         let (switch, missed, scripts) = (None, None, RefCell::default());
-        Self { now_ms, seed, switch, hits, misses, hidden, steps, missed, scripts, is_monitored: false }
+        let (user, no_touch, uses) = Default::default();
+        Self {
+            now_ms,
+            seed,
+            switch,
+            hits,
+            misses,
+            hidden,
+            steps,
+            missed,
+            scripts,
+            is_monitored: false,
+            user,
+            no_touch,
+            uses,
+        }
     }
 
     /// Adds a switch that stops scripts.
@@ -99,6 +121,11 @@ impl Moment {
     /// Takes the statistics about commands that scripts have called.
     pub fn take_scripts(&self) -> Vec<ScriptCalls> {
         self.scripts.take()
+    }
+
+    /// Takes the reads that other members should know of ([`View::merge_use`]).
+    pub fn take_uses(&self) -> Vec<KeyUse> {
+        self.uses.take()
     }
 
     /// Takes the keys that were missed, each with its database, if they are collected.
@@ -166,15 +193,33 @@ pub struct ReadCx<'a> {
     seed: u64,
     db: u16,
     in_script: bool,
+    user: Option<&'a StoredUser>,
+    /// Whether a look-up counts as a use of the key.
+    touches: bool,
 }
 
 impl<'a> ReadCx<'a> {
     pub(crate) fn new(view: &'a View, now_ms: u64, seed: u64, db: u16) -> Self {
-        Self { view, moment: None, waits: None, now_ms, seed, db, in_script: false }
+        Self { view, moment: None, waits: None, now_ms, seed, db, in_script: false, user: None, touches: false }
     }
 
     pub(crate) fn at(view: &'a View, moment: &'a Moment, seed: u64, db: u16) -> Self {
         Self { moment: Some(moment), ..Self::new(view, moment.now_ms.max(view.now_ms), seed, db) }
+    }
+
+    /// Like [`ReadCx::new`], for a client. `user`: if it has restrictions.
+    pub(crate) fn of_client(self, user: Option<&'a StoredUser>, touches: bool) -> Self {
+        Self { user, touches, ..self }
+    }
+
+    /// The client's user, if it has restrictions.
+    pub(crate) fn user(&self) -> Option<&'a StoredUser> {
+        self.user
+    }
+
+    /// Whether the reply may depend on this member. That of a read in an entry can become part of the state.
+    pub(crate) fn is_local(&self) -> bool {
+        self.moment.is_some()
     }
 
     /// Like [`ReadCx::new`], for a command that may wait.
@@ -275,14 +320,18 @@ impl<'a> ReadCx<'a> {
 
     /// The item of a key. An expired key always counts as hidden: as in Redis, an access removes it.
     pub fn get(&self, key: &[u8]) -> Option<&'a Item> {
-        let item = self.slots().get(Place::of(&self.view.hasher, key));
+        let place = Place::of(&self.view.hasher, key);
+        let item = self.slots().get(place);
         let expired = item.is_some_and(|item| item.is_expired(self.now_ms));
         if expired {
             self.hide();
         }
         let item = item.filter(|_| !expired);
+        let touched = item.filter(|_| self.touches);
+        let read = touched.and_then(|item| self.view.touch(self.db, place, item, self.now_ms, self.seed));
         if let Some(moment) = self.moment {
             moment.count(self.db, key, item.is_some());
+            read.inspect(|read| moment.uses.borrow_mut().push(*read));
         }
         item
     }

@@ -22,6 +22,17 @@ pub struct CallCounts {
     pub micros: u64,
 }
 
+/// A call that the user of a script may not make.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeniedCall {
+    /// The user's name.
+    pub user: Bytes,
+    /// See [`Denial::reason`](crate::acl::Denial::reason).
+    pub reason: &'static str,
+    /// The command, key or channel.
+    pub object: Bytes,
+}
+
 /// The commands that one run of a script has called.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptCalls {
@@ -33,6 +44,8 @@ pub struct ScriptCalls {
     pub shown: Vec<(u16, Vec<Bytes>)>,
     /// The messages of `redis.log`, each with its level.
     pub messages: Vec<(u8, String)>,
+    /// The calls that were denied.
+    pub denied: Vec<DeniedCall>,
     is_wanted: bool,
     is_monitored: bool,
     room: usize,
@@ -90,6 +103,12 @@ impl ScriptCalls {
     pub(crate) fn show(&mut self, db: u16, args: &[&[u8]]) {
         if self.is_monitored && self.has_room(args.iter().map(|arg| arg.len() + SHOWN_HEAD).sum()) {
             self.shown.push((db, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));
+        }
+    }
+
+    pub(crate) fn deny(&mut self, user: &Bytes, reason: &'static str, object: &[u8]) {
+        if self.is_wanted && self.has_room(object.len()) {
+            self.denied.push(DeniedCall { user: user.clone(), reason, object: Bytes::copy_from_slice(object) });
         }
     }
 

@@ -5,6 +5,7 @@
 //! raises rolls back nothing.
 
 use std::mem::replace;
+use std::sync::Arc;
 
 use crate::base::args::Args;
 use crate::base::error::CmdError;
@@ -17,6 +18,7 @@ use crate::spec::{Command, Handler, Script};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::programs;
 use crate::state::scripts::Kept;
+use crate::state::users::StoredUser;
 use crate::state::view::View;
 
 /// Work after which a script is stopped, to show readers the state before it, and then run again. About a millisecond.
@@ -98,7 +100,7 @@ impl KeyspaceState {
         out: &ReplyBuf,
         reply: &mut Vec<u8>,
     ) -> (Result<u64, End>, ScriptCalls) {
-        let calls = self.effects.begin_script(!out.is_muted());
+        let calls = self.effects.begin_script(!out.is_muted() && !self.account.is_muted);
         let is_alone = !self.account.is_atomic;
         if is_alone {
             self.keep_changes();
@@ -140,6 +142,10 @@ struct Writing<'s> {
 impl Runner for Writing<'_> {
     fn view(&self) -> &View {
         &self.state.view
+    }
+
+    fn user(&self) -> Option<Arc<StoredUser>> {
+        self.state.account.user.clone()
     }
 
     fn now_us(&self) -> u64 {

@@ -23,7 +23,7 @@ use crate::state::scripts::ScriptUse;
 use crate::work::SHORT_UNIT;
 
 /// The member and the client that have sent a unit, if the log names them.
-type Sender = Option<(u128, u64)>;
+pub(super) type Sender = Option<(u128, u64)>;
 
 /// Why a transaction is rolled back.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! arrival, and before the next command. What they write can make further keys ready. This ends, because a call either
 //! succeeds and is removed, or finds nothing and makes no key ready.
 
+use crate::base::admission::USERS_CHANGED;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::{Proto, ReplyBuf};
@@ -43,7 +44,11 @@ impl KeyspaceState {
         let (is_owner, keeps) = (self.effects.is_owner(id.owner), self.keeps_outcome_of(args));
         let needs_reply = is_owner || keeps || !out.is_muted();
         let mut reply = if needs_reply { ReplyBuf::new(commands.proto) } else { ReplyBuf::muted() };
-        let call = Call::new(db, commands.proto, args);
+        let call = Call::new(db, commands.proto, commands.admission, args);
+        if self.waiting_call(id).is_none() && !self.permits(&call) {
+            out.raw(USERS_CHANGED);
+            return Ok(());
+        }
         if self.waiting_call(id).is_none()
             && let Some(wait) = self.attempt(db, args, &mut reply)?
             && let Err(error) = self.begin_waiting(id, &call, &wait)
@@ -69,6 +74,15 @@ impl KeyspaceState {
             self.effects.call(id.number, outcome);
         }
         self.serve_ready()
+    }
+
+    /// Whether the user of a call may still make it. A change of other rules must not cost a call its place.
+    fn permits(&self, call: &Call<'_>) -> bool {
+        match self.user_of(&call.admission) {
+            Ok(Some(user)) if user.revision > call.admission.version => commands::lookup_full(&call.args)
+                .is_ok_and(|(command, _)| user.definition.check(&command.request(&call.args)).is_ok()),
+            user => user.is_ok(),
+        }
     }
 
     /// Whether the state keeps the outcome of a call, unless it is an error. A read, or a call that has failed, has changed
@@ -132,7 +146,10 @@ impl KeyspaceState {
         let is_owner = self.effects.is_owner(waiters::id_of(item).0);
         let keeps = self.keeps_outcome_of(&call.args);
         let mut reply = if is_owner || keeps { ReplyBuf::new(call.proto) } else { ReplyBuf::muted() };
-        if self.attempt(call.db, &call.args, &mut reply)?.is_none() {
+        if !self.permits(&call) {
+            reply.raw(USERS_CHANGED);
+            self.served(item, reply, false);
+        } else if self.attempt(call.db, &call.args, &mut reply)?.is_none() {
             self.served(item, reply, keeps);
         }
         Ok(())

@@ -11,7 +11,7 @@ use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::commands;
 use crate::cx::ReadCx;
-use crate::spec::{Command, Group, Handler, KeyAt, KeySpec, Meta, ReadFn, flag, key, keys_of};
+use crate::spec::{Command, Group, Handler, KeyAt, KeySpec, Meta, ReadFn, acl, flag, key, keys_of};
 use crate::trie::Keyed;
 
 /// The command of a call, if scripts may call it. For a container, that depends on the subcommand.
@@ -19,6 +19,21 @@ pub(super) fn lookup(args: &[&[u8]]) -> Option<&'static Command<Handler>> {
     let command = TABLE.iter().find(|command| args.first().is_some_and(|name| is(name, command.meta.name)))?;
     let has_subcommand = args.get(1).is_some_and(|sub| command.subcommand(sub).is_some());
     (command.subcommands.is_empty() || has_subcommand).then_some(command)
+}
+
+/// The ACL categories of a call of a server command. Those that scripts cannot call count as administrative.
+pub fn categories_in_scripts(args: &[&[u8]]) -> u32 {
+    let is_any = |names: &[&str]| names.iter().any(|name| is(args[0], name));
+    match () {
+        () if is_any(&["asking", "echo", "ping", "readonly", "readwrite", "select"]) => acl::FAST | acl::CONNECTION,
+        () if is_any(&["time"]) => acl::FAST,
+        () if is_any(&["wait", "waitaof"]) => acl::SLOW | acl::CONNECTION,
+        () if lookup(args).is_none() => acl::SLOW | acl::ADMIN | acl::DANGEROUS,
+        () if is_any(&["client", "command"]) => acl::SLOW | acl::CONNECTION,
+        () if is_any(&["lolwut"]) => acl::READ | acl::FAST,
+        () if is_any(&["memory"]) && is(args[1], "usage") => acl::READ | acl::SLOW,
+        () => acl::SLOW,
+    }
 }
 
 fn memory_usage(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {

@@ -11,7 +11,8 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use crate::base::{level, wire};
 use crate::chunking::{self, Address, Change, ChangeCollector};
 use crate::item::Item;
-use crate::state::db::Slot;
+use crate::state::db::{Slot, Slots};
+use crate::state::records::RECORDS;
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -20,11 +21,12 @@ pub(super) const HEADER_VERSION: u8 = 2;
 
 /// The number of the database in the ids of chunks with items that are no keys. No database has it.
 pub(super) const SYSTEM: u16 = u16::MAX;
-/// The slots of that database: waiting calls, scripts, and the subscribers of channels and of patterns.
+/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, and users.
 pub(super) const WAITING: u16 = 0;
 pub(super) const SCRIPTS: u16 = 1;
 pub(super) const CHANNELS: u16 = 2;
 pub(super) const PATTERNS: u16 = 3;
+pub(super) const USERS: u16 = 4;
 
 impl View {
     /// Everything that is not in chunks, for [`Restore::new`](super::Restore::new). It contains the group's secret hash
@@ -56,19 +58,29 @@ impl View {
         if self.level >= level::COUNTED_RECEIVERS {
             wire::put_len(&mut out, self.channels.len() + self.patterns.len());
         }
+        if self.level >= level::USERS {
+            wire::put_len(&mut out, self.user_items.len());
+            wire::put_u64(&mut out, self.records.len());
+        }
         out
     }
 
+    /// All databases with their numbers, including the hidden one.
+    fn numbered(&self) -> impl Iterator<Item = (u16, &Slots)> {
+        (0..).zip(&self.dbs).chain([(RECORDS, &self.records)])
+    }
+
     fn system_slots(&self) -> impl Iterator<Item = (u16, &Slot)> {
-        [(WAITING, &self.waiting), (SCRIPTS, &self.scripts), (CHANNELS, &self.channels), (PATTERNS, &self.patterns)]
+        let Self { waiting, scripts, channels, patterns, user_items, .. } = self;
+        [(WAITING, waiting), (SCRIPTS, scripts), (CHANNELS, channels), (PATTERNS, patterns), (USERS, user_items)]
             .into_iter()
     }
 
     /// The chunks in ascending order of their ids, each with the revision of its last change. Within the same history,
     /// equal ids and revisions mean equal chunks.
     pub fn chunks(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
-        let keys = self.dbs.iter().enumerate().flat_map(move |(db, slots)| {
-            let of_slot = move |(slot, keys)| self.changes_of_slot(db as u16, slot, keys, slots.floor(), None);
+        let keys = self.numbered().flat_map(move |(db, slots)| {
+            let of_slot = move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor(), None);
             slots.filled().flat_map(of_slot)
         });
         let system = self.system_slots().filter(|(_, items)| !items.is_empty());
@@ -79,10 +91,9 @@ impl View {
     /// The changes since the view of that revision in the same history: ranges of ids in which something may have
     /// changed, with all chunks that are in them now. Skips unchanged parts.
     pub fn changes(&self, since: u64) -> impl Iterator<Item = Change> + '_ {
-        let keys = self.dbs.iter().enumerate().flat_map(move |(db, slots)| {
+        let keys = self.numbered().flat_map(move |(db, slots)| {
             let changed = slots.changed(since);
-            changed
-                .flat_map(move |(slot, keys)| self.changes_of_slot(db as u16, slot, keys, slots.floor(), Some(since)))
+            changed.flat_map(move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor(), Some(since)))
         });
         let system = self.system_slots().filter(move |(_, items)| items.changed_at() > since);
         keys.chain(system.flat_map(move |(slot, items)| self.changes_of_slot(SYSTEM, slot, items, 0, Some(since))))
@@ -107,6 +118,7 @@ impl View {
         let Some(address) = Address::of(chunk) else { return };
         let slot = match address.db {
             SYSTEM => self.system_slots().find(|(slot, _)| *slot == address.slot).map(|(_, items)| items),
+            RECORDS => self.records.slot(address.slot),
             db => self.dbs.get(usize::from(db)).and_then(|db| db.slot(address.slot)),
         };
         let Some(keys) = slot else { return };

@@ -1,6 +1,6 @@
 //! Restores a view from its header and chunks.
 
-use super::chunks::{CHANNELS, HEADER_VERSION, PATTERNS, SCRIPTS, SYSTEM, WAITING};
+use super::chunks::{CHANNELS, HEADER_VERSION, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
 use crate::base::error::Corrupt;
 use crate::base::hasher::{Hasher, slot_of};
 use crate::base::level::{self, Level};
@@ -10,7 +10,9 @@ use crate::chunking::{self, Address, AnyPart};
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
 use crate::state::garbage::Garbage;
+use crate::state::records::RECORDS;
 use crate::state::scripts::ScriptUse;
+use crate::state::users::StoredUsers;
 use crate::state::view::View;
 use crate::state::waiters::Waiters;
 use crate::trie::Keyed;
@@ -26,6 +28,8 @@ pub struct Restore {
     scripts: usize,
     /// The same for [`View::channels`] and [`View::patterns`] together.
     topics: usize,
+    /// The same for [`View::user_items`] and [`View::records`].
+    users_and_records: [u64; 2],
     last: Option<u128>,
     /// The slot of the current chunks.
     open: Option<Open>,
@@ -72,24 +76,15 @@ impl Restore {
         let (scripts, script_us) =
             if level >= level::SCRIPTS { (reader.u64()? as usize, reader.u64()?) } else { (0, 0) };
         let topics = if level >= level::COUNTED_RECEIVERS { reader.u64()? as usize } else { 0 };
+        let users_and_records = if level >= level::USERS { [reader.u64()?, reader.u64()?] } else { [0; 2] };
         reader.end()?;
-        let dbs = vec![Slots::default(); databases];
-        let (hasher, none) = (Hasher::new(seed), Slot::default());
-        let view = View {
-            dbs,
-            waiting: none.clone(),
-            scripts: none.clone(),
-            channels: none.clone(),
-            patterns: none,
-            hasher,
-            settings,
-            level,
-            revision,
-            now_ms,
-            script_us,
-            writes: 0,
-        };
-        Ok(Self { view, expected, waiting, scripts, topics, last: None, open: None })
+        let view = View { settings, level, revision, now_ms, script_us, ..View::new(databases, seed) };
+        Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None })
+    }
+
+    /// Whether the users of the state were ever changed.
+    pub fn has_users(&self) -> bool {
+        self.users_and_records[0] > 0
     }
 
     /// Decodes and adds a chunk.
@@ -152,7 +147,9 @@ impl Restore {
             (SYSTEM, WAITING) => self.view.waiting = keys,
             (SYSTEM, CHANNELS) => self.view.channels = keys,
             (SYSTEM, PATTERNS) => self.view.patterns = keys,
+            (SYSTEM, USERS) => self.view.user_items = keys,
             (SYSTEM, _) => self.view.scripts = keys,
+            (RECORDS, _) => self.view.records.restore_slot(slot, keys),
             _ => self.view.dbs[usize::from(db)].restore_slot(slot, keys),
         }
         Ok(())
@@ -173,6 +170,10 @@ impl Restore {
         if self.view.channels.len() + self.view.patterns.len() != self.topics {
             return Err(Corrupt::Bytes { what: "snapshot", why: "subscribers are missing or too many" });
         }
+        if [self.view.user_items.len() as u64, self.view.records.len()] != self.users_and_records {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "users or idempotency keys are missing or too many" });
+        }
+        self.view.users = StoredUsers::of(&self.view.user_items)?.into();
         Waiters::of(&self.view.waiting)?;
         ScriptUse::of(&self.view.scripts)?;
         Ok(self.view)
@@ -208,15 +209,15 @@ impl Decoder {
     /// Decodes a chunk.
     pub fn decode(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
-            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS),
-            db => usize::from(db) < self.databases,
+            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS),
+            db => usize::from(db) < self.databases || db == RECORDS,
         };
         let address = Address::of(chunk).filter(is_known);
         let address = address.ok_or(corrupt("number of the chunk"))?;
         let part = read_part(bytes, address, &self.hasher, self.revision)?;
         if let Read::Keys(keys) = &part {
             for item in keys.iter() {
-                if address.db != SYSTEM && slot_of(item.key()) != address.slot {
+                if address.db < RECORDS && slot_of(item.key()) != address.slot {
                     return Err(corrupt("a key of another slot"));
                 }
                 if item.revision() == 0 || item.revision() > self.revision {

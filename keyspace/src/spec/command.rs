@@ -1,10 +1,10 @@
 //! A command: its description and its handler.
 
-use super::flags::{acl, flag, key};
 use super::key_spec::{Begin, Find, FindKeys, KeySpec};
 use super::syntax::Arg;
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::flags::{acl, flag, key};
 use crate::base::level::Level;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};

@@ -40,7 +40,7 @@ pub enum Find {
 /// A rule that finds keys in the arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpec {
-    /// [`key`](super::flags::key) bits.
+    /// [`key`](super::key) bits.
     pub flags: u32,
     /// Where to start.
     pub begin: Begin,
@@ -83,7 +83,7 @@ impl KeySpec {
     }
 }
 
-/// Index of a key in the arguments, and its [`key`](super::flags::key) flags.
+/// Index of a key in the arguments, and its [`key`](super::key) flags.
 pub type KeyAt = (usize, u32);
 
 /// Finds the keys of a call; `None` if the call is invalid.

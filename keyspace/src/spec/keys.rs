@@ -1,8 +1,8 @@
 //! Applies key specs to the arguments of a call.
 
 use super::command::Meta;
-use super::flags::key;
 use super::key_spec::{Begin, Find, KeyAt, KeySpec};
+use crate::base::flags::key;
 use crate::base::number;
 
 /// The keys in the arguments with their flags. `None` if the call is invalid.

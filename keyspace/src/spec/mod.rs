@@ -4,15 +4,15 @@
 //! follows from its handler's type, so that flag cannot be wrong.
 
 mod command;
-mod flags;
 mod key_spec;
 mod keys;
+mod permission;
 mod syntax;
 
 pub use self::command::{
     Access, Command, Deprecated, Group, Handler, HasAccess, Meta, ReadFn, Script, ScriptCode, Work, WriteFn, resolve,
 };
-pub use self::flags::{acl, flag, key};
 pub use self::key_spec::{Begin, Find, FindKeys, KeyAt, KeySpec};
 pub use self::keys::{keys_of, legacy_range};
 pub use self::syntax::{Arg, ArgKind};
+pub use crate::base::flags::{acl, flag, key};

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 use triomphe::Arc;
 
-use crate::base::hasher::{Hasher, SLOTS, slot_of};
+use crate::base::eviction::{Access, Frequency};
+use crate::base::hasher::{Hasher, Rng, SLOTS, slot_of};
 use crate::item::{Item, NEVER};
 use crate::state::former_keys::FormerKeys;
 use crate::trie::{FreeInSteps, Keyed, Trie};
@@ -255,14 +256,27 @@ impl Expiries {
 
     /// Passes about `limit` items that have expired, or of which elements have, to `each`, the earliest first.
     pub(crate) fn due<'a>(&self, slots: &'a Slots, now_ms: u64, limit: usize, mut each: impl FnMut(&'a Item)) {
-        for (at, number, hash) in self.0.range(..=(now_ms, u16::MAX, u32::MAX)).take(limit) {
-            let Some(slot) = slots.slot(*number) else {
-                continue;
-            };
-            let same = slot.iter_from(*hash).take_while(|(tag, _)| tag == hash);
-            same.filter(|(_, item)| item.due_at() == *at).for_each(|(_, item)| each(item));
-        }
+        self.0.range(..=(now_ms, u16::MAX, u32::MAX)).take(limit).for_each(|due| visit(slots, *due, &mut each));
     }
+
+    /// The same for items that are due at this time or later. Returns the time of the next one.
+    pub(crate) fn starting<'a>(
+        &self,
+        slots: &'a Slots,
+        from_ms: u64,
+        limit: usize,
+        mut each: impl FnMut(&'a Item),
+    ) -> Option<u64> {
+        let mut later = self.0.range((from_ms, 0, 0)..);
+        later.by_ref().take(limit).for_each(|due| visit(slots, *due, &mut each));
+        later.next().map(|(at, ..)| *at)
+    }
+}
+
+fn visit<'a>(slots: &'a Slots, (at, number, hash): Due, each: &mut impl FnMut(&'a Item)) {
+    let Some(slot) = slots.slot(number) else { return };
+    let same = slot.iter_from(hash).take_while(|(tag, _)| *tag == hash);
+    same.filter(|(_, item)| item.due_at() == at).for_each(|(_, item)| each(item));
 }
 
 impl FreeInSteps for Expiries {
@@ -294,6 +308,13 @@ pub(crate) struct Database<'a> {
     pub(crate) due: &'a mut Expiries,
     /// Where to keep each key before it changes, if the change may be undone.
     pub(crate) former: Option<&'a mut FormerKeys>,
+    /// Set if writes count as uses of their keys.
+    pub(crate) frequency: Option<Frequency>,
+}
+
+/// The record of a key's use after a write. The entry's own random numbers are not drawn, because results depend on them.
+fn written(frequency: Frequency, item: &Item, revision: u64) -> Access {
+    frequency.used(item.frequency(frequency), Rng::new(revision).next_u64())
 }
 
 impl Database<'_> {
@@ -344,7 +365,9 @@ impl Database<'_> {
             match found {
                 Some(item) => {
                     (before, old_size) = (ExpiryRange::of(item), item.footprint());
+                    let access = self.frequency.map(|frequency| written(frequency, item, revision));
                     replaced = edit(Some(item)).map(|new| std::mem::replace(item, new));
+                    access.inspect(|access| item.set_access(*access));
                     (after, new_size) = (ExpiryRange::of(item), item.footprint());
                     None
                 }
@@ -378,7 +401,9 @@ impl Database<'_> {
                 former.keep(place.key, Some(item));
             }
             (before, old_size) = (ExpiryRange::of(item), item.footprint());
+            let access = self.frequency.map(|frequency| written(frequency, item, revision));
             let result = edit(item);
+            access.inspect(|access| item.set_access(*access));
             (after, new_size) = (ExpiryRange::of(item), item.footprint());
             result
         });
@@ -413,7 +438,7 @@ mod tests {
     #[test]
     fn keys_that_share_hash_and_end_share_a_line_of_the_index() {
         let (mut slots, mut expiries) = (Slots::default(), Expiries::default());
-        let db = &mut Database { slots: &mut slots, due: &mut expiries, former: None };
+        let db = &mut Database { slots: &mut slots, due: &mut expiries, former: None, frequency: None };
         let place = |key| Place { key, slot: 3, hash: 9 };
         let put = |db: &mut Database<'_>, key: &'static [u8], at| {
             let item = Item::string(Head::new(key, 1, at, 0, 0), key, b"v");

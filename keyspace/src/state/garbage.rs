@@ -92,7 +92,8 @@ impl Garbage {
 }
 
 impl From<View> for Garbage {
-    fn from(view: View) -> Self {
+    fn from(mut view: View) -> Self {
+        view.dbs.push(view.records);
         Garbage::databases(view.dbs, Vec::new())
     }
 }

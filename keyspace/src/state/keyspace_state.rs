@@ -2,12 +2,14 @@
 
 use std::ops::{Deref, DerefMut};
 
+use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
 use crate::effects::Effects;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Expiries, Place, Slot};
 use crate::state::garbage::Garbage;
+use crate::state::records::RecordIndex;
 use crate::state::rollback_point::RollbackPoint;
 use crate::state::script_account::{ScriptAccount, TRANSACTION_SCRIPTS};
 use crate::state::scripts::ScriptUse;
@@ -20,6 +22,7 @@ pub(crate) struct KeyspaceState {
     pub(crate) view: View,
     /// One per database.
     pub(crate) due: Vec<Expiries>,
+    pub(crate) record_index: RecordIndex,
     pub(crate) rng: Rng,
     /// Bytes that the current unit may still create.
     pub(crate) memory_left: u64,
@@ -31,6 +34,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) expired: u64,
     /// The number of expired elements that this process has removed from existing keys.
     pub(crate) expired_elements: u64,
+    /// The number of keys that this process has evicted.
+    pub(crate) evicted: u64,
     pub(crate) garbage: Garbage,
     /// The effects of the current entry. Not part of the state.
     pub(crate) effects: Effects,
@@ -69,18 +74,21 @@ impl KeyspaceState {
     pub(crate) fn of(view: &View) -> Self {
         let mut view = view.clone();
         let due = view.dbs.iter_mut().map(Expiries::of).collect();
+        let record_index = RecordIndex::of(&mut view.records, &view.hasher);
         // `Restore` has checked the items of a view from elsewhere.
         let waiters = Waiters::of(&view.waiting).unwrap_or_default();
         let script_use = ScriptUse::of(&view.scripts).unwrap_or_default();
         Self {
             view,
             due,
+            record_index,
             rng: Rng::new(0),
             memory_left: 0,
             calls_memory_left: 0,
             account: ScriptAccount::default(),
             expired: 0,
             expired_elements: 0,
+            evicted: 0,
             garbage: Garbage::default(),
             effects: Effects::default(),
             waiters,
@@ -117,7 +125,7 @@ impl KeyspaceState {
     }
 
     /// Stores an item that is no key of a database. Returns it.
-    pub(super) fn put_system_item(&mut self, of: fn(&mut View) -> &mut Slot, key: &[u8], value: &[u8]) -> Item {
+    pub(crate) fn put_system_item(&mut self, of: fn(&mut View) -> &mut Slot, key: &[u8], value: &[u8]) -> Item {
         self.view.revision += 1;
         let revision = self.view.revision;
         let item = Item::string(Head::new(key, revision, NEVER, 0, self.view.now_ms), key, value);
@@ -129,7 +137,7 @@ impl KeyspaceState {
     }
 
     /// Removes such an item.
-    pub(super) fn take_system_item(&mut self, of: fn(&mut View) -> &mut Slot, key: &[u8]) -> Option<Item> {
+    pub(crate) fn take_system_item(&mut self, of: fn(&mut View) -> &mut Slot, key: &[u8]) -> Option<Item> {
         let tag = self.view.hasher.hash(key);
         of(&mut self.view).get(tag, key)?;
         self.view.revision += 1;
@@ -141,8 +149,9 @@ impl KeyspaceState {
 
     /// Write access to a database, which must exist.
     pub(crate) fn database(&mut self, db: u16) -> Database<'_> {
+        let frequency = Frequency::of(&self.view.settings, self.view.now_ms);
         let slots = &mut self.view.dbs[usize::from(db)];
         let former = self.rollback.as_mut().and_then(|point| point.keys(db, slots));
-        Database { slots, due: &mut self.due[usize::from(db)], former }
+        Database { slots, due: &mut self.due[usize::from(db)], former, frequency }
     }
 }

@@ -1,10 +1,13 @@
 //! What the scripts of the current unit have used. It decides results, so it is the same on all members.
 
+use std::sync::Arc;
+
 use quorate_lua::{Library, Program};
 
 use crate::base::error::CmdError;
 use crate::base::level::Level;
 use crate::state::programs;
+use crate::state::users::StoredUser;
 
 /// The scripts of a transaction together may do this many times the work of one.
 pub(crate) const TRANSACTION_SCRIPTS: u64 = 4;
@@ -27,6 +30,19 @@ pub(crate) struct ScriptAccount {
     pub(crate) is_atomic: bool,
     /// A script is running.
     pub(crate) in_script: bool,
+    /// The user of the unit, if that has restrictions.
+    pub(crate) user: Option<Arc<StoredUser>>,
+    /// CLIENT NO-TOUCH.
+    pub(crate) no_touch: bool,
+    /// No client waits here, although the reply is built for a record.
+    pub(crate) is_muted: bool,
+}
+
+impl ScriptAccount {
+    /// An empty account for the same client.
+    pub(crate) fn renewed(&self) -> Self {
+        Self { user: self.user.clone(), no_touch: self.no_touch, is_muted: self.is_muted, ..Self::default() }
+    }
 }
 
 /// The memory that the caches of compiled code hold in any case ([`programs`], and the images of the interpreter).

@@ -7,6 +7,7 @@ use crate::base::level::Level;
 use crate::base::settings::Settings;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
+use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 
 /// The whole keyspace at one moment. A clone costs a few pointers and never changes. The live keyspace dereferences to a view,
@@ -21,6 +22,11 @@ pub struct View {
     /// The subscribers of channels, and of patterns ([`crate::state::subscribers`]).
     pub(crate) channels: Slot,
     pub(crate) patterns: Slot,
+    /// The users ([`crate::state::users`]): their items, and the content of those.
+    pub(crate) user_items: Slot,
+    pub(crate) users: Arc<StoredUsers>,
+    /// The records of idempotency keys ([`crate::state::records`]).
+    pub(crate) records: Slots,
     pub(crate) hasher: Hasher,
     pub(crate) settings: Settings,
     pub(crate) level: Level,
@@ -33,6 +39,32 @@ pub struct View {
 }
 
 impl View {
+    /// Empty databases at feature level 0.
+    pub(crate) fn new(databases: usize, seed: [u64; 2]) -> Self {
+        Self {
+            dbs: vec![Slots::default(); databases],
+            waiting: Slot::default(),
+            scripts: Slot::default(),
+            channels: Slot::default(),
+            patterns: Slot::default(),
+            user_items: Slot::default(),
+            users: Arc::default(),
+            records: Slots::default(),
+            hasher: Hasher::new(seed),
+            settings: Settings::default(),
+            level: 0,
+            revision: 0,
+            now_ms: 0,
+            script_us: 0,
+            writes: 0,
+        }
+    }
+
+    /// The number of idempotency keys, including expired ones that were not removed yet.
+    pub fn idempotency_keys(&self) -> u64 {
+        self.records.len()
+    }
+
     /// The revision of the last command. Chunks that change later have a greater one.
     pub fn revision(&self) -> u64 {
         self.revision

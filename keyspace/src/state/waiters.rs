@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes};
 
+use crate::base::admission::Admission;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::Proto;
 use crate::base::wire::{self, Reader};
@@ -110,6 +111,7 @@ impl Wait {
 pub(crate) struct Call<'a> {
     pub(crate) db: u16,
     pub(crate) proto: Proto,
+    pub(crate) admission: Admission<'a>,
     pub(crate) kind: u16,
     pub(crate) on_removal: bool,
     pub(crate) timeout_ms: u64,
@@ -120,17 +122,14 @@ pub(crate) struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// A call that does not wait.
-    pub(crate) fn new(db: u16, proto: Proto, args: &[&'a [u8]]) -> Self {
-        Self { db, proto, kind: 0, on_removal: false, timeout_ms: 0, keys: Vec::new(), args: args.to_vec() }
+    pub(crate) fn new(db: u16, proto: Proto, admission: Admission<'a>, args: &[&'a [u8]]) -> Self {
+        Self { db, proto, admission, kind: 0, on_removal: false, timeout_ms: 0, keys: Vec::new(), args: args.to_vec() }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(16 + self.args.iter().map(|arg| arg.len() + 2).sum::<usize>());
         wire::put_u64(&mut out, u64::from(self.db));
-        out.put_u8(match self.proto {
-            Proto::Resp2 => 2,
-            Proto::Resp3 => 3,
-        });
+        self.admission.put(self.proto, &mut out);
         wire::put_u64(&mut out, u64::from(self.kind));
         out.put_u8(u8::from(self.on_removal));
         wire::put_u64(&mut out, self.timeout_ms);
@@ -144,11 +143,7 @@ impl<'a> Call<'a> {
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("waiting call", bytes);
         let db = reader.u16()?;
-        let proto = match reader.u8()? {
-            2 => Proto::Resp2,
-            3 => Proto::Resp3,
-            _ => return Err(reader.corrupt("unknown dialect")),
-        };
+        let (proto, admission) = Admission::read(&mut reader)?;
         let kind = reader.u16()?;
         let on_removal = match reader.u8()? {
             flag @ (0 | 1) => flag == 1,
@@ -161,7 +156,7 @@ impl<'a> Call<'a> {
         if keys.iter().any(|at| *at >= args.len()) {
             return Err(reader.corrupt("a key outside the arguments"));
         }
-        Ok(Self { db, proto, kind, on_removal, timeout_ms, keys, args })
+        Ok(Self { db, proto, admission, kind, on_removal, timeout_ms, keys, args })
     }
 
     /// The keys to wait for, each once.

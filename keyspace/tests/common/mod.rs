@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::commands;
+use quorate_keyspace::acl::{Definition, Named, Vocabulary};
+use quorate_keyspace::entry::{encode_admitted_unit, encode_users_unit};
 use quorate_keyspace::spec::Handler;
 use quorate_keyspace::{
-    Args, Keyspace, Moment, Proto, ReplyBuf, Stamp, UnitHead, UnitKind, View, Watch, encode_entry, encode_expire_unit,
-    encode_setting_unit, encode_unit, snapshot::Restore,
+    Admission, Args, Keyspace, LEVEL, Moment, Proto, ReplyBuf, Stamp, UnitHead, UnitKind, UserChange, View, Watch,
+    commands, encode_entry, encode_expire_unit, encode_level_unit, encode_setting_unit, encode_unit, snapshot::Restore,
 };
 
 /// A keyspace with its own clock.
@@ -81,7 +82,37 @@ pub fn shown(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }
 
+/// A unit that gives a user these rules, or removes it if there are none.
+pub fn user_unit(name: &str, rules: &str) -> Bytes {
+    let (mut definition, lookup) = (Definition::new(false), |_: &[u8]| Some(Named::Command));
+    let vocabulary = Vocabulary { lookup: &lookup, all_channels: false };
+    words(rules).iter().for_each(|rule| definition.apply(rule, vocabulary).expect("a valid rule"));
+    let encoded = if rules.is_empty() { Vec::new() } else { definition.encode() };
+    let change = UserChange { follows: None, replaces: false, users: vec![(name.as_bytes(), &encoded)] };
+    encode_users_unit(&Admission::MEMBER, &change)
+}
+
+/// A unit of database 0 with this admission: one command, or a transaction of several.
+pub fn admitted_unit(admission: &Admission<'_>, lines: &[&str]) -> Bytes {
+    let commands: Vec<_> = lines.iter().map(|line| words(line)).collect();
+    let kind = if lines.len() == 1 { UnitKind::Batch } else { UnitKind::Transaction };
+    let head = UnitHead { kind, proto: Proto::Resp2, watches: &[] };
+    encode_admitted_unit(head, admission, commands.iter().map(|args| (0, args.as_slice())))
+}
+
 impl Member {
+    /// A member at the highest feature level.
+    pub fn newest() -> Self {
+        let mut member = Self::default();
+        member.apply(encode_level_unit(LEVEL));
+        member
+    }
+
+    /// The admission of a user under the present version of the users.
+    pub fn admission<'a>(&self, user: &'a str) -> Admission<'a> {
+        Admission { user: Some(user.as_bytes()), version: self.keyspace.users().version, ..Admission::DEFAULT }
+    }
+
     pub fn over(keyspace: Keyspace) -> Self {
         Self { keyspace, now_ms: 1_700_000_000_000, seed: 1, db: 0, proto: Proto::Resp2 }
     }

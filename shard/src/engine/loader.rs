@@ -6,6 +6,7 @@
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
+use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::Corrupt;
 use quorate_keyspace::snapshot::{self, Decoded, Decoder};
 use quorate_raft::{ApplyError, Restore, View};
@@ -26,13 +27,14 @@ struct Parallel {
     restore: snapshot::Restore,
     workers: Vec<Worker>,
     next: usize,
+    _hold: Hold,
 }
 
 /// Creates a restore that decodes on one thread per processor.
 pub(super) fn restore(restore: snapshot::Restore) -> Result<Box<dyn Restore>, ApplyError> {
     let count = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS);
     let workers = (0..count).map(|_| worker(restore.decoder())).collect::<Result<_, _>>()?;
-    Ok(Box::new(Parallel { restore, workers, next: 0 }))
+    Ok(Box::new(Parallel { restore, workers, next: 0, _hold: Hold::default() }))
 }
 
 fn worker(decoder: Decoder) -> Result<Worker, ApplyError> {

@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use quorate_common::acl::Denied;
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::{ScriptCalls, ScriptSwitch};
+use quorate_keyspace::{DeniedCall, ScriptCalls, ScriptSwitch};
 
 use super::Engine;
 
@@ -55,6 +56,16 @@ impl Engine {
     /// Counts the commands that a script has called, sends them to monitors, and logs the script's messages.
     pub(super) fn report_script(&self, script: &ScriptCalls) {
         self.metrics.count_script(script);
+        for (users, DeniedCall { user, reason, object }) in self.users.iter().cycle().zip(&script.denied) {
+            // The connection is unknown here, and may be one of another member.
+            let client = format!("id=0 cmd=eval user={}", String::from_utf8_lossy(user));
+            users.denials.add(
+                Denied { reason, context: "lua", object, user },
+                client,
+                self.env.wall_ms(),
+                &self.metrics,
+            );
+        }
         for (level, text) in &script.messages {
             let text = text.as_str();
             match level {

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use quorate_keyspace::level::SCRIPTS;
+use quorate_keyspace::level::{SCRIPTS, USERS};
 use quorate_keyspace::{
-    CallId, CallOwner, CallReply, Proto, encode_cancel_unit, encode_close_unit, encode_open_unit, encode_suspend_unit,
-    undo_pop,
+    Admission, CallId, CallOwner, CallReply, Proto, encode_cancel_unit, encode_close_unit, encode_open_unit,
+    encode_suspend_unit, undo_pop,
 };
 use quorate_raft::Pieces;
 #[cfg(madsim)]
@@ -106,7 +106,9 @@ impl Executor {
                 match self.begin_call(ticket, &unit).await {
                     Ok(CallStart::Done(reply)) => return Ok(Some(reply)),
                     Ok(CallStart::Waiting(_)) => break,
-                    Err(error) if ticket.is_missed() || error.is_final() => return Err(error),
+                    Err(error) if ticket.is_missed() || error.is_final() || error == ExecError::USERS_CHANGED => {
+                        return Err(error);
+                    }
                     Err(_) => sleep(PAUSE).await,
                 }
             }
@@ -180,7 +182,8 @@ impl Executor {
         }
         for (db, command) in undo_pop(&call.call, &call.reply) {
             let ticket = self.engine.calls().enter(false);
-            let unit = |id| Unit::of_call(id, Proto::Resp2, db, &command);
+            let admission = || if self.engine.level() >= USERS { Admission::MEMBER } else { Admission::DEFAULT };
+            let unit = |id| Unit::of_call(id, Proto::Resp2, &admission(), db, &command);
             while let Err(error) = self.begin_call(&ticket, unit).await {
                 if ticket.is_missed() || error.is_final() || self.group.is_removed() {
                     tracing::warn!(%error, "elements popped for a client that has disconnected may be lost");

@@ -1,7 +1,9 @@
 //! Why a command has no reply. The text of an error is its line for the client, without the leading `-`.
 
+use bytes::Bytes;
+use quorate_keyspace::USERS_CHANGED;
 use quorate_keyspace::error::CmdError;
-use quorate_raft::MemberId;
+use quorate_raft::{MemberId, Pieces};
 
 /// Why there is no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,6 +36,9 @@ pub enum Refusal {
     /// The reply exceeds `reply-memory-limit`.
     #[error("{}", CmdError::NO_MEMORY_FOR_REPLY.text())]
     NoMemory,
+    /// The command's user has changed since this member checked its permissions. The session checks them again.
+    #[error("TRYAGAIN The users have changed meanwhile; nothing was done")]
+    UsersChanged,
     /// Another member has sent this line. It is passed on unchanged.
     #[error("{0}")]
     Forwarded(String),
@@ -50,6 +55,20 @@ impl Refusal {
 }
 
 impl ExecError {
+    /// See [`Refusal::UsersChanged`].
+    pub const USERS_CHANGED: Self = Self::NotDone(Refusal::UsersChanged);
+
+    /// Returns the replies to a unit, unless they say that its user has changed.
+    ///
+    /// # Errors
+    /// [`ExecError::USERS_CHANGED`].
+    #[inline]
+    pub fn unless_outdated(replies: Pieces) -> Result<Pieces, Self> {
+        let is_outdated = replies.iter().map(Bytes::len).sum::<usize>() == USERS_CHANGED.len()
+            && replies.iter().flatten().eq(USERS_CHANGED);
+        if is_outdated { Err(Self::USERS_CHANGED) } else { Ok(replies) }
+    }
+
     pub(super) fn invalid(why: impl ToString) -> Self {
         Self::NotDone(Refusal::Invalid(why.to_string()))
     }

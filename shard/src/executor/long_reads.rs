@@ -13,6 +13,7 @@ use bytes::Bytes;
 #[cfg(not(madsim))]
 use quorate_common::background::BackgroundThreads;
 use quorate_common::config::ReadMode;
+use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::error::Corrupt;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::{Budget, Moment};
@@ -44,7 +45,8 @@ fn read(
     memory: Arc<Reservation>,
 ) -> Option<Read> {
     let (moment, term) = (engine.moment().with_switch(engine.scripts().begin()), group.leading_term());
-    let view = engine.current();
+    // The view keeps what is deleted or evicted meanwhile.
+    let (_hold, view) = (Hold::default(), engine.current());
     if !confirmed && !group.lease_ready() {
         return None;
     }

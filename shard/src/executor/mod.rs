@@ -11,6 +11,7 @@
 mod backlog;
 mod calls;
 mod error;
+mod eviction;
 mod lag;
 mod level;
 mod long_reads;
@@ -77,6 +78,7 @@ pub struct Executor {
     connections: Arc<calls::Connections>,
     /// Held while opening an epoch for blocking calls and writes.
     opening_epoch: tokio::sync::Mutex<()>,
+    eviction: eviction::Eviction,
 }
 
 /// The result of an attempt.
@@ -147,6 +149,7 @@ impl Executor {
             long_reads,
             connections: Arc::default(),
             opening_epoch: tokio::sync::Mutex::default(),
+            eviction: eviction::Eviction::default(),
         })
     }
 
@@ -203,7 +206,7 @@ impl Executor {
                 self.metrics.propose.record(began.elapsed().as_nanos() as u64);
             }
             if let Some(result) = self.end_of(attempt, deadline).await {
-                return result;
+                return result.and_then(ExecError::unless_outdated);
             }
         }
     }

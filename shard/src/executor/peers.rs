@@ -24,6 +24,10 @@ const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 pub trait ServerCommandRunner: Send + Sync + 'static {
     /// Runs the command and returns its reply.
     fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> BoxFuture<Bytes>;
+    /// Closes the connections that exceed `maxmemory-clients`, so that their buffers evict no key. Returns whether it did.
+    fn evict_clients(&self) -> bool {
+        false
+    }
 }
 
 impl Executor {
@@ -121,6 +125,8 @@ impl Executor {
                     Response::Done { answered: commands, revision: seen, replies }
                 })
             }
+            Request::Evict { seen, bytes } => respond(self.evict_here(seen, bytes, deadline).await, Response::done),
+            Request::Users { by_lease } => respond(self.users_here(by_lease, deadline).await, Response::done),
             Request::Revisions(keys) => respond(self.revisions_here(&keys, deadline).await, Response::done),
             Request::Portables { db, keys } => respond(self.portables_here(db, &keys, deadline).await, Response::done),
             Request::Server { proto, db, args } => match self.barrier(deadline).await {

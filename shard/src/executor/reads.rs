@@ -4,11 +4,12 @@
 //! point. Without a lease, the reads run again after a barrier. Long reads are checked when their view is taken
 //! (`long_reads.rs`).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::config::ReadMode;
 use quorate_keyspace::level::SCRIPTS;
+use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::{Budget, Moment, View, encode_expire_unit};
+use quorate_keyspace::{Budget, Moment, USERS_CHANGED, View, encode_expire_unit};
 use quorate_raft::ReadError;
 use tokio::time::Instant;
 
@@ -48,6 +49,7 @@ impl Executor {
         if mode == ReadMode::Local && !self.group.caught_up().await {
             return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
         }
+        let (mark, start) = (out.mark(), out.bytes().len());
         let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
         loop {
             let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
@@ -68,7 +70,14 @@ impl Executor {
                 }
             };
             match attempt {
-                Attempt::Done(result) => return result,
+                Attempt::Done(Ok(_)) if reads.out.bytes().get(start..) == Some(USERS_CHANGED) => {
+                    reads.out.truncate(mark);
+                    return Err(ExecError::USERS_CHANGED);
+                }
+                Attempt::Done(result) => {
+                    let answer = result?;
+                    return Ok(ReadReplies { replies: ExecError::unless_outdated(answer.replies)?, ..answer });
+                }
                 Attempt::Again => Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?,
             }
         }
@@ -149,7 +158,48 @@ impl Executor {
         revision.ok_or_else(|| ExecError::unavailable(old))
     }
 
-    /// The revisions of keys for WATCH; 0 for a missing key. Without keys, that of the keyspace.
+    /// A version of the users that includes every change that was acknowledged before this call. `by_lease`: the leader may
+    /// rely on its lease, and then does not wait for long entries.
+    ///
+    /// # Errors
+    /// If no leader confirms it in time.
+    pub async fn latest_users(&self, by_lease: bool) -> Result<u64, ExecError> {
+        if self.engine.level() < USERS {
+            // The leader may not know the other request.
+            return Ok(self.revisions(&[]).await?.get(1).copied().unwrap_or(0));
+        }
+        self.number_of_leader(Request::Users { by_lease }, |deadline| self.users_here(by_lease, deadline)).await
+    }
+
+    pub(super) async fn users_here(&self, by_lease: bool, deadline: Instant) -> Attempt<Bytes> {
+        let version = || Bytes::from(self.engine.with(|keyspace| keyspace.users().version).to_be_bytes().to_vec());
+        let seen = version();
+        if by_lease && self.group.lease_ready() {
+            return Attempt::Done(Ok(seen));
+        }
+        self.barrier(deadline).await.unwrap_or_else(|| Attempt::Done(Ok(version())))
+    }
+
+    /// Sends the leader a request whose response is a number. `here` answers it if this member leads.
+    pub(super) async fn number_of_leader<F: Future<Output = Attempt<Bytes>>>(
+        &self,
+        request: Request,
+        here: impl Fn(Instant) -> F,
+    ) -> Result<u64, ExecError> {
+        let deadline = self.begin()?;
+        loop {
+            let attempt = match self.leader_elsewhere() {
+                None => here(deadline).await,
+                Some(leader) => self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined),
+            };
+            if let Some(result) = self.end_of(attempt, deadline).await {
+                return result?.try_get_u64().map_err(ExecError::invalid);
+            }
+        }
+    }
+
+    /// The revisions of keys for WATCH; 0 for a missing key. Without keys, that of the keyspace, and the version of the users
+    /// if they were changed.
     pub async fn revisions(&self, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
         let deadline = self.begin()?;
         loop {
@@ -230,7 +280,8 @@ impl Executor {
             let mut out = BytesMut::with_capacity(8 * keys.len());
             let keyspace = self.engine.current();
             if keys.is_empty() {
-                out.put_u64(keyspace.revision());
+                let users = Some(keyspace.users().version).filter(|version| *version > 0);
+                [keyspace.revision()].into_iter().chain(users).for_each(|number| out.put_u64(number));
             }
             keys.iter().for_each(|(db, key)| out.put_u64(keyspace.revision_of(moment, *db, key)));
             out.freeze()

@@ -1,8 +1,8 @@
 //! Units: the commands that the log applies atomically.
 
 use bytes::Bytes;
-use quorate_keyspace::entry::{UnitHead, encode_unit};
-use quorate_keyspace::{CallId, Origin, Proto, encode_call_unit, encode_waiting_call_unit};
+use quorate_keyspace::entry::{UnitHead, encode_admitted_call_unit, encode_admitted_unit};
+use quorate_keyspace::{Admission, CallId, Origin, Proto, encode_waiting_call_unit};
 
 /// A command of a client.
 pub trait ClientCommand<'a> {
@@ -24,19 +24,45 @@ pub struct Unit {
 }
 
 impl Unit {
-    /// Commands of a client, each with its database.
+    /// Commands of the user `default`, each with its database. They run only if that user was never changed.
     pub fn of_client<'a>(head: UnitHead<'_>, commands: impl Iterator<Item = (u16, impl Permitted<'a>)>) -> Self {
-        Self::of_member(encode_unit(head, commands.map(|(db, permit)| (db, permit.args()))))
+        Self::admitted(head, &Admission::DEFAULT, commands)
+    }
+
+    /// Commands of a client, each with its database.
+    pub fn admitted<'a>(
+        head: UnitHead<'_>,
+        admission: &Admission<'_>,
+        commands: impl Iterator<Item = (u16, impl Permitted<'a>)>,
+    ) -> Self {
+        Self::of_member(encode_admitted_unit(head, admission, commands.map(|(db, permit)| (db, permit.args()))))
+    }
+
+    /// A blocking command of the user `default`. It runs only if that user may still run it.
+    pub fn of_blocking_client<'a>(id: CallId, proto: Proto, db: u16, permit: impl Permitted<'a>) -> Self {
+        Self::admitted_call(id, proto, &Admission::DEFAULT, db, permit)
     }
 
     /// A blocking command of a client.
-    pub fn of_blocking_client<'a>(id: CallId, proto: Proto, db: u16, permit: impl Permitted<'a>) -> Self {
-        Self::of_call(id, proto, db, permit.args())
+    pub fn admitted_call<'a>(
+        id: CallId,
+        proto: Proto,
+        admission: &Admission<'_>,
+        db: u16,
+        permit: impl Permitted<'a>,
+    ) -> Self {
+        Self::of_call(id, proto, admission, db, permit.args())
     }
 
     /// A blocking command that was already admitted.
-    pub(super) fn of_call<A: AsRef<[u8]>>(id: CallId, proto: Proto, db: u16, args: &[A]) -> Self {
-        Self { is_call: true, ..Self::of_member(encode_call_unit(id, proto, db, args)) }
+    pub(super) fn of_call<A: AsRef<[u8]>>(
+        id: CallId,
+        proto: Proto,
+        admission: &Admission<'_>,
+        db: u16,
+        args: &[A],
+    ) -> Self {
+        Self { is_call: true, ..Self::of_member(encode_admitted_call_unit(id, proto, admission, db, args)) }
     }
 
     /// The same, for a call that has waited before.

@@ -29,7 +29,7 @@ pub enum Request {
         /// Whether scripts may not call commands that need memory, because `maxmemory` of the client's member is exceeded.
         no_memory: bool,
     },
-    /// The revisions of these keys (WATCH). Without keys, that of the keyspace.
+    /// The revisions of these keys (WATCH). Without keys, that of the keyspace and the version of the users.
     Revisions(Vec<(u16, Bytes)>),
     /// Reads keys for MIGRATE: as many of the first ones as fit into one response.
     Portables {
@@ -60,6 +60,18 @@ pub enum Request {
         seen: u64,
         /// It has no connection to the leader, so this request is its only sign of life.
         is_relayed: bool,
+    },
+    /// Evicts a batch of keys, unless the sender has not seen the last one. The response is the revision afterwards.
+    Evict {
+        /// The sender's revision.
+        seen: u64,
+        /// How much it has to free.
+        bytes: u64,
+    },
+    /// Asks for the version of the users.
+    Users {
+        /// Whether the leader may rely on its lease.
+        by_lease: bool,
     },
 }
 
@@ -129,6 +141,12 @@ impl Request {
             }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
+            Request::Users { by_lease } => out.put_slice(&[9, u8::from(*by_lease)]),
+            Request::Evict { seen, bytes } => {
+                out.put_u8(8);
+                out.put_u64(*seen);
+                out.put_u64(*bytes);
+            }
             Request::Calls { owner, seen, is_relayed } => {
                 out.put_u8(7);
                 out.put_u128(*owner);
@@ -181,6 +199,8 @@ impl Request {
             7 if bytes.len() == 16 + 8 + 1 => {
                 Ok(Request::Calls { owner: bytes.get_u128(), seen: bytes.get_u64(), is_relayed: bytes.get_u8() != 0 })
             }
+            8 if bytes.len() == 16 => Ok(Request::Evict { seen: bytes.get_u64(), bytes: bytes.get_u64() }),
+            9 if bytes.len() == 1 => Ok(Request::Users { by_lease: bytes.get_u8() != 0 }),
             _ => Err(Malformed),
         }
     }
@@ -258,6 +278,8 @@ mod tests {
             Request::Read { unit: Bytes::from_static(b"unit"), quorum: false, revision: true, no_memory: false },
             Request::Revisions(vec![(0, Bytes::from_static(b"a")), (15, Bytes::new())]),
             Request::Server { proto: Proto::Resp3, db: 9, args: vec![Bytes::from_static(b"memory")] },
+            Request::Evict { seen: 7, bytes: 1 << 40 },
+            Request::Users { by_lease: true },
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Level,
             Request::Position,

@@ -2,7 +2,7 @@
 //!
 //! A member invalidates cached values when it applies a change. If it is cut off, or lags far behind, it misses
 //! changes. So while clients use tracking, it regularly confirms that it has applied all writes that were acknowledged
-//! before a given moment. If it cannot confirm this within [`staleness_limit`], it invalidates everything.
+//! before a given moment. If it cannot confirm this within [`Settings::staleness_limit`], it invalidates everything.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +15,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::executor::Executor;
 
-/// The limit as a multiple of `election-timeout-ms`: an election usually ends before.
-const ELECTION_TIMEOUTS: u32 = 10;
 /// Number of confirmations per limit.
 const PROOFS: u32 = 10;
 /// Pause after the leader has not confirmed its revision.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-
-/// The longest time from the acknowledgement of a change until its invalidation is in the mailbox. It can wait there for one
-/// more election timeout, while a command of the client is pending.
-fn staleness_limit(settings: &Settings) -> Duration {
-    settings.election_timeout().0 * (ELECTION_TIMEOUTS - 1)
-}
 
 /// Runs until the task is aborted.
 pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, settings: Settings) {
@@ -34,7 +26,7 @@ pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, sett
     if mutants::on(Mutant::CachesKept) {
         return;
     }
-    let limit = staleness_limit(&settings);
+    let limit = settings.staleness_limit();
     // All changes that were acknowledged before are invalidated.
     let mut proven = Instant::now();
     loop {

@@ -4,19 +4,21 @@ mod cached_values;
 mod events;
 mod profiles;
 pub mod subscribers;
+mod uses;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_keyspace::settings::Settings as GroupSettings;
-use quorate_keyspace::{View, encode_create_unit, encode_setting_unit};
+use quorate_keyspace::{Admission, View, encode_create_unit, encode_setting_unit};
 use quorate_raft::{NodeError, Spawner};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::executor::{ExecError, Executor, Unit};
+use crate::executor::{ExecError, Executor, ServerCommandRunner, Unit};
 use crate::process::ProcessCx;
+use crate::users::{self, NewUsers};
 
 /// Interval for removing expired keys.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
@@ -46,14 +48,19 @@ impl<T> Drop for Task<T> {
 }
 
 /// Starts all tasks of a group. `creates`: this member has just created it.
-pub(crate) async fn start(process: &Arc<ProcessCx>, executor: &Arc<Executor>, creates: bool) -> Vec<Task<()>> {
+pub(crate) async fn start(
+    process: &Arc<ProcessCx>,
+    executor: &Arc<Executor>,
+    runner: Arc<dyn ServerCommandRunner>,
+    creates: bool,
+) -> Vec<Task<()>> {
     // It ends with the group, so that it still logs the last checkpoint.
     tokio::spawn(events::log_events(executor.group().events(), process.metrics.clone(), process.env.clone()));
     if creates {
         // Before the first client is served, so that initial settings cannot overwrite a client's.
         init_keyspace(process, executor).await;
     }
-    let (runtime, group) = (Spawner::current(), || executor.clone());
+    let (runtime, group, evicting) = (Spawner::current(), || executor.clone(), executor.clone());
     macro_rules! method {
         ($name:ident) => {{
             let group = group();
@@ -64,6 +71,9 @@ pub(crate) async fn start(process: &Arc<ProcessCx>, executor: &Arc<Executor>, cr
         Task::on(&runtime, events::warn_if_not_contacted(executor.group().clone(), process.settings.advertise_peer())),
         Task::on(&runtime, raise_level(group())),
         Task::on(&runtime, expire_keys(process.clone(), group())),
+        Task::on(&runtime, async move { evicting.evict_keys(|| runner.evict_clients()).await }),
+        Task::on(&runtime, uses::share_reads(group())),
+        Task::on(&runtime, users::confirm_users(process.clone(), group())),
         Task::on(&runtime, profiles::exchange(process.clone(), group())),
         Task::on(&runtime, profiles::follow_priority(process.clone(), group())),
         Task::on(&runtime, method!(cancel_calls)),
@@ -90,12 +100,17 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
     }
 }
 
-/// Gives a new group its secret hash seed, its databases, and the settings of this member.
+/// Gives a new group its secret hash seed, its databases, and the users and settings of this member.
 async fn init_keyspace(process: &ProcessCx, executor: &Executor) {
     if !executor.engine().with(View::is_created)
         && let Err(error) = create_keyspace(process, executor).await
     {
-        tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
+        return tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
+    }
+    if let Some(users) = process.users.initial_users.get().filter(|_| process.users.awaits_seeding())
+        && let Err(error) = executor.change_users(&Admission::MEMBER, NewUsers::replacing(Some(0), users)).await
+    {
+        tracing::warn!(%error, "cannot store the users of the configuration yet, retrying");
     }
 }
 
@@ -109,7 +124,9 @@ async fn create_keyspace(process: &ProcessCx, executor: &Executor) -> Result<(),
     executor.raise_level().await?;
     let level = executor.engine().level();
     for (name, text) in settings.into_iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
-        if let Ok(value) = text.parse() {
+        let value = process.settings.replicated_number(name, &text);
+        if let Some(value) = value.filter(|value| executor.engine().with(|view| view.get_setting(name)) != Some(*value))
+        {
             executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
         }
     }

@@ -180,9 +180,14 @@ fn put_unit(out: &mut String, unit: &UnitFacts) {
                 line(format!("[{db}] {}", args.join(" ")));
             }
         }
-        UnitFacts::Expire(keys) => {
+        UnitFacts::Expire(keys) | UnitFacts::Evict(keys) => {
+            let action = if matches!(unit, UnitFacts::Evict(_)) { "evict" } else { "expire if due" };
             let keys: Vec<String> = keys.iter().map(|(db, key)| format!("[{db}] {}", quoted(key))).collect();
-            line(format!("expire if due: {}", keys.join(", ")));
+            line(format!("{action}: {}", keys.join(", ")));
+        }
+        UnitFacts::Users(names, replaces) => {
+            let names: Vec<String> = names.iter().map(|name| quoted(name)).collect();
+            line(format!("{} the users {}", if *replaces { "keep only" } else { "change" }, names.join(" ")));
         }
         UnitFacts::Setting(name, value) => line(format!("setting {name} = {value}")),
         UnitFacts::Subscribers(member, topics) => {
@@ -249,6 +254,11 @@ fn as_json(group: u64, index: u64, entry: &Opened) -> Json {
             })
         }
         UnitFacts::Expire(list) => json!({ "kind": "expire", "keys": keys(list) }),
+        UnitFacts::Evict(list) => json!({ "kind": "evict", "keys": keys(list) }),
+        UnitFacts::Users(names, replaces) => {
+            let names: Vec<_> = names.iter().map(|name| json_bytes(name)).collect();
+            json!({ "kind": "users", "names": names, "replaces": replaces })
+        }
         UnitFacts::Setting(name, value) => json!({ "kind": "setting", "name": name, "value": value }),
         UnitFacts::Subscribers(member, topics) => json!({ "kind": "subscribers", "member": member, "topics": topics }),
         UnitFacts::Panic => json!({ "kind": "panic" }),

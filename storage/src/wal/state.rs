@@ -452,6 +452,14 @@ impl State {
         out
     }
 
+    pub(super) fn index_bytes(&self) -> u64 {
+        let of_group = |group: &GroupState| {
+            group.slots.capacity() * size_of::<Slot>() + group.cached.capacity() * size_of::<Bytes>()
+        };
+        (self.groups.values().map(of_group).sum::<usize>() + self.cache_order.capacity() * size_of::<(u64, u64)>())
+            as u64
+    }
+
     pub(super) fn entries(&self) -> u64 {
         self.groups.values().map(|group| group.slots.len() as u64).sum()
     }

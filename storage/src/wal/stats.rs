@@ -45,6 +45,8 @@ pub struct WalStats {
     pub queue_bytes: u64,
     /// Bytes of cached entries.
     pub cache_bytes: u64,
+    /// Memory for the positions of all entries.
+    pub index_bytes: u64,
     /// Entries read from the cache.
     pub cache_hits: u64,
     /// Entries read from disk.

@@ -175,7 +175,7 @@ impl Filter {
         };
         found.retain(|client| {
             let view = client.view();
-            !(self.skip_me && client.id == me)
+            !(client.is_killed() || self.skip_me && client.id == me)
                 && self.conditions.iter().all(|((_, is_negated), test)| test.holds(client, &view, now) != *is_negated)
         });
         found

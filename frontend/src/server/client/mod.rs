@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_keyspace::args::is;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level::{self, Level};
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 use self::filter::{Filter, Purpose};
 use crate::connection::registry::{Maintenance, PauseKind};
-use crate::connection::state::ReplyMode;
+use crate::connection::state::{IdempotencyKey, ReplyMode};
 use crate::dispatch::{ClientCx, ServerHandler};
 
 /// Rejects names that would break the format of CLIENT LIST.
@@ -84,6 +85,25 @@ fn no_evict(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 fn no_touch(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     let on = parse_yes_no(&args[0], "on", "off")?;
     cx.client.update(|view| view.no_touch = on);
+    cx.state.no_touch = on && cx.shared.ready().is_some_and(|groups| groups.level() >= level::EVICTION);
+    cx.out.ok();
+    Ok(())
+}
+
+/// Validates the argument of CLIENT IDEMPOTENCY-KEY.
+pub(crate) fn idempotency_key(key: &[u8], level: Level) -> Result<IdempotencyKey, CmdError> {
+    if level < level::IDEMPOTENCY_KEYS {
+        return Err(CmdError::fixed("ERR not all members run a version that supports idempotency keys: upgrade them"));
+    }
+    if !(1..=256).contains(&key.len()) {
+        return Err(CmdError::fixed("ERR an idempotency key must have 1 to 256 bytes"));
+    }
+    Ok(IdempotencyKey::Given(Bytes::copy_from_slice(key)))
+}
+
+fn set_idempotency_key(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+    cx.state.idempotency_key = Some(IdempotencyKey::Refused);
+    cx.state.idempotency_key = Some(idempotency_key(&args[0], cx.shared.level())?);
     cx.out.ok();
     Ok(())
 }
@@ -249,6 +269,8 @@ fn help(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
             "    Return the id of the connection that receives the invalidation messages.",
             "ID",
             "    Return the id of this connection.",
+            "IDEMPOTENCY-KEY <key>",
+            "    Make the next write, script or transaction run at most once, however often it is sent with <key>.",
             "INFO",
             "    Return this connection's line of CLIENT LIST.",
             "KILL (<ip:port> | <filter> <value> ...)",
@@ -261,7 +283,7 @@ fn help(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
             "NO-EVICT (ON|OFF)",
             "    Exempt this connection from client eviction.",
             "NO-TOUCH (ON|OFF)",
-            "    Succeed without effect: reads never reset a key's idle time.",
+            "    Do not count the reads of this connection as uses of their keys.",
             "PAUSE <milliseconds> [WRITE|ALL]",
             "    Suspend the commands of all clients.",
             "REPLY (ON|OFF|SKIP)",
@@ -420,6 +442,21 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ..Meta::BASE
             },
             handler: ServerHandler::Client(id),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "idempotency-key",
+                summary: "Makes the next write, script or transaction run at most once, however often it is sent.",
+                since: "7.2.0",
+                group: Group::Connection,
+                arity: 3,
+                flags: flag::NOSCRIPT,
+                acl: acl::CONNECTION,
+                args: &[Arg::string("idempotency-key")],
+                ..Meta::BASE
+            },
+            handler: ServerHandler::Client(set_idempotency_key),
             subcommands: &[],
         },
         Command {

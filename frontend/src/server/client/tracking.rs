@@ -99,6 +99,7 @@ pub(super) async fn set(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), Cmd
         cx.state.end_tracking(&cx.shared.hub, cx.client).await;
     } else if is(&args[0], "on") {
         let options = Arc::new(compatible(cx, options, &prefixes)?);
+        options.user.lock().clone_from(&cx.state.user);
         cx.shared.hub.track(cx.client.id, &cx.client.mailbox, options.clone());
         cx.client.update(|view| view.tracking = Some(options.clone()));
         cx.state.tracking = Some(options);

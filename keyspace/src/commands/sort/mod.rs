@@ -5,7 +5,7 @@ mod pattern;
 
 use self::order::{ENTRY, count, limited, sorted};
 use self::pattern::{Pattern, Source};
-use crate::base::args::Args;
+use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::meter::{Meter, cost};
 use crate::base::number::INT_LEN;
@@ -15,6 +15,7 @@ use crate::effects::{Event, event};
 use crate::item::Item;
 use crate::sequence::Text;
 use crate::spec::{Arg, Command, Handler, KeyAt, KeySpec, Meta, Work, acl, flag, key};
+use crate::state::users::StoredUser;
 use crate::state::view::View;
 use crate::types::list::{List, ListLimits};
 use crate::types::string::Str;
@@ -38,7 +39,13 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(args: &mut Args<'a>, may_store: bool) -> Result<Self, CmdError> {
+    /// `user`: if it has restrictions. Patterns can name any key.
+    fn parse(args: &mut Args<'a>, may_store: bool, user: Option<&StoredUser>) -> Result<Self, CmdError> {
+        let command = COMMANDS.iter().find(|command| user.is_some() && is(args.all()[0], command.meta.name));
+        let may_read =
+            user.zip(command).is_none_or(|(user, sort)| user.definition.permits_any_read(&sort.request(args.all())));
+        let denied =
+            |option| CmdError::new(format!("ERR {option} option of SORT denied due to insufficient ACL permissions."));
         let mut options = Self {
             by: None,
             keeps_order: false,
@@ -61,9 +68,15 @@ impl<'a> Options<'a> {
                 options.limit = (args.int()?, args.int()?);
             } else if behind >= 1 && args.keyword("BY") {
                 let by = Pattern::new(args.next()?);
+                if !may_read && matches!(by, Pattern::Key { .. }) {
+                    return Err(denied("BY"));
+                }
                 options.by = Some(by);
                 options.keeps_order |= !matches!(by, Pattern::Key { .. });
             } else if behind >= 1 && args.keyword("GET") {
+                if !may_read {
+                    return Err(denied("GET"));
+                }
                 options.get.push(Pattern::new(args.next()?));
             } else if may_store && behind >= 1 && args.keyword("STORE") {
                 options.store = Some(args.next()?);
@@ -148,7 +161,7 @@ fn stored(cx: &WriteCx<'_>, item: &Item, options: &Options<'_>, meter: &mut Mete
 
 fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let key = args.next()?;
-    let options = Options::parse(args, true)?;
+    let options = Options::parse(args, true, cx.user())?;
     let elements = cx.get(key).map_or(Ok(0), |item| count(item.value()))?;
     // A script pays only for the elements that it touches.
     let is_partial =
@@ -178,7 +191,7 @@ fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
 
 fn sort_ro(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let key = args.next()?;
-    let options = Options::parse(args, false)?;
+    let options = Options::parse(args, false, cx.user())?;
     match cx.get(key) {
         Some(item) => reply(item, &options, cx, out),
         None => {
@@ -190,7 +203,7 @@ fn sort_ro(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 /// BY looks up a key for each element, and each GET one for each element of the result.
 fn steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    let Ok(options) = Options::parse(&mut Args::new(args, 2), true) else { return 0 };
+    let Ok(options) = Options::parse(&mut Args::new(args, 2), true, None) else { return 0 };
     let elements = view.value(db, args[1]).and_then(|value| count(value).ok()).unwrap_or(0);
     let by = if options.by.is_some() && !options.keeps_order { elements } else { 0 };
     let found = limited(options.limit, elements).len().saturating_mul(options.get.len());
@@ -205,13 +218,14 @@ fn sort_keys(args: &[&[u8]]) -> Option<Vec<KeyAt>> {
     let mut store = None;
     let mut at = 2;
     while let Some(word) = args.get(at) {
-        let is = |name: &str| crate::base::args::is(word, name);
+        let is = |name: &str| is(word, name);
         if is("limit") {
             at += 2;
         } else if is("get") || is("by") {
             at += 1;
         } else if is("store") && at + 1 < args.len() {
-            store = Some((at + 1, key::OW | key::UPDATE));
+            at += 1;
+            store = Some((at, key::OW | key::UPDATE));
         }
         at += 1;
     }

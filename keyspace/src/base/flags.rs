@@ -27,12 +27,14 @@ pub mod flag {
     pub const ALLOW_BUSY: u32 = 1 << 21;
     pub const NO_ASYNC_LOADING: u32 = 1 << 22;
     pub const NO_MULTI: u32 = 1 << 23;
-    /// Not shown in COMMAND INFO: TOUCH and similar commands do not count as an access.
+    /// Not shown in COMMAND INFO: the command accesses keys that it does not name.
     pub const TOUCHES_ARBITRARY_KEYS: u32 = 1 << 24;
     /// Not shown in COMMAND INFO: a write whose reply may hold values or elements. Sessions limit how many run together.
     pub const RETURNS_VALUE: u32 = 1 << 25;
     /// Not shown in COMMAND INFO: Redis marks the command neither as `write` nor as `readonly`, whatever its handler does.
     pub const UNMARKED: u32 = 1 << 26;
+    /// Not shown in COMMAND INFO: the read does not count as a use of its keys.
+    pub const NO_TOUCH: u32 = 1 << 27;
 
     /// The names in COMMAND INFO, in Redis' order.
     pub static NAMES: &[(u32, &str)] = &[
@@ -60,7 +62,7 @@ pub mod flag {
     ];
 }
 
-/// ACL categories. Tables contain only those that do not follow from the flags: see [`super::Command::acl`].
+/// ACL categories. Tables contain only those that do not follow from the flags: see [`crate::spec::Command::acl`].
 pub mod acl {
     #![expect(missing_docs, reason = "they are Redis' own names")]
     pub const KEYSPACE: u32 = 1;

@@ -1,0 +1,49 @@
+//! Closes the connections that a change of the users no longer permits, on every member.
+
+use std::sync::Arc;
+
+use quorate_common::hub::Kind;
+use tokio::time::{Instant, sleep_until};
+
+use crate::connection::registry::Client;
+use crate::context::Shared;
+
+/// Whether a client has lost its user, or the permission for one of its subscriptions.
+pub(crate) fn is_revoked(shared: &Shared, client: &Client) -> bool {
+    let Some(login) = client.login() else { return false };
+    let has_forbidden = |kind: Kind| {
+        let user = login.user.stored();
+        let names = shared.hub.subscriptions(client.id, kind);
+        names.iter().any(|name| !user.definition.may_subscribe(name, kind == Kind::Pattern))
+    };
+    let may_have_forbidden = client.mailbox.in_use() && !login.user.is_unrestricted();
+    shared.users.is_revoked(&login)
+        || may_have_forbidden && [Kind::Channel, Kind::Pattern, Kind::ShardChannel].into_iter().any(has_forbidden)
+}
+
+/// Closes all such connections.
+pub(crate) fn close_revoked(shared: &Shared) {
+    shared.clients.list().iter().filter(|client| is_revoked(shared, client)).for_each(|client| client.kill());
+}
+
+/// Calls [`close_revoked`] after each change. While this member may miss changes, it sends nobody messages or key names.
+pub async fn follow_users(shared: Arc<Shared>) {
+    let (users, mut seen) = (&shared.users, 0);
+    loop {
+        let changed = users.changed.next();
+        if std::mem::replace(&mut seen, users.version()) != seen {
+            close_revoked(&shared);
+        }
+        if users.is_outdated() {
+            shared.clients.list().iter().filter(|client| client.listens()).for_each(|client| client.kill());
+        }
+        let now = Instant::now();
+        let next =
+            users.trusted_until().filter(|until| *until > now).unwrap_or(now + shared.settings.staleness_limit());
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = sleep_until(next), if users.needs_confirmations() => {}
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! The user of a session: authentication, and what happens when the users change.
+
+use bytes::Bytes;
+use quorate_common::acl::{DEFAULT, Denied, Login, Proof, digest};
+use quorate_common::config::ReadMode;
+use quorate_keyspace::args::is;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level;
+use quorate_keyspace::spec::flag;
+use quorate_shard::executor::ExecError;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, timeout};
+
+use super::Session;
+use crate::context::LOADING;
+use crate::dispatch::{Call, Class, Entry, SessionOp, check, slices};
+use crate::revocation::is_revoked;
+
+const WRONG_PASSWORD: CmdError = CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
+
+const TOO_MANY_ATTEMPTS: CmdError = CmdError::fixed(
+    "ERR Too many failed authentication attempts from this address; the password was not checked. Try again in a few \
+     seconds",
+);
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Continues as the user of a login. `None`: the client has to authenticate.
+    pub(super) fn log_in(&mut self, login: Option<Login>) {
+        self.state.user = login.as_ref().map(|login| login.user.clone());
+        if let Some(tracking) = &self.state.tracking {
+            tracking.user.lock().clone_from(&self.state.user);
+        }
+        self.client.set_login(login);
+        // The user may have been removed a moment ago.
+        self.state.users_version = 0;
+    }
+
+    /// Call this before each permission check: its units name the version that it reads. Returns false if the connection
+    /// has to end.
+    #[inline]
+    pub(super) fn follow_users(&mut self) -> bool {
+        let version = self.shared.users.version();
+        if std::mem::replace(&mut self.state.users_version, version) != version
+            && is_revoked(&self.shared, &self.client)
+        {
+            self.client.kill();
+            return false;
+        }
+        true
+    }
+
+    /// Whether nothing but this member's copy of the users decides about a command.
+    pub(super) fn relies_on_copy(&self, entry: &Entry) -> bool {
+        match entry.class {
+            Class::Read | Class::Write => {
+                (entry.class == Class::Read || entry.runs_script) && self.read_mode() == ReadMode::Local
+            }
+            // After a refused MULTI, the commands of a pipeline would run one by one.
+            _ => !matches!(entry.session_op(), Some(SessionOp::Quit | SessionOp::Multi | SessionOp::Discard)),
+        }
+    }
+
+    /// Brings this member's copy of the users up to date, if a command needs that.
+    ///
+    /// # Errors
+    /// If the command must not run.
+    pub(super) async fn update_users(&mut self, call: &Call<'_>) -> Result<(), CmdError> {
+        let entry = call.entry;
+        let is_outdated = self.shared.users.is_outdated() && self.relies_on_copy(entry);
+        // These read keys without a unit that could name its user.
+        let reads_keys = entry.session_op() == Some(SessionOp::Migrate)
+            || entry.runs_on_leader() && self.read_mode() != ReadMode::Local;
+        let shows_users = entry.has(flag::ADMIN)
+            && (entry.full_name.starts_with("acl|") && entry.meta.name != "log"
+                || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass")));
+        if !(is_outdated || (reads_keys || shows_users) && self.state.user.is_some() && self.has_users()) {
+            return Ok(());
+        }
+        // Boxed, to keep the future of every session small.
+        match Box::pin(self.catch_up()).await {
+            Err(error) if is_outdated || reads_keys || entry.full_name == "acl|deluser" => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the group supports users.
+    fn has_users(&self) -> bool {
+        self.shared.ready().is_some_and(|groups| groups.level() >= level::USERS)
+    }
+
+    async fn catch_up(&mut self) -> Result<(), CmdError> {
+        let group = self.shared.router().ok_or(LOADING)?.main();
+        Ok(self.shared.catch_up_with_users(group).await?)
+    }
+
+    /// Handles the error of a unit. Returns `Ok` if the users have changed, and this member has got the new ones: then its
+    /// commands must be checked again.
+    ///
+    /// # Errors
+    /// The reply to each command.
+    pub(super) async fn readmit(&mut self, error: CmdError) -> Result<(), CmdError> {
+        if error != ExecError::USERS_CHANGED.into() {
+            return Err(error);
+        }
+        Box::pin(self.catch_up()).await?;
+        if self.shared.users.version() == self.state.users_version { Err(error) } else { Ok(()) }
+    }
+
+    /// Replies with an error to the last `count` commands of a run, or leaves them unanswered if they must be checked again.
+    pub(super) async fn fail(&mut self, error: impl Into<CmdError>, count: usize) {
+        match self.readmit(error.into()).await {
+            Ok(()) => self.unanswered = count,
+            Err(error) => (0..count).for_each(|_| self.out.fail(&error)),
+        }
+    }
+
+    /// Records in ACL LOG that the user may not make a call, if that is so. `running` is the command that the client has sent.
+    pub(super) fn log_denial(&self, call: &Call<'_>, running: &'static str) {
+        let Some(user) = &self.state.user else { return };
+        let args = slices(call.request);
+        if let Err(denial) = check(&user.stored(), call, &args) {
+            self.log(denial.reason(), denial.object(&call.entry.full_name, &args), user.raw_name(), running);
+        }
+    }
+
+    fn log(&self, reason: &'static str, object: &[u8], user: &[u8], running: &'static str) {
+        self.show_state(Some(running), self.unread[0]);
+        let in_multi = self.state.multi.is_some() || self.state.in_exec || running == "exec";
+        let denied = Denied { reason, context: if in_multi { "multi" } else { "toplevel" }, object, user };
+        let shared = &self.shared;
+        shared.users.denials.add(denied, self.client.line(Instant::now()), shared.env.wall_ms(), &shared.metrics);
+    }
+
+    /// Checks user name and password for AUTH or HELLO. Logs failures and returns the error.
+    pub(super) async fn check_password(
+        &mut self,
+        call: &Call<'_>,
+        name: &[u8],
+        password: &[u8],
+    ) -> Result<(), CmdError> {
+        let (shared, client) = (self.shared.clone(), self.client.clone());
+        let users = &shared.users;
+        let guess = [name, b" ", password].concat();
+        // Do not throttle if there is no password to guess, or if the client may do everything already.
+        let attempt = match self.state.user.as_ref().is_some_and(|user| user.is_unrestricted()) {
+            false => tokio::select! {
+                biased;
+                attempt = users.attempts.begin(client.addr.ip(), &guess) => {
+                    Some(attempt.map_err(|_| TOO_MANY_ATTEMPTS)?)
+                }
+                () = client.killed() => return Err(TOO_MANY_ATTEMPTS),
+            },
+            true => None,
+        };
+        // A change that another member has acknowledged must apply here. A group without users costs no round trip.
+        let may_be_outdated = users.version() > 0 || users.authenticate(name, password).is_none();
+        let limit = shared.settings.election_timeout().0;
+        let is_confirmed =
+            may_be_outdated && self.has_users() && timeout(limit, Box::pin(self.catch_up())).await == Ok(Ok(()));
+        let login = users.get(name).and_then(|user| shared.login(user, Proof::Password(digest(password))));
+        let Some(mut login) = login else {
+            if let Some(attempt) = attempt {
+                attempt.failed();
+            }
+            self.log("auth", &call.request[0], name, &call.entry.full_name);
+            return Err(WRONG_PASSWORD);
+        };
+        if let Some(attempt) = attempt {
+            attempt.succeeded();
+        }
+        login.unconfirmed_at_ms.take_if(|_| is_confirmed);
+        self.log_in(Some(login));
+        Ok(())
+    }
+
+    pub(super) async fn auth(&mut self, call: &Call<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+        match args {
+            [password] => {
+                if !self.shared.users.has_password() && self.has_users() {
+                    // Another member may have set one a moment ago.
+                    let _ = timeout(self.shared.settings.election_timeout().0, Box::pin(self.catch_up())).await;
+                }
+                if !self.shared.users.has_password() {
+                    return Err(CmdError::fixed(
+                        "ERR AUTH <password> called without any password configured for the default user. Are you \
+                         sure your configuration is correct?",
+                    ));
+                }
+                self.check_password(call, DEFAULT.as_bytes(), password).await?;
+            }
+            [user, password] => self.check_password(call, user, password).await?,
+            _ => return Err(CmdError::SYNTAX),
+        }
+        self.out.ok();
+        Ok(())
+    }
+}

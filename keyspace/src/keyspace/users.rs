@@ -1,0 +1,81 @@
+//! Changes the users, and checks admissions against them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::acl::DEFAULT;
+use crate::base::admission::Admission;
+use crate::base::error::Corrupt;
+use crate::base::wire;
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::users::{MARK, StoredUser, StoredUsers, UserChange};
+use crate::state::view::View;
+
+/// The user of a unit has changed since its admission.
+pub(crate) struct Outdated;
+
+impl View {
+    /// The users. `default` is among them only if it was changed.
+    pub fn users(&self) -> &Arc<StoredUsers> {
+        &self.users
+    }
+
+    /// Checks that an admission still holds. Returns its user if that has restrictions.
+    #[inline]
+    pub(crate) fn restricted_user(&self, admission: &Admission<'_>) -> Result<Option<&Arc<StoredUser>>, Outdated> {
+        if self.users.version == 0 && admission.version == 0 {
+            return Ok(None);
+        }
+        match self.user_of(admission)? {
+            Some(user) if user.revision > admission.version => Err(Outdated),
+            user => Ok(user.filter(|user| !user.definition.is_unrestricted())),
+        }
+    }
+
+    /// The user of an admission as it is now; `None` if no rules apply. Fails if the user was removed.
+    pub(crate) fn user_of(&self, admission: &Admission<'_>) -> Result<Option<&Arc<StoredUser>>, Outdated> {
+        let Some(name) = admission.user else { return Ok(None) };
+        match self.users.by_name.get(name) {
+            Some(user) if user.created <= admission.version => Ok(Some(user)),
+            None if name == DEFAULT.as_bytes() => Ok(None),
+            _ => Err(Outdated),
+        }
+    }
+}
+
+impl KeyspaceState {
+    /// Applies a change. Returns false, and changes nothing, if it was computed from other users.
+    pub(crate) fn change_users(&mut self, change: &UserChange<'_>) -> Result<bool, Corrupt> {
+        if change.follows.is_some_and(|version| version != self.users.version) {
+            return Ok(false);
+        }
+        if change.replaces {
+            let names: Vec<Bytes> = self.users.by_name.keys().filter(|name| *name != DEFAULT).cloned().collect();
+            names.iter().for_each(|name| self.remove_user(name));
+        }
+        for (name, definition) in &change.users {
+            if definition.is_empty() {
+                self.remove_user(name);
+                continue;
+            }
+            let new = if *name == DEFAULT.as_bytes() { 0 } else { self.revision + 1 };
+            let mut value = Vec::with_capacity(definition.len() + 24);
+            wire::put_u64(&mut value, self.users.by_name.get(*name).map_or(new, |user| user.created));
+            wire::put_u64(&mut value, self.now_ms);
+            wire::put_bytes(&mut value, definition);
+            self.put_user(name, &value)?;
+        }
+        self.put_user(MARK, &[u8::from(self.users.were_loaded || change.replaces)]).map(|()| true)
+    }
+
+    fn put_user(&mut self, name: &[u8], value: &[u8]) -> Result<(), Corrupt> {
+        let item = self.put_system_item(|view| &mut view.user_items, name, value);
+        Arc::make_mut(&mut self.view.users).add(&item)
+    }
+
+    fn remove_user(&mut self, name: &[u8]) {
+        self.take_system_item(|view| &mut view.user_items, name);
+        Arc::make_mut(&mut self.view.users).by_name.remove(name);
+    }
+}

@@ -1,0 +1,80 @@
+//! The users of the group. Each is an item, from which a view also keeps the parsed definition.
+//!
+//! `default` has an item only once it was changed. One more item marks the last change: its revision is the *version* of
+//! the users.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::acl::Definition;
+use crate::base::error::Corrupt;
+use crate::base::wire::Reader;
+use crate::item::Item;
+use crate::state::db::Slot;
+use crate::trie::Keyed;
+
+/// The key of the mark. No name has a space.
+pub(crate) const MARK: &[u8] = b" ";
+
+/// A user in the replicated state.
+#[derive(Debug)]
+pub struct StoredUser {
+    /// The name.
+    pub name: Bytes,
+    /// Passwords and permissions.
+    pub definition: Definition,
+    /// The revision of its creation; 0 for `default`. A user that is created again is another one.
+    pub created: u64,
+    /// The revision of its last change.
+    pub revision: u64,
+    /// The group time of that change, in milliseconds since 1970.
+    pub changed_at_ms: u64,
+    /// The size of its item.
+    pub bytes: usize,
+}
+
+/// All stored users.
+#[derive(Clone, Debug, Default)]
+pub struct StoredUsers {
+    /// By name.
+    pub by_name: BTreeMap<Bytes, Arc<StoredUser>>,
+    /// The revision of the last change; 0 if there was none.
+    pub version: u64,
+    /// Whether the users were ever replaced by those of a file.
+    pub were_loaded: bool,
+}
+
+impl StoredUsers {
+    pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
+        let mut users = Self::default();
+        items.iter().try_for_each(|(_, item)| users.add(item))?;
+        Ok(users)
+    }
+
+    pub(crate) fn add(&mut self, item: &Item) -> Result<(), Corrupt> {
+        let value = item.as_str().ok_or(Corrupt::Bytes { what: "user", why: "no string" })?.whole();
+        let (mut reader, revision) = (Reader::new("user", &value), item.revision());
+        if item.key() == MARK {
+            (self.version, self.were_loaded) = (revision, reader.u8()? != 0);
+            return reader.end();
+        }
+        let (name, created, changed_at_ms) = (Bytes::copy_from_slice(item.key()), reader.u64()?, reader.u64()?);
+        let (definition, bytes) = (Definition::decode(reader.bytes()?)?, name.len() + value.len());
+        let user = StoredUser { name: name.clone(), definition, created, revision, changed_at_ms, bytes };
+        self.by_name.insert(name, Arc::new(user));
+        reader.end()
+    }
+}
+
+/// A change of the users. The member computes the new definitions, so no password reaches the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserChange<'a> {
+    /// The version of the users from which it was computed. `None`: it does not depend on them.
+    pub follows: Option<u64>,
+    /// Whether to remove all users but `default` first.
+    pub replaces: bool,
+    /// Names, each with an encoded [`Definition`], or with no bytes to remove the user.
+    pub users: Vec<(&'a [u8], &'a [u8])>,
+}

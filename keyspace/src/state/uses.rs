@@ -1,0 +1,50 @@
+//! Records how keys are used, and merges what other members have recorded, so that any of them can choose evictions.
+
+use crate::base::eviction::{Access, Frequency};
+use crate::base::hasher::Rng;
+use crate::item::Item;
+use crate::state::db::Place;
+use crate::state::view::View;
+
+/// A read of a key, for other members: database, slot and hash of the key, and its record after the read.
+pub type KeyUse = [u8; 12];
+
+impl View {
+    /// Records a read. Returns it if other members need it, which is rare for a key that is read often.
+    #[inline]
+    pub(crate) fn touch(&self, db: u16, place: Place<'_>, item: &Item, now_ms: u64, seed: u64) -> Option<KeyUse> {
+        let access = match Frequency::of(&self.settings, now_ms) {
+            None => Access::at(now_ms),
+            Some(lfu) => lfu.used(item.frequency(lfu), Rng::new(seed ^ u64::from(place.hash)).next_u64()),
+        };
+        if item.access() == access {
+            return None;
+        }
+        item.set_access(access);
+        self.settings.ranks_by_use().then(|| {
+            let all = u128::from(db) << 80 | u128::from(place.slot) << 64 | u128::from(place.hash) << 32;
+            std::array::from_fn(|at| (all | u128::from(access.0)).to_be_bytes()[4 + at])
+        })
+    }
+
+    /// Merges a read on another member: the later time and the higher count win.
+    pub fn merge_use(&self, read: &KeyUse, now_ms: u64) {
+        let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte));
+        let (hash, access, now_ms) = (number(&read[4..8]), Access(number(&read[9..])), now_ms.max(self.now_ms));
+        let slots = self.dbs.get(number(&read[..2]) as usize);
+        let Some(keys) = slots.and_then(|slots| slots.slot(number(&read[2..4]) as u16)) else { return };
+        for (_, item) in keys.iter_from(hash).take_while(|(tag, _)| *tag == hash) {
+            match Frequency::of(&self.settings, now_ms) {
+                Some(lfu) => item.set_access(lfu.counted(item.frequency(lfu).max(lfu.count(access, u64::MAX)))),
+                None if access.idle_seconds(now_ms, u64::MAX) < item.unused_seconds(now_ms) => item.set_access(access),
+                None => {}
+            }
+        }
+    }
+
+    /// Whether the policy allows to evict any key.
+    pub fn has_evictable_keys(&self) -> bool {
+        let Some(policy) = self.settings.policy() else { return false };
+        self.dbs.iter().any(|slots| if policy.is_volatile { slots.expires() } else { slots.len() } > 0)
+    }
+}

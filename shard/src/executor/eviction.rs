@@ -1,0 +1,104 @@
+//! Makes room: a voter that exceeds its `maxmemory` asks the leader to evict keys. So the voter with the least room decides.
+//!
+//! The leader ignores a member that has not applied the last eviction. Requests of several members, or of one that lags,
+//! therefore do not add up.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_common::metrics::Metrics;
+use quorate_keyspace::Evictor;
+use quorate_raft::Signal;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::wire::Request;
+use super::{Attempt, ExecError, Executor};
+
+/// Memory also grows without entries, for example in the buffers of clients.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Pause after a round without progress.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Eviction {
+    /// Held while the leader evicts a batch of keys. With the revision after the last one.
+    evictor: Mutex<Option<(Evictor, u64)>>,
+    /// A command waits for room.
+    wanted: Notify,
+    /// Signals the end of a round.
+    round: Signal,
+    /// The last round has failed, so waiting is useless.
+    is_stuck: AtomicBool,
+}
+
+impl Executor {
+    /// Waits for evictions while `lacks_room` holds, at most for `write-timeout`.
+    pub async fn await_room(&self, lacks_room: fn(&Metrics) -> bool) {
+        let Eviction { wanted, round, is_stuck, .. } = &self.eviction;
+        let may_go_on = || !lacks_room(&self.metrics) || is_stuck.load(Relaxed) || !self.receives_log();
+        wanted.notify_one();
+        let _ = timeout(self.write_timeout(), round.until(may_go_on)).await;
+    }
+
+    /// Evicts keys whenever this member votes and exceeds its limit. `evict_clients` is tried first.
+    pub(crate) async fn evict_keys(&self, evict_clients: impl Fn() -> bool) {
+        let (engine, group, metrics) = (&self.engine, &self.group, &self.metrics);
+        loop {
+            engine.progress().until(|| engine.has_policy()).await;
+            metrics.set_voter(group.members().iter().any(|(id, _, votes)| *votes && *id == group.member_id()));
+            tokio::select! {
+                biased;
+                () = engine.progress().until(|| metrics.excess_memory() > 0) => {}
+                () = self.eviction.wanted.notified() => {}
+                () = sleep(LOOK_EVERY) => {}
+            }
+            self.note_log_memory();
+            let went_on = match metrics.excess_memory() {
+                0 => Ok(true),
+                _ if evict_clients() => Ok(false),
+                bytes => self.make_room(bytes).await,
+            };
+            self.eviction.is_stuck.store(went_on.is_err(), Relaxed);
+            self.eviction.round.notify();
+            if went_on != Ok(true) {
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Updates the memory of the log, which does not count while the group has an eviction policy.
+    pub fn note_log_memory(&self) {
+        let log = self.engine.has_policy().then(|| self.node.wal_stats());
+        self.metrics.log_memory.set(log.map_or(0, |log| log.cache_bytes + log.index_bytes));
+    }
+
+    /// Asks for one batch of keys to be evicted, and waits until this member has applied that. Returns whether anything has
+    /// changed.
+    async fn make_room(&self, bytes: u64) -> Result<bool, ExecError> {
+        let seen = self.engine.applied();
+        let here = |deadline| self.evict_here(seen, bytes, deadline);
+        let revision = self.number_of_leader(Request::Evict { seen, bytes }, here).await?;
+        self.until_applied(revision).await;
+        if self.engine.applied() < revision { Err(self.too_late()) } else { Ok(revision > seen) }
+    }
+
+    /// Answers [`Request::Evict`].
+    pub(super) async fn evict_here(&self, seen: u64, bytes: u64, deadline: Instant) -> Attempt<Bytes> {
+        let Some(mut held) = self.within(deadline, self.eviction.evictor.lock()).await else { return Attempt::Again };
+        let (evictor, last) = held.get_or_insert_with(|| (Evictor::new(self.engine.moment().seed), 0));
+        if seen >= *last
+            && let Some(unit) = self.engine.choose_evictions(evictor, bytes)
+        {
+            let outcome = self.propose(self.group.propose_upkeep(unit), deadline).await;
+            *last = self.revision();
+            match outcome {
+                Attempt::Done(Ok(_)) => {}
+                Attempt::Done(Err(ExecError::Unknown(_))) => return Attempt::Again,
+                failed => return failed,
+            }
+        }
+        Attempt::Done(Ok(Bytes::copy_from_slice(&self.revision().to_be_bytes())))
+    }
+}

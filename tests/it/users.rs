@@ -1,0 +1,224 @@
+//! Users are replicated: a change holds on every member, and outlasts restarts, snapshots and backups.
+
+use std::fs;
+
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, http, wait_until};
+use serde_json::json;
+
+use crate::backup::{quorate, said, take};
+use crate::log_tools::all_files;
+use crate::{BINARY, fails, ok, three_members};
+
+fn logged_in(member: &Member, credentials: &str) -> Conn {
+    let mut conn = member.conn();
+    ok(&mut conn, &format!("AUTH {credentials}"));
+    conn
+}
+
+/// Waits until the member has closed the connection, and returns what it has sent.
+fn rest(mut conn: Conn) -> String {
+    String::from_utf8_lossy(&conn.read_to_end().unwrap()).into_owned()
+}
+
+#[test]
+fn an_acknowledged_change_holds_on_every_member() {
+    let cluster = three_members();
+    let mut admins: Vec<Conn> = cluster.members.iter().map(Member::conn).collect();
+    ok(&mut admins[0], "ACL SETUSER ann on >secret ~* &* +@all");
+    let mut conns: Vec<Conn> = cluster.members.iter().map(|member| logged_in(member, "ann secret")).collect();
+    for round in 0..90 {
+        let (admin, conn) = (&mut admins[round % 3], &mut conns[round / 3 % 3]);
+        let (line, error) = [
+            ("INCR n", "NOPERM"),
+            ("GET n", "NOPERM"),
+            ("BLPOP n 0", "NOPERM"),
+            ("EVAL \"return redis.call('incr', 'n')\" 0", "ERR ACL failure in script"),
+            ("MULTI", ""),
+        ][round % 5];
+        if line == "MULTI" {
+            ok(conn, line);
+            conn.cmd("INCR n").unwrap();
+        }
+        ok(admin, "ACL SETUSER ann resetkeys");
+        if line == "MULTI" {
+            assert!(format!("{:?}", conn.cmd("EXEC")).contains("NOPERM ACLs rules changed"));
+        } else {
+            fails(conn, line, error);
+        }
+        ok(admin, "ACL SETUSER ann allkeys");
+        wait_until("the permission is back", || (conn.cmd("EXISTS n").unwrap() == Value::Int(0)).then_some(()));
+    }
+    // Changes through different members build on each other.
+    std::thread::scope(|scope| {
+        for (member, admin) in admins.iter_mut().enumerate() {
+            scope.spawn(move || (0..10).for_each(|n| ok(admin, &format!("ACL SETUSER bob ~{member}:{n}"))));
+        }
+    });
+    let keys = admins[1].cmd("ACL GETUSER bob").unwrap().items()[7].as_text().unwrap();
+    assert_eq!(keys.split(' ').count(), 30, "{keys}");
+
+    let waiting =
+        cluster.members.iter().flat_map(|member| ["SUBSCRIBE news", "BLPOP jobs 0"].map(|line| (member, line)));
+    for (member, line) in waiting {
+        conns.push(logged_in(member, "ann secret"));
+        conns.last_mut().unwrap().send(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    for admin in &mut admins {
+        wait_until("the call waits", || (admin.info("clients", "blocked_clients") == "1").then_some(()));
+    }
+    assert_eq!(admins[2].cmd("ACL DELUSER ann").unwrap(), Value::Int(1));
+    assert_eq!(admins[0].cmd("RPUSH jobs work").unwrap(), Value::Int(1));
+    admins[0].cmd("PUBLISH news work").unwrap();
+    assert!(conns.into_iter().all(|conn| !rest(conn).contains("work")));
+    assert_eq!(admins[1].cmd("LLEN jobs").unwrap(), Value::Int(1));
+}
+
+#[test]
+fn a_member_that_is_cut_off_refuses_everybody_once_users_were_changed() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--read-mode local --write-timeout 500ms"));
+    let alone = cluster.follower();
+    let others = || (0..3).filter(move |at| *at != alone);
+    let (mut conn, mut subscriber) = (cluster.members[alone].conn(), cluster.members[alone].conn());
+    ok(&mut conn, "ACL SETUSER ann");
+    subscriber.cmd("SUBSCRIBE news").unwrap();
+    others().for_each(|at| cluster.members[at].pause());
+    assert_eq!(rest(subscriber), "");
+    for line in ["GET k", "CONFIG GET maxmemory", "SUBSCRIBE news"] {
+        assert!(conn.cmd(line).unwrap().error().is_some(), "{line}");
+    }
+    others().for_each(|at| cluster.members[at].resume());
+    wait_until("it serves again", || (conn.cmd("GET k").unwrap() == Value::Null).then_some(()));
+}
+
+#[test]
+fn users_outlast_a_kill_a_snapshot_and_a_backup_and_no_password_is_shown() {
+    let args = "--keep-log-bytes 0 --segment-bytes 1mb --slowlog-log-slower-than 0 --loglevel debug";
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(args));
+    let (mut admin, mut monitor) = (cluster.members[0].conn(), cluster.members[0].conn());
+    ok(&mut monitor, "MONITOR");
+    ok(&mut admin, "ACL SETUSER ann on >sesame-1 ~a:* +@all");
+    ok(&mut admin, "ACL SETUSER default >sesame-2");
+    fails(&mut admin, "AUTH ann sesame-3", "WRONGPASS");
+    admin.cmd("HELLO 2 AUTH default sesame-2").unwrap();
+    let mut shown =
+        ["SLOWLOG GET", "ACL LOG", "ACL LIST"].map(|line| flat(&admin.cmd(line).unwrap()).concat()).concat();
+    admin.cmd("ECHO end").unwrap();
+    while !shown.contains("\"end\"") {
+        shown += &monitor.read().unwrap().as_text().unwrap();
+    }
+    let has_users = |member: &Member| {
+        fails(&mut member.conn(), "GET a:1", "NOAUTH");
+        let mut conn = logged_in(member, "ann sesame-1");
+        assert_eq!(conn.cmd("GET a:1").unwrap(), Value::Null);
+        fails(&mut conn, "GET b", "NOPERM");
+    };
+    cluster.members[0].kill();
+    let dump = said(&quorate(&["log", "dump", "--dir", cluster.members[0].dir.to_str().unwrap()]));
+    assert!(dump.contains("change the users ann"), "{dump}");
+    let mut files = Vec::new();
+    all_files(&cluster.members[0].dir, &mut files);
+    files.iter().for_each(|file| shown += &String::from_utf8_lossy(&fs::read(file).unwrap()));
+    assert!(!(shown + &dump + &cluster.members[0].output()).contains("sesame"));
+    cluster.members[0].start();
+    cluster.members[0].wait_ready();
+    has_users(&cluster.members[0]);
+
+    let mut admin = logged_in(&cluster.members[0], "sesame-2");
+    wait_until("the log is purged", || {
+        ok(&mut admin, &format!("SET filler {}", "x".repeat(300_000)));
+        http::post(cluster.members[0].admin, "/v1/snapshot", &json!({})).unwrap();
+        (cluster.members[0].status()?["purged"].as_u64()? > 10).then_some(())
+    });
+    let new = cluster.add_member();
+    cluster.members[new].start();
+    cluster.members[new].wait_ready();
+    has_users(&cluster.members[new]);
+
+    let file = cluster.root().join("backup");
+    take(&cluster, new, &file);
+    let mut copy = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
+    let restored = quorate(&["restore", file.to_str().unwrap(), "--dir", copy.members[0].dir.to_str().unwrap()]);
+    assert!(restored.status.success() && copy.members[0].dir.join("has-users").exists(), "{}", said(&restored));
+    copy.members[0].start();
+    copy.members[0].wait_ready();
+    has_users(&copy.members[0]);
+}
+
+/// All strings in a reply.
+fn flat(reply: &Value) -> Vec<String> {
+    reply.as_text().into_iter().chain(reply.items().iter().flat_map(flat)).collect()
+}
+
+#[test]
+fn a_file_seeds_a_new_group_and_there_is_a_way_back_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("users.acl");
+    fs::write(&file, "\u{feff}# staff\r\nuser default off\r\n\r\nuser ann on >secret ~* +@all\r\n").unwrap();
+    let args = format!("--aclfile {} --requirepass sesame", file.display());
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args(&args));
+    let member = &cluster.members[cluster.follower()];
+    fails(&mut member.conn(), "AUTH sesame", "WRONGPASS");
+    let mut conn = logged_in(member, "ann secret");
+    assert_eq!(member.status().unwrap()["warnings"], json!([]));
+
+    fs::write(&file, "user bob on >secret +@all\nuser eve +nonsense\n").unwrap();
+    fails(&mut conn, "ACL LOAD", &format!("ERR {}:2:", file.display()));
+    assert_eq!(flat(&conn.cmd("ACL USERS").unwrap()), ["ann", "default"]);
+    ok(&mut conn, "ACL SETUSER bob on >other +ping");
+    ok(&mut conn, "ACL SAVE");
+    assert_eq!(conn.cmd("ACL DELUSER bob").unwrap(), Value::Int(1));
+    ok(&mut conn, "ACL LOAD");
+    logged_in(&cluster.members[cluster.leader()], "bob other");
+
+    ok(&mut logged_in(member, "ann secret"), "ACL SETUSER ann off");
+    fails(&mut member.conn(), "AUTH ann secret", "WRONGPASS");
+    let reset = quorate(&["reset-default-user", "--admin", &member.admin_url()]);
+    assert!(reset.status.success(), "{}", said(&reset));
+    cluster.members.iter().for_each(|member| ok(&mut logged_in(member, "sesame"), "SET k v"));
+}
+
+#[test]
+fn each_command_runs_under_the_rules_of_its_moment() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let (mut admin, mut paused) = (cluster.members[0].conn(), cluster.members[0].conn());
+    for line in ["MULTI", "ACL SETUSER default -keys", "ACL SETUSER ann on nopass &* +publish", "ACL WHOAMI"] {
+        admin.cmd(line).unwrap();
+    }
+    assert_eq!(flat(&admin.cmd("EXEC").unwrap()), ["OK", "OK", "default"]);
+
+    ok(&mut paused, "AUTH ann any");
+    ok(&mut admin, "CLIENT PAUSE 100000 WRITE");
+    paused.send(&["PUBLISH", "news", "v"]).unwrap();
+    wait_until("it waits", || (admin.info("clients", "blocked_clients") == "1").then_some(()));
+    ok(&mut admin, "ACL SETUSER ann resetchannels");
+    ok(&mut admin, "CLIENT UNPAUSE");
+    assert!(paused.read().unwrap().error().is_some_and(|error| error.starts_with("NOPERM")));
+}
+
+#[test]
+fn a_long_script_disconnects_no_subscriber() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args("--election-timeout-ms 200"));
+    let (mut conn, mut subscriber) = (cluster.members[0].conn(), cluster.members[0].conn());
+    ok(&mut conn, "ACL SETUSER ann");
+    subscriber.cmd("SUBSCRIBE news").unwrap();
+    fails(&mut conn, "EVAL \"redis.call('set', 'k', 'v') while true do end\" 0", "ERR");
+    assert_eq!(conn.cmd("PUBLISH news v").unwrap(), Value::Int(1));
+}
+
+#[test]
+fn an_existing_group_warns_of_users_and_a_policy_in_its_configuration() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &mut cluster.members[0];
+    member.stop();
+    member.command_mut().extend(["--user", "ann on >secret", "--maxmemory-policy", "allkeys-lru"].map(str::to_owned));
+    member.start();
+    member.wait_ready();
+    let status = || said(&quorate(&["status", "--admin", &member.admin_url()]));
+    assert!(status().contains("ACL LOAD") && status().contains("CONFIG SET maxmemory-policy"), "{}", status());
+    let mut conn = member.conn();
+    assert_eq!(conn.info("memory", "maxmemory_policy"), "noeviction");
+    ok(&mut conn, "ACL LOAD");
+    ok(&mut conn, "CONFIG SET maxmemory-policy allkeys-lru");
+    assert!(!status().contains("WARNING"), "{}", status());
+    logged_in(member, "ann secret");
+}
