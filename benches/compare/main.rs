@@ -5,6 +5,7 @@
 //! then on the other. Only the ratios matter: absolute figures depend mainly on the disk.
 
 mod checkpoint;
+mod eviction;
 mod failover;
 mod load;
 mod memory;
@@ -74,6 +75,9 @@ fn main() -> anyhow::Result<()> {
         if options.wants_side("ours") {
             report.slow.extend(slow::measure("Quorate", &Side::start_ours(&options.binary), &options)?);
         }
+    }
+    if options.wants("eviction") {
+        report.eviction = eviction::measure(&options)?;
     }
     // The soak takes as long as everything else and has no Redis side, so it runs only on request.
     if options.only.iter().any(|part| part == "soak") {

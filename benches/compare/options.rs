@@ -43,6 +43,9 @@ pub struct Options {
     /// Number of fields of the deleted hash; the hash that is read has a tenth
     #[arg(long, default_value_t = 10_000_000)]
     pub slow_fields: u64,
+    /// Number of keys for eviction; a tenth of their values fits into maxmemory
+    #[arg(long, default_value_t = 1_000_000)]
+    pub cache_keys: u64,
     /// quorate binary to measure
     #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     pub binary: PathBuf,
@@ -52,7 +55,7 @@ pub struct Options {
     /// Number of keys in the soak test
     #[arg(long, default_value_t = 1_500_000)]
     pub soak_keys: u64,
-    /// Run only these parts: load, memory, restart, checkpoint, slow, kill, handover, soak (only if listed here)
+    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover, soak (only if listed here)
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only workloads and memory contents whose name contains this
@@ -83,6 +86,7 @@ impl Options {
             options.checkpoint_keys = options.checkpoint_keys.min(200_000);
             options.slow_keys = options.slow_keys.min(200_000);
             options.slow_fields = options.slow_fields.min(500_000);
+            options.cache_keys = options.cache_keys.min(200_000);
             options.soak_keys = options.soak_keys.min(100_000);
             options.soak_checkpoints = options.soak_checkpoints.min(20);
         }

@@ -1,6 +1,7 @@
 //! The results, as a table for the terminal and as Markdown for `docs/benchmarks.md`.
 
 use crate::checkpoint::{self, Checkpoints};
+use crate::eviction;
 use crate::failover::Gaps;
 use crate::memory;
 use crate::options::Options;
@@ -33,6 +34,7 @@ pub struct Report {
     pub soak: Vec<soak::Line>,
     pub slow: Vec<slow::Row>,
     slow_keys: u64,
+    pub eviction: Vec<eviction::Row>,
     pub killed: Option<Gaps>,
     pub returned: Option<Gaps>,
     pub handed_over: Option<Gaps>,
@@ -57,6 +59,7 @@ impl Report {
             soak: Vec::new(),
             slow: Vec::new(),
             slow_keys: options.slow_keys,
+            eviction: Vec::new(),
             killed: None,
             returned: None,
             handed_over: None,
@@ -73,6 +76,7 @@ impl Report {
         checkpoint::table(&self.checkpoints, self.checkpoint_keys, &mut out);
         soak::table(&self.soak, &mut out);
         slow::table(&self.slow, self.slow_keys, &mut out);
+        eviction::table(&self.eviction, &mut out);
         self.gaps_table(&mut out);
         out
     }
