@@ -171,3 +171,9 @@ fn bullmq_works_through_sentinel() {
 fn celery_works_through_sentinel() {
     survives(&python(), "celery_jobs.py", ClusterOptions::new(BINARY).sentinels(), 2);
 }
+
+#[test]
+fn the_documented_retry_loops_run_each_write_once() {
+    survives(&node(), "retry.js", ClusterOptions::new(BINARY), 2);
+    survives(&python(), "retry.py", ClusterOptions::new(BINARY), 2);
+}
