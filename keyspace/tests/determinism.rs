@@ -238,6 +238,14 @@ fn lower_limits(member: &mut Member) {
     }
 }
 
+/// Members may differ in the idle time of a key, but not in what a log entry sees of it.
+fn run(member: &mut Member, words: &[Vec<u8>]) -> String {
+    if words.starts_with(&[b"object".to_vec(), b"idletime".to_vec()]) {
+        return member.transaction(&[], &[&line(words)]);
+    }
+    member.run_args(words)
+}
+
 fn line(words: &[Vec<u8>]) -> String {
     words.iter().map(|word| shown(&word[..word.len().min(40)])).collect::<Vec<_>>().join(" ")
 }
@@ -264,7 +272,7 @@ proptest! {
             lines.push(line(&words));
             member.now_ms += pause;
             restored.now_ms += pause;
-            prop_assert_eq!(member.run_args(&words), restored.run_args(&words), "after {:#?}", lines);
+            prop_assert_eq!(run(&mut member, &words), run(&mut restored, &words), "after {:#?}", lines);
             if nth % every == 0 {
                 restored = restored.restored();
                 prop_assert_eq!(member.expire_due(10), restored.expire_due(10));
@@ -334,7 +342,7 @@ proptest! {
         prop_assert_eq!(member.keyspace.view().changes(revision).count(), 0, "a checkpoint would write something: {:#?}", lines);
         for number in after {
             let (_, words) = call(&all, GROUPS[focus], number, &member);
-            prop_assert_eq!(member.run_args(&words), other.run_args(&words), "{} after {:#?}", line(&words), lines);
+            prop_assert_eq!(run(&mut member, &words), run(&mut other, &words), "{} after {:#?}", line(&words), lines);
         }
         prop_assert!(state(&member) == state(&other), "later commands differ after {:#?}", lines);
     }

@@ -30,8 +30,8 @@ fn each_policy_evicts_its_kind_of_keys() {
         let kinds = [("idle", ""), ("read", ""), ("idle-late", "EX 9000"), ("read-early", "EX 5000")];
         let keys = |kind: &str| (0..EACH).map(|n| format!(" {kind}:{n}")).collect::<String>();
         let (mut member, mut evictor) = (with_policy(policy), Evictor::new(1));
-        for (kind, ttl) in kinds {
-            (0..EACH).for_each(|n| member.expect(&format!("SET {kind}:{n} value {ttl}"), "+OK\r\n"));
+        for n in 0..EACH {
+            kinds.iter().for_each(|(kind, ttl)| member.expect(&format!("SET {kind}:{n} value {ttl}"), "+OK\r\n"));
         }
         member.now_ms += 10_000;
         let before = fingerprint(&member.keyspace.view());

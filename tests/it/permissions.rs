@@ -141,6 +141,8 @@ fn without_the_command_the_key_or_the_channel_no_command_runs_in_any_way() {
                 };
                 let in_script = [&script[..], request].concat();
                 let plain = together(&mut conn, &[request]);
+                // A refused idempotency key also stops the next write.
+                conn.call(&allowed).unwrap();
                 let replies = together(&mut conn, &[&allowed, request, request, &multi, request, &exec, &in_script]);
                 let context = format!("{request:?} with {rules}: {plain:?} {replies:?}");
                 assert!(

@@ -131,7 +131,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "load options subscribers",
             "sides",
-            "checkpoint failover memory restart rounds slow soak",
+            "checkpoint eviction failover memory restart rounds slow soak",
             "plot sentinel",
             "report",
         ],
