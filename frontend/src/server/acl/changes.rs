@@ -26,12 +26,19 @@ const NO_FILE: CmdError = CmdError::fixed(
      users; to load or save them all the same, set 'aclfile'",
 );
 
+/// Subcommands that only Redis has.
+const ABSENT: &str = "cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports \
+    cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget cluster|meet \
+    cluster|replicate cluster|reset cluster|saveconfig cluster|set-config-epoch cluster|setslot module|load \
+    module|loadex module|unload";
+
 /// Commands that only Redis has, such as PSYNC, may be in the rules too.
 fn lookup(name: &[u8]) -> Option<Named> {
     match catalog().lookup_full(name) {
         Some(entry) if entry.is_sub => Some(Named::Subcommand),
         Some(entry) if !entry.subcommands.is_empty() => Some(Named::Container),
         Some(_) => Some(Named::Command),
+        None if ABSENT.split(' ').any(|known| known.as_bytes() == name) => Some(Named::Subcommand),
         None => SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name).then_some(Named::Command),
     }
 }
@@ -74,8 +81,11 @@ async fn change(cx: &mut ClientCx<'_>, change: NewUsers<'_>) -> Result<(), CmdEr
 
 pub(super) async fn set_user(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     let (name, rules) = (&args[0], args[1..].iter().map(|rule| &rule[..]).collect::<Vec<_>>());
-    if has_spaces(name) || name.is_empty() || name.len() > 1024 {
-        return Err(CmdError::fixed("ERR Usernames can't contain spaces or null characters, and have 1 to 1024 bytes"));
+    if has_spaces(name) {
+        return Err(CmdError::fixed("ERR Usernames can't contain spaces or null characters"));
+    }
+    if name.is_empty() || name.len() > 1024 {
+        return Err(CmdError::fixed("ERR Usernames must have 1 to 1024 bytes"));
     }
     let (users, vocabulary) = (&cx.shared.users, vocabulary(&cx.shared.settings));
     let follows = Some(users.version());

@@ -134,7 +134,7 @@ fn cat(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
     let Some((bit, _)) = acl::NAMES.iter().find(|(_, name)| category.eq_ignore_ascii_case(name.as_bytes())) else {
         return Err(CmdError::new(format!("ERR Unknown category '{}'", String::from_utf8_lossy(category))));
     };
-    let found = || catalog().entries().iter().filter(|e| e.acl & bit != 0 && e.subcommands.is_empty());
+    let found = || catalog().entries().iter().filter(|e| e.acl & bit != 0);
     out.array(found().count());
     for entry in found() {
         out.bulk(entry.full_name.as_bytes());
@@ -146,6 +146,9 @@ fn genpass(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     const RANGE: CmdError = CmdError::fixed(
         "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
     );
+    if args.remaining() > 1 {
+        return Err(CmdError::subcommand_syntax("ACL", args.all()[1]));
+    }
     let bits = if args.is_empty() { 256 } else { args.int_in(1, 4096, RANGE)? };
     let digits = usize::try_from((bits + 3) / 4).unwrap_or(64);
     let mut password = String::new();
