@@ -24,6 +24,7 @@ mod rules;
 mod run;
 mod scripts;
 mod search;
+mod users;
 
 use crate::pair::Pair;
 use quorate_testkit::RedisServer;
@@ -89,6 +90,12 @@ fn random_commands_cause_the_events_of_redis() {
     let (seed, commands) = extent();
     let redis = RedisServer::start(&mut PortBlock::take(), &[]);
     report(&events::run(redis.addr, seed, commands).expect("Redis answers"));
+}
+
+#[test]
+fn random_users_have_the_permissions_of_redis() {
+    let (seed, commands) = extent();
+    report(&users::run(&Pair::with_ours(), seed, commands / 2).expect("both servers answer"));
 }
 
 /// Two real servers never differ: the compared replies depend neither on randomness nor on time.
