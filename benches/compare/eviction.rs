@@ -106,7 +106,14 @@ impl Zipf {
                 sleep(Duration::from_millis(50));
             }
             let misses = clients.into_iter().map(|client| client.join().expect("no client panics"));
-            Ok(Run { took: began.elapsed(), misses: misses.collect::<io::Result<_>>()?, peak_memory })
+            let run = Run { took: began.elapsed(), misses: misses.collect::<io::Result<_>>()?, peak_memory };
+            println!(
+                "  {reads} reads in {:.1?}: {:.3} hits, {} MB",
+                run.took,
+                run.hit_ratio(),
+                peak_memory / 1_000_000
+            );
+            Ok(run)
         })
     }
 }
@@ -123,6 +130,7 @@ pub fn measure(options: &Options) -> anyhow::Result<Vec<Row>> {
     let (zipf, limit, mut rows) = (Zipf::new(keys), keys * VALUE_BYTES / 10, Vec::new());
     let start = |args: &str| Cluster::start(ClusterOptions::new(&options.binary).full_size().args(args));
     for policy in ["allkeys-lru", "allkeys-lfu"] {
+        println!("{policy}: Redis, Quorate, and Quorate without a limit");
         let warm_and_run = |addrs: &[SocketAddr], script: Option<&[Run; 2]>| -> io::Result<[Run; 2]> {
             let run = |seed: usize| zipf.run(addrs, seed as u64, keys, script.map(|runs| &runs[seed]));
             Ok([run(0)?, run(1)?])

@@ -165,7 +165,7 @@ impl Engine {
         self.metrics.note_data(footprint);
         self.metrics.note_evictable(has_evictable_keys);
         if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
-            self.metrics.log_memory.set(0);
+            self.metrics.overhead.set(if has_policy { self.metrics.fixed_overhead.get() } else { 0 });
             quorate_common::metrics::allocator::count_finely(has_policy);
         }
     }

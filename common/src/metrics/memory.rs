@@ -7,7 +7,8 @@
 //! The allocator cannot tell these bytes from others. While such work runs, the count therefore starts from the last
 //! sample without it, and follows the estimated size of the data.
 //!
-//! With an eviction policy, the memory of the log is left out as well. Each eviction is an entry, and would cause the next.
+//! With an eviction policy, the member's overhead is left out as well. What an empty member needs would take a large part
+//! of a small cache. And each eviction adds an entry to the log, which would cause the next.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
@@ -73,13 +74,13 @@ struct History {
 }
 
 impl Metrics {
-    /// The allocated bytes, without those that are known to take no memory, and without [`Metrics::log_memory`].
+    /// The allocated bytes, without those that are known to take no memory, and without [`Metrics::overhead`].
     fn allocated_bytes(&self) -> u64 {
         if cfg!(madsim) {
             // Simulated members share one allocator.
             return self.accounting.data.load(SeqCst);
         }
-        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + self.log_memory.get())
+        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + self.overhead.get())
     }
 
     /// Records whether the group's policy allows to evict any key.
@@ -148,10 +149,9 @@ impl Metrics {
         }
         let Accounting { data, rest, sampled_data, .. } = &self.accounting;
         let (data, mut rest, sampled) = (data.load(SeqCst), rest.load(Relaxed), sampled_data.load(Relaxed));
-        let grown = rest - self.memory_at_start.get().cast_signed();
-        if self.evicts() && data < sampled && grown > 0 {
+        if self.evicts() && data < sampled && rest > 0 {
             // A part of it belongs to keys that are gone. If that counted, eviction could remove all the others.
-            rest -= (grown as f64 * (1.0 - data as f64 / sampled as f64)) as i64;
+            rest = (rest as f64 * data as f64 / sampled as f64) as i64;
         }
         allocated.min(data.saturating_add_signed(rest))
     }

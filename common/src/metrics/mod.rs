@@ -114,8 +114,10 @@ pub struct Metrics {
     pub memory: Gauge,
     /// `maxmemory`; 0: no limit.
     pub memory_limit: Gauge,
-    /// The memory of the log that is left out of all other figures, in bytes.
-    pub log_memory: Gauge,
+    /// The bytes that eviction cannot free. With a policy, all other figures leave them out.
+    pub overhead: Gauge,
+    /// The part of it that this member needs without data and log.
+    pub fixed_overhead: Gauge,
     /// Highest allocated memory at any tick, in bytes.
     pub memory_peak: Gauge,
 
@@ -175,7 +177,8 @@ impl Metrics {
             memory_at_start: Gauge::new(),
             memory: Gauge::new(),
             memory_limit: Gauge::new(),
-            log_memory: Gauge::new(),
+            overhead: Gauge::new(),
+            fixed_overhead: Gauge::new(),
             memory_peak: Gauge::new(),
             accounting: memory::Accounting::default(),
             ops: Sampler::default(),

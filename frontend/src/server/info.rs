@@ -177,7 +177,7 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "used_memory_startup" => memory.startup,
         "used_memory_dataset" => memory.dataset(),
         "used_memory_dataset_perc" => format!("{:.2}%", memory.dataset_percentage()),
-        "allocator_allocated" => used + facts.cx.metrics.log_memory.get(),
+        "allocator_allocated" => used + facts.cx.metrics.overhead.get(),
         "allocator_active" => memory.heap,
         "allocator_resident" => memory.heap,
         "allocator_frag_ratio" => format!("{:.2}", memory.allocator_fragmentation().ratio),

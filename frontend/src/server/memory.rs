@@ -54,7 +54,7 @@ pub(super) struct MemoryUse {
 impl MemoryUse {
     pub(super) fn of(cx: &ServerCx<'_>) -> Self {
         let (metrics, storage) = (&cx.metrics, cx.storage());
-        let _ = cx.executor().inspect(|executor| executor.note_log_memory());
+        let _ = cx.executor().inspect(|executor| executor.note_overhead());
         let total = metrics.refresh_memory();
         let [.., scripts, libraries] = cx.keyspace().script_counts();
         Self {
@@ -63,7 +63,7 @@ impl MemoryUse {
             resident: resident_bytes(),
             heap: anonymous_bytes(),
             peak: metrics.memory_peak.get().max(total),
-            startup: metrics.memory_at_start.get().min(total),
+            startup: metrics.memory_at_start.get().saturating_sub(metrics.overhead.get()).min(total),
             clients: cx.clients.totals().buffers,
             log_cache: storage.log_cache_bytes,
             log_queue: storage.log_queue_bytes,

@@ -34,20 +34,11 @@ const DIFFERENCES: &[(&str, usize, &str)] = &[
     ("brpoplpush", 2, SCRIPTS),
     ("bzpopmax", 2, SCRIPTS),
     ("bzpopmin", 2, SCRIPTS),
-    ("object|help", 2, READS),
-    ("object|help", 6, READS),
-    ("pfselftest", 2, READS),
-    ("pfselftest", 6, READS),
-    ("xgroup|help", 2, READS),
-    ("xgroup|help", 6, READS),
-    ("xinfo|help", 2, READS),
-    ("xinfo|help", 6, READS),
 ];
 
 const LOADED: &str = "the users are part of the data, so it cannot run while that is loading";
 const TIPS: &str = "7.2 gives more tips";
 const SCRIPTS: &str = "7.2 lets scripts call it";
-const READS: &str = "the handler's type says that it reads";
 
 /// `redis_7_0.txt` holds the reply of Redis 7.0.15 to COMMAND, one command per line: name, arity, flags, first key,
 /// last key, step, categories, tips, key specs.

@@ -279,7 +279,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Meta {
                     summary: "Lists the subcommands with a description of each.",
                     since: "6.2.0",
-                    flags: flag::LOADING | flag::STALE,
+                    flags: flag::LOADING | flag::STALE | flag::UNMARKED,
                     ..Meta::BASE
                 },
             ),

@@ -66,18 +66,24 @@ pub(crate) struct Slots {
     ends_sum: u128,
     /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state, and zero in such a view too.
     footprint: u64,
+    /// The size of the rows, which stay when their keys are gone.
+    row_bytes: u64,
 }
 
 impl Default for Slots {
     fn default() -> Self {
         let root = Arc::new(Root { rows: [const { None }; WIDTH], counts: [0; WIDTH] });
-        Self { root, len: 0, floor: 0, expires: 0, ends_sum: 0, footprint: 0 }
+        Self { root, len: 0, floor: 0, expires: 0, ends_sum: 0, footprint: 0, row_bytes: 0 }
     }
 }
 
 impl Slots {
     pub(crate) fn len(&self) -> u64 {
         self.len
+    }
+
+    pub(crate) fn row_bytes(&self) -> u64 {
+        self.row_bytes
     }
 
     pub(crate) fn slot(&self, slot: u16) -> Option<&Slot> {
@@ -87,7 +93,10 @@ impl Slots {
 
     fn slot_mut(&mut self, slot: u16) -> &mut Slot {
         let slot = usize::from(slot) % SLOTS;
-        let row = Arc::make_mut(&mut self.root).rows[slot / WIDTH].get_or_insert_with(Row::empty);
+        let row = Arc::make_mut(&mut self.root).rows[slot / WIDTH].get_or_insert_with(|| {
+            self.row_bytes += size_of::<Row>().next_multiple_of(1024) as u64;
+            Row::empty()
+        });
         &mut Arc::make_mut(row).slots[slot % WIDTH]
     }
 

@@ -90,6 +90,11 @@ impl View {
         self.dbs.iter().map(Slots::footprint).sum()
     }
 
+    /// The size of the tables of slots. Removing keys does not free them.
+    pub fn table_bytes(&self) -> u64 {
+        self.dbs.iter().map(Slots::row_bytes).sum()
+    }
+
     /// The number of keys in each database.
     pub fn keys_by_database(&self) -> impl Iterator<Item = u64> + '_ {
         self.dbs.iter().map(Slots::len)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::Evictor;
+use quorate_keyspace::{Evictor, View};
 use quorate_raft::Signal;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,6 +18,8 @@ use super::{Attempt, ExecError, Executor};
 
 /// Memory also grows without entries, for example in the buffers of clients.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Somewhat more than an empty member allocates. If it starts with data, the measurement includes the error of its estimate.
+const MAX_FIXED_BYTES: u64 = 40 << 20;
 /// Pause after a round without progress.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -54,7 +56,7 @@ impl Executor {
                 () = self.eviction.wanted.notified() => {}
                 () = sleep(LOOK_EVERY) => {}
             }
-            self.note_log_memory();
+            self.note_overhead();
             let went_on = match metrics.excess_memory() {
                 0 => Ok(true),
                 _ if evict_clients() => Ok(false),
@@ -68,10 +70,23 @@ impl Executor {
         }
     }
 
-    /// Updates the memory of the log, which does not count while the group has an eviction policy.
-    pub fn note_log_memory(&self) {
-        let log = self.engine.has_policy().then(|| self.node.wal_stats());
-        self.metrics.log_memory.set(log.map_or(0, |log| log.cache_bytes + log.index_bytes));
+    /// Updates [`Metrics::overhead`].
+    pub fn note_overhead(&self) {
+        let overhead = self.engine.has_policy().then(|| self.metrics.fixed_overhead.get() + self.changing_overhead());
+        self.metrics.overhead.set(overhead.unwrap_or(0));
+    }
+
+    fn changing_overhead(&self) -> u64 {
+        let log = self.node.wal_stats();
+        log.cache_bytes + log.index_bytes + self.engine.with(View::table_bytes)
+    }
+
+    /// Call this once the group is open, before clients use it.
+    pub(crate) fn measure_fixed_overhead(&self) {
+        let known = self.changing_overhead() + self.engine.with(View::footprint);
+        let allocated = self.metrics.refresh_memory() + self.metrics.overhead.get();
+        self.metrics.fixed_overhead.set(allocated.saturating_sub(known).min(MAX_FIXED_BYTES));
+        self.note_overhead();
     }
 
     /// Asks for one batch of keys to be evicted, and waits until this member has applied that. Returns whether anything has

@@ -73,7 +73,12 @@ const fn container(
 
 const fn help(handler: ReadFn) -> Command<Handler> {
     let summary = "Lists the subcommands with a description of each.";
-    read("help", 2, handler, Meta { summary, since: "5.0.0", flags: flag::LOADING | flag::STALE, ..Meta::BASE })
+    read(
+        "help",
+        2,
+        handler,
+        Meta { summary, since: "5.0.0", flags: flag::LOADING | flag::STALE | flag::UNMARKED, ..Meta::BASE },
+    )
 }
 
 /// The commands on streams.

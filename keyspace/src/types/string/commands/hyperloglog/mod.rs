@@ -198,7 +198,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Tests this server's implementation of HyperLogLogs.",
             complexity: "O(1) with a very large constant",
             work: Work::Of(|_, _, _| debug::SELF_TEST_STEPS),
-            flags: flag::ADMIN,
+            flags: flag::ADMIN | flag::UNMARKED,
             ..Meta::BASE
         },
     ),
