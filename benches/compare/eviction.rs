@@ -15,7 +15,8 @@ use rand::{RngExt, SeedableRng};
 
 use crate::options::Options;
 
-const VALUE_BYTES: u64 = 1000;
+/// On average. Values have half to one and a half of it, so that neither allocator gains from its size classes.
+const VALUE_BYTES: usize = 1000;
 const EXPONENT: f64 = 0.99;
 const CLIENTS: u64 = 16;
 const PIPELINE: usize = 32;
@@ -63,18 +64,20 @@ impl Zipf {
     /// Sends `reads` reads. With `script`, it writes where that has missed.
     fn client(&self, addr: SocketAddr, seed: u64, reads: u64, script: Option<&[bool]>) -> io::Result<Vec<bool>> {
         let (mut conn, mut rng, mut misses) = (Conn::open(addr)?, StdRng::seed_from_u64(seed), Vec::new());
-        let (value, total) = ("v".repeat(VALUE_BYTES as usize), self.0[self.0.len() - 1]);
+        let (value, total) = ("v".repeat(2 * VALUE_BYTES), self.0[self.0.len() - 1]);
         while (misses.len() as u64) < reads {
-            let key = |_| rng.random_range(0.0..total);
-            let keys = [(); PIPELINE].map(key).map(|at| format!("key:{:012}", self.0.partition_point(|sum| *sum < at)));
+            let ranks =
+                [(); PIPELINE].map(|()| rng.random_range(0.0..total)).map(|at| self.0.partition_point(|sum| *sum < at));
+            let keys =
+                ranks.map(|rank| (format!("key:{rank:012}"), &value[..VALUE_BYTES / 2 + rank * 7919 % VALUE_BYTES]));
             let (mut gets, mut sets, mut written) = (Vec::new(), Vec::new(), 0);
-            keys.iter().for_each(|key| encode_into(&["GET", key], &mut gets));
+            keys.iter().for_each(|(key, _)| encode_into(&["GET", key], &mut gets));
             conn.send_bytes(&gets)?;
-            for key in &keys {
+            for (key, value) in &keys {
                 let is_null = conn.read_raw()?.starts_with(b"$-1");
                 misses.push(script.map_or(is_null, |script| script[misses.len()]));
                 if misses.ends_with(&[true]) {
-                    encode_into(&["SET", key, &value], &mut sets);
+                    encode_into(&["SET", key, value], &mut sets);
                     written += 1;
                 }
             }
@@ -107,12 +110,7 @@ impl Zipf {
             }
             let misses = clients.into_iter().map(|client| client.join().expect("no client panics"));
             let run = Run { took: began.elapsed(), misses: misses.collect::<io::Result<_>>()?, peak_memory };
-            println!(
-                "  {reads} reads in {:.1?}: {:.3} hits, {} MB",
-                run.took,
-                run.hit_ratio(),
-                peak_memory / 1_000_000
-            );
+            println!("  {reads} reads in {:.1?}: {:.3} hits", run.took, run.hit_ratio());
             Ok(run)
         })
     }
@@ -127,7 +125,7 @@ fn addrs(cluster: &Cluster) -> Vec<SocketAddr> {
 
 pub fn measure(options: &Options) -> anyhow::Result<Vec<Row>> {
     let keys = options.cache_keys;
-    let (zipf, limit, mut rows) = (Zipf::new(keys), keys * VALUE_BYTES / 10, Vec::new());
+    let (zipf, limit, mut rows) = (Zipf::new(keys), keys * VALUE_BYTES as u64 / 10, Vec::new());
     let start = |args: &str| Cluster::start(ClusterOptions::new(&options.binary).full_size().args(args));
     for policy in ["allkeys-lru", "allkeys-lfu"] {
         println!("{policy}: Redis, Quorate, and Quorate without a limit");

@@ -68,7 +68,7 @@ impl Shard {
                 group.set_stands_back(group.member_id(), settings.leader_priority() == 0);
             }
         });
-        executor.measure_fixed_overhead();
+        executor.measure_overhead();
         process.register(Router::new(executor.clone()));
         executor.set_command_runner(runner.clone());
         let running = tasks::start(process, &executor, runner, creates).await;

@@ -74,13 +74,18 @@ struct History {
 }
 
 impl Metrics {
-    /// The allocated bytes, without those that are known to take no memory, and without [`Metrics::overhead`].
-    fn allocated_bytes(&self) -> u64 {
+    /// The allocated bytes, without those that are known to take no memory.
+    pub fn all_allocated_bytes(&self) -> u64 {
         if cfg!(madsim) {
             // Simulated members share one allocator.
-            return self.accounting.data.load(SeqCst);
+            return self.accounting.data.load(SeqCst) + self.overhead.get();
         }
-        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + self.overhead.get())
+        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+    }
+
+    /// The same without [`Metrics::overhead`].
+    fn allocated_bytes(&self) -> u64 {
+        self.all_allocated_bytes().saturating_sub(self.overhead.get())
     }
 
     /// Records whether the group's policy allows to evict any key.

@@ -70,22 +70,21 @@ impl Executor {
         }
     }
 
-    /// Updates [`Metrics::overhead`].
+    /// Updates [`Metrics::overhead`]. Its fixed part is the least that this member has needed besides data, log and tables.
     pub fn note_overhead(&self) {
-        let overhead = self.engine.has_policy().then(|| self.metrics.fixed_overhead.get() + self.changing_overhead());
-        self.metrics.overhead.set(overhead.unwrap_or(0));
-    }
-
-    fn changing_overhead(&self) -> u64 {
-        let log = self.node.wal_stats();
-        log.cache_bytes + log.index_bytes + self.engine.with(View::table_bytes)
+        let (log, metrics) = (self.node.wal_stats(), &self.metrics);
+        let (data, tables) = self.engine.with(|keyspace| (keyspace.footprint(), keyspace.table_bytes()));
+        let changing = log.cache_bytes + log.index_bytes + tables;
+        // The size of the data is an estimate, and it may change meanwhile.
+        let rest = metrics.all_allocated_bytes().saturating_sub(changing + data.min(MAX_FIXED_BYTES) / 2);
+        metrics.fixed_overhead.set(metrics.fixed_overhead.get().min(rest));
+        metrics.overhead.set(if self.engine.has_policy() { metrics.fixed_overhead.get() + changing } else { 0 });
     }
 
     /// Call this once the group is open, before clients use it.
-    pub(crate) fn measure_fixed_overhead(&self) {
-        let known = self.changing_overhead() + self.engine.with(View::footprint);
-        let allocated = self.metrics.refresh_memory() + self.metrics.overhead.get();
-        self.metrics.fixed_overhead.set(allocated.saturating_sub(known).min(MAX_FIXED_BYTES));
+    pub(crate) fn measure_overhead(&self) {
+        let rest = self.metrics.all_allocated_bytes().saturating_sub(self.engine.with(View::footprint));
+        self.metrics.fixed_overhead.set(rest.min(MAX_FIXED_BYTES));
         self.note_overhead();
     }
 
