@@ -63,6 +63,10 @@ pub enum Mutant {
     CachesKept,
     /// The messages and events of an entry are delivered in reverse order.
     LastEffectFirst,
+    /// The group runs a unit although its user has changed since the member checked it.
+    OutdatedAdmission,
+    /// A member that is cut off relies on its copy of the users without a time limit.
+    UsersNeverOutdated,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

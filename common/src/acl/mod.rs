@@ -18,6 +18,8 @@ use quorate_keyspace::StoredUsers;
 pub use quorate_keyspace::acl::DEFAULT;
 use quorate_keyspace::acl::{Definition, Digest, Passwords};
 use quorate_raft::Signal;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
 pub use self::attempts::{Attempts, TooManyAttempts};
@@ -178,6 +180,10 @@ impl Users {
     /// Whether this member may have missed a change for too long.
     #[inline]
     pub fn is_outdated(&self) -> bool {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::UsersNeverOutdated) {
+            return false;
+        }
         self.needs_confirmations() && self.trusted_until().is_none_or(|until| until <= Instant::now())
     }
 

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use quorate_keyspace::entry::{UnitHead, encode_admitted_call_unit, encode_admitted_unit};
 use quorate_keyspace::{Admission, CallId, Origin, Proto, encode_waiting_call_unit};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 
 /// A command of a client.
 pub trait ClientCommand<'a> {
@@ -35,6 +37,11 @@ impl Unit {
         admission: &Admission<'_>,
         commands: impl Iterator<Item = (u16, impl Permitted<'a>)>,
     ) -> Self {
+        #[cfg(madsim)]
+        let admission = &match mutants::on(Mutant::OutdatedAdmission) && admission.version > 0 {
+            true => Admission { version: u64::MAX, ..*admission },
+            false => *admission,
+        };
         Self::of_member(encode_admitted_unit(head, admission, commands.map(|(db, permit)| (db, permit.args()))))
     }
 
