@@ -27,6 +27,8 @@ pub mod known_members;
 #[cfg(madsim)]
 pub mod log_matching;
 #[cfg(madsim)]
+pub mod memory;
+#[cfg(madsim)]
 pub mod one_reply;
 #[cfg(madsim)]
 pub mod queue_entries;

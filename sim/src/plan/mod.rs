@@ -125,6 +125,12 @@ pub struct Plan {
     pub caches: usize,
     /// Number of further clients, which publish messages or subscribe to them.
     pub messengers: usize,
+    /// Number of further clients, which retry writes with idempotency keys.
+    pub retriers: usize,
+    /// Number of further clients, which change users.
+    pub admins: usize,
+    /// The eviction policy. With one, a further client fills the memory.
+    pub eviction: Option<&'static str>,
     /// Whether clients also send operations as scripts.
     pub scripts: bool,
     /// Mean time between two operations of a producer.
@@ -155,6 +161,11 @@ pub struct Plan {
 /// With this value, listing all keys of a run takes as long as an election.
 pub const LONG_STEP_US: u64 = 2000;
 
+/// The smallest `maxmemory` in runs with eviction. The keys that the policy protects must stay well below it.
+pub const LEAST_MAXMEMORY: u64 = 128 << 10;
+
+const POLICIES: &[&str] = &["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"];
+
 /// Maximum clock drift in parts per million, in either direction. Two clocks may differ by 10 %.
 const MOST_DRIFT: u64 = 50_000;
 
@@ -183,9 +194,15 @@ impl Plan {
         Duration::from_millis(self.tuning.election_ms * 3 / 2)
     }
 
-    /// Number of all clients. Clients, workers, caches and messengers are numbered in this order.
+    /// Number of all clients. They are numbered in this order.
     pub fn all_clients(&self) -> usize {
-        self.clients + self.workers + self.caches + self.messengers
+        let fillers = usize::from(self.eviction.is_some());
+        self.clients + self.workers + self.caches + self.messengers + self.retriers + self.admins + fillers
+    }
+
+    /// The `maxmemory` of that machine; 0 is unlimited.
+    pub fn maxmemory(&self, machine: usize) -> u64 {
+        self.eviction.map_or(0, |_| LEAST_MAXMEMORY + (self.seed % 3 + machine as u64) % 3 * (8 << 10))
     }
 
     /// Minimum and maximum latency of a packet.
@@ -197,6 +214,7 @@ impl Plan {
     /// Leaves only the clients that send single operations and transactions.
     pub fn use_no_extras(&mut self) {
         (self.workers, self.caches, self.messengers, self.scripts) = (0, 0, 0, false);
+        (self.retriers, self.admins, self.eviction) = (0, 0, None);
     }
 
     /// Frequent checkpoints and a short log, so that lagging members need a snapshot.
@@ -290,13 +308,17 @@ impl Plan {
         if scripts && is_upgraded && !faults.is_empty() && more.one_in(2) {
             faults.push(Fault::NoMemory);
         }
-        Self {
+        let mut plan = Self {
             seed,
             machines: *chance.pick(&[1, 3, 3, 3, 4, 5, 5, 5]),
             clients: chance.between(4, 12) as usize,
             workers: *Chance::new(seed.rotate_left(40)).pick(&[0, 4, 6, 9]),
             caches,
             messengers: messengers * usize::from(is_upgraded),
+            retriers: *more.pick(&[0, 2]),
+            // After a change of the users, a member that is cut off rejects nearly everything.
+            admins: *more.pick(&[0, 0, 0, 2]),
+            eviction: None,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
             tuning,
@@ -311,6 +333,16 @@ impl Plan {
             think: chance.millis(2, 40),
             padding: *chance.pick(&[0, 0, 400, 1500]),
             preload,
+        };
+        // If group time can jump by days, idempotency keys expire.
+        if plan.clocks_outvoted && plan.faults.contains(&Fault::Clock) {
+            plan.retriers = 0;
         }
+        // See `LEAST_MAXMEMORY`. Only a new group takes its policy from the configuration.
+        let is_slow = plan.think.as_millis() >= 15 && (plan.workers == 0 || plan.push_every.as_millis() >= 70);
+        if is_slow && plan.padding == 0 && preload == 0 && plan.tuning.known_level == LEVEL {
+            plan.eviction = Some(*more.pick(POLICIES));
+        }
+        plan
     }
 }

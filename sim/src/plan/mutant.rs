@@ -29,6 +29,8 @@ pub enum Mutant {
     MessagesLost,
     PublishedAtOnce,
     LocalFailureIsPanic,
+    IdempotencyKeysForgotten,
+    ProtectedKeysEvicted,
     Inside(Inside),
 }
 

@@ -25,6 +25,9 @@ pub const SCRIPTS: &str = "operations sent as scripts";
 pub const ENDLESS: &str = "scripts over their budget";
 pub const CACHED: &str = "uses of cached values";
 pub const HEARD: &str = "messages received";
+pub const REPEATED: &str = "writes repeated after their reply";
+pub const DENIED: &str = "commands after a revocation";
+pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
 /// swarms.
@@ -36,6 +39,9 @@ const CHIEF: &[(u64, &str)] = &[
     (20, ENDLESS),
     (30, CACHED),
     (40, HEARD),
+    (30, REPEATED),
+    (50, DENIED),
+    (200, FULL),
     (30, SNAPSHOTS),
     (30, REMOVED),
     (150, TORN_TAILS),

@@ -19,9 +19,11 @@ use crate::run::report::{Figures, Report};
 use crate::run::{recovery, verdict};
 use crate::scenarios;
 use crate::workloads::caches::Cache;
+use crate::workloads::caller::Caller;
 use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
+use crate::workloads::{eviction, retries, users};
 use crate::world::process;
 use crate::world::run::Run;
 
@@ -86,6 +88,7 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     let watcher = tokio::spawn(verdict::run_live_oracles(run.clone()));
     let mut tasks = Vec::new();
     let workers = run.plan.clients + run.plan.workers;
+    let messengers = workers + run.plan.caches + run.plan.messengers;
     for number in 1..=run.plan.all_clients() {
         let ip = [10, 0, 1, number as u8];
         let node = Handle::current().create_node().name(format!("client-{number}")).ip(ip.into()).build();
@@ -96,8 +99,14 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
             node.spawn(Worker::new(number, run.clone()).work())
         } else if number <= workers + run.plan.caches {
             node.spawn(Cache::new(number, run.clone()).work())
-        } else {
+        } else if number <= messengers {
             node.spawn(Messenger::new(number, run.clone()).work())
+        } else if number <= messengers + run.plan.retriers {
+            node.spawn(retries::work(Caller::new(number, run.clone())))
+        } else if number <= messengers + run.plan.retriers + run.plan.admins {
+            node.spawn(users::work(Caller::new(number, run.clone())))
+        } else {
+            node.spawn(eviction::work(Caller::new(number, run.clone())))
         });
     }
     match run.plan.scenario {
@@ -116,6 +125,7 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
         let _ = task.await;
     }
     recovery::check(&run).await;
+    eviction::close(&run).await;
     let messages = run.operator().spawn(messages::close(run.clone()));
     let calm_since = queues::close(&run).await;
     let messages_calm_since = messages.await.unwrap_or(u64::MAX);

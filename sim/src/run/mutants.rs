@@ -12,6 +12,7 @@ use crate::invariants::{
 use crate::plan::mutant::{Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
 use crate::scenarios;
+use crate::workloads::{retries, users};
 
 /// A deliberate fault, and how it is detected.
 #[derive(Debug)]
@@ -91,6 +92,11 @@ fn full_queues(plan: &mut Plan) {
 fn with_messages(plan: &mut Plan) {
     plan.messengers = 6;
     plan.tuning.known_level = LEVEL;
+}
+
+/// Users that change, and no other clients.
+fn with_users(plan: &mut Plan) {
+    (plan.clients, plan.admins, plan.tuning.known_level) = (0, 4, LEVEL);
 }
 
 /// All deliberate faults. Comments name scenarios that a fault breaks (`--scenarios NAME --mutant FAULT`). A scenario that
@@ -501,6 +507,44 @@ pub const ROWS: &[MutantSpec] = &[
         oracles: &[expiry::NAME],
         faults: &[Fault::Clock, Fault::Transfer],
         needs: |plan| plan.clocks_outvoted = false,
+    },
+    MutantSpec {
+        mutant: Mutant::IdempotencyKeysForgotten,
+        words: "the group forgets idempotency keys after a second",
+        within: 5,
+        oracles: &[retries::NAME],
+        faults: LOSSES,
+        needs: |plan| (plan.clients, plan.retriers, plan.tuning.known_level) = (0, 2, LEVEL),
+    },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::OutdatedAdmission),
+        words: "a command runs although its permission was revoked after a lagging member checked it",
+        within: 5,
+        oracles: &[users::NAME],
+        faults: &[Fault::SlowDisk, Fault::Pause],
+        needs: with_users,
+    },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::UsersNeverOutdated),
+        words: "a member that is cut off goes on serving local reads under the old rules",
+        within: 10,
+        oracles: &[users::NAME],
+        faults: &[Fault::Partition],
+        needs: |plan| {
+            with_users(plan);
+            (plan.tuning.election_ms, plan.tuning.heartbeat_ms) = (80, 20);
+        },
+    },
+    MutantSpec {
+        mutant: Mutant::ProtectedKeysEvicted,
+        words: "a volatile policy evicts keys without a TTL",
+        within: 5,
+        oracles: &[durability::NAME, linearizability::NAME],
+        faults: &[Fault::Transfer],
+        needs: |plan| {
+            (plan.eviction, plan.tuning.known_level) = (Some("volatile-random"), LEVEL);
+            (plan.clients, plan.padding, plan.preload) = (2, 0, 0);
+        },
     },
 ];
 

@@ -7,7 +7,8 @@ use quorate_raft::Role;
 use tokio::time::sleep;
 
 use crate::invariants::{
-    cached_values, calm, definite_errors, durability, expiry, linearizability, queues, read_freshness, transactions,
+    cached_values, calm, definite_errors, durability, expiry, linearizability, memory, queues, read_freshness,
+    transactions,
 };
 use crate::plan::Fault;
 use crate::record::coverage;
@@ -96,6 +97,7 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     run.oracles.members.lock().check(&run.oracles.elections.leader_ids(), &run.trace);
     ops.extend(local_reads.into_iter().map(|(_, op)| op));
     definite_errors::check(&ops, &run.trace);
+    memory::check(&ops, &run.trace);
     expiry::check(&ops, precision(run), &run.trace);
     if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms {
         calm::check(&ops, run.oracles.elections.count(), &run.trace);

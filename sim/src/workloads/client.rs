@@ -511,6 +511,8 @@ impl Client {
             self.end(op, outcome);
             if lost.is_none() {
                 match connection.reply(timeout).await {
+                    // A member that cannot confirm its users rejects every command.
+                    Ok(Reply::Error(text)) if self.run.plan.admins > 0 && text.starts_with(b"CLUSTERDOWN") => {}
                     Ok(reply) => one_reply::echo(&self.run.trace, self.number, &reply, &echo.to_string(), asked),
                     Err(why) => lost = Some(why),
                 }

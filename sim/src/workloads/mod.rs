@@ -1,8 +1,12 @@
 //! The simulated clients. They record their operations for the invariants.
 
 pub mod caches;
+pub mod caller;
 pub mod client;
+pub mod eviction;
 pub mod messages;
 pub mod operations;
 pub mod queues;
+pub mod retries;
 pub mod scripts;
+pub mod users;

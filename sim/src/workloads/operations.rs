@@ -95,6 +95,10 @@ pub fn draw(chance: &mut Chance, written: &mut u64, client: usize, plan: &Plan) 
     if plan.faults.contains(&Fault::Clock) && chance.one_in(3) {
         object = *chance.pick(&EXPIRING);
     }
+    // The policy would evict expiring keys.
+    if plan.eviction.is_some() && shape(object) == Shape::Expiring {
+        object = WIDE;
+    }
     let read = chance.one_in(2);
     let padding = if chance.one_in(10) { LARGE } else { plan.padding };
     let mut text = || padded(client, written, plan.padding);

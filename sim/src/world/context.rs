@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 
-use crate::invariants::{election_safety, known_members, log_matching, membership, queues, state_machine};
+use crate::invariants::{election_safety, known_members, log_matching, membership, memory, queues, state_machine};
 use crate::plan::Plan;
 use crate::record::coverage::Coverage;
 use crate::record::trace::{Kind, Lane, Trace};
@@ -18,6 +18,7 @@ pub struct Oracles {
     pub logs: Mutex<log_matching::Logs>,
     pub members: Mutex<membership::Members>,
     pub known_members: known_members::CommittedMembers,
+    pub memory: Mutex<memory::Memory>,
     pub queues: Mutex<queues::Log>,
 }
 

@@ -33,9 +33,12 @@ impl CheckedEngine {
     }
 
     fn applied(&self, entry: &Bytes) {
-        let Context { oracles, trace, .. } = &*self.machine.context;
+        let Context { oracles, trace, plan, .. } = &*self.machine.context;
         if self.replica.applied(&mut oracles.states.lock(), entry) {
             queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
+            if plan.eviction.is_some() {
+                oracles.memory.lock().applied(self.engine.current().footprint(), trace);
+            }
         }
     }
 

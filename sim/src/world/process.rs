@@ -81,6 +81,8 @@ async fn process(machine: Arc<Machine>) {
 
 fn settings(machine: &Machine) -> Settings {
     let tuning = machine.tuning();
+    let plan = &machine.context.plan;
+    let policy = if machine.has(Mutant::ProtectedKeysEvicted) { Some("allkeys-random") } else { plan.eviction };
     let pairs = [
         ("port", CLIENT_PORT.to_string()),
         ("bind", ip(machine.number).to_string()),
@@ -100,6 +102,9 @@ fn settings(machine: &Machine) -> Settings {
         ("shutdown-timeout", "2".into()),
         ("enable-debug-command", "yes".into()),
         ("notify-keyspace-events", "KA".into()),
+        ("maxmemory", plan.maxmemory(machine.number).to_string()),
+        ("maxmemory-policy", policy.unwrap_or("noeviction").into()),
+        ("idempotency-ttl", if machine.has(Mutant::IdempotencyKeysForgotten) { "1" } else { "600" }.into()),
         // Scripts that exceed it really run that long.
         ("script-work-limit", "2".into()),
     ];

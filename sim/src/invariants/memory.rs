@@ -1,0 +1,44 @@
+//! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/operations.md`, "Eviction").
+//!
+//! A simulated member's memory is the footprint of its data. The keys that the policy protects never fill the limit, so there
+//! is always a key to evict.
+
+use crate::plan::LEAST_MAXMEMORY;
+use crate::record::history::{Op, Outcome};
+use crate::record::trace::Trace;
+
+pub const NAME: &str = "eviction keeps the data near maxmemory";
+
+/// Clients also delete data, and the last evicted key may be large.
+const FLOOR: u64 = LEAST_MAXMEMORY - (24 << 10);
+
+/// The size of the data.
+#[derive(Default)]
+pub struct Memory {
+    bytes: u64,
+    pub was_full: bool,
+}
+
+impl Memory {
+    /// Checks the size after an entry that was applied for the first time.
+    pub fn applied(&mut self, bytes: u64, trace: &Trace) {
+        if self.was_full && bytes < FLOOR && self.bytes >= FLOOR {
+            trace.violation(NAME, format!("too much was evicted: {bytes} of {} bytes are left", self.bytes));
+        }
+        self.bytes = bytes;
+        self.was_full |= bytes > LEAST_MAXMEMORY;
+    }
+
+    /// Checks the size in an idle group.
+    pub fn fits(&self, limit: u64, trace: &Trace) {
+        if self.bytes > limit {
+            trace.violation(NAME, format!("the data keeps {} bytes, but a voter's limit is {limit}", self.bytes));
+        }
+    }
+}
+
+pub fn check(ops: &[Op], trace: &Trace) {
+    if let Some(op) = ops.iter().find(|op| matches!(&op.outcome, Outcome::Failed(why) if why.contains("OOM"))) {
+        trace.violation_by(NAME, format!("a write was rejected: {op}"), vec![(op.client, op.call)]);
+    }
+}
