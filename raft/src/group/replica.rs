@@ -100,7 +100,7 @@ impl Replica {
         // that.
         let members = committed.nodes().chain(effective.nodes()).map(|(id, m)| (*id, m.clone())).collect();
         let system = self.consensus.machine.applied().system;
-        let view = GroupView { members, removed: system.removed, next_member: system.next_member };
+        let view = GroupView { members, removed: system.removed };
         if self.transport.directory().update(self.id, view) {
             self.transport.refresh();
         }

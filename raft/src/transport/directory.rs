@@ -16,8 +16,6 @@ pub(crate) struct GroupView {
     pub(crate) members: BTreeMap<MemberId, Member>,
     /// Removed members.
     pub(crate) removed: BTreeSet<MemberId>,
-    /// The next id to allocate, as far as this node knows.
-    pub(crate) next_member: MemberId,
 }
 
 /// The members of all groups of this node.
@@ -61,7 +59,8 @@ impl Directory {
     /// Checks whether a dialler may connect.
     ///
     /// An id that this node does not know yet may belong to a member that joined while this node lagged. It knows the
-    /// secret and the group, so it may connect. An allocated id that is in no membership has to wait until it is.
+    /// secret and the group, so it may connect. That includes an id whose allocation is the last entry that this node has:
+    /// its owner may lead by now.
     pub(crate) fn judge(&self, hello: &Hello) -> Result<(), (Refusal, String)> {
         let me = &self.me;
         if self.groups.lock().is_empty() {
@@ -119,16 +118,8 @@ impl Directory {
                      {from}, empty the data directory and join again"
                 ),
             )),
-            None if self.was_allocated(from) => Err((
-                Refusal::Unknown,
-                format!("member {from} is not in the group: its join has not been finished, or it was removed"),
-            )),
             None => Ok(()),
         }
-    }
-
-    fn was_allocated(&self, id: MemberId) -> bool {
-        self.groups.lock().values().any(|g| id < g.next_member)
     }
 
     /// Returns this node's identity.

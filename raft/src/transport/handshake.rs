@@ -64,7 +64,7 @@ pub(crate) enum Refusal {
     Removed = 4,
     /// The dialler has lost the disk with which it joined.
     Incarnation = 5,
-    /// No member has the dialler's id.
+    /// No member has the dialler's id. Only builds before 0.3.0 send this.
     Unknown = 6,
     /// The acceptor is starting or stopping.
     Busy = 7,

@@ -130,8 +130,7 @@ impl Shared {
                 return wanted;
             };
             match self.directory.judge_member(*id, connection.remote.incarnation) {
-                // It is joining or leaving, and may stay until that is decided.
-                Ok(()) | Err((Refusal::Unknown, _)) => true,
+                Ok(()) => true,
                 // Consensus still needs it.
                 Err(_) if held => true,
                 Err((refusal, reason)) => {

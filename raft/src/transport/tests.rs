@@ -61,7 +61,7 @@ fn tell(node: &Transport, others: &[(MemberId, Member)]) {
     let me = node.directory().me().member;
     let mut members: BTreeMap<_, _> = others.iter().cloned().collect();
     members.insert(me, member(me, node.local_addr()));
-    node.directory().update(0, GroupView { members, removed: BTreeSet::new(), next_member: 3 });
+    node.directory().update(0, GroupView { members, removed: BTreeSet::new() });
     node.refresh();
 }
 
@@ -418,7 +418,7 @@ async fn a_removed_member_still_answers_open_requests() {
     let (owed, lost) = (ask(&one, 2), ask(&two, 1));
     tokio::time::sleep(Duration::from_millis(200)).await;
     let members = BTreeMap::from([(1, member(1, one.local_addr()))]);
-    one.directory().update(0, GroupView { members, removed: BTreeSet::from([2]), next_member: 3 });
+    one.directory().update(0, GroupView { members, removed: BTreeSet::from([2]) });
     one.refresh();
     assert_eq!(owed.await.unwrap().unwrap(), "two to 1: wait 700");
     let lost = lost.await.unwrap();
