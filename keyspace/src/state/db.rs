@@ -66,7 +66,7 @@ pub(crate) struct Slots {
     ends_sum: u128,
     /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state, and zero in such a view too.
     footprint: u64,
-    /// The size of the rows, which stay when their keys are gone.
+    /// The memory of the rows, which stay when their keys are gone.
     row_bytes: u64,
 }
 
@@ -94,7 +94,7 @@ impl Slots {
     fn slot_mut(&mut self, slot: u16) -> &mut Slot {
         let slot = usize::from(slot) % SLOTS;
         let row = Arc::make_mut(&mut self.root).rows[slot / WIDTH].get_or_insert_with(|| {
-            self.row_bytes += size_of::<Row>().next_multiple_of(1024) as u64;
+            self.row_bytes += (size_of::<Row>() + size_of::<usize>()).next_multiple_of(1024) as u64;
             Row::empty()
         });
         &mut Arc::make_mut(row).slots[slot % WIDTH]
