@@ -86,6 +86,14 @@ async fn the_wrong_secret_group_id_and_disk_are_refused_with_clear_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_member_that_has_seen_only_the_allocation_of_an_id_accepts_its_owner() {
+    let cluster = Cluster::new(1).await;
+    cluster.running[&1].group.add_member(addresses(), true, || false).await.unwrap_err();
+    cluster.running[&1].group.read_index().await.unwrap();
+    assert_eq!(refused(&cluster, |h| h.identity.member = 2).await, "welcome");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn garbage_on_the_peer_port_closes_only_that_connection() {
     let cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
