@@ -7,6 +7,8 @@ use quorate_shard::process::ProcessCx;
 use quorate_storage::disk::write_file_atomically;
 use quorate_storage::identity::DataDir;
 
+use super::identity;
+
 /// An empty file in the data directory of a member whose group has users. Until its data is loaded, such a member does not
 /// know who may connect.
 const MARKER: &str = "has-users";
@@ -16,7 +18,7 @@ const MARKER: &str = "has-users";
 /// # Errors
 /// If the configured users are invalid, and the member is new.
 pub(super) fn prepare(process: &ProcessCx, dir: &DataDir) -> anyhow::Result<()> {
-    let is_new = dir.identity().is_ok_and(|identity| identity.is_none());
+    let is_new = identity::read(dir).is_ok_and(|found| found.is_none_or(|found| found.begins_group()));
     match configured_users(&process.settings) {
         Ok(None) => {}
         Ok(Some(users)) => _ = process.users.initial_users.set(users),

@@ -67,6 +67,7 @@ fn a_key_belongs_to_one_write_of_one_user() {
     for _ in 0..2 {
         assert_eq!(keyed(&mut conn, "w", "WATCH m\nGET m\nMULTI\nINCR m\nEXEC").unwrap().items(), [Value::Int(1)]);
     }
+    assert_eq!(keyed(&mut conn, "w", "WATCH m\nGET m\nUNWATCH\nDEL other").unwrap(), Value::Int(0));
     let sha = conn.cmd("SCRIPT LOAD \"return redis.call('incr', 'm')\"").unwrap().as_text().unwrap();
     for line in ["EVAL \"return redis.call('incr', 'm')\" 0", &format!("EVALSHA {sha} 0")] {
         assert_eq!(keyed(&mut conn, "s", line).unwrap(), Value::Int(2));

@@ -37,9 +37,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Drops the key once its command has a reply. Commands about the connection and the server leave it, and so do reads
     /// between WATCH and MULTI.
     pub(super) fn spend_key(&mut self, request: &Command, call: &Resolved<'_>) {
-        use SessionOp::{Discard, Exec, Migrate};
+        use SessionOp::{Discard, Exec, Migrate, Unwatch};
         let leaves = |call: &Call<'_>| match call.entry.class {
-            Class::Server => !matches!(call.entry.session_op(), Some(Exec | Discard | Migrate)),
+            Class::Server => !matches!(call.entry.session_op(), Some(Exec | Discard | Migrate | Unwatch)),
             class => class == Class::Read && self.state.watches.len() > 0,
         };
         if self.state.multi.is_none() && !sets_key(request) && !call.as_ref().is_ok_and(leaves) {

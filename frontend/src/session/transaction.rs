@@ -297,7 +297,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Runs a queued server command under the present rules, which the commands before it may have changed.
     async fn server_step<'c>(&mut self, call: &'c Resolved<'c>) {
-        while self.follow_users() {
+        loop {
+            if !self.follow_users() || self.client.is_killed() {
+                return self.out.error("ERR the connection is being closed, so this command has not run");
+            }
             match self.admit_queued(call) {
                 Ok(admitted) => self.local(admitted).await,
                 Err(denied) => self.out.fail(&denied),

@@ -48,6 +48,8 @@ impl Executor {
     pub(crate) async fn evict_keys(&self, evict_clients: impl Fn() -> bool) {
         let (engine, group, metrics) = (&self.engine, &self.group, &self.metrics);
         loop {
+            // The policy may have ended during a pause.
+            self.eviction.round.notify();
             engine.progress().until(|| engine.has_policy()).await;
             metrics.set_voter(group.members().iter().any(|(id, _, votes)| *votes && *id == group.member_id()));
             tokio::select! {
@@ -63,7 +65,6 @@ impl Executor {
                 bytes => self.make_room(bytes).await,
             };
             self.eviction.is_stuck.store(went_on.is_err(), Relaxed);
-            self.eviction.round.notify();
             if went_on != Ok(true) {
                 sleep(RETRY_PAUSE).await;
             }

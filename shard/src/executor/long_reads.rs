@@ -45,8 +45,8 @@ fn read(
     memory: Arc<Reservation>,
 ) -> Option<Read> {
     let (moment, term) = (engine.moment().with_switch(engine.scripts().begin()), group.leading_term());
-    // The view keeps what is deleted or evicted meanwhile.
-    let (_hold, view) = (Hold::default(), engine.current());
+    // The view keeps what is evicted meanwhile. If that counted, eviction would go on until the read ends.
+    let (_hold, view) = (engine.has_policy().then(Hold::default), engine.current());
     if !confirmed && !group.lease_ready() {
         return None;
     }
