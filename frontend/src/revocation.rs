@@ -26,7 +26,8 @@ pub(crate) fn close_revoked(shared: &Shared) {
     shared.clients.list().iter().filter(|client| is_revoked(shared, client)).for_each(|client| client.kill());
 }
 
-/// Calls [`close_revoked`] after each change. While this member may miss changes, it sends nobody messages or key names.
+/// Closes the revoked connections after each change. While this member may miss changes, it sends nobody messages or key
+/// names.
 pub async fn follow_users(shared: Arc<Shared>) {
     let (users, mut seen) = (&shared.users, 0);
     loop {

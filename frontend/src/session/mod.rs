@@ -236,6 +236,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn run_batch(&mut self, batch: &[Command]) -> std::io::Result<()> {
         if batch.is_empty() {
             self.client.update(|view| view.input_bytes = self.unread[1] as u64);
+            if let Some(groups) = self.shared.ready().filter(|_| self.shared.metrics.is_eviction_behind()) {
+                // The incomplete request takes memory, too.
+                groups.main().want_room();
+            }
             return Ok(());
         }
         if self.client.mailbox.in_use() {

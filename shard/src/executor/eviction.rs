@@ -36,11 +36,16 @@ pub(super) struct Eviction {
 }
 
 impl Executor {
+    /// Makes this member check its memory now.
+    pub fn want_room(&self) {
+        self.eviction.wanted.notify_one();
+    }
+
     /// Waits for evictions while `lacks_room` holds, at most for `write-timeout`.
     pub async fn await_room(&self, lacks_room: fn(&Metrics) -> bool) {
-        let Eviction { wanted, round, is_stuck, .. } = &self.eviction;
+        let Eviction { round, is_stuck, .. } = &self.eviction;
         let may_go_on = || !lacks_room(&self.metrics) || is_stuck.load(Relaxed) || !self.receives_log();
-        wanted.notify_one();
+        self.want_room();
         let _ = timeout(self.write_timeout(), round.until(may_go_on)).await;
     }
 
