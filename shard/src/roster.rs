@@ -108,7 +108,9 @@ impl Roster {
         group.set_stands_back(from, profile.priority == 0);
         let members = group.members();
         let mut others = self.others.lock();
-        others.retain(|known, _| members.iter().any(|(id, ..)| id == known));
+        // Ids only grow. A higher one belongs to a member whose join this one has not seen yet, and who sends no second profile.
+        others
+            .retain(|known, _| members.iter().any(|(id, ..)| id == known) || members.iter().all(|(id, ..)| id < known));
         others.insert(from, (group.connected_run(from), profile));
         drop(others);
         self.changed.notify();
