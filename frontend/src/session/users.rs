@@ -55,6 +55,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Class::Read | Class::Write => {
                 (entry.class == Class::Read || entry.runs_script) && self.read_mode() == ReadMode::Local
             }
+            // A new member of a group that may have no users still answers PING, INFO and the like.
+            Class::Server if self.shared.users.version() == 0 => {
+                entry.has(flag::ADMIN) || matches!(entry.session_op(), Some(SessionOp::Subscribe(_)))
+            }
             // After a refused MULTI, the commands of a pipeline would run one by one.
             _ => !matches!(entry.session_op(), Some(SessionOp::Quit | SessionOp::Multi | SessionOp::Discard)),
         }
