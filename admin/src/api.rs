@@ -2,6 +2,9 @@
 
 use hmac::{Hmac, Mac};
 use quorate_keyspace::Level;
+use quorate_link::links::{Origin, Resume};
+use quorate_link::promote::Promote;
+use quorate_link::verify::Cursor;
 use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, Member, MemberId, ReadError};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -515,6 +518,25 @@ pub enum Request {
     ResetDefaultUser,
     /// Confirm with a majority that this member leads.
     Barrier,
+    /// Look at the link, or change it.
+    Link(LinkRequest),
+}
+
+/// A request about the group's link.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkRequest {
+    /// Its state.
+    Status,
+    /// Follow a source.
+    Start(Origin),
+    /// Go on after a stop.
+    Resume(Resume),
+    /// Compare some keys with the source.
+    Verify(Cursor),
+    /// Cut over.
+    Promote(Promote),
+    /// Remove the link.
+    Cancel,
 }
 
 impl Request {

@@ -4,6 +4,8 @@
 //! one is set. Without a token the port listens on loopback only, and requests that a foreign web page could have sent
 //! are rejected.
 
+mod data;
+
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use quorate_common::acl::Attempts;
 use quorate_common::tls::{self, Tls};
+use quorate_link::state::UNIT_BYTES;
 use quorate_raft::{Pending, Throttle, Unauthenticated};
 use quorate_shard::backup::Source;
 use serde::de::DeserializeOwned;
@@ -31,7 +34,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-use crate::api::{AddMember, ApiError, Request, TransferTo};
+use crate::api::{AddMember, ApiError, LinkRequest, Request, TransferTo};
 use crate::health::Report;
 use crate::service::AdminService;
 
@@ -86,6 +89,14 @@ enum Route {
     Backup,
     Check,
     ResetDefaultUser,
+    Link,
+    StartLink,
+    CancelLink,
+    ResumeLink,
+    VerifyLink,
+    PromoteLink,
+    Import,
+    Export,
     Skips,
     Skip,
     Livez,
@@ -106,6 +117,14 @@ impl Route {
         Self::Backup,
         Self::Check,
         Self::ResetDefaultUser,
+        Self::Link,
+        Self::StartLink,
+        Self::CancelLink,
+        Self::ResumeLink,
+        Self::VerifyLink,
+        Self::PromoteLink,
+        Self::Import,
+        Self::Export,
         Self::Skips,
         Self::Skip,
         Self::Livez,
@@ -126,6 +145,14 @@ impl Route {
             Self::Backup => ("get", "/v1/backup"),
             Self::Check => ("post", "/v1/check"),
             Self::ResetDefaultUser => ("post", "/v1/users/default/reset"),
+            Self::Link => ("get", "/v1/link"),
+            Self::StartLink => ("post", "/v1/link"),
+            Self::CancelLink => ("delete", "/v1/link"),
+            Self::ResumeLink => ("post", "/v1/link/resume"),
+            Self::VerifyLink => ("post", "/v1/link/verify"),
+            Self::PromoteLink => ("post", "/v1/link/promote"),
+            Self::Import => ("post", "/v1/import"),
+            Self::Export => ("get", "/v1/export"),
             Self::Skips => ("get", "/v1/skip"),
             Self::Skip => ("post", "/v1/skip"),
             Self::Livez => ("get", "/livez"),
@@ -147,6 +174,14 @@ impl Route {
             Self::Backup => get(backup),
             Self::Check => post(|app| ask(app, Request::Check)),
             Self::ResetDefaultUser => post(|app| ask(app, Request::ResetDefaultUser)),
+            Self::Link => get(|app| ask(app, Request::Link(LinkRequest::Status))),
+            Self::StartLink => data::with_body(LinkRequest::Start),
+            Self::CancelLink => delete(|app| ask(app, Request::Link(LinkRequest::Cancel))),
+            Self::ResumeLink => data::with_body(LinkRequest::Resume),
+            Self::VerifyLink => data::with_body(LinkRequest::Verify),
+            Self::PromoteLink => data::with_body(LinkRequest::Promote),
+            Self::Import => post(data::import).layer(DefaultBodyLimit::max(UNIT_BYTES)),
+            Self::Export => get(data::export),
             Self::Skips => get(skips),
             Self::Skip => post(skip),
             Self::Livez => get(livez),
@@ -320,7 +355,7 @@ async fn outlived(connection: &Connection, lifetime: Duration) {
 }
 
 /// Endpoints whose duration depends on the amount of data, and the factor for their timeout.
-const LONG: [&str; 2] = ["/v1/check", "/v1/snapshot"];
+const LONG: [&str; 4] = ["/v1/check", "/v1/snapshot", "/v1/link/verify", "/v1/link/promote"];
 const LONGER: u32 = 16;
 
 async fn guard(
@@ -531,9 +566,12 @@ fn read_body<T: DeserializeOwned>(
     empty: Option<T>,
 ) -> Result<T, ApiError> {
     let body = body.map_err(|rejection| match rejection.status() {
-        StatusCode::PAYLOAD_TOO_LARGE => {
-            ApiError::new(413, "too_large", "the request body is too large", "send at most 64 KiB")
-        }
+        StatusCode::PAYLOAD_TOO_LARGE => ApiError::new(
+            413,
+            "too_large",
+            "the request body is too large",
+            "send at most 64 KiB; 1 MiB for a link, and 4 MiB for an import",
+        ),
         _ => ApiError::bad_request("cannot read the request body", "send the complete body"),
     })?;
     if body.is_empty()

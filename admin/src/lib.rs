@@ -19,6 +19,7 @@ pub mod health;
 pub mod http;
 pub mod join;
 pub mod leave;
+mod link;
 mod metrics;
 pub mod moved;
 pub mod service;

@@ -29,6 +29,15 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     page.gauges("quorate_db_keys", "Number of keys in a database.", keys);
     let expiring = databases.iter().map(|(db, info)| (label(db), info.expires as f64));
     page.gauges("quorate_db_keys_expiring", "Number of keys in a database that have a TTL.", expiring);
+    let link = main.engine().with(|keyspace| keyspace.link().filter(|link| link.follows).cloned());
+    let stopped = f64::from(link.as_ref().is_some_and(|link| !link.error.is_empty()));
+    page.gauge("quorate_link_stopped", "1 if the group follows a source, and its link waits for an operator.", stopped);
+    let age = link.map_or(0, |link| now.saturating_sub(link.changed_ms)) as f64 / 1e3;
+    page.gauge(
+        "quorate_link_age_seconds",
+        "Time since the link has applied something of its source; 0 without one.",
+        age,
+    );
     let wal = node.wal_stats();
     bounded_histogram(page, "quorate_log_sync_seconds", "Duration of one log sync.", &wal.sync_us, 1e-6);
     bounded_histogram(page, "quorate_log_batch_bytes", "Bytes written by one log sync.", &wal.batch_bytes, 1.0);

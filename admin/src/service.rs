@@ -3,21 +3,22 @@
 //! Invariants: it never forwards a request that came from a peer, and never repeats a change of unknown outcome.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_keyspace::level::required_version;
+use quorate_link::Links;
 use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, Trouble};
 use quorate_shard::executor::ExecError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::api::{
-    AddMember, AddedView, ApiError, CheckView, MemberView, MembersView, ProgressView, Request, StatusView, WantedRole,
-    address_view,
+    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, ProgressView, Request, StatusView,
+    WantedRole, address_view,
 };
 use crate::backend::Backend;
 
@@ -46,6 +47,7 @@ pub struct AdminService {
     pub(super) keeps_up: AtomicBool,
     /// Serializes additions, so that two requests cannot add the same address.
     adding: tokio::sync::Mutex<()>,
+    links: OnceLock<Arc<Links>>,
 }
 
 /// A response between peers.
@@ -65,7 +67,19 @@ impl AdminService {
             forming: AtomicBool::new(false),
             keeps_up: AtomicBool::new(false),
             adding: tokio::sync::Mutex::new(()),
+            links: OnceLock::new(),
         })
+    }
+
+    /// Answers requests about links from now on.
+    pub fn serve_links(&self, links: Arc<Links>) {
+        self.links.get_or_init(|| links);
+    }
+
+    pub(super) fn links(&self) -> Result<&Arc<Links>, ApiError> {
+        self.links
+            .get()
+            .ok_or_else(|| ApiError::new(503, "loading", "this member is still loading its data", "try again"))
     }
 
     /// Marks this member as not ready because an orderly stop has begun.
@@ -133,7 +147,11 @@ impl AdminService {
             let result = match leader {
                 None => self.here(request.clone()).await,
                 Some(leader) => {
-                    let timeout = if request == Request::Check { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
+                    let is_long = matches!(
+                        request,
+                        Request::Check | Request::Link(LinkRequest::Verify(_) | LinkRequest::Promote(_))
+                    );
+                    let timeout = if is_long { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
                     self.ask(leader, &request, timeout).await
                 }
             };
@@ -238,6 +256,8 @@ impl AdminService {
                 tracing::warn!("the user 'default' was reset on request");
                 Ok(json!({ "user": "default" }))
             }
+            Request::Link(_) if self.backend.status().await.role != Role::Leader => Err(ApiError::not_leader()),
+            Request::Link(request) => crate::link::answer(self.links()?, request).await,
             Request::Barrier => {
                 self.backend.barrier().await?;
                 Ok(Value::Null)
@@ -271,7 +291,11 @@ impl AdminService {
             keys: local.keys(),
             clock_skew_ms: status.members.iter().find(|m| m.id == status.id).and_then(|m| m.clock_skew_ms),
             time_ahead_ms: status.time_ahead.as_millis() as u64,
-            warnings: local.unapplied_settings(),
+            warnings: local
+                .unapplied_settings()
+                .into_iter()
+                .chain(self.links.get().and_then(|links| links.warning()))
+                .collect(),
             failed: status.failed.or_else(|| local.disk_failure()),
         }
     }

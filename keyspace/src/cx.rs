@@ -64,6 +64,8 @@ enum Before {
 pub struct WriteCx<'a> {
     state: &'a mut KeyspaceState,
     now_ms: u64,
+    /// See [`WriteCx::cutoff_ms`].
+    cutoff_ms: u64,
     db: u16,
     /// The revision of this command: every key that it changes gets it.
     revision: u64,
@@ -72,18 +74,55 @@ pub struct WriteCx<'a> {
 impl<'a> WriteCx<'a> {
     pub(crate) fn new(state: &'a mut KeyspaceState, now_ms: u64, db: u16) -> Self {
         state.revision += 1;
-        let revision = state.revision;
-        Self { state, now_ms, db, revision }
+        let (revision, cutoff_ms) = (state.revision, if state.in_link { 0 } else { now_ms });
+        Self { state, now_ms, cutoff_ms, db, revision }
     }
 
     /// Returns a context for another database.
     pub fn in_db(&mut self, db: u16) -> WriteCx<'_> {
-        WriteCx { now_ms: self.now_ms, db, revision: self.revision, state: self.state }
+        WriteCx { now_ms: self.now_ms, cutoff_ms: self.cutoff_ms, db, revision: self.revision, state: self.state }
     }
 
     /// The group's time, in milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// Keys and fields that expire up to this time are gone. It is the group's time, except for the commands of a link: its
+    /// source may have renewed a key with a command that is still on its way.
+    pub(crate) fn cutoff_ms(&self) -> u64 {
+        self.cutoff_ms
+    }
+
+    /// Whether the command comes from the source of a link.
+    pub(crate) fn in_link(&self) -> bool {
+        self.state.in_link
+    }
+
+    /// Whether the change log is on.
+    pub(crate) fn is_recording(&self) -> bool {
+        self.state.effects.recorder.is_on()
+    }
+
+    /// Adds a command to the change log, in place of the running one.
+    pub(crate) fn record(&mut self, args: &[&[u8]]) {
+        self.state.effects.recorder.replacement(self.db, args);
+    }
+
+    /// Removes the key if it has expired, and otherwise its expired elements.
+    pub(crate) fn drop_due(&mut self, key: &[u8]) {
+        let place = self.place(key);
+        let item = self.state.dbs[usize::from(self.db)].get(place).filter(|item| item.due_at() <= self.cutoff_ms);
+        match item.map(|item| item.is_expired(self.cutoff_ms)) {
+            Some(true) => _ = self.state.remove_expired(self.db, place),
+            Some(false) => self.state.remove_expired_elements(self.db, place, usize::MAX),
+            None => {}
+        }
+    }
+
+    /// Whether the command has changed something, and has not recorded anything in its place.
+    pub(crate) fn is_unrecorded(&mut self) -> bool {
+        !self.state.effects.recorder.take_replaced() && self.state.changed
     }
 
     /// The command's database.
@@ -156,7 +195,7 @@ impl<'a> WriteCx<'a> {
     fn before(&self, place: Place<'_>) -> Before {
         match self.state.dbs[usize::from(self.db)].get(place) {
             None => Before::Missing,
-            Some(item) if item.is_expired(self.now_ms) => Before::Expired,
+            Some(item) if item.is_expired(self.cutoff_ms) => Before::Expired,
             Some(_) => Before::Live,
         }
     }
@@ -196,8 +235,8 @@ impl<'a> WriteCx<'a> {
 
     /// Removes the key if it has expired.
     fn drop_expired(&mut self, place: Place<'_>) {
-        let now_ms = self.now_ms;
-        if self.database().slots.get(place).is_some_and(|item| item.is_expired(now_ms)) {
+        let cutoff_ms = self.cutoff_ms;
+        if self.database().slots.get(place).is_some_and(|item| item.is_expired(cutoff_ms)) {
             self.state.remove_expired(self.db, place);
         }
     }
@@ -209,7 +248,7 @@ impl<'a> WriteCx<'a> {
 
     fn get_at(&self, place: Place<'_>) -> Option<&Item> {
         let item = self.state.dbs[usize::from(self.db)].get(place)?;
-        (!item.is_expired(self.now_ms)).then_some(item)
+        (!item.is_expired(self.cutoff_ms)).then_some(item)
     }
 
     /// Whether a key exists.
@@ -240,10 +279,10 @@ impl<'a> WriteCx<'a> {
 
     fn set_string_as(&mut self, key: &[u8], value: &[u8], ttl: Ttl, flags: u32, event: Event) {
         let place = self.place(key);
-        let (revision, now_ms) = (self.revision, self.now_ms);
+        let (revision, now_ms, cutoff_ms) = (self.revision, self.now_ms, self.cutoff_ms);
         let mut expired = 0;
         self.upsert(place, event, |found| {
-            let old = found.as_ref().filter(|item| !item.is_expired(now_ms));
+            let old = found.as_ref().filter(|item| !item.is_expired(cutoff_ms));
             expired = u64::from(found.is_some() && old.is_none());
             let expire_at = ttl.end(old.map_or(NEVER, |item| item.head().expire_at));
             let head = Head::new(key, revision, expire_at, flags, now_ms);
@@ -333,13 +372,13 @@ impl<'a> WriteCx<'a> {
         event: Event,
         edit: impl FnOnce(&mut T) -> R,
     ) -> Result<R, CmdError> {
-        let (key, revision, now_ms) = (place.key, self.revision, self.now_ms);
+        let (key, revision, now_ms, cutoff_ms) = (place.key, self.revision, self.now_ms, self.cutoff_ms);
         let edited = self.database().edit(place, revision, |item| {
             item.edit(revision, now_ms, |value| {
                 let collection = T::from_mut(value)?;
                 let result = edit(collection);
                 // Only elements that have expired may be left.
-                Some((collection.is_gone() || collection.get_ref().last_expiry() <= now_ms, result))
+                Some((collection.is_gone() || collection.get_ref().last_expiry() <= cutoff_ms, result))
             })
         });
         let (gone, result) = edited.flatten().ok_or(CmdError::WRONG_TYPE)?;
@@ -403,7 +442,7 @@ impl<'a> WriteCx<'a> {
         let key = place.key;
         let item = self.remove_at(place)?;
         self.state.waiters.signal_removal(self.db, key);
-        if item.is_expired(self.now_ms) {
+        if item.is_expired(self.cutoff_ms) {
             self.state.expired += 1;
             item.report_expired(&mut self.state.effects, self.db, self.now_ms);
             self.state.garbage.item(Some(item));
@@ -420,7 +459,7 @@ impl<'a> WriteCx<'a> {
         if !self.exists(key) {
             return false;
         }
-        if at_ms <= self.now_ms {
+        if at_ms <= self.cutoff_ms {
             return self.remove(key);
         }
         self.set_end(key, at_ms, Event::generic("expire"));

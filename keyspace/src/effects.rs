@@ -4,10 +4,14 @@
 //! ([`Interests`]), so they differ between members while the state does not. Without a listener, they cost a write one
 //! comparison.
 
+mod recorder;
 mod scripts;
 
 use bytes::Bytes;
 
+pub use self::recorder::ChangePosition;
+pub(crate) use self::recorder::Recorder;
+use self::recorder::RecorderState;
 pub use self::scripts::{CallCounts, DeniedCall, ScriptCalls};
 
 /// Classes of events, as `notify-keyspace-events` selects them. A type's class also stands for the type itself.
@@ -109,7 +113,7 @@ impl Event {
 
     /// Whether clients that block on an existing stream have to look at it again.
     pub(crate) fn wakes_readers(self) -> bool {
-        self.class == event::STREAM && matches!(self.name, "xadd" | "xgroup-destroy")
+        matches!(self.class, 0 | event::STREAM) && matches!(self.name, "xadd" | "xgroup-destroy" | "xnack")
     }
 }
 
@@ -264,11 +268,21 @@ pub(crate) struct Effects {
     call_bytes: usize,
     /// Size of the effects for keys that were read.
     read_bytes: usize,
+    pub(crate) recorder: Recorder,
+}
+
+/// The effects up to some moment.
+#[derive(Clone, Copy)]
+pub(crate) struct EffectsMark {
+    found: usize,
+    wanted: Interests,
+    recorded: usize,
+    recorder: RecorderState,
 }
 
 impl Effects {
     pub(crate) fn new(wanted: Interests, owner: Option<u128>) -> Self {
-        Self { wanted, owner, sender: None, is_own_unit: false, found: Vec::new(), call_bytes: 0, read_bytes: 0 }
+        Self { wanted, owner, ..Self::default() }
     }
 
     /// Whether this member waits for the outcome of the owner's blocking calls.
@@ -318,14 +332,23 @@ impl Effects {
         self.found
     }
 
-    /// The number of effects, for [`Effects::truncate`].
-    pub(crate) fn len(&self) -> usize {
-        self.found.len()
+    pub(crate) fn mark(&self) -> EffectsMark {
+        let Self { found, wanted, recorder, .. } = self;
+        EffectsMark { found: found.len(), wanted: *wanted, recorded: recorder.bytes.len(), recorder: recorder.state }
     }
 
-    /// Removes the effects of a unit that is rolled back.
-    pub(crate) fn truncate(&mut self, len: usize) {
-        self.found.truncate(len);
+    /// Removes the effects after a mark.
+    pub(crate) fn truncate(&mut self, mark: EffectsMark) {
+        self.found.truncate(mark.found);
+        self.recorder.bytes.truncate(mark.recorded);
+        (self.wanted, self.recorder.state) = (mark.wanted, mark.recorder);
+    }
+
+    /// Collects nothing until [`Effects::truncate`] is called with the result.
+    pub(crate) fn suspend(&mut self) -> EffectsMark {
+        let mark = self.mark();
+        (self.wanted, self.recorder.state.is_on) = (Interests::NONE, false);
+        mark
     }
 
     pub(crate) fn changed(&mut self, db: u16, key: &[u8]) {

@@ -11,6 +11,7 @@ use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::{self, Reader};
 use crate::effects::Outcome;
+use crate::state::link::LinkStep;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::users::UserChange;
 use crate::state::waiters::{Call, CallId};
@@ -76,6 +77,8 @@ const ACKNOWLEDGE: u8 = 15;
 const USERS: u8 = 16;
 const EVICT: u8 = 17;
 const SUBSCRIBERS: u8 = 18;
+const LINK: u8 = 19;
+const PING: u8 = 20;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
 
@@ -171,7 +174,7 @@ pub struct Origin {
 impl Origin {
     /// Whether a unit can have an origin: clients have caused it, and it does not wait.
     pub fn fits(unit: &[u8]) -> bool {
-        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS)))
+        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK)))
     }
 
     /// The bytes that go before such a unit.
@@ -310,6 +313,20 @@ fn read_users(mut reader: Reader<'_>) -> Result<Unit<'_>, Corrupt> {
     let users = (0..reader.count(2)?).map(|_| Ok((reader.bytes()?, reader.bytes()?))).collect::<Result<_, _>>()?;
     reader.end()?;
     Ok(Unit::Users(admission, UserChange { follows, replaces, users }))
+}
+
+/// A unit that takes a step of the link with this id, if that has this version. Its reply is the link's next version, or an
+/// error. If the unit has no effect, the reply is the negated version of the link, or 0 if that does not exist.
+pub fn encode_link_unit(id: u64, version: u64, step: &LinkStep<'_>) -> Bytes {
+    let mut out = vec![LINK];
+    [id, version].into_iter().for_each(|field| wire::put_u64(&mut out, field));
+    step.put(&mut out);
+    out.into()
+}
+
+/// A unit that adds a PING to the change log, which shows replicas that the group is alive.
+pub fn encode_ping_unit() -> Bytes {
+    Bytes::from_static(&[PING])
 }
 
 fn begin(kind: u8, owner: u128) -> BytesMut {
@@ -579,6 +596,8 @@ impl<'a> Entry<'a> {
                 Unit::Script(source)
             }
             SUBSCRIBERS => Unit::Subscribers(read_subscribers(reader)?),
+            LINK => Unit::Link { id: reader.u64()?, version: reader.u64()?, step: LinkStep::read(reader)? },
+            PING => reader.end().map(|()| Unit::Ping)?,
             LEVEL => {
                 let level = reader.u8()?;
                 reader.end()?;
@@ -627,6 +646,12 @@ pub(crate) enum Unit<'a> {
     },
     Script(&'a [u8]),
     Subscribers(SubscriberReport<'a>),
+    Link {
+        id: u64,
+        version: u64,
+        step: LinkStep<'a>,
+    },
+    Ping,
 }
 
 impl Unit<'_> {

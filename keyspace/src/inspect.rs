@@ -6,6 +6,7 @@
 use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::entry::{Commands, Entry, KeyList, NO_COMMAND, Stamp, Unit};
+use crate::state::link::LinkStep;
 
 /// A command and its database.
 pub type CommandFacts = (u16, Vec<Vec<u8>>);
@@ -61,6 +62,10 @@ pub enum UnitFacts {
     Evict(Vec<(u16, Vec<u8>)>),
     /// Changes or removes the users with these names; with `true`, also removes all others.
     Users(Vec<Vec<u8>>, bool),
+    /// A step of a link, with the size of its commands.
+    Link(&'static str, usize),
+    /// A PING for the change log.
+    Ping,
 }
 
 /// Decodes an entry.
@@ -120,6 +125,13 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Setting(name, value) => Ok(UnitFacts::Setting(name.to_owned(), value)),
         Unit::Create(databases, _) => Ok(UnitFacts::Create(databases)),
         Unit::Level(level) => Ok(UnitFacts::Level(level)),
+        Unit::Link { step, .. } => Ok(match step {
+            LinkStep::Set(_) => UnitFacts::Link("set", 0),
+            LinkStep::Commands { bytes, .. } => UnitFacts::Link("commands", bytes.len()),
+            LinkStep::Commit(_) => UnitFacts::Link("commit", 0),
+            LinkStep::End => UnitFacts::Link("end", 0),
+        }),
+        Unit::Ping => Ok(UnitFacts::Ping),
         Unit::Bug(..) => Ok(UnitFacts::Panic),
     }
 }

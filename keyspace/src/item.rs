@@ -13,7 +13,7 @@ use crate::base::hasher::Hasher;
 use crate::base::wire::{self, Reader};
 use crate::chunking::{self, AnyPart, Element, Elements};
 use crate::effects::{Effects, Event};
-use crate::rdb::Dump;
+use crate::rdb::{Dump, Encodings};
 use crate::trie::{FreeInSteps, Keyed};
 use crate::types::head::FLAGS;
 pub(crate) use crate::types::head::{Head, NEVER};
@@ -261,8 +261,8 @@ impl Item {
     }
 
     /// The reply of DUMP, without elements that have expired.
-    pub(crate) fn dump(&self, now_ms: u64) -> Vec<u8> {
-        let mut out = Dump::at(now_ms);
+    pub(crate) fn dump(&self, now_ms: u64, encodings: Encodings) -> Vec<u8> {
+        let mut out = Dump::at(now_ms, encodings);
         self.value().dump(&mut out);
         out.finish()
     }

@@ -5,6 +5,7 @@
 
 mod eviction;
 mod idempotency;
+mod link;
 mod scripts;
 mod units;
 mod users;
@@ -25,7 +26,7 @@ use crate::base::reply::{self, Proto, ReplyBuf};
 use crate::base::settings::Setting;
 use crate::commands;
 use crate::cx::{ReadCx, Ttl, WriteCx};
-use crate::effects::{Effect, Effects, Event, Interests};
+use crate::effects::{Effect, Effects, Event, Interests, Recorder};
 use crate::entry::{CallReply, Entry, KeyList, Origin, Unit};
 use crate::item::Item;
 use crate::panics;
@@ -66,6 +67,8 @@ pub struct ApplyOptions<'a> {
     pub show: Option<&'a ShowView>,
     /// Called with the position of each unit in the entry, before it runs.
     pub before_unit: Option<&'a dyn Fn(usize)>,
+    /// The entry's index in the log. Unlike the other options, it is part of the state while the change log is on.
+    pub index: u64,
 }
 
 impl ApplyOptions<'_> {
@@ -85,6 +88,8 @@ pub struct Applied {
     pub effects: Vec<Effect>,
     /// Number of units that panicked. They changed nothing, and all their replies are errors.
     pub panicked: usize,
+    /// While the change log is on: the changes as Redis commands, in RESP.
+    pub changes: Bytes,
 }
 
 /// The number of elements that each mention of a key in an expire unit removes. Part of the replicated rules: members that
@@ -93,9 +98,9 @@ const EXPIRE_ELEMENTS: usize = 128;
 
 impl From<Keyspace> for Garbage {
     fn from(keyspace: Keyspace) -> Self {
-        let KeyspaceState { mut view, mut due, record_index, .. } = keyspace.state;
-        view.dbs.push(view.records);
-        due.push(record_index.due);
+        let KeyspaceState { mut view, mut due, staged_due, record_index, .. } = keyspace.state;
+        view.dbs.extend(view.staged.into_iter().chain([view.records]));
+        due.extend(staged_due.into_iter().chain([record_index.due]));
         Garbage::databases(view.dbs, due)
     }
 }
@@ -141,6 +146,7 @@ impl Keyspace {
         // The caller did not take it, so free it here.
         state.garbage = Garbage::default();
         state.effects = Effects::new(options.effects, options.owner);
+        state.effects.recorder = Recorder::new(state.change_position.id != 0);
         state.guard = options.guard;
         (state.show, state.script_work) = (options.show.cloned(), 0);
         state.now_ms = state.now_ms.max(entry.stamp.time_ms);
@@ -183,18 +189,26 @@ impl Keyspace {
             }
         }
         self.replies = out.into_inner();
+        let is_on = state.settings.get(Setting::ChangeLog) != 0;
+        let recorded = std::mem::take(&mut state.effects.recorder);
+        let changes = state.change_position.advance(recorded, is_on, options.index, entry.stamp.seed);
         let effects = std::mem::take(&mut state.effects).into_found();
-        Ok(Applied { replies, effects, panicked })
+        Ok(Applied { replies, effects, panicked, changes })
     }
 
     /// Keys for an expire unit, about `limit` at most: they have expired, or elements of them have. A key is repeated
     /// if one mention cannot remove all these elements. As for reads, `now_ms` is never earlier than group time: this
     /// must find everything that a read hides.
     pub fn due(&self, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
+        self.due_in(if self.follows() { 0 } else { self.databases() }, now_ms, limit)
+    }
+
+    /// The same for this number of databases, even if only a source should remove their keys.
+    pub fn due_in(&self, databases: u16, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         let now_ms = now_ms.max(self.state.now_ms);
         let mut found = Vec::new();
         let records = ((&self.state.records, &self.state.record_index.due), RECORDS);
-        for ((slots, due), number) in self.state.dbs.iter().zip(&self.state.due).zip(0..).chain([records]) {
+        for ((slots, due), number) in self.state.dbs.iter().zip(&self.state.due).zip(0..databases).chain([records]) {
             let left = limit.saturating_sub(found.len());
             due.due(slots, now_ms, left, |item| {
                 let left = limit.saturating_sub(found.len()).max(1);
@@ -280,6 +294,12 @@ impl Deref for Keyspace {
     }
 }
 
+/// Whether a command may change keys or functions. The others publish, or manage cached scripts.
+#[cold]
+fn changes_data(command: &Command<Handler>) -> bool {
+    command.flags() & flag::WRITE != 0
+}
+
 /// The reply to a unit that was admitted under other users.
 #[cold]
 fn reject(out: &mut ReplyBuf) {
@@ -340,6 +360,8 @@ impl KeyspaceState {
                 self.suspend_calls(owner, epoch, suspended);
                 self.serve_ready()?;
             }
+            Unit::Link { id, version, step } => return self.run_link(id, version, step, out),
+            Unit::Ping => self.effects.recorder.ping(),
             Unit::Script(source) => self.keep_script(source),
             Unit::Subscribers(report) => {
                 let is_applied = self.report_subscribers(&report);
@@ -377,8 +399,9 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
         may_wait: bool,
     ) -> Result<Option<CmdError>, Corrupt> {
-        let mark = out.mark();
+        let (mark, start) = (out.mark(), self.effects.recorder.begin_atomic());
         let done = self.run_command(db, args, out, may_wait);
+        self.effects.recorder.end_atomic(start);
         if done.is_err() && self.level >= level::BOUNDED && !commands::is_known(args) {
             // Members that know the command have executed it, so this one must stop.
             return Err(Corrupt::Unknown { what: "command" });
@@ -416,8 +439,15 @@ impl KeyspaceState {
             Handler::Write(run) | Handler::Publish(run) => {
                 // The unit's account covers the reply, except in a group of earlier builds.
                 out.bound(2 * reply::LARGEST);
+                if let Some(refusal) = self.read_only().filter(|_| !self.in_link && changes_data(command)) {
+                    return Err(refusal);
+                }
                 self.changed = false;
-                let done = run(&mut WriteCx::new(self, self.now_ms, db), args, out);
+                let cx = &mut WriteCx::new(self, self.now_ms, db);
+                let done = match cx.is_recording() {
+                    true => commands::record::run(cx, &command.meta, run, args, out),
+                    false => run(cx, args, out),
+                };
                 self.writes += u64::from(self.changed);
                 done
             }
@@ -470,17 +500,15 @@ impl KeyspaceState {
             if db >= self.databases() {
                 continue;
             }
-            let (place, now_ms, revision) = (Place::of(&self.hasher, key), self.now_ms, self.revision);
-            let mut database = self.database(db);
-            let Some(item) = database.slots.get(place).filter(|item| item.due_at() <= now_ms) else { continue };
+            let (place, now_ms) = (Place::of(&self.hasher, key), self.now_ms);
+            let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= now_ms) else {
+                continue;
+            };
             if item.is_expired(now_ms) {
                 removed += i64::from(self.remove_expired(db, place));
-                continue;
+            } else {
+                self.remove_expired_elements(db, place, EXPIRE_ELEMENTS);
             }
-            let dropped = database.edit(place, revision, |item| item.drop_expired(revision, now_ms, EXPIRE_ELEMENTS));
-            self.expired_elements += dropped.unwrap_or(0) as u64;
-            self.effects.changed(db, key);
-            self.effects.event(db, key, Event::ELEMENTS_EXPIRED);
         }
         out.int(removed);
         self.serve_ready()

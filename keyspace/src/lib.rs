@@ -18,7 +18,7 @@
 //! | `cx` | the interface of command handlers to the keyspace |
 //! | `spec` | the description of a command |
 //! | `commands`, `types::*::commands` | the commands |
-//! | `scripts`, `keyspace`, `read`, `entry`, `snapshot`, `work` | running scripts, entries and reads; the bytes of the log and of snapshots |
+//! | `scripts`, `keyspace`, `read`, `entry`, `snapshot`, `export`, `work` | running scripts, entries and reads; the bytes of the log and of snapshots |
 
 pub mod acl;
 pub mod base;
@@ -27,12 +27,13 @@ pub mod commands;
 pub mod cx;
 pub mod effects;
 pub mod entry;
+pub mod export;
 pub mod inspect;
 pub mod item;
 pub mod keyspace;
 mod panics;
 mod portable;
-mod rdb;
+pub mod rdb;
 mod read;
 mod scripts;
 pub mod sequence;
@@ -53,7 +54,7 @@ pub use base::settings::{Setting, Settings};
 pub use base::{args, error, eviction, glob, level, number, reply, settings};
 pub use commands::undo_pop;
 pub use cx::{Moment, ScriptSwitch};
-pub use effects::{DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};
+pub use effects::{ChangePosition, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};
 pub use entry::{
     CallReply, Origin, Stamp, UnitHead, UnitKind, Watch, encode_call_unit, encode_cancel_unit, encode_close_unit,
     encode_create_unit, encode_entry, encode_entry_at, encode_expire_unit, encode_level_unit, encode_open_unit,
@@ -67,6 +68,7 @@ pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::{SERVER_COMMANDS, categories_in_scripts};
 pub use snapshot::Restore;
 pub use state::garbage::Garbage;
+pub use state::link::{Link, LinkPosition, LinkStep};
 pub use state::prefetch::Prefetch;
 pub use state::subscribers::{SubscriberReport, TopicKind};
 pub use state::users::{StoredUser, StoredUsers, UserChange};

@@ -51,7 +51,7 @@ pub(crate) fn trigger(bug: Bug) -> ! {
 impl KeyspaceState {
     /// Runs a unit, and restores the previous state if it panics. Returns whether it panicked.
     pub(crate) fn guarded(&mut self, run: impl FnOnce(&mut Self) -> Result<(), Corrupt>) -> Result<bool, Corrupt> {
-        let (before, rng, expired, heard) = (self.view.clone(), self.rng.clone(), self.expired, self.effects.len());
+        let (before, rng, expired, heard) = (self.view.clone(), self.rng.clone(), self.expired, self.effects.mark());
         let (guard, expired_elements) = (self.guard, self.expired_elements);
         let (memory_left, calls_memory_left) = (self.memory_left, self.calls_memory_left);
         match catch_bug(|| run(self)) {

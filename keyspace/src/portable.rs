@@ -3,6 +3,7 @@
 //! It shares the value with the keyspace, so it is created quickly under the lock and encoded later without it.
 
 use crate::item::Item;
+use crate::rdb::Encodings;
 
 /// A key with its state at one moment.
 pub struct Portable {
@@ -27,6 +28,6 @@ impl Portable {
 
     /// Its value in the format of DUMP.
     pub fn payload(&self) -> Vec<u8> {
-        self.item.dump(self.now_ms)
+        self.item.dump(self.now_ms, Encodings::Portable)
     }
 }

@@ -150,6 +150,7 @@ impl KeyspaceState {
             }
             work.steps = work.steps.saturating_add(match &unit {
                 Unit::Subscribers(report) => self.steps_of_report(report),
+                Unit::Link { .. } => u64::MAX,
                 Unit::Evict(_, keys) => 10 * keys.len() as u64,
                 Unit::Users(_, change) => {
                     let bytes: usize = change.users.iter().map(|(_, definition)| definition.len()).sum();

@@ -674,3 +674,18 @@ fn a_script_that_exceeds_its_limit_serves_nobody() {
     assert_eq!(group.push("EVAL \"redis.call('rpush', 'q', 1) while true do end\" 0"), []);
     assert_eq!(group.push("EVAL \"return redis.call('rpush', 'q', 2)\" 0"), served(&[(a, "q 2")]));
 }
+
+#[test]
+fn a_claiming_reader_waits_until_an_entry_is_idle_or_released() {
+    let mut group = Group::default();
+    for line in ["XADD s 1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >"] {
+        group.member.run(line);
+    }
+    group.member.now_ms += 30;
+    for (block, wanted) in [(0, 70), (500, 70), (20, 20)] {
+        let reply = group.call_of(OWNER, &format!("XREADGROUP GROUP g b BLOCK {block} CLAIM 100 STREAMS s >"));
+        assert!(matches!(reply, CallReply::Waiting { timeout_ms, .. } if timeout_ms == wanted), "{block}");
+    }
+    group.apply(group.member.unit(UnitKind::Batch, &[], &["XNACK s g FAIL IDS 1 1"]));
+    assert!(matches!(&group.served[..], [(1, reply)] if reply.contains("1-0")), "{:?}", group.served);
+}

@@ -1,7 +1,8 @@
 //! Streams: entries, trims, consumer groups, and what snapshots and payloads keep of them.
 
 use crate::common::{Member, fingerprint, shown};
-use quorate_keyspace::{LEVEL, Proto, encode_level_unit};
+use quorate_keyspace::entry::encode_link_unit;
+use quorate_keyspace::{ApplyOptions, LEVEL, Link, LinkPosition, LinkStep, Proto, UnitKind, encode_level_unit};
 
 fn strings(reply: &str) -> Vec<String> {
     let lines: Vec<&str> = reply.split("\\r\\n").collect();
@@ -285,4 +286,167 @@ fn the_lag_of_a_group_survives_trims_and_wrong_counters() {
     assert_eq!(counts(&mut member, "lag"), [-1, -1, -1]);
     member.run("XTRIM s MAXLEN 0");
     assert_eq!(counts(&mut member, "lag"), [0, 0, 0]);
+}
+
+fn member_with(lines: &[&str]) -> Member {
+    let mut member = Member::newest();
+    lines.iter().for_each(|line| assert!(!member.run(line).starts_with('-'), "{line}"));
+    member
+}
+
+const TWO_PENDING: &[&str] = &[
+    "XADD s 1 f v",
+    "XADD s 2 f v",
+    "XADD s 3 f v",
+    "XGROUP CREATE s g 0",
+    "XREADGROUP GROUP g a COUNT 2 STREAMS s >",
+];
+
+#[test]
+fn claim_returns_released_then_idle_then_new_entries() {
+    let mut member = member_with(TWO_PENDING);
+    member.now_ms += 50;
+    member.run("XNACK s g SILENT IDS 1 2");
+    check_copies(&mut member, "s");
+    let entry = |id, idle, count| format!("*4\r\n$3\r\n{id}-0\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n:{idle}\r\n:{count}\r\n");
+    let entries = [entry(2, member.now_ms, 0), entry(1, 50, 1), entry(3, 0, 0)].concat();
+    member.expect("XREADGROUP GROUP g b CLAIM 50 STREAMS s >", &format!("*1\r\n*2\r\n$1\r\ns\r\n*3\r\n{entries}"));
+    member.now_ms += 49;
+    member.expect("XREADGROUP GROUP g a CLAIM 50 STREAMS s >", "*-1\r\n");
+    member.now_ms += 1;
+    member.run("XDEL s 1");
+    let reply = format!("*1\r\n*2\r\n$1\r\ns\r\n*1\r\n{}", entry(2, 50, 1));
+    member.expect("XREADGROUP GROUP g a COUNT 1 CLAIM 50 STREAMS s >", &reply);
+}
+
+#[test]
+fn claim_needs_its_level() {
+    let mut member = Member::default();
+    member.apply(encode_level_unit(3));
+    member.expect("XREADGROUP GROUP g b CLAIM 0 STREAMS s >", "-ERR syntax error\r\n");
+}
+
+/// A random write on the streams `s` and `t`, whose ids are near `top`.
+fn random_write(below: &mut impl FnMut(usize) -> usize, top: usize) -> String {
+    const LINES: &[&str] = &[
+        "XADD K TOP-* f v",
+        "XADD K TOP-* g w",
+        "XADD K TOP f v",
+        "XADD K R MAXLEN A 9 TOP f v",
+        "XADD t * f v",
+        "XTRIM K MAXLEN A N R",
+        "XTRIM K MINID A I R",
+        "XDEL K I I",
+        "XDELEX K R IDS 3 I I I",
+        "XACKDEL K G R IDS 3 I I I",
+        "XACK K G I I",
+        "XNACK K G M IDS 3 I I I",
+        "XNACK K G M IDS 2 I I RETRYCOUNT N FORCE",
+        "XREADGROUP GROUP G C COUNT N STREAMS K >",
+        "XREADGROUP GROUP G C COUNT N NOACK STREAMS K >",
+        "XREADGROUP GROUP G C COUNT N CLAIM N STREAMS K K > >",
+        "XREADGROUP GROUP G C COUNT N STREAMS K K > I",
+        "XCLAIM K G C N I I I",
+        "XCLAIM K G C 0 I I IDLE N FORCE JUSTID LASTID I",
+        "XCLAIM K G C 0 I TIME N",
+        "XAUTOCLAIM K G C N I COUNT 2",
+        "XGROUP CREATE K G I MKSTREAM",
+        "XGROUP CREATECONSUMER K G C",
+        "XGROUP DELCONSUMER K G C",
+        "XGROUP SETID K G I ENTRIESREAD N",
+        "XSETID K TOP",
+    ];
+    let line = LINES[below(LINES.len())];
+    let word = |word: &'static str| {
+        let choices = match word {
+            "K" => "s s s t",
+            "G" => "g h",
+            "C" => "a b \"\"",
+            "R" => "KEEPREF DELREF ACKED",
+            "M" => "SILENT FAIL FATAL",
+            "A" => "= ~",
+            "N" => "0 1 2 3 9",
+            "I" => return top.saturating_sub(below(8)).to_string(),
+            _ => return word.replace("TOP", &top.to_string()),
+        };
+        let choices: Vec<&str> = choices.split(' ').collect();
+        choices[below(choices.len())].to_owned()
+    };
+    line.split(' ').map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// Runs a write, and returns the commands that it adds to the change log. Their arguments must not contain line ends.
+fn changes_of(member: &mut Member, line: &str) -> Vec<Vec<Vec<u8>>> {
+    let entry = member.entry(&[member.unit(UnitKind::Batch, &[], &[line])]);
+    let changes = member.keyspace.apply_with(&entry, ApplyOptions::default()).expect("our own entry").changes;
+    let text = std::str::from_utf8(&changes).expect("text");
+    let mut lines = text.split_terminator("\r\n");
+    let mut commands = Vec::new();
+    while let Some(head) = lines.next() {
+        let words = lines.by_ref().skip(1).step_by(2).take(head[1..].parse().expect("a count"));
+        commands.push(words.map(Vec::from).collect());
+    }
+    commands
+}
+
+/// XINFO STREAM FULL without the times of consumers.
+fn replicated_state(member: &mut Member, key: &str) -> String {
+    let reply = member.run(&format!("XINFO STREAM {key} FULL COUNT 0"));
+    let lines: Vec<&str> = reply.split("\\r\\n").collect();
+    lines.windows(2).filter(|two| !two[0].ends_with("-time")).map(|two| two[1]).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_later_replay_of_the_change_log_gives_the_same_streams() {
+    const KNOWN_TO_7_0: &[&str] =
+        &["SELECT", "MULTI", "EXEC", "XADD", "XTRIM", "XDEL", "XACK", "XCLAIM", "XGROUP", "XSETID"];
+    for seed in 1..=20u64 {
+        let mut state = seed;
+        let mut below = |limit: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 33) as usize % limit
+        };
+        let (mut source, mut replica) = (Member::newest(), Member::newest());
+        source.set("change-log", 1);
+        [&mut source, &mut replica].into_iter().for_each(|member| member.set("stream-node-max-entries", 3));
+        for step in 0..300 {
+            let line = random_write(&mut below, 1 + step / 6);
+            source.now_ms += below(3) as u64;
+            replica.now_ms = source.now_ms + 1000;
+            for command in changes_of(&mut source, &line) {
+                let name = String::from_utf8_lossy(&command[0]).into_owned();
+                assert!(KNOWN_TO_7_0.contains(&&*name), "{line} recorded {name}");
+                if name.starts_with('X') {
+                    let reply = replica.run_args(&command);
+                    assert!(!reply.starts_with('-'), "{line}: {reply}");
+                }
+            }
+            for key in ["s", "t"] {
+                let wanted = replicated_state(&mut source, key);
+                assert_eq!(replicated_state(&mut replica, key), wanted, "seed {seed}, step {step}: {line}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_link_applies_the_trims_and_claims_of_redis_8_8() {
+    let mut member = Member::newest();
+    let link = Link { follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
+    member.apply(encode_link_unit(1, 0, &LinkStep::Set(link)));
+    let mut bytes = String::new();
+    for line in [
+        "XADD s 1-0 f v",
+        "XADD s 2-0 f v",
+        "XADD s MINID = 1-0 LIMIT 1000 3-0 f v",
+        "XTRIM s MAXLEN = 1 LIMIT 1 ACKED",
+        "XGROUP CREATE s g 0",
+        "XCLAIM s g c 0 3-0 TIME 1800000000000 RETRYCOUNT 1 FORCE JUSTID LASTID 0-0",
+    ] {
+        let words: Vec<_> = line.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+        bytes += &format!("*{}\r\n{}", words.len(), words.concat());
+    }
+    member.apply(encode_link_unit(1, 1, &LinkStep::Commands { shard: 0, is_partial: false, bytes: bytes.as_bytes() }));
+    member.expect("XLEN s", ":1\r\n");
+    assert!(member.run("XINFO STREAM s FULL").contains(":1800000000000"));
 }

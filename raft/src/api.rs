@@ -119,6 +119,8 @@ pub trait View: Send + Sync {
     /// Returns a digest of a chunk's bytes. It is the same on all members with the same data. Leaves the bytes in
     /// `buffer`.
     fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128;
+    /// Called before the view is written as a checkpoint, after which a restart no longer applies its entries. May block.
+    fn before_checkpoint(&self) {}
     /// Frees the memory that only chunks up to this id need. They are not read any more.
     fn release(&mut self, _upto: u128) {}
     /// Allows the implementation to downcast the view in [`StateMachine::install`].

@@ -48,9 +48,9 @@ pub use group::{Capture, Group};
 pub use node::{Node, Stores};
 pub use offline::{NewGroup, NodeDir, Survey, begin_group, has_begun, survey};
 pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
-pub use runtime::Spawner;
 #[cfg(not(madsim))]
 pub use runtime::lower_priority;
+pub use runtime::{Spawner, blocking};
 #[cfg(madsim)]
 pub use runtime::{run_openrafts_suite, set_clock_rate};
 pub use signal::Signal;

@@ -141,7 +141,7 @@ impl Spawner {
 }
 
 /// Runs work that blocks (disk, large encodings) on another thread.
-pub(crate) async fn blocking<T, F>(work: F) -> io::Result<T>
+pub async fn blocking<T, F>(work: F) -> io::Result<T>
 where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,

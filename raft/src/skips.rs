@@ -91,6 +91,11 @@ impl Applying {
         }
     }
 
+    /// The index of the current entry.
+    pub fn index(&self) -> u64 {
+        self.0.lock().at.index
+    }
+
     /// The unit that is being applied.
     pub fn current(&self) -> Option<UnitId> {
         let position = self.0.lock();

@@ -43,6 +43,7 @@ pub use self::calls::{CallOutcome, Calls, Fate, SentWrite, Step, Ticket, Undeliv
 use self::freeing::FreedInBackground;
 pub use self::scripts::RunningScripts;
 pub use self::uses::Uses;
+use crate::changes::ChangeLog;
 
 fn failed(error: Corrupt) -> ApplyError {
     ApplyError { words: error.to_string(), of_other_version: error.is_of_other_version(), panicked: false }
@@ -85,6 +86,12 @@ pub struct Engine {
     calls: Arc<Calls>,
     scripts: RunningScripts,
     applying: Arc<Applying>,
+    changes: Arc<ChangeLog>,
+    /// See [`Engine::lacks_data`].
+    lacks_data: AtomicBool,
+    /// Changes when a link begins, stops, resumes or ends.
+    link_state: AtomicU64,
+    reconfigured: Signal,
 }
 
 impl Engine {
@@ -116,6 +123,10 @@ impl Engine {
             calls: Arc::default(),
             scripts: RunningScripts::default(),
             applying: Arc::default(),
+            changes: Arc::default(),
+            lacks_data: AtomicBool::new(false),
+            link_state: AtomicU64::new(0),
+            reconfigured: Signal::default(),
         }
     }
 
@@ -167,6 +178,7 @@ impl Engine {
         if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
             self.metrics.overhead.set(if has_policy { self.metrics.fixed_overhead.get() } else { 0 });
             quorate_common::metrics::allocator::count_finely(has_policy);
+            self.reconfigured.notify();
         }
     }
 
@@ -178,6 +190,30 @@ impl Engine {
     /// A unit that evicts about this many bytes. `None` while a long entry is applied.
     pub fn choose_evictions(&self, evictor: &mut Evictor, bytes: u64) -> Option<Bytes> {
         self.unless_busy(|keyspace| evictor.choose(keyspace, self.now_ms(), bytes))?
+    }
+
+    /// This member's copy of the change log.
+    pub fn changes(&self) -> &Arc<ChangeLog> {
+        &self.changes
+    }
+
+    /// Whether the group follows a source, and has not loaded its data yet.
+    #[inline]
+    pub fn lacks_data(&self) -> bool {
+        self.lacks_data.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether to signal [`Engine::reconfigured`] once readers see the view.
+    fn note_link(&self, view: &keyspace_view::View) -> bool {
+        self.lacks_data.store(view.link().is_some_and(|link| link.follows && !link.has_loaded), Ordering::Relaxed);
+        let state = view.link().map_or(0, |link| link.id << 1 | u64::from(link.error.is_empty()));
+        self.link_state.swap(state, Ordering::Relaxed) != state
+    }
+
+    /// Signals that the eviction policy has begun or ended, or that a link has begun, stopped, resumed or ended. Unlike
+    /// [`Engine::progress`], it wakes nobody for each entry.
+    pub fn reconfigured(&self) -> &Signal {
+        &self.reconfigured
     }
 
     /// The reads that other members do not know of yet.
@@ -264,6 +300,10 @@ impl Engine {
 
     /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied.
     pub fn due(&self, now_ms: u64, limit: usize) -> Option<Vec<(u16, Bytes)>> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::FollowerExpires) {
+            return self.unless_busy(|keyspace| keyspace.due_in(keyspace.databases(), now_ms, limit));
+        }
         self.unless_busy(|keyspace| keyspace.due(now_ms, limit))
     }
 
@@ -395,7 +435,9 @@ impl Engine {
         let effects = self.hub.get().map_or(Interests::NONE, |hub| hub.interests());
         let awaits = |number| self.calls.awaits(number);
         let (owner, show) = (self.calls.owner(), Some(&self.show));
-        let options = ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None };
+        let (index, recorded) = (self.applying.index(), keyspace.change_position());
+        let options =
+            ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None, index };
         // Damaged bytes are reported when they are applied.
         let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
         let estimate = self.estimate(entry, work);
@@ -436,6 +478,10 @@ impl Engine {
             }
         };
         drop(writing);
+        let has_new_link = self.note_link(&keyspace);
+        if let Some(applied) = applied.as_ref().ok().filter(|_| keyspace.change_position() != recorded) {
+            self.changes.add(keyspace.change_position(), keyspace.now_ms(), applied.changes.clone());
+        }
         self.clock.observe(keyspace.now_ms());
         self.level.store(keyspace.level(), Ordering::Relaxed);
         let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
@@ -448,6 +494,9 @@ impl Engine {
         drop(keyspace);
         if has_new_settings {
             self.share_settings(false);
+        }
+        if has_new_link {
+            self.reconfigured.notify();
         }
         if let Some(garbage) = garbage {
             freeing::free_values(garbage, self.metrics.clone());
@@ -528,7 +577,7 @@ impl StateMachine for Engine {
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(KeyspaceView::new(self.current()))
+        Arc::new(KeyspaceView(FreedInBackground::new(self.current()), Some(self.changes.clone())))
     }
 
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
@@ -547,6 +596,8 @@ impl StateMachine for Engine {
         let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
         self.clock.observe(keyspace.now_ms());
         self.note_data(data_of(&keyspace));
+        self.note_link(&keyspace);
+        self.changes.add(keyspace.change_position(), 0, Bytes::new());
         // Freeing millions of keys takes a while.
         let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
         freeing::free(old);
@@ -558,6 +609,7 @@ impl StateMachine for Engine {
             hub.skip(view.0.revision());
         }
         self.share_settings(true);
+        self.reconfigured.notify();
         self.applied.store(view.0.revision(), Ordering::Release);
         self.progress.notify();
     }
@@ -565,16 +617,20 @@ impl StateMachine for Engine {
 
 /// The number of keys in each database of an engine's view.
 pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
-    let view = view.as_any().downcast_ref::<KeyspaceView>();
-    view.map_or_else(Vec::new, |view| view.0.keys_by_database().collect())
+    keyspace_of(view).map_or_else(Vec::new, |view| view.keys_by_database().collect())
+}
+
+/// The keyspace in an engine's view.
+pub(crate) fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
+    view.as_any().downcast_ref::<KeyspaceView>().map(|view| &*view.0)
 }
 
 /// A view in the form that consensus uses.
-pub(crate) struct KeyspaceView(pub(crate) FreedInBackground<keyspace_view::View>);
+pub(crate) struct KeyspaceView(pub(crate) FreedInBackground<keyspace_view::View>, Option<Arc<ChangeLog>>);
 
 impl KeyspaceView {
     pub(crate) fn new(view: keyspace_view::View) -> Self {
-        Self(FreedInBackground::new(view))
+        Self(FreedInBackground::new(view), None)
     }
 }
 
@@ -606,6 +662,10 @@ impl View for KeyspaceView {
     fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
         self.0.encode(chunk, buffer);
         keyspace_view::digest_of(buffer)
+    }
+
+    fn before_checkpoint(&self) {
+        self.1.as_ref().inspect(|changes| changes.flush(true));
     }
 
     fn release(&mut self, upto: u128) {

@@ -9,12 +9,16 @@
 //! | [`tasks`] | periodic tasks of a group |
 //! | [`users`] | changes of the users |
 //! | [`backup`] | backups |
+//! | [`changes`] | this member's copy of the change log |
+//! | [`export`] | RDB files of the group's data |
 //!
 //! [`Shard`] opens and closes all parts of a group.
 
 pub mod backup;
+pub mod changes;
 pub mod engine;
 pub mod executor;
+pub mod export;
 pub mod process;
 pub mod roster;
 mod shard;

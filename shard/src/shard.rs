@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_common::config::Id;
 use quorate_keyspace::{Keyspace, Level};
 use quorate_raft::{Applying, GroupId, Node, NodeError, Spawner, Start, StateMachine};
+use quorate_storage::changes::Store;
 
 use crate::engine::Engine;
 use crate::executor::{Executor, Router, ServerCommandRunner};
@@ -26,6 +27,8 @@ pub struct ShardConfig {
     pub consensus: Spawner,
     /// Runs the server commands that other members forward.
     pub runner: Arc<dyn ServerCommandRunner>,
+    /// Where to keep the change log. `None`: only its latest records, in memory.
+    pub changes: Option<Store>,
 }
 
 /// A Raft group on this member. Owns its engine, its executor and its periodic tasks, which end when it is dropped.
@@ -42,10 +45,13 @@ impl Shard {
         config: ShardConfig,
         machine: impl FnOnce(Arc<Engine>) -> Arc<dyn StateMachine>,
     ) -> Result<Self, NodeError> {
-        let ShardConfig { id, start, known_level, applying, consensus, runner } = config;
+        let ShardConfig { id, start, known_level, applying, consensus, runner, changes } = config;
         let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
         let engine = Engine::new(keyspace, process.env.clone(), process.metrics.clone());
         let engine = Arc::new(engine.sharing(process.clock.clone(), applying).with_users(process.users.clone()));
+        if let Some(store) = changes {
+            engine.changes().keep_in(store, process.settings.clone());
+        }
         let (Start::Bootstrap(me) | Start::Open(me)) = &start;
         let (incarnation, creates) = (me.incarnation.as_u128(), matches!(start, Start::Bootstrap(_)));
         let (host, machine) = (node.clone(), machine(engine.clone()));

@@ -1,14 +1,16 @@
 //! `quorate backup`: a running group's data to a file, and the check of such a file.
 
+use std::io::{self, BufReader, Read, StdoutLock, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{ApiError, MembersView};
+use quorate_admin::api::MembersView;
 use quorate_shard::backup::{self, Existing, Facts, FileError, Saved};
+use quorate_storage::backup::Reader;
 use serde_json::json;
 
 use super::Target;
-use super::http::{self, Client, Problem};
+use super::http::{self, Client, Problem, refused};
 use super::progress::Line;
 use super::table::bytes;
 
@@ -25,7 +27,7 @@ pub(super) struct Backup {
     pub(super) target: Target,
     #[command(subcommand)]
     action: Option<Action>,
-    /// File to write
+    /// File to write; with -, the backup goes to standard output, and only its checksums are verified
     #[arg(required = true)]
     file: Option<PathBuf>,
     /// Take the backup from the member at --admin, even if it is the leader
@@ -63,13 +65,18 @@ impl Backup {
     }
 
     fn take(&self, file: &Path) -> Result<(), Problem> {
-        if file.exists() {
+        if file.exists() && file != "-" {
             return Err(refused("exists", format!("{} already exists", file.display()), "choose another file name"));
         }
         let asked = self.target.client()?;
         let members: MembersView = http::view(&asked, asked.get("/v1/members")?)?;
         let after = members.members.iter().filter_map(|member| member.applied).max();
         let path = after.map_or_else(|| "/v1/backup".to_owned(), |after| format!("/v1/backup?after={after}"));
+        if file == "-" {
+            let mut answers = self.sources(asked, &members)?.into_iter().map(|(_, client)| client.stream(&path));
+            let first = answers.next().expect("the member that was asked is a source");
+            return to_standard_output(first.or_else(|problem| answers.find_map(Result::ok).ok_or(problem))?);
+        }
         let mut line = Line::new();
         let saved = first_good(self.sources(asked, &members)?, file, &path, &mut line)?;
         line.show("verifying the backup");
@@ -98,6 +105,24 @@ impl Backup {
         }
         Ok(sources)
     }
+}
+
+fn to_standard_output(input: impl Read) -> Result<(), Problem> {
+    /// Copies what is read.
+    struct Tee<R>(R, StdoutLock<'static>);
+    impl<R: Read> Read for Tee<R> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            let read = self.0.read(buffer)?;
+            self.1.write_all(&buffer[..read]).and_then(|()| self.1.flush()).map(|()| read)
+        }
+    }
+    let copy = || {
+        let mut reader = Reader::open(BufReader::with_capacity(1 << 20, Tee(input, io::stdout().lock())))?;
+        std::iter::from_fn(|| reader.next_chunk().transpose()).try_for_each(|chunk| chunk.map(drop))
+    };
+    copy().map_err(|error| {
+        refused("broken_off", format!("the backup is incomplete: {error}"), "discard the output, and try again")
+    })
 }
 
 /// Saves the stream of the first member that delivers a complete backup.
@@ -133,10 +158,6 @@ fn first_good(sources: Vec<(String, Client)>, file: &Path, path: &str, line: &mu
     let nobody =
         || refused("no_member", "there is no member to back up".to_owned(), "pass --admin URL of a running member");
     Err(last.map_or_else(nobody, |(_, problem)| problem))
-}
-
-fn refused(code: &str, message: String, hint: &str) -> Problem {
-    Problem::Refused(ApiError::new(0, code, message, hint))
 }
 
 impl From<FileError> for Problem {

@@ -69,6 +69,11 @@ impl Problem {
     }
 }
 
+/// A problem that this program has found.
+pub(super) fn refused(code: &str, message: String, hint: &str) -> Problem {
+    Problem::Refused(ApiError::new(0, code, message, hint))
+}
+
 /// A connection to one member.
 #[derive(Debug)]
 pub(super) struct Client {
@@ -153,12 +158,17 @@ impl Client {
 
     /// The body of a response that is no JSON, as a stream.
     pub(super) fn stream(&self, path: &str) -> Result<impl Read + use<>, Problem> {
+        self.open(path).map(|answer| answer.into_body().into_reader())
+    }
+
+    /// The same with its headers.
+    pub(super) fn open(&self, path: &str) -> Result<Response<ureq::Body>, Problem> {
         let mut request = self.agent.get(format!("{}{path}", self.base));
         if let Some(token) = self.bearer() {
             request = request.header("authorization", token);
         }
         match request.call() {
-            Ok(answer) if answer.status().is_success() => Ok(answer.into_body().into_reader()),
+            Ok(answer) if answer.status().is_success() => Ok(answer),
             answer => match self.read(answer) {
                 Err(problem) => Err(problem),
                 Ok(_) => {
@@ -179,11 +189,15 @@ impl Client {
     pub(super) fn post(&self, path: &str, body: &impl Serialize) -> Result<Value, Problem> {
         let body = serde_json::to_vec(body)
             .map_err(|error| Problem::UnexpectedResponse { url: self.base.clone(), why: error.to_string() })?;
-        let mut request = self.agent.post(format!("{}{path}", self.base)).header("content-type", "application/json");
+        self.post_bytes(path, "application/json", &body)
+    }
+
+    pub(super) fn post_bytes(&self, path: &str, kind: &str, body: &[u8]) -> Result<Value, Problem> {
+        let mut request = self.agent.post(format!("{}{path}", self.base)).header("content-type", kind);
         if let Some(token) = self.bearer() {
             request = request.header("authorization", token);
         }
-        self.read(request.send(&body[..]))
+        self.read(request.send(body))
     }
 
     fn bearer(&self) -> Option<String> {

@@ -8,9 +8,12 @@
 mod admin;
 mod backup;
 mod dev;
+mod export;
 mod flags;
+mod follow;
 mod http;
 mod https;
+mod import;
 mod log;
 mod logging;
 mod member;
@@ -47,6 +50,9 @@ enum Command {
     Snapshot(admin::Snapshot),
     Check(admin::Check),
     ResetDefaultUser(admin::ResetDefaultUser),
+    Import(import::Import),
+    Export(export::Export),
+    Follow(follow::Follow),
     Backup(backup::Backup),
     Restore(recover::Restore),
     Recover(recover::Recover),
@@ -99,6 +105,9 @@ pub fn main() -> ExitCode {
         Command::Restore(restore) => report(restore.run()),
         Command::Recover(recover) => report(recover.run()),
         Command::Backup(backup) => answer(&backup.target, backup.run()),
+        Command::Import(import) => answer(&import.target, import.run()),
+        Command::Export(export) => answer(&export.target, export.run()),
+        Command::Follow(follow) => answer(&follow.target, follow.run()),
         Command::Skip(skip) => answer(&skip.target, skip.run()),
         Command::Log(log) => log.run(),
     }

@@ -1,6 +1,11 @@
 //! `quorate restore` and `quorate recover`: work on the directory of a stopped member.
 
+use super::progress::Line;
+use quorate_shard::backup::changes::{Until, replay};
+use quorate_shard::backup::utc;
 use std::fmt::Write;
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
@@ -21,14 +26,46 @@ pub(super) struct Restore {
     /// Data directory of the new member; must be empty or missing
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
+    /// Also apply the later changes: those beside automatic backups, or the folder 'changes' of a member
+    #[arg(long, value_name = "DIR")]
+    changes: Option<PathBuf>,
+    /// Apply changes up to this time (2026-01-31T12:00:00Z) or log index, inclusive
+    #[arg(long, value_name = "TIME|INDEX", requires = "changes", value_parser = until)]
+    until: Option<Until>,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
+fn until(text: &str) -> Result<Until, &'static str> {
+    let time = || chrono::DateTime::parse_from_rfc3339(&text.trim().replace(" UTC", "Z")).ok();
+    let time = || u64::try_from(time()?.timestamp_millis()).ok().map(Until::Time);
+    text.parse()
+        .ok()
+        .map(Until::Index)
+        .or_else(time)
+        .ok_or("expected a log index, or a time with its zone, such as 2026-01-31T12:00:00Z")
+}
+
 impl Restore {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let (made, facts) = offline::restore(&self.file, &self.dir)?;
+        let mut start = [0; 5];
+        if File::open(&self.file).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+            && matches!(&start, b"REDIS" | b"VALKE")
+        {
+            bail!(
+                "{0} is an RDB file; nothing was changed. Start a group, and run 'quorate import {0}'",
+                self.file.display()
+            );
+        }
+        let (made, facts) = offline::restore_with(&self.file, &self.dir, |view, index| {
+            let Some(changes) = &self.changes else { return Ok((view, index)) };
+            let mut line = Line::new();
+            let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));
+            let (view, index) = replay((view, index), changes, self.until, show)?;
+            line.end(&format!("The last change is that of entry {index}, at {}.", utc(view.now_ms())));
+            Ok((view, index))
+        })?;
         if self.json {
             http::print_json(&json!({ "made": made, "backup": facts }));
             return Ok(());

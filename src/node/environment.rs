@@ -14,6 +14,8 @@ use quorate_common::tls::Tls;
 use quorate_keyspace::{LEVEL, Level};
 use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Skips, Spawner, StateMachine};
 use quorate_shard::engine::Engine;
+use quorate_shard::executor::Executor;
+use quorate_shard::process::ProcessCx;
 use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -54,6 +56,15 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>);
     /// Takes backups according to the settings.
     fn start_backups(&self, _group: Group, _settings: Settings, _env: Arc<dyn Env>, _metrics: Arc<Metrics>) {}
+    /// The same, and copies the change log to them.
+    fn start_backups_with_changes(&self, executor: &Executor, process: &ProcessCx) {
+        self.start_backups(
+            executor.group().clone(),
+            process.settings.clone(),
+            process.env.clone(),
+            process.metrics.clone(),
+        );
+    }
     /// Called when the member is up.
     fn up(&self, _node: &Node, _group: &Group) {}
 }
@@ -102,8 +113,10 @@ impl MemberEnvironment for Process {
         super::watchdog::start(skips, timeout)
     }
 
-    fn start_backups(&self, group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {
-        quorate_shard::backup::schedule::start(group, settings, env, metrics);
+    fn start_backups_with_changes(&self, executor: &Executor, process: &ProcessCx) {
+        let (group, changes) = (executor.group().clone(), executor.engine().changes().clone());
+        let (settings, env, metrics) = (process.settings.clone(), process.env.clone(), process.metrics.clone());
+        quorate_shard::backup::schedule::start_with_changes(group, changes, settings, env, metrics);
     }
 
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {

@@ -29,6 +29,8 @@ const BEGINNING: u64 = 1;
 const SETTLED: u64 = 2;
 /// Where the `raft` crate keeps its log.
 pub(super) const LOG_DIR: &str = "wal";
+/// The folder of the change log.
+pub(super) const CHANGES: &str = "changes";
 /// A new single-member group that is about to replace the content of the directory.
 pub(super) const NEW_GROUP: &str = "new-group";
 const INCARNATION: &str = "incarnation";

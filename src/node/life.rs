@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::identity::CHANGES;
 use anyhow::Context;
 use quorate_admin::api::Request;
 use quorate_admin::backend::PEER_SERVICE;
@@ -17,13 +18,16 @@ use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
 use quorate_frontend::{announce, revocation};
 use quorate_keyspace::View;
+use quorate_link::{Links, follow};
 use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips};
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
 use quorate_shard::roster::Listed;
 use quorate_shard::tasks::Task;
 use quorate_shard::{Shard, ShardConfig};
+use quorate_storage::changes::Store;
 use quorate_storage::checkpoint::CheckpointConfig;
+use quorate_storage::disk::Disk;
 use quorate_storage::identity::DataDir;
 use quorate_storage::wal::{SyncPolicy, WalConfig};
 use tokio::time::{Instant, sleep, timeout};
@@ -183,6 +187,9 @@ impl Member {
             applying: skips.applying().clone(),
             consensus: environment.consensus(),
             runner: Arc::new(Forwarded(self.sessions.clone())),
+            changes: Some(
+                Store::open(environment.disk(), self.dir.path().join(CHANGES)).context("cannot open the change log")?,
+            ),
         };
         let node = NodeConfig { skips: Some((skips, hang_timeout)), ..node_config(&self.process, found, environment) };
         let node: Node = Task::on(&config.consensus, environment.open(node)).opened().await??;
@@ -202,6 +209,20 @@ impl Member {
         }
     }
 
+    /// An operator who points a member at the directory of a Redis expects its data.
+    fn mention_redis_files(&self, disk: &dyn Disk) {
+        let is_data = |name: &String| [".rdb", ".aof"].iter().any(|suffix| name.ends_with(suffix));
+        let files = disk.list(self.dir.path()).unwrap_or_default().into_iter().filter(is_data);
+        let directory = Some("appendonlydir".to_owned())
+            .filter(|name| disk.list(&self.dir.path().join(name)).is_ok_and(|files| !files.is_empty()));
+        if let Some(path) = directory.into_iter().chain(files).next().map(|name| self.dir.path().join(name)) {
+            tracing::warn!(
+                "the group is empty, and members do not load {0}: to load it, run 'quorate import {0}'",
+                path.display()
+            );
+        }
+    }
+
     /// Starts the services and tasks that the process has once, for all groups.
     fn serve(&self, admin: &Arc<AdminService>, environment: &dyn MemberEnvironment) {
         let process = &self.process;
@@ -209,9 +230,12 @@ impl Member {
         for executor in process.router().iter().flat_map(|router| router.all()) {
             let group = executor.group();
             executor.node().serve(group.service(PEER_SERVICE), Arc::new(PeerService(admin.clone())));
-            let (settings, env, metrics) = (process.settings.clone(), process.env.clone(), process.metrics.clone());
-            environment.start_backups(group.clone(), settings, env, metrics);
+            environment.start_backups_with_changes(executor, process);
+            let links = Links::new(process.clone(), executor.clone());
+            admin.serve_links(links.clone());
+            tokio::spawn(follow::run(links));
             if executor.engine().with(View::keys) == 0 {
+                self.mention_redis_files(&*environment.disk());
                 // More accurate than the value from before the log and the checkpoint were opened.
                 process.metrics.note_start();
             }

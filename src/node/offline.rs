@@ -16,7 +16,7 @@ use quorate_common::env::SystemEnv;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
-use quorate_keyspace::{Keyspace, Restore};
+use quorate_keyspace::{Keyspace, Restore, View};
 use quorate_raft::{Member, NewGroup, NodeDir, Survey, begin_group, survey};
 use quorate_shard::backup::{self, Facts};
 use quorate_shard::engine::{self, Engine};
@@ -27,7 +27,7 @@ use quorate_storage::identity::DataDir;
 use quorate_storage::wal::{Inspection, WalConfig};
 use serde::Serialize;
 
-use super::identity::{self, LOG_DIR, MemberIdentity, NEW_GROUP};
+use super::identity::{self, CHANGES, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
 use super::{FIRST_GROUP, users};
 
@@ -91,8 +91,22 @@ fn place(dir: &Path) -> NodeDir {
 /// # Errors
 /// If the file cannot be loaded, the directory is in use, or the disk fails. The text is for operators.
 pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)> {
-    // Verify first: an unloadable file must not become a group.
-    let facts = backup::verify(file)?;
+    restore_with(file, dir, |view, _| Ok((view, 0)))
+}
+
+/// The same, after `change` has changed the backup's state. It gets that and the backup's log index, and returns the new ones.
+///
+/// # Errors
+/// As [`restore`], and those of `change`.
+pub fn restore_with(
+    file: &Path,
+    dir: &Path,
+    change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
+) -> anyhow::Result<(CreatedGroup, Facts)> {
+    // First, so that an unloadable file does not become a group.
+    let (view, mut facts) = backup::load(file)?;
+    let (view, index) = change(view, facts.index)?;
+    facts.keys = view.keys();
     let lock = DataDir::open(Arc::new(OsDisk), dir)?;
     // Leftovers of an interrupted restore are replaced.
     let ours = ["LOCK".to_owned(), format!("{NEW_GROUP}.part")];
@@ -102,26 +116,29 @@ pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)>
             bail!("{} is not empty: it contains {name}. Choose an empty or new directory", dir.display());
         }
     }
-    let open = || File::open(file).map(|file| BufReader::with_capacity(1 << 20, file));
-    let mut reader = Reader::open(open()?)?;
-    let head = reader.head().clone();
+    let head = Reader::open(BufReader::new(File::open(file)?))?.head().clone();
+    let index = index.max(head.index);
     let found = identity::of_new_group(1);
     let new = NewGroup {
         identity: found.identity(),
         member: Member::default(),
-        at: (head.term, head.leader, head.index),
+        at: (head.term, head.leader, index),
         gone: BTreeSet::new(),
         next_member: 2,
     };
-    let chunks = std::iter::from_fn(|| reader.next_chunk().map_err(io::Error::other).transpose());
-    let part = begin(dir, &new, &head.state, chunks)?;
+    let chunks = view.chunks().map(|(id, _)| {
+        let mut bytes = Vec::new();
+        view.encode(id, &mut bytes);
+        Ok((id, bytes))
+    });
+    let part = begin(dir, &new, &view.header(), chunks)?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
     if Restore::new(&head.state)?.has_users() {
         users::mark(&lock)()?;
     }
     drop(lock);
-    Ok((CreatedGroup { group, member, index: head.index, kept }, facts))
+    Ok((CreatedGroup { group, member, index, kept }, facts))
 }
 
 /// Reports what the directory of a stopped member holds.
@@ -320,9 +337,9 @@ fn move_in(dir: &Path) -> anyhow::Result<Option<PathBuf>> {
         fs::rename(&from, &to).with_context(|| format!("cannot move {}", from.display()))?;
         sync_dir(dir)?;
     }
-    let damaged = dir.join(DAMAGED);
-    if damaged.exists() {
-        fs::rename(&damaged, old_folder(dir, DAMAGED)?.join(DAMAGED)).context("cannot move the damage report")?;
+    // The change log may go beyond the recovered state.
+    for name in [DAMAGED, CHANGES].into_iter().filter(|name| dir.join(name).exists()) {
+        fs::rename(dir.join(name), old_folder(dir, name)?.join(name)).with_context(|| format!("cannot move {name}"))?;
     }
     fs::remove_dir_all(&new).with_context(|| format!("cannot delete {}", new.display()))?;
     sync_dir(dir)?;

@@ -15,6 +15,7 @@
 //! | [`identity`] | the lock and the identity of a data directory |
 
 pub mod backup;
+pub mod changes;
 pub mod checkpoint;
 pub mod codec;
 pub mod disk;

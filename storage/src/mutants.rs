@@ -67,6 +67,10 @@ pub enum Mutant {
     OutdatedAdmission,
     /// A member that is cut off relies on its copy of the users without a time limit.
     UsersNeverOutdated,
+    /// A link repeats a unit, and the group applies it although the link's position has moved on.
+    LinkPositionIgnored,
+    /// A group that follows a source removes expired keys itself.
+    FollowerExpires,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

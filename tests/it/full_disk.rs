@@ -46,7 +46,8 @@ impl SmallDisk {
                     }
                 }
             }
-            SmallDisk::Limited => limit(member, Some(300_000)),
+            // Less than a segment, but enough to write to the existing ones.
+            SmallDisk::Limited => limit(member, Some((1 << 20) - 1)),
         }
     }
 

@@ -37,7 +37,7 @@ fn an_acknowledged_change_holds_on_every_member() {
         ][round % 5];
         if line == "MULTI" {
             ok(conn, line);
-            conn.cmd("INCR n").unwrap();
+            assert_eq!(conn.cmd("INCR n").unwrap().as_text().as_deref(), Some("QUEUED"));
         }
         ok(admin, "ACL SETUSER ann resetkeys");
         if line == "MULTI" {
@@ -46,7 +46,7 @@ fn an_acknowledged_change_holds_on_every_member() {
             fails(conn, line, error);
         }
         ok(admin, "ACL SETUSER ann allkeys");
-        wait_until("the permission is back", || (conn.cmd("EXISTS n").unwrap() == Value::Int(0)).then_some(()));
+        assert_eq!(conn.cmd("EXISTS n").unwrap(), Value::Int(0), "the permission is back at once");
     }
     // Changes through different members build on each other.
     std::thread::scope(|scope| {

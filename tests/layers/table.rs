@@ -21,7 +21,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_storage",
         root: "storage/src/lib.rs",
         crates: &[],
-        layers: &["codec disk histogram mutants splitmix", "backup identity checkpoint memdisk wal"],
+        layers: &["codec disk histogram mutants splitmix", "backup changes identity checkpoint memdisk wal"],
     },
     Crate {
         name: "quorate_lua",
@@ -51,7 +51,7 @@ pub const CRATES: &[Crate] = &[
             "cx",
             "spec",
             "commands types::*::commands",
-            "entry keyspace inspect panics portable read scripts snapshot work",
+            "entry export keyspace inspect panics portable read scripts snapshot work",
         ],
     },
     Crate {
@@ -77,7 +77,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_shard",
         root: "shard/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
-        layers: &["engine", "backup executor roster", "process", "users", "tasks", "shard"],
+        layers: &["changes", "engine", "executor", "backup export roster", "process", "users", "tasks", "shard"],
     },
     Crate {
         name: "quorate_frontend",
@@ -93,10 +93,31 @@ pub const CRATES: &[Crate] = &[
         ],
     },
     Crate {
+        name: "quorate_link",
+        root: "link/src/lib.rs",
+        crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
+        layers: &[
+            "error",
+            "address input",
+            "stream",
+            "connection rdb state",
+            "credentials import source spool",
+            "links",
+            "follow promote verify",
+        ],
+    },
+    Crate {
         name: "quorate_admin",
         root: "admin/src/lib.rs",
-        crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
-        layers: &["api", "join metrics skip", "backend forming leave moved waiting", "service", "health", "http"],
+        crates: &[
+            "quorate_storage",
+            "quorate_keyspace",
+            "quorate_raft",
+            "quorate_common",
+            "quorate_shard",
+            "quorate_link",
+        ],
+        layers: &["api", "join link metrics skip", "backend forming leave moved waiting", "service", "health", "http"],
     },
     Crate {
         name: "quorate",
@@ -108,6 +129,7 @@ pub const CRATES: &[Crate] = &[
             "quorate_common",
             "quorate_shard",
             "quorate_frontend",
+            "quorate_link",
             "quorate_admin",
         ],
         layers: &["node", "cli"],

@@ -143,6 +143,7 @@ settings! {
         "With higher values, the access count of a key grows more slowly";
     LfuDecayTime "lfu-decay-time", Kind::Int(0, INT_MAX), "1", REPLICATED,
         "Minutes after which the access count of an unused key falls by one; 0: never";
+    ReadOnly "read-only", Kind::Bool, "no", REPLICATED, "Whether the group rejects all writes of clients with -READONLY";
     WriteMemoryLimit "write-memory-limit", Kind::Memory(1 << 20, 4 << 30), "512mb", REPLICATED,
         "Maximum memory that one command or transaction may allocate, and maximum length of a string";
     ScriptWorkLimit "script-work-limit", Kind::Int(1, 600_000), "2000", REPLICATED,
@@ -202,6 +203,12 @@ settings! {
         "Time between automatic backups; the first starts a few minutes after the member";
     BackupKeep "backup-keep", Kind::Int(1, INT_MAX), "7", NONE,
         "Number of automatic backups to keep; a member deletes only backups that it took under its current id";
+    ChangeLog "change-log", Kind::Bool, "no", REPLICATED,
+        "Whether members record all changes, for replicas, CHANGES and recovery to a point in time";
+    ChangeLogBytes "change-log-bytes", Kind::Memory(1 << 20, i64::MAX), "1gb", NONE,
+        "Disk space for this member's copy of the change log";
+    LinkSpoolBytes "link-spool-bytes", Kind::Memory(0, i64::MAX), "16gb", NONE,
+        "Disk space for the data that a link has received and not applied yet";
 
     ["Logging and monitoring"]
     Loglevel "loglevel", Kind::Enum(LOG_LEVELS), "notice", NONE, "Minimum severity to log";

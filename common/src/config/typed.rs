@@ -433,6 +433,16 @@ impl Settings {
         Duration::from_millis(self.natural(Id::BackupInterval))
     }
 
+    /// `change-log-bytes`.
+    pub fn change_log_bytes(&self) -> u64 {
+        self.size(Id::ChangeLogBytes) as u64
+    }
+
+    /// `link-spool-bytes`.
+    pub fn link_spool_bytes(&self) -> u64 {
+        self.size(Id::LinkSpoolBytes) as u64
+    }
+
     /// `backup-keep`.
     pub fn backup_keep(&self) -> usize {
         self.size(Id::BackupKeep)

@@ -8,7 +8,8 @@
 //! sample without it, and follows the estimated size of the data.
 //!
 //! With an eviction policy, the member's overhead is left out as well. What an empty member needs would take a large part
-//! of a small cache. And each eviction adds an entry to the log, which would cause the next.
+//! of a small cache. And each eviction adds an entry to the log, which would cause the next. The count then also follows the
+//! size of the data, and is corrected only when the allocator's differs noticeably: buffers that come and go evict no keys.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
@@ -24,6 +25,11 @@ const NEAR_PERCENT: u64 = 90;
 const AHEAD_PARTS: u64 = 1000;
 /// Writes do not wait for eviction until a member exceeds `maxmemory` by one of this many parts.
 const SLACK_PARTS: u64 = 50;
+
+/// With an eviction policy, the count may differ from the allocator's by one of this many parts of `maxmemory`, or by
+/// [`TOLERANCE_BYTES`] if that is more.
+const TOLERANCE_PARTS: u64 = 200;
+const TOLERANCE_BYTES: u64 = 1 << 20;
 
 /// Number of [`Hold`]s. Global, like the allocator.
 static HOLDS: AtomicUsize = AtomicUsize::new(0);
@@ -53,6 +59,8 @@ pub(super) struct Accounting {
     rest: AtomicI64,
     /// `data` at that sample.
     sampled_data: AtomicU64,
+    /// With an eviction policy: the bytes in addition to `data`, at the last correction.
+    correction: AtomicI64,
     /// The group's policy allows to evict some key.
     has_evictable_keys: AtomicBool,
     /// Only voters cause evictions.
@@ -85,7 +93,18 @@ impl Metrics {
 
     /// The same without [`Metrics::overhead`].
     fn allocated_bytes(&self) -> u64 {
-        self.all_allocated_bytes().saturating_sub(self.overhead.get())
+        let (overhead, Accounting { data, correction, .. }) = (self.overhead.get(), &self.accounting);
+        let measured = self.all_allocated_bytes().saturating_sub(overhead);
+        if overhead == 0 {
+            return measured;
+        }
+        let data = data.load(SeqCst);
+        let steady = data.saturating_add_signed(correction.load(Relaxed));
+        if steady.abs_diff(measured) <= TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS) {
+            return steady;
+        }
+        correction.store(measured.cast_signed() - data.cast_signed(), Relaxed);
+        measured
     }
 
     /// Records whether the group's policy allows to evict any key.

@@ -5,12 +5,15 @@
 //! and the handshake proves that the other side has its key. That grants nothing new, because this key can sign any
 //! certificate. Its validity, its extended key usage and its host names still apply.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_raft::Stream;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -19,6 +22,8 @@ use rustls::{
     ALL_VERSIONS, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
     RootCertStore, SignatureScheme,
 };
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 use super::x509::{self, Fields, unsupported_algorithm};
 
@@ -77,6 +82,26 @@ impl Authorities {
         let verifier = Arc::new(Servers { authorities: self.clone(), verifies_name: true });
         let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS)?;
         Ok(Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
+    }
+
+    /// Begins a session with a server that has a certificate for `host`. `identity` holds a client certificate and its key.
+    ///
+    /// # Errors
+    /// If the identity is invalid, or the handshake fails.
+    pub async fn connect(&self, host: &str, identity: Option<&str>, stream: TcpStream) -> io::Result<Stream> {
+        let verifier = Arc::new(Servers { authorities: self.clone(), verifies_name: true });
+        let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS);
+        let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
+        let config = match identity.map(str::as_bytes) {
+            None => config.with_no_client_auth(),
+            Some(pem) => {
+                let invalid = |why: String| io::Error::other(format!("the client certificate {why}"));
+                let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid("has no key".into()))?;
+                config.with_client_auth_cert(certificates(pem).map_err(invalid)?, key).map_err(io::Error::other)?
+            }
+        };
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        Ok(Stream::Tls(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)))
     }
 
     /// Verifies the certificate of a server, but not the name in it. Members often have addresses that are in no

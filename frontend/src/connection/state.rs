@@ -62,6 +62,21 @@ pub struct Queued {
     pub command: Command,
 }
 
+/// What a replica wants from SYNC or PSYNC.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replica {
+    /// It accepts a file that ends with a mark, instead of beginning with its length.
+    pub knows_mark: bool,
+    /// It has named its version, which only Valkey does.
+    pub is_valkey: bool,
+    /// It wants no changes after the file.
+    pub only_file: bool,
+    /// It wants no keys in the file.
+    pub only_functions: bool,
+    /// The revision of the user that was permitted to replicate.
+    pub user_revision: u64,
+}
+
 /// Approximate memory of a watched key in addition to its name.
 const WATCH_BYTES: usize = 128;
 
@@ -143,6 +158,8 @@ pub struct State {
     pub written: u64,
     /// EXEC runs its server commands, and none of them may wait.
     pub in_exec: bool,
+    /// What REPLCONF has said.
+    pub replica: Replica,
     /// Close the connection after the pending replies.
     pub closing: bool,
 }
@@ -169,6 +186,7 @@ impl State {
             has_published: false,
             written: 0,
             in_exec: false,
+            replica: Replica::default(),
             closing: false,
         }
     }

@@ -9,12 +9,6 @@ use quorate_keyspace::spec::{self, Command, Handler, HasAccess, Meta};
 
 use super::cx::{Place, ServerHandler, SessionOp};
 
-/// `redis-cli --rdb` shows this error, and so do replicas of Redis.
-const NO_SYNC: CmdError = CmdError::fixed(
-    "ERR SYNC and PSYNC are not supported: run 'quorate backup FILE' to back up the data, or start a new member with \
-     'quorate serve --join URL' to replicate it",
-);
-
 /// How a command is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
@@ -237,8 +231,7 @@ impl Catalog {
     pub fn resolve(&self, args: &[&[u8]]) -> Result<(&Entry, usize), CmdError> {
         let name = args.first().copied().unwrap_or_default();
         let Some(entry) = self.lookup(name) else {
-            let syncs = [&b"sync"[..], b"psync"].iter().any(|sync| name.eq_ignore_ascii_case(sync));
-            return Err(if syncs { NO_SYNC } else { CmdError::unknown_command(args) });
+            return Err(CmdError::unknown_command(args));
         };
         let (found, at) = match args.get(1) {
             Some(sub) if !entry.subcommands.is_empty() => match self.subcommand(entry, sub) {

@@ -88,6 +88,7 @@ pub enum SessionOp {
     Asking,
     Monitor,
     Migrate,
+    Sync,
     Subscribe(Kind),
     Unsubscribe(Kind),
 }

@@ -11,6 +11,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 use quorate_raft::{GroupStatus, Role};
+use quorate_shard::export::series_id;
 
 use super::REDIS_VERSION;
 use super::group::replicas;
@@ -414,6 +415,14 @@ fn replication(facts: &Facts<'_>, out: &mut String) {
         "repl_backlog_first_byte_offset" => group.purged.unwrap_or(0) + 1,
         "repl_backlog_histlen" => group.last_log.unwrap_or(0).saturating_sub(group.purged.unwrap_or(0)),
     );
+    let end = facts.cx.keyspace().change_position();
+    if end.id != 0 {
+        fields!(out,
+            "change_log_id" => series_id(&facts.cx.facts().group, end.id),
+            "change_log_index" => end.index,
+            "change_log_offset" => end.offset,
+        );
+    }
 }
 
 fn raft(facts: &Facts<'_>, out: &mut String) {

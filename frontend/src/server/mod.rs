@@ -25,6 +25,7 @@ mod migrate;
 mod module;
 mod process;
 mod pubsub;
+pub(crate) mod replication;
 mod scripts;
 mod sentinel;
 
@@ -64,6 +65,7 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
     module::TABLE,
     process::TABLE,
     pubsub::TABLE,
+    replication::TABLE,
     scripts::TABLE,
 ];
 

@@ -75,6 +75,7 @@ impl TestMember {
             applying: Arc::default(),
             consensus: Spawner::current(),
             runner: Arc::new(Forwarded(shared.clone())),
+            changes: None,
         };
         let shard = Shard::open(&process, &node, config, |engine| engine).await.unwrap();
         process.identify(cluster.to_string(), 1);

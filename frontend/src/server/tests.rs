@@ -156,9 +156,6 @@ fn a_line_resolves_to_its_command_or_to_redis_own_error() {
     assert_eq!(resolve("config"), wrong("config"));
     assert_eq!(resolve("config get"), wrong("config|get"));
     assert_eq!(resolve("config nosuch"), Err("ERR unknown subcommand 'nosuch'. Try CONFIG HELP.".to_owned()));
-    for line in ["SYNC", "psync ? -1"] {
-        assert!(resolve(line).unwrap_err().contains("quorate backup"), "{line}");
-    }
     assert!(
         resolve("nosuch a").unwrap_err().starts_with("ERR unknown command 'nosuch', with args beginning with: 'a'")
     );

@@ -20,6 +20,7 @@ mod listener;
 mod notice_tests;
 mod ops;
 mod output;
+mod replica;
 mod runs;
 mod scripts;
 mod socket;
@@ -370,6 +371,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let admitted = match admit(self.state.user.as_deref(), std::slice::from_ref(call)) {
             Ok(admitted) => admitted,
+            Err(_) if self.finds_newer_users().await => return self.unanswered = 1,
             Err(error) => {
                 self.log_denial(resolved, &entry.full_name);
                 return self.refuse(request, &error, Some(entry));

@@ -88,6 +88,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             SessionOp::Exec => self.exec().await,
             SessionOp::Watch => self.watch(args).await,
             SessionOp::Migrate => self.migrate(permit).await,
+            // Boxed, to keep the future of every session small.
+            SessionOp::Sync => Box::pin(self.serve_replica(args)).await,
             SessionOp::Unwatch => {
                 self.state.watches = Watches::default();
                 self.out.ok();

@@ -46,7 +46,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
 
     /// Writes some bytes. Reads requests as long as the client takes none, up to `client-query-buffer-limit`: many clients
     /// send a whole pipeline before they read a reply.
-    async fn write(&mut self, shared: &Shared, bytes: &[u8]) -> Result<usize> {
+    async fn write(&mut self, shared: &Shared, client: &Client, bytes: &[u8]) -> Result<usize> {
         let mut has_ended = false;
         poll_fn(|cx| {
             loop {
@@ -59,6 +59,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
                 }
                 // A client that has closed its side can still take replies.
                 has_ended = !ready!(self.poll_read(shared, cx))?;
+                client.update(|view| view.input_bytes = self.input.len() as u64);
             }
         })
         .await
@@ -212,7 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
             let step = async {
                 match rest {
                     [] => self.stream.inner.flush().await.map(|()| 0),
-                    rest => self.stream.write(&self.shared, rest).await,
+                    rest => self.stream.write(&self.shared, &self.client, rest).await,
                 }
             };
             let took = tokio::select! {

@@ -87,6 +87,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
     }
 
+    /// Call this before a command is denied: another member may have acknowledged the permission a moment ago.
+    pub(super) async fn finds_newer_users(&mut self) -> bool {
+        if self.state.user.is_some() && self.has_users() && self.read_mode() != ReadMode::Local {
+            let _ = timeout(self.shared.settings.election_timeout().0, Box::pin(self.catch_up())).await;
+        }
+        self.shared.users.version() != self.state.users_version
+    }
+
     /// Whether the group supports users.
     fn has_users(&self) -> bool {
         self.shared.ready().is_some_and(|groups| groups.level() >= level::USERS)

@@ -15,5 +15,6 @@ pub mod longdouble;
 pub(crate) mod meter;
 pub mod number;
 pub mod reply;
+pub mod resp;
 pub mod settings;
 pub(crate) mod wire;

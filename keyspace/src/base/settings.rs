@@ -21,7 +21,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 22] = [
+static SPECS: [Spec; 24] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -45,6 +45,8 @@ static SPECS: [Spec; 22] = [
     since(level::EVICTION, spec("maxmemory-samples", "", 5)),
     since(level::EVICTION, spec("lfu-log-factor", "", 10)),
     since(level::EVICTION, spec("lfu-decay-time", "", 1)),
+    since(level::LINKS, spec("change-log", "", 0)),
+    since(level::LINKS, spec("read-only", "", 0)),
 ];
 
 /// The settings by name.
@@ -73,6 +75,8 @@ pub enum Setting {
     MaxmemorySamples,
     LfuLogFactor,
     LfuDecayTime,
+    ChangeLog,
+    ReadOnly,
 }
 
 /// The values of all settings.

@@ -24,14 +24,17 @@
 //! * A change names the event that Redis announces for it (`Event`). `cx.notify` adds further ones.
 //! * Call `cx.reserve` before a command creates more memory than its arguments take.
 //! * Charge `out.meter()` for work that is not proportional to the arguments or to the reply. Scripts pay for it.
+//! * The change log records a write as `record.rs` says, by default as the new values of its keys. `cx.record` overrides that.
 //! * Followers discard replies: skip an expensive one if `out.is_muted()`.
 
 mod blocking;
 pub mod expire;
 pub mod generic;
+pub(crate) mod load;
 pub mod object;
 mod publish;
 pub(crate) mod random;
+pub(crate) mod record;
 pub mod scan;
 pub mod scripting;
 pub mod server;

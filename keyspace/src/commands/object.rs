@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::eviction::{FIRST_COUNT, Frequency};
-use crate::base::level;
+use crate::base::level::{self, Level};
 use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
@@ -13,7 +13,7 @@ use crate::commands::generic::generic;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
-use crate::rdb::{self, Payload};
+use crate::rdb::{self, Encodings, Payload};
 use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Work, acl, flag, key};
 use crate::types::string::{self, Str};
 use crate::types::traits::GroupState;
@@ -115,7 +115,8 @@ fn dump(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
         // Compression reads each byte several times.
         out.meter().charge(item.value().steps() * cost::VISIT + 16 * cost::bytes(item.usage()))?;
         cx.hide_elements(item);
-        out.bulk(&item.dump(cx.now_ms()));
+        let encodings = if cx.group().level >= level::LINKS { Encodings::Lossless } else { Encodings::Released };
+        out.bulk(&item.dump(cx.now_ms(), encodings));
         Ok(())
     })
 }
@@ -154,13 +155,13 @@ impl Options {
 const RESTORED: Event = Event::generic("restore");
 
 /// The value of a payload.
-enum Restored<'a> {
+pub(crate) enum Restored<'a> {
     String(Cow<'a, [u8]>),
     Collection(Value),
 }
 
 impl<'a> Restored<'a> {
-    fn read(payload: &mut Payload<'a>, group: GroupState<'_>) -> Option<Self> {
+    pub(crate) fn read(payload: &mut Payload<'a>, group: GroupState<'_>) -> Option<Self> {
         match payload.byte()? {
             string::RDB_TYPE => {
                 let bytes = payload.string()?;
@@ -189,7 +190,7 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         .filter(|payload| payload.is_known_at(cx.group().level))
         .ok_or(CmdError::fixed("ERR DUMP payload version or checksum are wrong"))?;
     if out.meter().is_limited() {
-        out.meter().charge(restore_steps(args.all()).saturating_mul(cost::CHANGE))?;
+        out.meter().charge(steps_at(args.all(), cx.group().level).saturating_mul(cost::CHANGE))?;
     }
     let value = Restored::read(&mut payload, cx.group());
     out.meter().charge(8 * cost::bytes(payload.created()))?;
@@ -203,7 +204,7 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         at if options.absolute => Ttl::At(at),
         left => Ttl::At(cx.now_ms().saturating_add(left)),
     };
-    if matches!(ttl, Ttl::At(at) if at <= cx.now_ms()) {
+    if matches!(ttl, Ttl::At(at) if at <= cx.cutoff_ms()) {
         cx.remove(key);
         out.ok();
         return Ok(());
@@ -224,11 +225,15 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 
 /// A string is only copied, but each element of a collection is read and stored.
 fn restore_steps(args: &[&[u8]]) -> u64 {
+    steps_at(args, level::LEVEL)
+}
+
+fn steps_at(args: &[&[u8]], level: Level) -> u64 {
     /// The usual size of an element.
     const BYTES: usize = 16;
     match args.get(3) {
         None | Some([] | [string::RDB_TYPE, ..]) => 0,
-        Some(payload) => (rdb::unpacked_size(payload) / BYTES) as u64,
+        Some(payload) => (rdb::unpacked_size(payload, level) / BYTES) as u64,
     }
 }
 

@@ -143,7 +143,8 @@ fn function_restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
             ));
         }
     };
-    let payload = Payload::open(payload, PAYLOAD_BYTES, usize::MAX);
+    let payload =
+        Payload::open(payload, PAYLOAD_BYTES, usize::MAX).filter(|payload| payload.is_known_at(cx.group().level));
     let mut payload = payload.ok_or(CmdError::fixed("ERR DUMP payload version or checksum are wrong"))?;
     let mut libraries = Vec::new();
     while let Some(kind) = payload.byte() {

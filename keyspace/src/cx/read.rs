@@ -299,9 +299,9 @@ impl<'a> ReadCx<'a> {
         !expired
     }
 
-    /// Records that a read omits something that has expired. See [`Moment::hidden`].
+    /// Records that a read omits something that has expired, unless only a source can remove it. See [`Moment::hidden`].
     pub(crate) fn hide(&self) {
-        if let Some(moment) = self.moment {
+        if let Some(moment) = self.moment.filter(|_| !self.view.follows()) {
             moment.hidden.set(moment.hidden.get() + 1);
         }
     }

@@ -115,7 +115,7 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
         self.revision += 1;
-        let (policy, revision) = (self.settings.policy(), self.revision);
+        let (policy, revision) = (self.settings.policy().filter(|_| !self.follows()), self.revision);
         while let Some((db, key)) = keys.next_key()? {
             let place = Place::of(&self.hasher, key);
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
@@ -127,6 +127,7 @@ impl KeyspaceState {
             let item = self.database(db).remove(place, revision);
             self.garbage.item(item);
             self.evicted += 1;
+            self.effects.recorder.command(db, &[b"DEL", key]);
             self.effects.changed(db, key);
             self.effects.event(db, key, Event::EVICTED);
             self.waiters.signal_removal(db, key);

@@ -69,7 +69,9 @@ impl KeyspaceState {
             return Ok(());
         }
         if commands.transaction && self.level >= level::MEASURED_WORK {
+            let start = self.effects.recorder.begin_atomic();
             self.run_transaction(&commands, sender, args, out)?;
+            self.effects.recorder.end_atomic(start);
         } else {
             self.run_commands(&mut commands, sender, args, out)?;
             deferred::put(commands.len(), out);

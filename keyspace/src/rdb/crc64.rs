@@ -22,7 +22,12 @@ const fn table() -> [u64; 256] {
 
 /// The checksum of `bytes`.
 pub(super) fn crc64(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |crc, byte| TABLE[usize::from(crc as u8 ^ byte)] ^ (crc >> 8))
+    crc64_after(0, bytes)
+}
+
+/// The checksum of earlier bytes with the checksum `crc`, followed by `bytes`.
+pub fn crc64_after(crc: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(crc, |crc, byte| TABLE[usize::from(crc as u8 ^ byte)] ^ (crc >> 8))
 }
 
 #[cfg(test)]

@@ -59,9 +59,9 @@ fn put_reference(out: &mut Vec<u8>, offset: usize, length: usize) {
     out.push(offset as u8);
 }
 
-/// Decompresses the output of [`pack`], if the result has exactly `length` bytes. Allocates nothing before that is
+/// Decompresses an LZF string, if the result has exactly `length` bytes. Allocates nothing before that is
 /// certain.
-pub(super) fn unpack(bytes: &[u8], length: usize) -> Option<Vec<u8>> {
+pub fn unpack(bytes: &[u8], length: usize) -> Option<Vec<u8>> {
     if length_of(bytes, length)? != length {
         return None;
     }

@@ -12,26 +12,44 @@ mod text;
 
 use std::borrow::Cow;
 
+pub use self::crc64::crc64_after;
 use self::input::Input;
+pub use self::lzf::unpack as decompress;
 pub(crate) use self::packed::{Listpack, Take, listpack, listpack_of, read_listpack, read_ziplist, read_zipmap};
 pub use self::text::Text;
 use crate::base::level::{self, Level};
 use crate::base::number::parse_int;
 
-/// Version 10 is the oldest that has listpacks, so Redis 7.0 and all later ones can read what we write.
+/// The version of Redis 7.0, the oldest with listpacks and functions.
 const WRITTEN_VERSION: u16 = 10;
 /// The version of Redis 7.4, the oldest one with fields that expire.
 const TIMED_VERSION: u16 = 12;
 /// The newest version whose payloads a group below [`level::COLLECTIONS`] accepts: that of Redis 7.2.
 const NEWEST_BEFORE_COLLECTIONS: u16 = 11;
+/// The version of Redis 8.8.
+pub const NEWEST_VERSION: u16 = 14;
+/// The version of Valkey 9. Above type 21, its numbers have other meanings than those of Redis.
+pub const VALKEY_VERSION: u16 = 80;
 const FOOTER: usize = 10;
 
 /// Strings up to this length may be written as integers; longer ones than [`SHORTEST_PACKED`] are compressed.
 const LONGEST_INT: usize = 11;
 const SHORTEST_PACKED: usize = 20;
 
+/// Which encodings a payload uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encodings {
+    /// Those of Redis 7.2, under version 10. Below [`level::LINKS`], scripts must get these bytes.
+    Released,
+    /// The oldest ones that lose nothing.
+    Lossless,
+    /// Those of Redis 7.0 if it has the type of value. Consumers of streams lose their active time.
+    Portable,
+}
+
 /// A payload being written.
 pub(crate) struct Dump {
+    pub(crate) encodings: Encodings,
     out: Vec<u8>,
     version: u16,
     now_ms: u64,
@@ -39,14 +57,14 @@ pub(crate) struct Dump {
 
 impl Default for Dump {
     fn default() -> Self {
-        Self::at(0)
+        Self::at(0, Encodings::Released)
     }
 }
 
 impl Dump {
     /// A payload without the elements that have expired at this time.
-    pub(crate) fn at(now_ms: u64) -> Self {
-        Self { out: Vec::new(), version: WRITTEN_VERSION, now_ms }
+    pub(crate) fn at(now_ms: u64, encodings: Encodings) -> Self {
+        Self { encodings, out: Vec::new(), version: WRITTEN_VERSION, now_ms }
     }
 
     /// The time at which the value is written.
@@ -86,10 +104,21 @@ impl Dump {
         self.out.extend(time_ms.to_le_bytes());
     }
 
+    /// The bytes so far, which the caller may remove.
+    pub(crate) fn written(&mut self) -> &mut Vec<u8> {
+        &mut self.out
+    }
+
     /// Adds the version and the checksum.
     pub(crate) fn finish(self) -> Vec<u8> {
         let mut out = self.out;
-        out.extend(self.version.to_le_bytes());
+        let version = match out.first().filter(|_| self.encodings != Encodings::Released) {
+            Some(0..=4 | 11) => 6,
+            Some(5) => 8,
+            Some(20 | 21) => 11,
+            _ => self.version,
+        };
+        out.extend(version.to_le_bytes());
         let crc = crc64::crc64(&out);
         out.extend(crc.to_le_bytes());
         out
@@ -97,13 +126,14 @@ impl Dump {
 }
 
 /// About the size of a collection's payload once its packed elements are decompressed, as their headers announce it.
-pub(crate) fn unpacked_size(payload: &[u8]) -> usize {
+pub(crate) fn unpacked_size(payload: &[u8], level: Level) -> usize {
     let mut input = Input(payload);
     let rdb_type = input.byte().unwrap_or_default();
     let pieces = match rdb_type {
         9..=13 | 16 | 17 | 20 => Some(1),
         25 => input.take(8).map(|_| 1),
         14 | 15 | 18 | 19 | 21 => input.length(),
+        26 | 27 if level >= level::LINKS => input.length(),
         _ => None,
     };
     let mut size = payload.len();
@@ -111,7 +141,7 @@ pub(crate) fn unpacked_size(payload: &[u8]) -> usize {
         // The nodes of lists begin with their kind, those of streams with an id.
         let before = match rdb_type {
             18 => input.length(),
-            15 | 19 | 21 => input.skip_string(),
+            15 | 19 | 21 | 26 | 27 => input.skip_string(),
             _ => Some(0),
         };
         let Some(piece) = before.and_then(|_| input.skip_string()) else { break };
@@ -140,13 +170,32 @@ impl<'a> Payload<'a> {
         let mut footer = Input(footer);
         let version = footer.u16_le()?;
         let crc = u64::from_le_bytes(footer.take(8)?.try_into().ok()?);
-        let sound = version <= TIMED_VERSION && crc64::crc64(&payload[..payload.len() - 8]) == crc;
+        let is_known = version <= NEWEST_VERSION || version == VALKEY_VERSION;
+        let sound = is_known && crc64::crc64(&payload[..payload.len() - 8]) == crc;
         sound.then_some(Self { input: Input(body), version, room: Some(room), limit, created: 0 })
     }
 
     /// Whether every member of a group at this level accepts its version.
     pub(crate) fn is_known_at(&self, level: Level) -> bool {
-        level >= level::COLLECTIONS || self.version <= NEWEST_BEFORE_COLLECTIONS
+        match level {
+            level::LINKS.. => true,
+            level::COLLECTIONS.. => self.version <= TIMED_VERSION,
+            _ => self.version <= NEWEST_BEFORE_COLLECTIONS,
+        }
+    }
+
+    /// A value without a footer, as a link loads it. Its type 22 is that of Valkey.
+    pub(crate) fn without_footer(value: &'a [u8], limit: usize) -> Self {
+        Self { input: Input(value), version: VALKEY_VERSION, room: Some(limit), limit, created: 0 }
+    }
+
+    pub(crate) fn is_of_valkey(&self) -> bool {
+        self.version == VALKEY_VERSION
+    }
+
+    /// Whether all bytes were read.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.input.0.is_empty()
     }
 
     /// One byte, such as the RDB type.
@@ -284,7 +333,10 @@ mod tests {
         payload[1] ^= 1;
         assert!(Payload::open(&payload, 0, 0).is_none());
         assert!(Payload::open(b"...", 0, 0).is_none());
-        for (version, accepted_from) in [(11, Some(0)), (12, Some(level::COLLECTIONS)), (13, None)] {
+        let links = Some(level::LINKS);
+        for (version, accepted_from) in
+            [(11, Some(0)), (12, Some(level::COLLECTIONS)), (14, links), (15, None), (80, links)]
+        {
             let mut newer = vec![0];
             newer.extend(u16::to_le_bytes(version));
             newer.extend(crc64::crc64(&newer).to_le_bytes());

@@ -10,8 +10,10 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::base::{level, wire};
 use crate::chunking::{self, Address, Change, ChangeCollector};
+use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
+use crate::state::link::STAGED;
 use crate::state::records::RECORDS;
 use crate::state::view::View;
 use crate::trie::Keyed;
@@ -21,12 +23,13 @@ pub(super) const HEADER_VERSION: u8 = 2;
 
 /// The number of the database in the ids of chunks with items that are no keys. No database has it.
 pub(super) const SYSTEM: u16 = u16::MAX;
-/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, and users.
+/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, users, and the link.
 pub(super) const WAITING: u16 = 0;
 pub(super) const SCRIPTS: u16 = 1;
 pub(super) const CHANNELS: u16 = 2;
 pub(super) const PATTERNS: u16 = 3;
 pub(super) const USERS: u16 = 4;
+pub(super) const LINK: u16 = 5;
 
 impl View {
     /// Everything that is not in chunks, for [`Restore::new`](super::Restore::new). It contains the group's secret hash
@@ -62,18 +65,28 @@ impl View {
             wire::put_len(&mut out, self.user_items.len());
             wire::put_u64(&mut out, self.records.len());
         }
+        if self.link.is_some() || self.change_position.id != 0 {
+            let ChangePosition { id, index, offset, checksum } = self.change_position;
+            [id, index, offset, checksum].into_iter().for_each(|field| wire::put_u64(&mut out, field));
+        }
+        if let Some(link) = &self.link {
+            link.put(&mut out);
+            wire::put_len(&mut out, self.link_items.len());
+            self.staged.iter().filter(|_| link.is_loading).for_each(|db| wire::put_u64(&mut out, db.len()));
+        }
         out
     }
 
-    /// All databases with their numbers, including the hidden one.
+    /// All databases with their numbers, including the hidden ones.
     fn numbered(&self) -> impl Iterator<Item = (u16, &Slots)> {
-        (0..).zip(&self.dbs).chain([(RECORDS, &self.records)])
+        (0..).zip(&self.dbs).chain((STAGED..).zip(&self.staged)).chain([(RECORDS, &self.records)])
     }
 
     fn system_slots(&self) -> impl Iterator<Item = (u16, &Slot)> {
         let Self { waiting, scripts, channels, patterns, user_items, .. } = self;
         [(WAITING, waiting), (SCRIPTS, scripts), (CHANNELS, channels), (PATTERNS, patterns), (USERS, user_items)]
             .into_iter()
+            .chain([(LINK, &self.link_items)])
     }
 
     /// The chunks in ascending order of their ids, each with the revision of its last change. Within the same history,
@@ -119,6 +132,7 @@ impl View {
         let slot = match address.db {
             SYSTEM => self.system_slots().find(|(slot, _)| *slot == address.slot).map(|(_, items)| items),
             RECORDS => self.records.slot(address.slot),
+            db @ STAGED.. => self.staged.get(usize::from(db - STAGED)).and_then(|db| db.slot(address.slot)),
             db => self.dbs.get(usize::from(db)).and_then(|db| db.slot(address.slot)),
         };
         let Some(keys) = slot else { return };

@@ -1,15 +1,17 @@
 //! Restores a view from its header and chunks.
 
-use super::chunks::{CHANNELS, HEADER_VERSION, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::chunks::{CHANNELS, HEADER_VERSION, LINK, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
 use crate::base::error::Corrupt;
 use crate::base::hasher::{Hasher, slot_of};
 use crate::base::level::{self, Level};
 use crate::base::settings::Settings;
 use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart};
+use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
 use crate::state::garbage::Garbage;
+use crate::state::link::{Link, STAGED};
 use crate::state::records::RECORDS;
 use crate::state::scripts::ScriptUse;
 use crate::state::users::StoredUsers;
@@ -22,7 +24,10 @@ use crate::types::value::PARTS;
 /// A view being restored from a header and chunks in ascending order of their ids.
 pub struct Restore {
     view: View,
+    /// The expected numbers of keys in the databases, and then in the staged ones.
     expected: Vec<u64>,
+    /// The same for [`View::link_items`].
+    link_items: u64,
     /// The expected numbers of items in [`View::waiting`] and [`View::scripts`].
     waiting: usize,
     scripts: usize,
@@ -71,15 +76,29 @@ impl Restore {
         if databases == 0 || databases > usize::from(u16::MAX) {
             return Err(reader.corrupt("number of databases"));
         }
-        let expected = (0..databases).map(|_| reader.u64()).collect::<Result<_, _>>()?;
+        let mut expected: Vec<_> = (0..databases).map(|_| reader.u64()).collect::<Result<_, _>>()?;
         let waiting = if level >= level::COLLECTIONS { reader.u64()? as usize } else { 0 };
         let (scripts, script_us) =
             if level >= level::SCRIPTS { (reader.u64()? as usize, reader.u64()?) } else { (0, 0) };
         let topics = if level >= level::COUNTED_RECEIVERS { reader.u64()? as usize } else { 0 };
         let users_and_records = if level >= level::USERS { [reader.u64()?, reader.u64()?] } else { [0; 2] };
+        let mut view = View { settings, level, revision, now_ms, script_us, ..View::new(databases, seed) };
+        if level >= level::LINKS && reader.end().is_err() {
+            let (id, index, offset, checksum) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
+            view.change_position = ChangePosition { id, index, offset, checksum };
+        }
+        let mut link_items = 0;
+        if level >= level::LINKS && reader.end().is_err() {
+            let link = Link::read(&mut reader)?;
+            link_items = reader.u64()?;
+            for _ in 0..if link.is_loading { databases } else { 0 } {
+                expected.push(reader.u64()?);
+                view.staged.push(Slots::default());
+            }
+            view.link = Some(link.into());
+        }
         reader.end()?;
-        let view = View { settings, level, revision, now_ms, script_us, ..View::new(databases, seed) };
-        Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None })
+        Ok(Self { view, expected, link_items, waiting, scripts, topics, users_and_records, last: None, open: None })
     }
 
     /// Whether the users of the state were ever changed.
@@ -95,7 +114,8 @@ impl Restore {
 
     /// Returns a decoder, so that several threads can decode chunks.
     pub fn decoder(&self) -> Decoder {
-        Decoder { hasher: self.view.hasher, revision: self.view.revision, databases: self.view.dbs.len() }
+        let View { hasher, revision, dbs, staged, .. } = &self.view;
+        Decoder { hasher: *hasher, revision: *revision, databases: dbs.len(), staged: staged.len() }
     }
 
     /// Adds a decoded chunk.
@@ -148,8 +168,10 @@ impl Restore {
             (SYSTEM, CHANNELS) => self.view.channels = keys,
             (SYSTEM, PATTERNS) => self.view.patterns = keys,
             (SYSTEM, USERS) => self.view.user_items = keys,
+            (SYSTEM, LINK) => self.view.link_items = keys,
             (SYSTEM, _) => self.view.scripts = keys,
             (RECORDS, _) => self.view.records.restore_slot(slot, keys),
+            (STAGED.., _) => self.view.staged[usize::from(db - STAGED)].restore_slot(slot, keys),
             _ => self.view.dbs[usize::from(db)].restore_slot(slot, keys),
         }
         Ok(())
@@ -158,7 +180,8 @@ impl Restore {
     /// Returns the view, if all keys counted in the header are there.
     pub fn finish(mut self) -> Result<View, Corrupt> {
         self.close()?;
-        if self.view.dbs.iter().map(Slots::len).ne(self.expected.iter().copied()) {
+        let counts = self.view.dbs.iter().chain(&self.view.staged).map(Slots::len);
+        if counts.ne(self.expected.iter().copied()) || self.view.link_items.len() as u64 != self.link_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "keys are missing or too many" });
         }
         if self.view.waiting.len() != self.waiting {
@@ -203,14 +226,16 @@ pub struct Decoder {
     hasher: Hasher,
     revision: u64,
     databases: usize,
+    staged: usize,
 }
 
 impl Decoder {
     /// Decodes a chunk.
     pub fn decode(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
-            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS),
-            db => usize::from(db) < self.databases || db == RECORDS,
+            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK),
+            db @ STAGED.. => usize::from(db - STAGED) < self.staged || db == RECORDS,
+            db => usize::from(db) < self.databases,
         };
         let address = Address::of(chunk).filter(is_known);
         let address = address.ok_or(corrupt("number of the chunk"))?;

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
-use crate::effects::Effects;
+use crate::effects::{Effects, Event};
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Expiries, Place, Slot};
 use crate::state::garbage::Garbage;
@@ -15,6 +15,7 @@ use crate::state::script_account::{ScriptAccount, TRANSACTION_SCRIPTS};
 use crate::state::scripts::ScriptUse;
 use crate::state::view::{ShowView, View};
 use crate::state::waiters::{Wait, Waiters};
+use crate::types::value::ValueRef;
 
 /// The replicated state, and what is derived from it.
 pub(crate) struct KeyspaceState {
@@ -22,7 +23,10 @@ pub(crate) struct KeyspaceState {
     pub(crate) view: View,
     /// One per database.
     pub(crate) due: Vec<Expiries>,
+    pub(crate) staged_due: Vec<Expiries>,
     pub(crate) record_index: RecordIndex,
+    /// The commands that run are those of a link: they may write, and for them nothing has expired.
+    pub(crate) in_link: bool,
     pub(crate) rng: Rng,
     /// Bytes that the current unit may still create.
     pub(crate) memory_left: u64,
@@ -74,6 +78,7 @@ impl KeyspaceState {
     pub(crate) fn of(view: &View) -> Self {
         let mut view = view.clone();
         let due = view.dbs.iter_mut().map(Expiries::of).collect();
+        let staged_due = view.staged.iter_mut().map(Expiries::of).collect();
         let record_index = RecordIndex::of(&mut view.records, &view.hasher);
         // `Restore` has checked the items of a view from elsewhere.
         let waiters = Waiters::of(&view.waiting).unwrap_or_default();
@@ -81,7 +86,9 @@ impl KeyspaceState {
         Self {
             view,
             due,
+            staged_due,
             record_index,
+            in_link: false,
             rng: Rng::new(0),
             memory_left: 0,
             calls_memory_left: 0,
@@ -119,9 +126,26 @@ impl KeyspaceState {
         let (revision, now_ms) = (self.revision, self.now_ms);
         let Some(item) = self.database(db).remove(place, revision) else { return false };
         item.report_expired(&mut self.effects, db, now_ms);
+        self.effects.recorder.command(db, &[b"DEL", place.key]);
         self.waiters.signal_removal(db, place.key);
         self.expired += 1;
         self.garbage.item(Some(item))
+    }
+
+    /// Removes up to `most` expired elements of a key that has others, too.
+    pub(crate) fn remove_expired_elements(&mut self, db: u16, place: Place<'_>, most: usize) {
+        let (revision, now_ms) = (self.revision, self.now_ms);
+        if self.effects.recorder.is_on()
+            && let Some(ValueRef::Hash(hash)) = self.view.value(db, place.key)
+        {
+            let names = hash.expired_names(now_ms, most);
+            let command: Vec<&[u8]> = [b"HDEL", place.key].into_iter().chain(names.iter().map(Vec::as_slice)).collect();
+            self.effects.recorder.command(db, &command);
+        }
+        let dropped = self.database(db).edit(place, revision, |item| item.drop_expired(revision, now_ms, most));
+        self.expired_elements += dropped.unwrap_or(0) as u64;
+        self.effects.changed(db, place.key);
+        self.effects.event(db, place.key, Event::ELEMENTS_EXPIRED);
     }
 
     /// Stores an item that is no key of a database. Returns it.

@@ -5,6 +5,7 @@ pub(crate) mod db;
 mod former_keys;
 pub(crate) mod garbage;
 pub(crate) mod keyspace_state;
+pub(crate) mod link;
 pub(crate) mod outcomes;
 pub(crate) mod prefetch;
 pub(crate) mod programs;

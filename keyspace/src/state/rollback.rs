@@ -17,7 +17,7 @@ impl KeyspaceState {
             dbs: Vec::new(),
             revision: self.view.revision,
             writes: self.view.writes,
-            effects: self.effects.len(),
+            effects: self.effects.mark(),
             ready: self.waiters.ready(),
             memory_left: self.memory_left,
             expired: [self.expired, self.expired_elements],

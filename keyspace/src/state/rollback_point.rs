@@ -1,5 +1,6 @@
 //! The state before a script, for [`rollback`](super::rollback).
 
+use crate::effects::EffectsMark;
 use crate::state::db::{Expiries, Slots};
 use crate::state::former_keys::FormerKeys;
 
@@ -8,7 +9,7 @@ pub(crate) struct RollbackPoint {
     pub(super) dbs: Vec<FormerDatabase>,
     pub(super) revision: u64,
     pub(super) writes: u64,
-    pub(super) effects: usize,
+    pub(super) effects: EffectsMark,
     pub(super) ready: usize,
     pub(super) memory_left: u64,
     pub(super) expired: [u64; 2],

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use crate::base::hasher::Hasher;
 use crate::base::level::Level;
 use crate::base::settings::Settings;
+use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
+use crate::state::link::Link;
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 
@@ -27,6 +29,11 @@ pub struct View {
     pub(crate) users: Arc<StoredUsers>,
     /// The records of idempotency keys ([`crate::state::records`]).
     pub(crate) records: Slots,
+    /// The link, the bytes that it has put aside, and the databases that it loads ([`crate::state::link`]).
+    pub(crate) link: Option<Arc<Link>>,
+    pub(crate) link_items: Slot,
+    pub(crate) staged: Vec<Slots>,
+    pub(crate) change_position: ChangePosition,
     pub(crate) hasher: Hasher,
     pub(crate) settings: Settings,
     pub(crate) level: Level,
@@ -50,6 +57,10 @@ impl View {
             user_items: Slot::default(),
             users: Arc::default(),
             records: Slots::default(),
+            link: None,
+            link_items: Slot::default(),
+            staged: Vec::new(),
+            change_position: ChangePosition::default(),
             hasher: Hasher::new(seed),
             settings: Settings::default(),
             level: 0,
@@ -63,6 +74,11 @@ impl View {
     /// The number of idempotency keys, including expired ones that were not removed yet.
     pub fn idempotency_keys(&self) -> u64 {
         self.records.len()
+    }
+
+    /// The end of the change log.
+    pub fn change_position(&self) -> ChangePosition {
+        self.change_position
     }
 
     /// The revision of the last command. Chunks that change later have a greater one.
@@ -87,7 +103,7 @@ impl View {
 
     /// A rough estimate of the memory of all keys and values, in bytes. Not part of the state: members may differ.
     pub fn footprint(&self) -> u64 {
-        self.dbs.iter().map(Slots::footprint).sum()
+        self.dbs.iter().chain(&self.staged).map(Slots::footprint).sum()
     }
 
     /// The size of the tables of slots. Removing keys does not free them.

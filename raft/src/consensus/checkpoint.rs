@@ -341,6 +341,7 @@ impl Job {
 
     fn begin(&mut self, full: bool) -> Result<(), CheckpointError> {
         let (store, group) = (&self.checkpoints.store, self.checkpoints.group);
+        self.view.before_checkpoint();
         let mut changes = Changes::of(&*self.view, &self.contents, full);
         let chunks = self.contents.chunks.len().max(changes.puts.len());
         let full = full || store.should_be_full_without(group, changes.puts.len(), chunks, &changes.removals);

@@ -88,6 +88,14 @@ fn io_error<'p>(what: &'static str, path: &'p Path) -> impl FnOnce(io::Error) ->
 
 /// Reads and verifies a whole backup, and loads its state as a restored member would. Needs memory for the whole state.
 pub fn verify(path: &Path) -> Result<Facts, FileError> {
+    load(path).map(|(_, facts)| facts)
+}
+
+/// The same, and returns the state.
+///
+/// # Errors
+/// As [`verify`].
+pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
     let file = File::open(path).map_err(io_error("open", path))?;
     let broken = |source| FileError::Backup { path: path.to_owned(), source };
     let unloadable = |why: String| FileError::Unloadable { path: path.to_owned(), why };
@@ -100,7 +108,7 @@ pub fn verify(path: &Path) -> Result<Facts, FileError> {
     if view.keys_by_database().ne(reader.head().databases.iter().copied()) {
         return Err(unloadable("the number of keys does not match the header".to_owned()));
     }
-    Ok(facts(&reader))
+    Ok((view, facts(&reader)))
 }
 
 /// The metadata of a backup that has been read to its end.

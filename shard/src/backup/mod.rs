@@ -4,14 +4,17 @@
 //! |---|---|
 //! | `source` | encodes a view into a backup stream, as fast as the receiver reads it |
 //! | `schedule` | periodic backups by the member itself |
+//! | `changes` | the change log beside these backups, and recovery to a point in time |
 //! | `file` | writes, reads, verifies and loads backup files |
 //!
 //! `quorate_storage::backup` defines the format; see also `docs/formats.md`.
 
+#[cfg(not(madsim))]
+pub mod changes;
 mod file;
 #[cfg(not(madsim))]
 pub mod schedule;
 mod source;
 
-pub use file::{Existing, Facts, FileError, Saved, facts, run_at_low_priority, save, utc, verify};
+pub use file::{Existing, Facts, FileError, Saved, facts, load, run_at_low_priority, save, utc, verify};
 pub use source::Source;

@@ -8,6 +8,7 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -17,7 +18,9 @@ use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_raft::Group;
 
+use super::changes::archive;
 use super::{Existing, Facts, Source, save, utc};
+use crate::changes::ChangeLog;
 
 /// Polling interval for a due backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,16 +34,32 @@ const SPREAD: Duration = Duration::from_secs(600);
 
 /// Takes backups according to the settings for the rest of the process.
 pub fn start(group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {
+    start_with_changes(group, Arc::default(), settings, env, metrics);
+}
+
+/// The same, and keeps the changes since the oldest backup beside them.
+pub fn start_with_changes(
+    group: Group,
+    changes: Arc<ChangeLog>,
+    settings: Settings,
+    env: Arc<dyn Env>,
+    metrics: Arc<Metrics>,
+) {
     let Some(dir) = settings.backup_dir() else { return };
     tokio::spawn(async move {
         let names = BackupFiles::new(&group, dir);
         let mut rhythm = Schedule::new(group.member_id(), Instant::now(), names.age_of_newest());
+        let (gap, files) = (Arc::new(AtomicBool::new(false)), names.clone());
+        let oldest = move || files.indexed().first().map_or(0, |(index, _)| *index);
+        tokio::spawn(archive(changes, names.dir.join(format!("{}changes", names.prefix)), gap.clone(), oldest));
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Read the setting each time, because it can change meanwhile.
             let interval = settings.backup_interval();
             let begun = Instant::now();
-            if begun < rhythm.due(interval) {
+            // After a failure, the retry is due anyway.
+            let closes_gap = gap.swap(false, Ordering::SeqCst) && rhythm.failed.is_none();
+            if begun < rhythm.due(interval) && !closes_gap {
                 continue;
             }
             rhythm.begin(begun, interval);
@@ -93,7 +112,7 @@ impl Schedule {
     /// polling delays must not add up.
     fn begin(&mut self, now: Instant, interval: Duration) {
         let due = self.due(interval);
-        self.last = Some(if now.duration_since(due) < 2 * POLL_INTERVAL { due } else { now });
+        self.last = Some(if due <= now && now - due < 2 * POLL_INTERVAL { due } else { now });
         self.failed = None;
     }
 }
@@ -126,13 +145,18 @@ impl BackupFiles {
     /// The complete backups, oldest first: ordered by log position, which only grows, because the clock in a name may
     /// have been wrong.
     fn all(&self) -> Vec<PathBuf> {
+        self.indexed().into_iter().map(|(_, path)| path).collect()
+    }
+
+    /// The same, each with its log index.
+    fn indexed(&self) -> Vec<(u64, PathBuf)> {
         let age = |name: &str| {
             let (when, index) = name.strip_prefix(&self.prefix)?.strip_suffix(".backup")?.rsplit_once('-')?;
             Some((index.parse::<u64>().ok()?, when.to_owned()))
         };
         let mut found: Vec<_> = self.ours().filter_map(|(name, path)| Some((age(&name)?, path))).collect();
         found.sort();
-        found.into_iter().map(|(_, path)| path).collect()
+        found.into_iter().map(|((index, _), path)| (index, path)).collect()
     }
 
     /// Age of the newest backup.

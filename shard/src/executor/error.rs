@@ -33,6 +33,9 @@ pub enum Refusal {
         "MISCONF The leader's disk is full; nothing was done. Reads still work, and writes resume when there is free space"
     )]
     NoRoom,
+    /// The group follows a source, and does not have its data yet.
+    #[error("LOADING The group is copying the data of its source")]
+    Loading,
     /// The reply exceeds `reply-memory-limit`.
     #[error("{}", CmdError::NO_MEMORY_FOR_REPLY.text())]
     NoMemory,

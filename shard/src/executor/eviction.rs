@@ -55,7 +55,7 @@ impl Executor {
         loop {
             // The policy may have ended during a pause.
             self.eviction.round.notify();
-            engine.progress().until(|| engine.has_policy()).await;
+            engine.reconfigured().until(|| engine.has_policy()).await;
             metrics.set_voter(group.members().iter().any(|(id, _, votes)| *votes && *id == group.member_id()));
             tokio::select! {
                 biased;

@@ -269,6 +269,12 @@ impl Executor {
         if self.group.is_removed() { Err(ExecError::removed()) } else { Ok(()) }
     }
 
+    /// An empty reply would be wrong while a link loads its first copy.
+    #[inline]
+    pub(crate) fn check_data(&self) -> Result<(), ExecError> {
+        if self.engine.lacks_data() { Err(ExecError::NotDone(Refusal::Loading)) } else { Ok(()) }
+    }
+
     /// Returns an error for requests that need a leader, if this member can reach neither a majority nor a leader.
     fn check_reach(&self) -> Result<(), ExecError> {
         self.check_membership()?;

@@ -46,6 +46,7 @@ impl Executor {
         unit: impl Fn() -> Unit,
     ) -> Result<ReadReplies, ExecError> {
         self.check_membership()?;
+        self.check_data()?;
         if mode == ReadMode::Local && !self.group.caught_up().await {
             return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
         }

@@ -72,6 +72,7 @@ pub(crate) async fn start(
         Task::on(&runtime, raise_level(group())),
         Task::on(&runtime, expire_keys(process.clone(), group())),
         Task::on(&runtime, async move { evicting.evict_keys(|| runner.evict_clients()).await }),
+        Task::on(&runtime, executor.engine().changes().clone().write_to_disk()),
         Task::on(&runtime, uses::share_reads(group())),
         Task::on(&runtime, users::confirm_users(process.clone(), group())),
         Task::on(&runtime, profiles::exchange(process.clone(), group())),

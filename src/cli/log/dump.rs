@@ -189,6 +189,9 @@ fn put_unit(out: &mut String, unit: &UnitFacts) {
             let names: Vec<String> = names.iter().map(|name| quoted(name)).collect();
             line(format!("{} the users {}", if *replaces { "keep only" } else { "change" }, names.join(" ")));
         }
+        UnitFacts::Link(step, 0) => line(format!("link: {step}")),
+        UnitFacts::Link(step, bytes) => line(format!("link: {bytes} bytes of {step}")),
+        UnitFacts::Ping => line("ping for the change log".to_owned()),
         UnitFacts::Setting(name, value) => line(format!("setting {name} = {value}")),
         UnitFacts::Subscribers(member, topics) => {
             line(format!("member {member} reports subscribers of {topics} topics"))
@@ -259,6 +262,8 @@ fn as_json(group: u64, index: u64, entry: &Opened) -> Json {
             let names: Vec<_> = names.iter().map(|name| json_bytes(name)).collect();
             json!({ "kind": "users", "names": names, "replaces": replaces })
         }
+        UnitFacts::Link(step, bytes) => json!({ "kind": "link", "step": step, "bytes": bytes }),
+        UnitFacts::Ping => json!({ "kind": "ping" }),
         UnitFacts::Setting(name, value) => json!({ "kind": "setting", "name": name, "value": value }),
         UnitFacts::Subscribers(member, topics) => json!({ "kind": "subscribers", "member": member, "topics": topics }),
         UnitFacts::Panic => json!({ "kind": "panic" }),

@@ -135,8 +135,8 @@ pub(super) struct State {
     pub(super) closing: bool,
 }
 
-/// Approximate memory overhead of a cached entry.
-const CACHED_OVERHEAD_BYTES: usize = 64;
+/// Approximate memory overhead of a cached entry, without its place in the index.
+const CACHED_OVERHEAD_BYTES: usize = 40;
 
 fn cost(entry: &Bytes) -> usize {
     entry.len() + CACHED_OVERHEAD_BYTES

@@ -40,6 +40,7 @@ pub const LEFT_OUT_ARGS: &[(&str, &str)] = &[
     ("geosearchstore", "polygon"),
     ("hsetex", "key-condition"),
     ("xadd", "auto-id"),
+    ("xreadgroup", "min-idle-time"),
     ("zscan", "noscores"),
 ];
 
@@ -187,7 +188,7 @@ pub const BEGINNINGS: &[(Group, &str)] = &[
 ];
 
 /// Integers that hold how often the next repeated argument occurs.
-pub const COUNTS: &[&str] = &["numkeys", "numfields"];
+pub const COUNTS: &[&str] = &["numkeys", "numfields", "numids"];
 /// Arguments that occur as often as the keys before them.
 pub const AS_MANY_AS_KEYS: &[&str] = &["weight", "ID"];
 
@@ -264,8 +265,9 @@ const POOLS: &[Pool] = &[
     pool("xreadgroup", "ID", "> > > 0 1-1 5"),
     pool("xread", "ID", "0 0-0 1 3-1 5 $"),
     pool("xclaim", "ID", "1 2 3 4 5 6 8 3-1 5-5"),
-    pool("xack", "ID", "1 2 3 4 5 6 8 3-1 5-5"),
-    pool("xdel", "ID", "1 2 3 4 5 6 8 3-1 5-5"),
+    pool("xnack", "id", "1 2 3 4 5 6 8 3-1 5-5"),
+    pool("xack", "ID id", "1 2 3 4 5 6 8 3-1 5-5"),
+    pool("xdel", "ID id", "1 2 3 4 5 6 8 3-1 5-5"),
     pool("x", "id ID last-id lastid start end", IDS),
     pool("x", "threshold", "0 1 2 3 5 3-1 8-0"),
     pool("x", "min-idle-time ms", "0 0 0 10000000"),

@@ -32,7 +32,7 @@ const ABSENT: &str = "cluster|addslots cluster|addslotsrange cluster|bumpepoch c
     cluster|replicate cluster|reset cluster|saveconfig cluster|set-config-epoch cluster|setslot module|load \
     module|loadex module|unload";
 
-/// Commands that only Redis has, such as PSYNC, may be in the rules too.
+/// Commands that only Redis has, such as RESTORE-ASKING, may be in the rules too.
 fn lookup(name: &[u8]) -> Option<Named> {
     match catalog().lookup_full(name) {
         Some(entry) if entry.is_sub => Some(Named::Subcommand),

@@ -28,6 +28,8 @@ const RDB_LISTPACK: u8 = 16;
 /// The two encodings of Redis 7.4 for hashes with fields that expire.
 const RDB_TIMED: u8 = 24;
 const RDB_TIMED_LISTPACK: u8 = 25;
+/// That of Valkey 9.
+const RDB_VALKEY_TIMED: u8 = 22;
 
 impl ValueType for HashRef<'_> {
     fn type_name(&self) -> &'static str {
@@ -149,7 +151,8 @@ impl Collection for Hash {
     const LEVEL: Level = 0;
     const FORMS: &'static [u8] = &[PACKED, TABLE, TIMED];
     const PARTS: &'static [PartReader] = &[PartReader::of::<PackedFields>()];
-    const RDB_TYPES: &'static [u8] = &[RDB_HASH, RDB_ZIPMAP, RDB_ZIPLIST, RDB_LISTPACK, RDB_TIMED, RDB_TIMED_LISTPACK];
+    const RDB_TYPES: &'static [u8] =
+        &[RDB_HASH, RDB_ZIPMAP, RDB_ZIPLIST, RDB_LISTPACK, RDB_TIMED, RDB_TIMED_LISTPACK, RDB_VALKEY_TIMED];
 
     fn read(form: u8, reader: &mut Reader<'_>, split: bool, hasher: &Hasher, at: u64) -> Result<Self, Corrupt> {
         match form {
@@ -178,6 +181,14 @@ impl Collection for Hash {
                 rdb::read_listpack(&list, &mut |item| fields.take(item, 2, payload))?;
             }
             _ if group.level < level::COLLECTIONS => return None,
+            RDB_VALKEY_TIMED if !payload.is_of_valkey() => return None,
+            RDB_VALKEY_TIMED => {
+                for _ in 0..payload.length()? {
+                    let (name, value) = (payload.string()?, payload.string()?);
+                    let end = payload.time()?;
+                    fields.add(&name, &value, if end == u64::MAX { NEVER } else { end.min(LATEST_END) }, payload)?;
+                }
+            }
             RDB_ZIPMAP => {
                 list = payload.string()?;
                 rdb::read_zipmap(&list, &mut |item| fields.take(item, 2, payload))?;

@@ -31,7 +31,7 @@ pub struct HashLimits {
 const PACKED_MAX: usize = 8192;
 
 impl HashLimits {
-    pub(super) fn new(group: GroupState<'_>) -> Self {
+    pub(crate) fn new(group: GroupState<'_>) -> Self {
         let most = if group.level >= level::BOUNDED { PACKED_MAX } else { usize::MAX };
         Self {
             entries: group.settings.limit(Setting::HashMaxListpackEntries).min(most),
@@ -321,6 +321,24 @@ impl<'a> HashRef<'a> {
             }),
         }
         found
+    }
+
+    /// The names of the fields that [`Hash::drop_expired`] removes.
+    pub(crate) fn expired_names(self, now_ms: u64, most: usize) -> Vec<Vec<u8>> {
+        let ReprRef::Table(table) = self.0 else {
+            return self
+                .iter()
+                .filter(|entry| !entry.is_live(now_ms))
+                .take(most)
+                .map(|entry| entry.name.into())
+                .collect();
+        };
+        let mut names = Vec::new();
+        table.expired(now_ms, |_, _, field| {
+            names.push(field.name.to_vec());
+            names.len() < most
+        });
+        names
     }
 
     /// See [`ValueType::weight`](crate::types::traits::ValueType::weight).

@@ -11,7 +11,7 @@ use crate::base::number;
 use crate::base::wire::{Reader, int_le};
 use crate::chunking::{Elements, PartReader};
 use crate::effects::event;
-use crate::rdb::{self, Dump, Payload};
+use crate::rdb::{self, Dump, Encodings, Payload};
 use crate::types::traits::{Collection, ELEMENT, GroupState, Packed, ValueType};
 
 /// Forms in the chunk of the key.
@@ -52,7 +52,7 @@ impl ValueType for SetRef<'_> {
         self.iter().for_each(|member| each(&[&member]));
     }
 
-    /// One intset or listpack while the set is small, else member by member.
+    /// One intset while the set is small, else member by member: Redis 7.0 has no listpacks of sets.
     fn dump(&self, out: &mut Dump) {
         if let Some((width, ints)) = self.small().and_then(|small| small.ints()) {
             let head = [u32::from(width), SetRef::len(*self) as u32].map(u32::to_le_bytes);
@@ -62,6 +62,7 @@ impl ValueType for SetRef<'_> {
         }
         let members: Vec<_> = self.small().into_iter().flat_map(|small| small.iter()).collect();
         if !members.is_empty()
+            && out.encodings == Encodings::Released
             && let Some(pack) = rdb::listpack(members.iter().map(|member| &**member))
         {
             out.byte(RDB_LISTPACK);

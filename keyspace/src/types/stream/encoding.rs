@@ -55,7 +55,7 @@ impl ValueType for &Stream {
     }
 
     fn dump(&self, out: &mut Dump) {
-        rdb::dump(self, out);
+        self.dump_as(rdb::type_for(self, out.encodings), out);
     }
 
     fn form(&self) -> u8 {
@@ -94,10 +94,7 @@ impl Collection for Stream {
     }
 
     fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self> {
-        let mut stream = rdb::restore(rdb_type, payload, &group.hasher)?;
-        stream.upgrade(group.level);
-        stream.begin_node();
-        Some(stream)
+        rdb::restore(rdb_type, payload, group)
     }
 
     fn get_ref(&self) -> &Stream {

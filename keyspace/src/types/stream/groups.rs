@@ -12,6 +12,9 @@
 //!
 //! So an entry is found by group and by consumer, and the positions in the sequence count both. XACK removes one record of
 //! either kind, which changes two chunks.
+//!
+//! A pending entry that XNACK has released has no owner in Redis. Here it has the delivery time 0 and belongs to the consumer
+//! with the empty name, which is hidden until a client uses that name. Older versions of Redis can store the same.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -20,6 +23,7 @@ use super::id::Id;
 use super::records::{Key, Record, RecordKind, Records, number, put_string, string};
 use super::value::{Head, Stream};
 use crate::base::hasher::Hasher;
+use crate::base::level::{self, Level};
 use crate::base::wire;
 use crate::sequence::Sequence;
 
@@ -32,6 +36,9 @@ const PENDING: u64 = 2;
 
 /// About how many bytes a pending entry takes.
 pub const PENDING_BYTES: usize = 32;
+
+/// The count of deliveries after `XNACK FATAL`.
+pub const MOST_DELIVERIES: u64 = i64::MAX.unsigned_abs();
 
 const fn kind(group: u64, part: u64) -> RecordKind {
     RecordKind { group, part }
@@ -88,6 +95,21 @@ pub struct Consumer {
     pub active_ms: Option<u64>,
 }
 
+impl Consumer {
+    /// The state of the hidden consumer.
+    pub const NOBODY: Self = Self { seen_ms: 0, active_ms: None };
+
+    /// Whether the consumer with this name exists only to hold released entries.
+    pub fn is_hidden(&self, name: &[u8], level: Level) -> bool {
+        level >= level::NEWER_OPTIONS && name.is_empty() && self.seen_ms == 0
+    }
+}
+
+/// Whether a pending entry with this owner and delivery time counts as released.
+pub fn is_released(owner: &[u8], delivered_ms: u64, level: Level) -> bool {
+    level >= level::NEWER_OPTIONS && owner.is_empty() && delivered_ms == 0
+}
+
 impl Member for Consumer {
     fn put(&self, out: &mut Vec<u8>) {
         wire::put_u64(out, self.seen_ms);
@@ -110,6 +132,12 @@ pub struct Pending {
 }
 
 impl Pending {
+    /// The count of deliveries after one more.
+    pub fn next_count(&self, level: Level) -> u64 {
+        let is_full = level >= level::NEWER_OPTIONS && self.deliveries == MOST_DELIVERIES;
+        self.deliveries.saturating_add(u64::from(!is_full))
+    }
+
     fn put(&self, out: &mut Vec<u8>) {
         out.clear();
         wire::put_u64(out, self.consumer);
@@ -156,6 +184,25 @@ impl Stream {
         all
     }
 
+    /// Finds a consumer that clients see.
+    pub fn consumer(&self, hasher: &Hasher, group: u64, name: &[u8], level: Level) -> Option<u64> {
+        let (number, state) = self.find::<Consumer>(hasher, group, name)?;
+        (!state.is_hidden(name, level)).then_some(number)
+    }
+
+    /// The consumers that clients see, sorted by their names.
+    pub fn consumers(&self, group: u64, level: Level) -> Vec<Listed<'_, Consumer>> {
+        let mut all = self.members::<Consumer>(group);
+        all.retain(|consumer| !consumer.state.is_hidden(consumer.name, level));
+        all
+    }
+
+    /// The number of the consumer that holds released entries. Creates it if it is missing.
+    pub fn nobody(&mut self, hasher: &Hasher, group: u64) -> u64 {
+        let found = self.find::<Consumer>(hasher, group, b"");
+        found.map_or_else(|| self.create(hasher, group, b"", Consumer::NOBODY), |(number, _)| number)
+    }
+
     /// The number of groups, or of consumers of a group.
     pub fn count_members(&self, directory: u64) -> usize {
         self.records(kind(directory, MEMBERS), Id::MIN, Id::MAX).len()
@@ -179,9 +226,16 @@ impl Stream {
 
     /// Records that a consumer has called a command, and creates it if it is new. Returns its number, its state, which the
     /// caller must store with [`Stream::update`], and whether it is new.
-    pub fn call_of(&mut self, hasher: &Hasher, group: u64, name: &[u8], now_ms: u64) -> (u64, Consumer, bool) {
+    pub fn call_of(
+        &mut self,
+        hasher: &Hasher,
+        group: u64,
+        name: &[u8],
+        now_ms: u64,
+        level: Level,
+    ) -> (u64, Consumer, bool) {
         if let Some((number, state)) = self.find::<Consumer>(hasher, group, name) {
-            return (number, Consumer { seen_ms: now_ms, ..state }, false);
+            return (number, Consumer { seen_ms: now_ms, ..state }, state.is_hidden(name, level));
         }
         let state = Consumer { seen_ms: now_ms, active_ms: None };
         (self.create(hasher, group, name, state), state, true)
@@ -300,6 +354,19 @@ impl Stream {
         let mut owned: Vec<_> = pending.iter().map(|entry| (entry.consumer, entry.id)).collect();
         owned.sort_unstable();
         owned.into_iter().for_each(|(consumer, id)| put(Key { kind: kind(group, PENDING + consumer), id }, &[]));
+    }
+
+    /// Passes what Redis replicates exactly, besides the entries, to `each`: the last id, each group with its last id, and
+    /// each pending id with its group and owner. Two copies of a stream can differ in all else.
+    pub fn for_each_replicated_fact(&self, each: &mut dyn FnMut(&[&[u8]])) {
+        each(&[&self.head().last_id.to_bytes()]);
+        for group in self.members::<Group>(GROUPS) {
+            each(&[group.name, &group.state.last_id.to_bytes()]);
+            for consumer in self.members::<Consumer>(group.number) {
+                let owned = self.owned(group.number, consumer.number, Id::MIN);
+                owned.for_each(|id| each(&[group.name, &id.to_bytes(), consumer.name]));
+            }
+        }
     }
 
     /// What the lag of a group is computed from.

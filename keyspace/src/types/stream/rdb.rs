@@ -11,19 +11,24 @@ use super::id::Id;
 use super::records::{Record, Records, put_string, strings};
 use super::value::{Head, Stream};
 use crate::base::hasher::Hasher;
+use crate::base::level::{self, Level};
 use crate::base::number::INT_LEN;
-use crate::rdb::{Dump, Listpack, Payload, Text, listpack_of};
+use crate::rdb::{Dump, Encodings, Listpack, Payload, Text, listpack_of};
 use crate::sequence::Sequence;
-use crate::types::traits::ELEMENT;
+use crate::types::traits::{ELEMENT, GroupState};
 
 /// Redis 5, without the counters of a stream.
 const OLDEST: u8 = 15;
 /// Redis 7.0, without the active time of consumers.
 const OLDER: u8 = 19;
-/// Redis 7.2.
-const NEWEST: u8 = 21;
+/// Redis 7.2. DUMP writes it.
+pub const WRITTEN: u8 = 21;
+/// Redis 8.6, with the producers of `XADD IDMP`.
+const WITH_PRODUCERS: u8 = 26;
+/// Redis 8.8, with the entries that XNACK has released.
+const WITH_RELEASED: u8 = 27;
 
-pub const RDB_TYPES: &[u8] = &[OLDEST, OLDER, NEWEST];
+pub const RDB_TYPES: &[u8] = &[OLDEST, OLDER, WRITTEN, WITH_PRODUCERS, WITH_RELEASED];
 
 /// Flags of an entry in a node.
 const DELETED: i64 = 1;
@@ -50,9 +55,9 @@ fn put_ms(out: &mut Dump, ms: u64) {
     out.raw(&ms.to_le_bytes());
 }
 
-/// Writes a stream as Redis 7.2 does.
-pub fn dump(stream: &Stream, out: &mut Dump) {
-    out.byte(NEWEST);
+fn dump_as(stream: &Stream, rdb_type: u8, out: &mut Dump) {
+    debug_assert!(matches!(rdb_type, OLDEST | OLDER | WRITTEN));
+    out.byte(rdb_type);
     let (mut nodes, mut count) = (Dump::default(), 0);
     let (mut node, mut bytes) = (Vec::with_capacity(NODE_ENTRIES), 0);
     for entry in stream.entries(Id::MIN, Id::MAX) {
@@ -74,11 +79,13 @@ pub fn dump(stream: &Stream, out: &mut Dump) {
     out.append(nodes);
     out.length(stream.len());
     let Head { last_id, max_deleted_id, entries_added } = stream.head();
-    for id in [last_id, stream.first_id().unwrap_or_default(), max_deleted_id] {
-        put_id(out, id);
+    put_id(out, last_id);
+    if rdb_type != OLDEST {
+        put_id(out, stream.first_id().unwrap_or_default());
+        put_id(out, max_deleted_id);
+        out.length(entries_added as usize);
     }
-    out.length(entries_added as usize);
-    put_groups(stream, out);
+    put_groups(stream, rdb_type, out);
 }
 
 fn put_node(entries: &[Record<'_>], out: &mut Dump) {
@@ -159,13 +166,27 @@ fn items_of(fields: i64, same: bool) -> i64 {
     if same { fields.saturating_add(3) } else { fields.saturating_mul(2).saturating_add(4) }
 }
 
-fn put_groups(stream: &Stream, out: &mut Dump) {
+/// The RDB type of a payload.
+pub(super) fn type_for(stream: &Stream, encodings: Encodings) -> u8 {
+    let mut consumers = stream.members::<Group>(GROUPS).flat_map(|group| stream.members::<Consumer>(group.number));
+    match encodings {
+        Encodings::Released => WRITTEN,
+        Encodings::Lossless if consumers.any(|consumer| consumer.state.active_ms != Some(consumer.state.seen_ms)) => {
+            WRITTEN
+        }
+        Encodings::Lossless | Encodings::Portable => OLDER,
+    }
+}
+
+fn put_groups(stream: &Stream, rdb_type: u8, out: &mut Dump) {
     let groups = stream.members::<Group>(GROUPS);
     out.length(groups.len());
     for group in groups {
         out.string(group.name);
         put_id(out, group.state.last_id);
-        out.length(or_minus_one(group.state.entries_read) as usize);
+        if rdb_type != OLDEST {
+            out.length(or_minus_one(group.state.entries_read) as usize);
+        }
         let pending = stream.pending(group.number, Id::MIN, Id::MAX);
         out.length(pending.len());
         for entry in pending {
@@ -178,7 +199,9 @@ fn put_groups(stream: &Stream, out: &mut Dump) {
         for consumer in consumers {
             out.string(consumer.name);
             put_ms(out, consumer.state.seen_ms);
-            put_ms(out, or_minus_one(consumer.state.active_ms));
+            if rdb_type == WRITTEN {
+                put_ms(out, or_minus_one(consumer.state.active_ms));
+            }
             let owned = stream.owned(group.number, consumer.number, Id::MIN);
             out.length(owned.len());
             owned.for_each(|id| out.raw(&id.to_bytes()));
@@ -204,14 +227,44 @@ fn ms(payload: &mut Payload<'_>) -> Option<Option<u64>> {
     Some(u64::try_from(ms).ok())
 }
 
-/// Reads a stream that [`dump`] or a version of Redis wrote. Returns `None` for any other bytes.
-pub fn restore(rdb_type: u8, payload: &mut Payload<'_>, hasher: &Hasher) -> Option<Stream> {
+/// Reads a stream that [`dump_as`] or a version of Redis wrote. Returns `None` for any other bytes.
+pub fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Stream> {
     let mut stream = Stream::default();
+    read_nodes(&mut stream, rdb_type, payload, group.level)?;
+    read_rest(&mut stream, rdb_type, payload, group)?;
+    Some(stream)
+}
+
+impl Stream {
+    /// Writes the RDB type, which must be 15, 19 or 21, and the stream in that encoding.
+    pub(crate) fn dump_as(&self, rdb_type: u8, out: &mut Dump) {
+        dump_as(self, rdb_type, out);
+    }
+
+    /// Loads a piece of a large stream: a number of nodes and these nodes. In the last piece, the rest of the encoding follows.
+    /// The stream is valid after each piece, even a malformed one, and the work does not depend on the earlier pieces.
+    pub(crate) fn extend_from(&mut self, rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<()> {
+        read_nodes(self, rdb_type, payload, group.level)?;
+        if payload.is_empty() { Some(()) } else { read_rest(self, rdb_type, payload, group) }
+    }
+}
+
+fn read_nodes(stream: &mut Stream, rdb_type: u8, payload: &mut Payload<'_>, level: Level) -> Option<()> {
+    let is_known = RDB_TYPES.contains(&rdb_type) && (rdb_type <= WRITTEN || level >= level::NEWER_OPTIONS);
+    if !is_known || stream.count_members(GROUPS) > 0 {
+        return None;
+    }
+    stream.upgrade(level);
     for _ in 0..payload.length()? {
         let first = Id::from_bytes(&payload.string()?)?;
         let pack = payload.string()?;
-        read_node(first, &pack, payload, &mut stream)?;
+        read_node(first, &pack, payload, stream)?;
     }
+    Some(())
+}
+
+/// Reads what follows the nodes.
+fn read_rest(stream: &mut Stream, rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<()> {
     let len = payload.length()?;
     let mut head = Head { last_id: id(payload)?, max_deleted_id: Id::MIN, entries_added: len as u64 };
     if rdb_type != OLDEST {
@@ -224,7 +277,21 @@ pub fn restore(rdb_type: u8, payload: &mut Payload<'_>, hasher: &Hasher) -> Opti
         return None;
     }
     *stream.head_mut() = head;
-    read_groups(rdb_type, payload, hasher, stream)
+    read_groups(rdb_type, payload, group, stream)?;
+    if rdb_type >= WITH_PRODUCERS { skip_producers(payload) } else { Some(()) }
+}
+
+/// Skips the state of `XADD IDMP`: two settings, the producers with their ids, and two counters.
+fn skip_producers(payload: &mut Payload<'_>) -> Option<()> {
+    number(payload).and(number(payload))?;
+    for _ in 0..payload.length()? {
+        payload.string()?;
+        for _ in 0..payload.length()? {
+            payload.string()?;
+            id(payload)?;
+        }
+    }
+    number(payload).and(number(payload)).map(drop)
 }
 
 fn read_node(first: Id, pack: &[u8], payload: &mut Payload<'_>, stream: &mut Stream) -> Option<()> {
@@ -274,7 +341,8 @@ fn read_node(first: Id, pack: &[u8], payload: &mut Payload<'_>, stream: &mut Str
 }
 
 /// Redis writes everything here sorted, which spares a search for duplicates.
-fn read_groups(rdb_type: u8, payload: &mut Payload<'_>, hasher: &Hasher, stream: Stream) -> Option<Stream> {
+fn read_groups(rdb_type: u8, payload: &mut Payload<'_>, state: GroupState<'_>, stream: &mut Stream) -> Option<()> {
+    let hasher = &state.hasher;
     let (mut groups, mut records) = (Vec::<(Cow<'_, [u8]>, Group)>::new(), Sequence::new(0));
     for number in 1..=number(payload)? {
         let name = payload.string()?;
@@ -290,11 +358,11 @@ fn read_groups(rdb_type: u8, payload: &mut Payload<'_>, hasher: &Hasher, stream:
         groups.push((name, Group { last_id, entries_read }));
         read_group(rdb_type, payload, hasher, number, &mut records)?;
     }
-    let mut stream = stream.with_others(records);
+    stream.load_others(records, state.level);
     for (name, group) in groups {
         stream.create(hasher, GROUPS, &name, group);
     }
-    Some(stream)
+    Some(())
 }
 
 fn read_group(
@@ -321,14 +389,15 @@ fn read_group(
             return None;
         }
         let seen_ms = ms(payload)?.unwrap_or_default();
-        let active_ms = if rdb_type == NEWEST { ms(payload)? } else { Some(seen_ms) };
+        let active_ms = if rdb_type >= WRITTEN { ms(payload)? } else { Some(seen_ms) };
         consumers.push((name, Consumer { seen_ms, active_ms }));
-        for _ in 0..payload.length()? {
-            let id = raw_id(payload)?;
-            let at = pending.binary_search_by_key(&id, |entry| entry.id).ok()?;
-            if std::mem::replace(&mut pending[at].consumer, number) != 0 {
-                return None;
-            }
+        read_owned(payload, &mut pending, number)?;
+    }
+    if rdb_type == WITH_RELEASED {
+        let has_unnamed = consumers.first().is_some_and(|(name, _)| name.is_empty());
+        let nobody = if has_unnamed { 1 } else { consumers.len() as u64 + 1 };
+        if read_owned(payload, &mut pending, nobody)? > 0 && !has_unnamed {
+            consumers.push((Cow::default(), Consumer::NOBODY));
         }
     }
     if pending.iter().any(|entry| entry.consumer == 0) {
@@ -338,26 +407,54 @@ fn read_group(
     Some(())
 }
 
+/// Reads a list of pending ids that have no owner yet, and gives them to a consumer. Returns their number.
+fn read_owned(payload: &mut Payload<'_>, pending: &mut [Pending], consumer: u64) -> Option<usize> {
+    let count = payload.length()?;
+    for _ in 0..count {
+        let id = raw_id(payload)?;
+        let at = pending.binary_search_by_key(&id, |entry| entry.id).ok()?;
+        if std::mem::replace(&mut pending[at].consumer, consumer) != 0 {
+            return None;
+        }
+    }
+    Some(count)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::settings::Settings;
 
     const HASHER: Hasher = Hasher::new([3, 5]);
 
     fn bytes_of(stream: &Stream) -> Vec<u8> {
         let mut out = Dump::default();
-        dump(stream, &mut out);
+        stream.dump_as(WRITTEN, &mut out);
         out.finish()
     }
 
-    /// Restores a payload without its version and checksum, which are added.
-    fn restored(body: &[u8]) -> Option<Stream> {
+    /// Reads a payload without its version and checksum, which are added.
+    fn read<R>(
+        body: &[u8],
+        level: Level,
+        with: impl FnOnce(u8, &mut Payload<'_>, GroupState<'_>) -> Option<R>,
+    ) -> Option<R> {
         let mut payload = Dump::default();
         payload.raw(body);
         let payload = payload.finish();
         let mut payload = Payload::open(&payload, 1 << 20, 1 << 20)?;
         let rdb_type = payload.byte()?;
-        restore(rdb_type, &mut payload, &HASHER)
+        with(rdb_type, &mut payload, GroupState { settings: &Settings::default(), level, hasher: HASHER, revision: 1 })
+    }
+
+    fn restored(body: &[u8]) -> Option<Stream> {
+        read(body, level::LEVEL, restore)
+    }
+
+    fn facts(stream: &Stream) -> Vec<Vec<u8>> {
+        let mut facts = Vec::new();
+        stream.for_each_replicated_fact(&mut |parts| facts.push(parts.concat()));
+        facts
     }
 
     fn example() -> Stream {
@@ -371,12 +468,66 @@ mod tests {
         let group =
             stream.create(&HASHER, GROUPS, b"group", Group { last_id: Id { ms: 30, seq: 3 }, entries_read: None });
         for name in [b"one", b"two"] {
-            let (consumer, state, _) = stream.call_of(&HASHER, group, name, 77);
+            let (consumer, state, _) = stream.call_of(&HASHER, group, name, 77, level::LEVEL);
             stream.update(group, consumer, state);
             stream.deliver(group, consumer, &[Id { ms: 10 * consumer, seq: consumer }], 78);
         }
         stream
     }
+
+    #[test]
+    fn older_encodings_keep_the_replicated_facts() {
+        let stream = example();
+        assert_eq!(facts(&stream).len(), 4);
+        for rdb_type in [OLDEST, OLDER, WRITTEN] {
+            let mut out = Dump::default();
+            stream.dump_as(rdb_type, &mut out);
+            assert_eq!(restored(&out.finish()).as_ref().map(facts), Some(facts(&stream)), "{rdb_type}");
+        }
+    }
+
+    #[test]
+    fn a_stream_loads_in_pieces() {
+        let whole = example();
+        let entries: Vec<_> = whole.entries(Id::MIN, Id::MAX).collect();
+        let body = |nodes: &[&[Record<'_>]]| {
+            let mut out = Dump::default();
+            out.byte(WRITTEN);
+            out.length(nodes.len());
+            nodes.iter().for_each(|node| put_node(node, &mut out));
+            let bytes = out.finish();
+            bytes[..bytes.len() - 10].to_vec()
+        };
+        let bytes = bytes_of(&whole);
+        let rest = &bytes[body(&[&entries]).len()..bytes.len() - 10];
+        let (first, last) = (body(&[&entries[..1], &entries[1..3]]), [&body(&[&entries[3..]]), rest].concat());
+        assert!(restored(&first).is_none());
+        let mut stream = Stream::default();
+        for (piece, is_accepted) in [(&first, true), (&first, false), (&last, true), (&last, false)] {
+            let done = read(piece, level::LEVEL, |rdb_type, piece, group| stream.extend_from(rdb_type, piece, group));
+            assert_eq!((done.is_some(), stream.is_sound()), (is_accepted, true));
+        }
+        assert_eq!(bytes_of(&stream), bytes);
+    }
+
+    #[test]
+    fn payloads_of_redis_8_8_keep_released_entries_and_lose_producers() {
+        let stream = restored(REDIS_8_8).expect("a payload of Redis");
+        let id = Id { ms: 1, seq: 0 };
+        assert_eq!(facts(&stream)[2], [&b"g"[..], &id.to_bytes()].concat());
+        assert_eq!((stream.len(), facts(&stream).len(), stream.consumers(1, level::LEVEL).len()), (3, 4, 1));
+        assert!(read(REDIS_8_8, level::COLLECTIONS, restore).is_none());
+        assert!((0..REDIS_8_8.len()).all(|end| restored(&REDIS_8_8[..end]).is_none()));
+    }
+
+    /// Three entries, of which the first is released, the second pending, and the third from `XADD IDMP`.
+    const REDIS_8_8: &[u8] = b"\x1b\x01\x10\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\xc3\x33\x3b\x11\x3b\0\0\0\x14\0\x03\
+        \x01\0\x01\x01\x01\x81f\x02\0\x01\x02\x20\x0a\x05\0\x01\x81v\x02\x04\x20\x0a\0\x01\xe0\x01\x0a\x09\xf4\x1a\
+        \xbbv\xb1\xa2\x01\0\0\x09\x80\x1d\x01\x01\xff\x03\x81\0\0\x01\xa2\xb1v\xbb\x1b\0\x01\0\0\0\x03\x01\x01g\x02\
+        \0\x02\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x1b\xbbv\
+        \xb1\xa2\x01\0\0\x01\x01\x01c\x1b\xbbv\xb1\xa2\x01\0\0\x1b\xbbv\xb1\xa2\x01\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\
+        \0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x40d\x40d\x01\x01p\x01\x01i\x81\0\0\x01\xa2\xb1v\xbb\x1b\0\
+        \x01\0";
 
     #[test]
     fn the_number_of_added_entries_wraps_around() {

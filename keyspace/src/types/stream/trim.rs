@@ -42,6 +42,17 @@ pub struct Trim {
     pub references: References,
 }
 
+/// What a trim has removed.
+#[derive(Default)]
+pub struct Trimmed {
+    /// The entries.
+    pub records: Vec<Sequence<Records>>,
+    /// The ids that are no longer pending, with the names of their groups.
+    pub pending: Vec<(Vec<u8>, Vec<Id>)>,
+    /// The ids of the removed entries after the first remaining one, if the caller has asked for them.
+    pub gaps: Vec<Id>,
+}
+
 /// `~` lets Redis keep entries that share a node with others that must stay. We have no such nodes, but a client sees their
 /// size in the reply and in the length of the stream. So `~` computes where the nodes of Redis would end.
 #[derive(Clone, Copy, Debug)]
@@ -117,24 +128,33 @@ impl Stream {
         }
     }
 
-    /// Removes what [`Stream::surplus`] has found, and returns the records.
-    pub fn trim(&mut self, trim: &Trim, surplus: &[Range<usize>]) -> Vec<Sequence<Records>> {
+    /// Removes what [`Stream::surplus`] has found. `with_gaps`: entries after the first remaining one count as deleted by
+    /// XDEL.
+    pub fn trim(&mut self, trim: &Trim, surplus: &[Range<usize>], with_gaps: bool) -> Trimmed {
+        let mut trimmed = Trimmed::default();
         if trim.references == References::Delete
             && let Some(ids) = surplus.first().and_then(|range| self.first_ids(range.end))
         {
-            let groups: Vec<u64> = self.members::<Group>(GROUPS).iter().map(|group| group.number).collect();
-            for group in groups {
+            let groups = self.members::<Group>(GROUPS).into_iter().map(|group| (group.number, group.name.to_vec()));
+            for (group, name) in groups.collect::<Vec<_>>() {
                 // As in Redis, entries that were deleted earlier stay pending.
                 let pending = self.pending(group, ids.0, ids.1).map(|pending| pending.id);
                 let pending: Vec<Id> = pending.filter(|id| self.entry(*id).is_some()).collect();
-                pending.into_iter().for_each(|id| _ = self.acknowledge(group, id));
+                pending.iter().for_each(|id| _ = self.acknowledge(group, *id));
+                trimmed.pending.push((name, pending));
             }
         }
-        let removed: Vec<_> = surplus.iter().rev().map(|range| self.remove_entries(range.clone())).collect();
-        if !removed.is_empty() && trim.about.is_some() && trim.references == References::Keep {
+        if with_gaps {
+            let inner = surplus.iter().filter(|range| range.start > 0);
+            trimmed.gaps = inner.flat_map(|range| self.entries_at(range.clone())).map(|entry| entry.key.id).collect();
+            let highest = &mut self.head_mut().max_deleted_id;
+            *highest = trimmed.gaps.last().map_or(*highest, |last| *last.max(highest));
+        }
+        trimmed.records = surplus.iter().rev().map(|range| self.remove_entries(range.clone())).collect();
+        if !surplus.is_empty() && trim.about.is_some() && trim.references == References::Keep {
             self.begin_node();
         }
-        removed
+        trimmed
     }
 
     /// The steps of work that a trim takes to measure entries, and to look at the consumer groups.

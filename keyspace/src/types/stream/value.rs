@@ -256,13 +256,15 @@ impl Stream {
     }
 
     /// Puts records before the entries of a stream that has none there yet.
-    pub(super) fn with_others(mut self, mut others: Sequence<Records>) -> Self {
-        if !others.is_empty() {
+    pub(super) fn load_others(&mut self, mut others: Sequence<Records>, level: Level) {
+        if level >= level::NEWER_OPTIONS {
+            others.iter().enumerate().for_each(|(at, record)| self.insert(at, record));
+        } else if !others.is_empty() {
+            // Earlier builds copy all entries, which determines the pages.
             self.0.others = others.len();
             others.extend(self.0.records.iter());
             self.0.records = others;
         }
-        self
     }
 
     /// The records, as chunks contain them.

@@ -121,8 +121,8 @@ enum Change {
 
 impl Change {
     /// A field whose expiry has passed is removed at once.
-    fn end(end: u64, now_ms: u64) -> Self {
-        if end <= now_ms { Self::Remove } else { Self::End(end) }
+    fn end(end: u64, cutoff_ms: u64) -> Self {
+        if end <= cutoff_ms { Self::Remove } else { Self::End(end) }
     }
 
     /// The event that announces the change.
@@ -145,12 +145,12 @@ fn change_each(
     decide: impl Fn(&Entry<'_>) -> Change,
     reply: impl Fn(&mut ReplyBuf, Option<Entry<'_>>, Change),
 ) -> Result<(), CmdError> {
-    let now_ms = cx.now_ms();
+    let cutoff_ms = cx.cutoff_ms();
     let limits = HashLimits::new(cx.group());
     let hash = cx.collection::<Hash>(key)?;
     let mut index = hash.and_then(|hash| hash.indexed(fields.len(), &limits));
     let hash = index.as_ref().map(Hash::get_ref).or(hash);
-    let found = |field: &&[u8]| hash.and_then(|hash| hash.get(field, now_ms));
+    let found = |field: &&[u8]| hash.and_then(|hash| hash.get(field, cutoff_ms));
     out.array(fields.len());
     let (mut first, mut copied) = (Change::Nothing, 0);
     for entry in fields.iter().filter_map(found) {
@@ -170,7 +170,7 @@ fn change_each(
     cx.reserve(fields.len() * ELEMENT + copied)?;
     cx.edit(key, first.event(), |hash: &mut Hash| {
         for field in fields {
-            let entry = index.as_ref().unwrap_or(hash).get_ref().get(field, now_ms);
+            let entry = index.as_ref().unwrap_or(hash).get_ref().get(field, cutoff_ms);
             let change = entry.as_ref().map_or(Change::Nothing, &decide);
             reply(out, entry, change);
             if entry.is_some_and(|entry| change == Change::End(entry.end)) {
@@ -196,7 +196,7 @@ fn set_ends(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, clock
         bad_count: CmdError::fixed("ERR Parameter `numFields` should be greater than 0"),
         missing: CmdError::fixed("ERR missing FIELDS argument"),
     };
-    let (key, now_ms) = (args.next()?, cx.now_ms());
+    let (key, now_ms, cutoff_ms) = (args.next()?, cx.now_ms(), cx.cutoff_ms());
     cx.collection::<Hash>(key)?;
     let end = clock.parse(args, now_ms)?;
     let (mut conditions, mut given, mut several) = (Conditions::default(), None::<&[u8]>, false);
@@ -209,7 +209,7 @@ fn set_ends(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, clock
     }
     let decide = |entry: &Entry<'_>| {
         let old = (entry.end != NEVER).then_some(entry.end);
-        if conditions.allow(old, end.cast_signed()) { Change::end(end, now_ms) } else { Change::Nothing }
+        if conditions.allow(old, end.cast_signed()) { Change::end(end, cutoff_ms) } else { Change::Nothing }
     };
     change_each(cx, key, fields, out, decide, |out, entry, change| {
         out.int(match change {
@@ -303,9 +303,9 @@ fn get_each(
     out: &mut ReplyBuf,
     decide: impl Fn(&Entry<'_>) -> Change,
 ) -> Result<(), CmdError> {
-    let now_ms = cx.now_ms();
+    let cutoff_ms = cx.cutoff_ms();
     let hash = cx.collection::<Hash>(key)?;
-    let found = fields.iter().filter_map(|field| hash?.get(field, now_ms));
+    let found = fields.iter().filter_map(|field| hash?.get(field, cutoff_ms));
     let bytes = found.map(|entry| entry.value.len()).sum();
     cx.reserve_strings(fields.len(), bytes)?;
     change_each(cx, key, fields, out, decide, |out, entry, _| out.bulk_or_null(entry.map(|entry| entry.value)))
@@ -327,7 +327,7 @@ fn hgetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     const FORM: Fields = Fields::new(1, "ERR wrong number of arguments for 'hgetex' command");
     const ONE_EXPIRY: CmdError =
         CmdError::fixed("ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified");
-    let (key, now_ms) = (args.next()?, cx.now_ms());
+    let (key, now_ms, cutoff_ms) = (args.next()?, cx.now_ms(), cx.cutoff_ms());
     cx.collection::<Hash>(key)?;
     let (mut end, mut persists) = (None, false);
     let fields = FORM.parse(args, |word, args| {
@@ -345,7 +345,7 @@ fn hgetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
         Ok(true)
     })?;
     get_each(cx, key, fields, out, |entry| match end {
-        Some(end) => Change::end(end, now_ms),
+        Some(end) => Change::end(end, cutoff_ms),
         None if persists => persist(entry),
         None => Change::Nothing,
     })
@@ -395,11 +395,11 @@ impl SetOptions {
 
 fn hsetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     const FORM: Fields = Fields::new(2, "ERR wrong number of arguments for 'hsetex' command");
-    let (key, now_ms) = (args.next()?, cx.now_ms());
+    let (key, now_ms, cutoff_ms) = (args.next()?, cx.now_ms(), cx.cutoff_ms());
     let (mut options, level) = (SetOptions::default(), cx.group().level);
     let (pairs, _) = FORM.parse(args, |word, args| options.take(word, args, now_ms, level))?.as_chunks::<2>();
     let hash = cx.collection::<Hash>(key)?;
-    let exists = |name: &[u8]| hash.is_some_and(|hash| hash.get(name, now_ms).is_some());
+    let exists = |name: &[u8]| hash.is_some_and(|hash| hash.get(name, cutoff_ms).is_some());
     if options.key_exists == Some(hash.is_none())
         || options.exist.is_some_and(|wanted| pairs.iter().any(|[name, _]| exists(name) != wanted))
     {
@@ -407,7 +407,7 @@ fn hsetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
         return Ok(());
     }
     out.int(1);
-    if options.end.is_some_and(|end| end <= now_ms) {
+    if options.end.is_some_and(|end| end <= cutoff_ms) {
         let names: Vec<&[u8]> = pairs.iter().map(|[name, _]| *name).collect();
         delete_fields(cx, key, &names)?;
         return Ok(());
@@ -417,7 +417,7 @@ fn hsetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     cx.edit_or_create(key, SET, |hash: &mut Hash| {
         hash.expect(pairs.len(), &limits);
         for [name, value] in pairs {
-            let kept = if options.keep_ttl { hash.get_ref().get(name, now_ms).map(|entry| entry.end) } else { None };
+            let kept = if options.keep_ttl { hash.get_ref().get(name, cutoff_ms).map(|entry| entry.end) } else { None };
             hash.insert(Entry { name, value, end: options.end.or(kept).unwrap_or(NEVER) }, &limits);
         }
     })?;

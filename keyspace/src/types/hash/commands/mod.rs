@@ -23,8 +23,8 @@ const SET: Event = Event::hash("hset");
 const DELETED: Event = Event::hash("hdel");
 
 /// Sets a field without a TTL. Returns whether it is new.
-fn set_field(hash: &mut Hash, name: &[u8], value: &[u8], limits: &HashLimits, now_ms: u64) -> bool {
-    hash.insert(Entry { name, value, end: NEVER }, limits).is_none_or(|end| end <= now_ms)
+fn set_field(hash: &mut Hash, name: &[u8], value: &[u8], limits: &HashLimits, cutoff_ms: u64) -> bool {
+    hash.insert(Entry { name, value, end: NEVER }, limits).is_none_or(|end| end <= cutoff_ms)
 }
 
 /// Sets the remaining pairs. Returns the number of new fields.
@@ -35,10 +35,10 @@ fn set_pairs(cx: &mut WriteCx<'_>, args: &mut Args<'_>, name: &str) -> Result<us
         return Err(CmdError::arity(name));
     }
     cx.reserve(pairs.len() * ELEMENT)?;
-    let (limits, now_ms) = (HashLimits::new(cx.group()), cx.now_ms());
+    let (limits, cutoff_ms) = (HashLimits::new(cx.group()), cx.cutoff_ms());
     cx.edit_or_create(key, SET, |hash: &mut Hash| {
         hash.expect(pairs.len(), &limits);
-        pairs.iter().filter(|[field, value]| set_field(hash, field, value, &limits, now_ms)).count()
+        pairs.iter().filter(|[field, value]| set_field(hash, field, value, &limits, cutoff_ms)).count()
     })
 }
 
@@ -56,11 +56,11 @@ fn hmset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
 
 fn hsetnx(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, field, value) = (args.next()?, args.next()?, args.next()?);
-    let now_ms = cx.now_ms();
-    let set = cx.collection::<Hash>(key)?.is_none_or(|hash| hash.get(field, now_ms).is_none());
+    let cutoff_ms = cx.cutoff_ms();
+    let set = cx.collection::<Hash>(key)?.is_none_or(|hash| hash.get(field, cutoff_ms).is_none());
     if set {
         let limits = HashLimits::new(cx.group());
-        cx.edit_or_create(key, SET, |hash: &mut Hash| set_field(hash, field, value, &limits, now_ms))?;
+        cx.edit_or_create(key, SET, |hash: &mut Hash| set_field(hash, field, value, &limits, cutoff_ms))?;
     }
     out.int(i64::from(set));
     Ok(())
@@ -133,17 +133,17 @@ fn hvals(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
 
 /// Deletes fields, and returns how many existed.
 fn delete_fields(cx: &mut WriteCx<'_>, key: &[u8], fields: &[&[u8]]) -> Result<usize, CmdError> {
-    let now_ms = cx.now_ms();
+    let cutoff_ms = cx.cutoff_ms();
     let limits = HashLimits::new(cx.group());
     let hash = cx.collection::<Hash>(key)?;
     let mut index = hash.and_then(|hash| hash.indexed(fields.len(), &limits));
-    let any = |hash: HashRef<'_>| fields.iter().any(|field| hash.get(field, now_ms).is_some());
+    let any = |hash: HashRef<'_>| fields.iter().any(|field| hash.get(field, cutoff_ms).is_some());
     if !index.as_ref().map(Hash::get_ref).or(hash).is_some_and(any) {
         return Ok(0);
     }
     let removed = cx.edit(key, DELETED, |hash: &mut Hash| {
         let mut exists = |field: &[u8]| index.as_mut().is_none_or(|index| index.remove(field).is_some());
-        let mut remove = |field: &[u8]| exists(field) && hash.remove(field).is_some_and(|end| end > now_ms);
+        let mut remove = |field: &[u8]| exists(field) && hash.remove(field).is_some_and(|end| end > cutoff_ms);
         fields.iter().filter(|field| remove(field)).count()
     })?;
     Ok(removed.unwrap_or(0))
@@ -158,7 +158,7 @@ fn hdel(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
 fn hincrby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, field, by) = (args.next()?, args.next()?, args.int()?);
     let limits = HashLimits::new(cx.group());
-    let (old, end) = match cx.collection::<Hash>(key)?.and_then(|hash| hash.get(field, cx.now_ms())) {
+    let (old, end) = match cx.collection::<Hash>(key)?.and_then(|hash| hash.get(field, cx.cutoff_ms())) {
         Some(Entry { value, end, .. }) => {
             (number::parse_int(value).ok_or(CmdError::fixed("ERR hash value is not an integer"))?, end)
         }
@@ -179,7 +179,7 @@ fn hincrbyfloat(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -
         return Err(CmdError::fixed("ERR value is NaN or Infinity"));
     }
     let limits = HashLimits::new(cx.group());
-    let (old, end) = match cx.collection::<Hash>(key)?.and_then(|hash| hash.get(field, cx.now_ms())) {
+    let (old, end) = match cx.collection::<Hash>(key)?.and_then(|hash| hash.get(field, cx.cutoff_ms())) {
         Some(Entry { value, end, .. }) => (
             LongDouble::parse_metered(value, out.meter()).ok_or(CmdError::fixed("ERR hash value is not a float"))?,
             end,

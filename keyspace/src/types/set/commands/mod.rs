@@ -118,6 +118,7 @@ fn spop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         put_all(cx.collection::<Set>(key)?, out);
         cx.notify(key, POPPED);
         cx.remove(key);
+        cx.record(&[b"DEL", key]);
         return Ok(());
     }
     out.meter().charge_each(count.min(len), cost::CHANGE)?;
@@ -130,6 +131,10 @@ fn spop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         random::at(set.iter(), &positions).for_each(|member| out.bulk(&member));
     }
     if !positions.is_empty() {
+        if let Some(set) = cx.collection::<Set>(key)?.filter(|_| cx.is_recording()) {
+            let members: Vec<_> = random::at(set.iter(), &positions).map(|member| member.to_vec()).collect();
+            cx.record(&[b"SREM", key].into_iter().chain(members.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        }
         let removed = cx.edit(key, POPPED, |set: &mut Set| set.remove_at(&positions))?.unwrap_or_default();
         cx.discard_content(removed.len(), Box::new(removed));
     }
@@ -145,6 +150,7 @@ fn pop_one(cx: &mut WriteCx<'_>, key: &[u8], out: &mut ReplyBuf) -> Result<(), C
     let member = cx.collection::<Set>(key)?.and_then(|set| set.nth(position as usize)).map(|member| member.to_vec());
     cx.reserve_reply(member.as_ref().map_or(0, Vec::len))?;
     cx.edit(key, POPPED, |set: &mut Set| set.remove_at(&[position]))?;
+    cx.record(&[b"SREM", key, member.as_deref().unwrap_or_default()]);
     out.bulk_or_null(member.as_deref());
     Ok(())
 }

@@ -4,13 +4,14 @@ use super::{edit_unwatched, stream_at};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
+use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::effects::Event;
 use crate::state::view::View;
 use crate::types::stream::Stream;
-use crate::types::stream::groups::{Consumer, GROUPS, Group};
+use crate::types::stream::groups::{GROUPS, Group};
 use crate::types::stream::id::Id;
 
 pub(super) const CONSUMER_CREATED: Event = Event::stream("xgroup-createconsumer");
@@ -146,13 +147,17 @@ pub(super) fn destroy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
 
 pub(super) fn create_consumer(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, name, consumer) = (args.next()?, args.next()?, args.next()?);
-    let (hasher, now_ms) = (cx.group().hasher, cx.now_ms());
+    let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
     let Target { stream, group, .. } =
         Target::find(Some(existing(cx, key)?), &hasher, name).ok_or(no_group_of(key, name))?;
-    let is_new = stream.find::<Consumer>(&hasher, group, consumer).is_none();
+    let is_new = stream.consumer(&hasher, group, consumer, level).is_none();
     if is_new {
         edit_unwatched(cx, key, CONSUMER_CREATED, |stream: &mut Stream| {
-            stream.call_of(&hasher, group, consumer, now_ms)
+            let (number, state, _) = stream.call_of(&hasher, group, consumer, now_ms, level);
+            // The hidden consumer exists already, and only its state changes.
+            if consumer.is_empty() && level >= level::NEWER_OPTIONS {
+                stream.update(group, number, state);
+            }
         })?;
     }
     out.int(i64::from(is_new));
@@ -164,8 +169,8 @@ pub(super) fn remove_consumer(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &m
     let hasher = cx.group().hasher;
     let Target { stream, group, .. } =
         Target::find(Some(existing(cx, key)?), &hasher, name).ok_or(no_group_of(key, name))?;
-    let pending = match stream.find::<Consumer>(&hasher, group, consumer) {
-        Some((number, _)) => {
+    let pending = match stream.consumer(&hasher, group, consumer, cx.group().level) {
+        Some(number) => {
             out.meter().charge_each(stream.owned(group, number, Id::MIN).len(), 2 * cost::RECORD)?;
             edit_unwatched(cx, key, Event::stream("xgroup-delconsumer"), |stream: &mut Stream| {
                 stream.remove_consumer(&hasher, group, number)

@@ -4,6 +4,7 @@ use super::groups::{Target, no_group_of};
 use super::{put_entries, put_entry, put_id};
 use crate::base::args::Args;
 use crate::base::error::CmdError;
+use crate::base::level::Level;
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::cx::ReadCx;
@@ -65,7 +66,7 @@ pub(super) fn stream(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -
         put_field(out, "entries", |out| put_entries(out, stream.entries(Id::MIN, Id::MAX).take(count)));
         let groups = stream.members::<Group>(GROUPS);
         put_field(out, "groups", |out| out.array(groups.len()));
-        groups.iter().for_each(|group| put_full_group(stream, group, count, out));
+        groups.iter().for_each(|group| put_full_group(stream, group, count, cx.group().level, out));
         return Ok(());
     }
     out.map(10);
@@ -94,7 +95,7 @@ fn put_progress(stream: &Stream, group: &Group, out: &mut ReplyBuf) {
     put_field(out, "lag", |out| put_int_or_null(out, stream.progress().lag(group)));
 }
 
-fn put_full_group(stream: &Stream, group: &Listed<'_, Group>, count: usize, out: &mut ReplyBuf) {
+fn put_full_group(stream: &Stream, group: &Listed<'_, Group>, count: usize, level: Level, out: &mut ReplyBuf) {
     out.map(7);
     put_field(out, "name", |out| out.bulk(group.name));
     put_progress(stream, &group.state, out);
@@ -112,7 +113,7 @@ fn put_full_group(stream: &Stream, group: &Listed<'_, Group>, count: usize, out:
         out.int(delivered_ms.cast_signed());
         out.int(deliveries.cast_signed());
     }
-    let consumers = stream.members::<Consumer>(group.number);
+    let consumers = stream.consumers(group.number, level);
     put_field(out, "consumers", |out| out.array(consumers.len()));
     for Listed { name, number, state } in consumers {
         out.map(5);
@@ -142,7 +143,9 @@ pub(super) fn groups(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -
     for group in groups {
         out.map(6);
         put_field(out, "name", |out| out.bulk(group.name));
-        put_field(out, "consumers", |out| out.len(stream.count_members(group.number)));
+        let unnamed = stream.find::<Consumer>(cx.hasher(), group.number, b"");
+        let hidden = unnamed.is_some_and(|(_, state)| state.is_hidden(b"", cx.group().level));
+        put_field(out, "consumers", |out| out.len(stream.count_members(group.number) - usize::from(hidden)));
         put_field(out, "pending", |out| out.len(stream.pending(group.number, Id::MIN, Id::MAX).len()));
         put_progress(stream, &group.state, out);
     }
@@ -153,7 +156,7 @@ pub(super) fn consumers(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     let (key, name) = (args.next()?, args.next()?);
     let stream = cx.collection::<Stream>(key)?.ok_or(CmdError::NO_SUCH_KEY)?;
     let group = Target::find(Some(stream), cx.hasher(), name).ok_or(no_group_of(key, name))?.group;
-    let consumers = stream.members::<Consumer>(group);
+    let consumers = stream.consumers(group, cx.group().level);
     let since = |then_ms: u64| cx.now_ms().wrapping_sub(then_ms).cast_signed();
     out.array(consumers.len());
     for Listed { name, number, state } in consumers {

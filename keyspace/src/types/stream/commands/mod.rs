@@ -1,9 +1,11 @@
 //! Commands on streams. This file has those on entries; the others are in files of their own.
 
+mod changes;
 mod groups;
 mod info;
 mod pending;
 mod read;
+mod release;
 mod table;
 
 use crate::base::args::{self, Args};
@@ -19,7 +21,7 @@ use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::stream::id::Id;
 use crate::types::stream::records::{Record, put_string, strings};
-use crate::types::stream::trim::{About, Node, References, Threshold, Trim};
+use crate::types::stream::trim::{About, Node, References, Threshold, Trim, Trimmed};
 use crate::types::value::Variant;
 
 pub use self::table::COMMANDS;
@@ -52,6 +54,10 @@ fn put_id(out: &mut ReplyBuf, id: Id) {
 /// Writes an entry: its id, and its field names and values in turn.
 fn put_entry(out: &mut ReplyBuf, entry: Record<'_>) {
     out.array(2);
+    put_id_and_fields(out, entry);
+}
+
+fn put_id_and_fields(out: &mut ReplyBuf, entry: Record<'_>) {
     put_id(out, entry.key.id);
     out.array(2 * strings(entry.names).count());
     for (name, value) in strings(entry.names).zip(strings(entry.values)) {
@@ -97,6 +103,12 @@ impl NewId {
     }
 }
 
+/// Parses KEEPREF, DELREF or ACKED.
+fn references(word: &[u8]) -> Option<References> {
+    let all = [("KEEPREF", References::Keep), ("DELREF", References::Delete), ("ACKED", References::Acknowledged)];
+    all.into_iter().find_map(|(name, references)| args::is(word, name).then_some(references))
+}
+
 /// The options of XADD and XTRIM.
 struct Options {
     id: Option<NewId>,
@@ -106,13 +118,17 @@ struct Options {
 
 impl Options {
     /// Parses the options, and for XADD the id after them.
-    fn parse(settings: &Settings, level: Level, args: &mut Args<'_>, is_add: bool) -> Result<Self, CmdError> {
+    fn parse(
+        settings: &Settings,
+        level: Level,
+        args: &mut Args<'_>,
+        is_add: bool,
+        in_link: bool,
+    ) -> Result<Self, CmdError> {
         const BOTH: CmdError =
             CmdError::fixed("ERR syntax error, MAXLEN and MINID options at the same time are not compatible");
         const NEGATIVE_LENGTH: CmdError = CmdError::fixed("ERR The MAXLEN argument must be >= 0.");
         const NEGATIVE_LIMIT: CmdError = CmdError::fixed("ERR The LIMIT argument must be >= 0.");
-        const REFERENCES: [(&str, References); 3] =
-            [("KEEPREF", References::Keep), ("DELREF", References::Delete), ("ACKED", References::Acknowledged)];
         let mut options = Self { id: None, no_mkstream: false, trim: None };
         let (mut threshold, mut about, mut limit, mut references) = (None, false, None, None);
         while let Some(word) = args.optional() {
@@ -138,9 +154,9 @@ impl Options {
                 options.no_mkstream = true;
             } else if level >= level::NEWER_OPTIONS
                 && references.is_none()
-                && let Some((_, chosen)) = REFERENCES.iter().find(|(name, _)| args::is(word, name))
+                && let Some(chosen) = self::references(word)
             {
-                references = Some(*chosen);
+                references = Some(chosen);
             } else if is_add {
                 let (ms, seq) = Id::parse_new(word)?;
                 options.id = Some(NewId::Given(ms, seq));
@@ -149,6 +165,8 @@ impl Options {
                 return Err(CmdError::SYNTAX);
             }
         }
+        // Redis 8.8 replicates `~` as `=` and keeps LIMIT, which its replicas ignore.
+        let limit = limit.filter(|_| !in_link);
         options.trim = trim(settings, threshold, about, limit, references.unwrap_or(References::Keep), is_add)?;
         Ok(options)
     }
@@ -188,7 +206,7 @@ fn trim(
 
 fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, level) = (args.next()?, cx.group().level);
-    let options = Options::parse(cx.settings(), level, args, true)?;
+    let options = Options::parse(cx.settings(), level, args, true, cx.in_link())?;
     let (pairs, odd) = args.rest().as_chunks::<2>();
     let Some(id) = options.id.filter(|_| !pairs.is_empty() && odd.is_empty()) else {
         return Err(CmdError::arity("xadd"));
@@ -209,31 +227,39 @@ fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         put_string(&mut names, name);
         put_string(&mut values, value);
     }
+    let with_gaps = changes::needs_gaps(cx, options.trim);
     let trimmed = cx.edit_or_create(key, Event::stream("xadd"), |stream: &mut Stream| {
         stream.upgrade(level);
         stream.add(id, &names, &values);
-        options.trim.map_or_else(Vec::new, |trim| stream.trim(&trim, &stream.surplus(&trim, level)))
+        options.trim.map(|trim| stream.trim(&trim, &stream.surplus(&trim, level), with_gaps))
     })?;
-    if !trimmed.is_empty() {
+    changes::added(cx, key, id, args.rest());
+    if let Some(trimmed) = trimmed.filter(|trimmed| !trimmed.records.is_empty()) {
         cx.notify(key, Event::stream("xtrim"));
+        finish_trim(cx, key, trimmed);
     }
-    trimmed.into_iter().for_each(|records| cx.discard(records));
     put_id(out, id);
     Ok(())
 }
 
+fn finish_trim(cx: &mut WriteCx<'_>, key: &[u8], trimmed: Trimmed) {
+    changes::trimmed(cx, key, &trimmed);
+    trimmed.records.into_iter().for_each(|records| cx.discard(records));
+}
+
 fn xtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (key, level) = (args.next()?, cx.group().level);
-    let trim = Options::parse(cx.settings(), level, args, false)?.trim;
+    let trim = Options::parse(cx.settings(), level, args, false, cx.in_link())?.trim;
     let stream = cx.collection::<Stream>(key)?;
     charge_trim(stream, trim, out.meter())?;
     let surplus = stream.zip(trim).map_or_else(Vec::new, |(stream, trim)| stream.surplus(&trim, level));
     if let Some(trim) = trim.filter(|_| !surplus.is_empty()) {
+        let with_gaps = changes::needs_gaps(cx, Some(trim));
         let trimmed = cx.edit(key, Event::stream("xtrim"), |stream: &mut Stream| {
             stream.upgrade(level);
-            stream.trim(&trim, &surplus)
+            stream.trim(&trim, &surplus, with_gaps)
         })?;
-        trimmed.into_iter().flatten().for_each(|records| cx.discard(records));
+        finish_trim(cx, key, trimmed.unwrap_or_default());
     }
     out.len(surplus.iter().map(ExactSizeIterator::len).sum());
     Ok(())
@@ -248,7 +274,7 @@ fn charge_trim(stream: Option<&Stream>, trim: Option<Trim>, meter: &mut Meter) -
 /// The steps of XADD and XTRIM.
 fn trim_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     let is_add = args::is(args[0], "xadd");
-    let options = Options::parse(&view.settings, view.level(), &mut Args::new(args, 2), is_add);
+    let options = Options::parse(&view.settings, view.level(), &mut Args::new(args, 2), is_add, false);
     let trim = options.ok().and_then(|options| options.trim).filter(|_| view.level() >= level::NEWER_OPTIONS);
     // An exact trim that keeps references cuts the stream without a look at its entries.
     let trim = trim.filter(|trim| trim.about.is_some() || trim.references != References::Keep);

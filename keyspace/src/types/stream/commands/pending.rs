@@ -1,9 +1,11 @@
 //! Commands on the entries that are pending in a consumer group.
 
+use super::changes::{self, GroupChange};
 use super::groups::{CONSUMER_CREATED, Target, no_group};
 use super::{edit_unwatched, ids, put_entry, put_id, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
+use crate::base::level::Level;
 use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
@@ -11,7 +13,7 @@ use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
 use crate::state::view::View;
 use crate::types::stream::Stream;
-use crate::types::stream::groups::{Consumer, GROUPS, Group, Pending};
+use crate::types::stream::groups::{Consumer, GROUPS, Group, Pending, is_released};
 use crate::types::stream::id::Id;
 
 pub(super) fn xack(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -61,7 +63,7 @@ impl<'a> Filter<'a> {
 }
 
 /// Milliseconds since a delivery; negative if that was in the future.
-fn idle_ms(now_ms: u64, then_ms: u64) -> i64 {
+pub(super) fn idle_ms(now_ms: u64, then_ms: u64) -> i64 {
     now_ms.wrapping_sub(then_ms).cast_signed()
 }
 
@@ -70,12 +72,13 @@ pub(super) fn xpending(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
     let filter = if args.is_empty() { None } else { Some(Filter::parse(args)?) };
     let target = Target::find(cx.collection::<Stream>(key)?, cx.hasher(), name).ok_or(no_group(key, name, ""))?;
     let Target { stream, group, .. } = target;
+    let level = cx.group().level;
     let Some(filter) = filter else {
         out.meter().charge_each(stream.count_members(group), cost::RECORD)?;
-        summary(stream, group, out);
+        summary(stream, group, level, out);
         return Ok(());
     };
-    let consumer = filter.consumer.map(|name| stream.find::<Consumer>(cx.hasher(), group, name));
+    let consumer = filter.consumer.map(|name| stream.consumer(cx.hasher(), group, name, level));
     let mut found = Vec::new();
     let matches =
         |entry: &Pending| filter.min_idle_ms == 0 || idle_ms(cx.now_ms(), entry.delivered_ms) >= filter.min_idle_ms;
@@ -88,7 +91,7 @@ pub(super) fn xpending(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
                 .take(filter.count),
         ),
         Some(None) => {}
-        Some(Some((consumer, _))) => {
+        Some(Some(consumer)) => {
             let own = stream
                 .owned(group, consumer, filter.from)
                 .take_while(|id| *id <= filter.to && out.meter().allows(cost::RECORD));
@@ -101,15 +104,16 @@ pub(super) fn xpending(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
     for Pending { id, consumer, delivered_ms, deliveries } in found {
         out.array(4);
         put_id(out, id);
-        out.bulk(stream.member::<Consumer>(group, consumer).map_or(&[], |consumer| consumer.name));
-        out.int(idle_ms(cx.now_ms(), delivered_ms).max(0));
+        let owner = stream.member::<Consumer>(group, consumer).map_or(&[][..], |consumer| consumer.name);
+        out.bulk(owner);
+        out.int(if is_released(owner, delivered_ms, level) { -1 } else { idle_ms(cx.now_ms(), delivered_ms).max(0) });
         out.int(deliveries.cast_signed());
     }
     Ok(())
 }
 
 /// The reply of XPENDING without a range.
-fn summary(stream: &Stream, group: u64, out: &mut ReplyBuf) {
+fn summary(stream: &Stream, group: u64, level: Level, out: &mut ReplyBuf) {
     let mut pending = stream.pending(group, Id::MIN, Id::MAX);
     out.array(4);
     out.len(pending.len());
@@ -121,7 +125,7 @@ fn summary(stream: &Stream, group: u64, out: &mut ReplyBuf) {
     };
     put_id(out, first.id);
     put_id(out, pending.next_back().unwrap_or(first).id);
-    let consumers = stream.members::<Consumer>(group).into_iter();
+    let consumers = stream.consumers(group, level).into_iter();
     let consumers = consumers.map(|consumer| (consumer.name, stream.owned(group, consumer.number, Id::MIN).len()));
     let consumers: Vec<_> = consumers.filter(|(_, pending)| *pending > 0).collect();
     out.array(consumers.len());
@@ -159,8 +163,8 @@ impl Claim {
         self.min_idle_ms <= 0 || idle_ms(now_ms, pending.delivered_ms) >= self.min_idle_ms
     }
 
-    fn apply(&self, stream: &mut Stream, group: u64, consumer: u64, pending: Pending) {
-        let next = pending.deliveries.saturating_add(u64::from(!self.just_id));
+    fn apply(&self, stream: &mut Stream, group: u64, consumer: u64, pending: Pending, level: Level) {
+        let next = if self.just_id { pending.deliveries } else { pending.next_count(level) };
         let deliveries = self.deliveries.unwrap_or(next);
         stream.assign(group, Pending { id: pending.id, consumer, delivered_ms: self.delivered_ms, deliveries });
     }
@@ -185,10 +189,10 @@ struct ClaimOptions {
 }
 
 impl ClaimOptions {
-    fn parse(args: &mut Args<'_>, min_idle_ms: i64, now_ms: u64) -> Result<Self, CmdError> {
+    fn parse(args: &mut Args<'_>, min_idle_ms: i64, now_ms: u64, in_link: bool) -> Result<Self, CmdError> {
         let int = |args: &mut Args<'_>, wrong| number::parse_int(args.next()?).ok_or(CmdError::fixed(wrong));
-        // Redis takes a time that cannot be for the present.
-        let time = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms <= now_ms).unwrap_or(now_ms);
+        // Redis takes a time that cannot be for the present. The clock of a link's source may be ahead.
+        let time = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms <= now_ms || in_link).unwrap_or(now_ms);
         let claim = Claim { min_idle_ms, delivered_ms: now_ms, deliveries: None, just_id: false };
         let mut options = Self { claim, force: false, last_id: Id::MIN };
         while let Some(word) = args.optional() {
@@ -218,7 +222,7 @@ impl ClaimOptions {
 pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     const WRONG_IDLE: CmdError = CmdError::fixed("ERR Invalid min-idle-time argument for XCLAIM");
     let (key, name, consumer) = (args.next()?, args.next()?, args.next()?);
-    let (hasher, now_ms) = (cx.group().hasher, cx.now_ms());
+    let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
     let Some(Target { stream, group, state }) = Target::find(cx.collection::<Stream>(key)?, &hasher, name) else {
         return Err(no_group(key, name, ""));
     };
@@ -228,21 +232,27 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
         ids.push(id);
         args.next()?;
     }
-    let ClaimOptions { claim, force, last_id } = ClaimOptions::parse(args, min_idle_ms, now_ms)?;
+    let ClaimOptions { claim, force, last_id } = ClaimOptions::parse(args, min_idle_ms, now_ms, cx.in_link())?;
     out.meter().charge_each(ids.len() + 1, 8 * cost::RECORD)?;
     let size = |id: &Id| stream.entry(*id).map_or(0, |entry| entry.names.len() + entry.values.len());
     let bytes = if claim.just_id { 0 } else { ids.iter().map(size).sum() };
     cx.reserve_reply(bytes)?;
+    // The change log has XNACK in this form, which must not reveal the hidden consumer.
+    let is_release = is_released(consumer, claim.delivered_ms, level);
+    let mut deleted = Vec::new();
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         if last_id > state.last_id {
             stream.update(GROUPS, group, Group { last_id, ..state });
         }
-        let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms);
+        let (consumer, mut own, is_new) = match is_release {
+            true => (stream.nobody(&hasher, group), Consumer::NOBODY, false),
+            false => stream.call_of(&hasher, group, consumer, now_ms, level),
+        };
         ids.retain(|id| {
             let pending = stream.pending_entry(group, *id);
             if stream.entry(*id).is_none() {
                 // A deleted entry is of no use.
-                stream.acknowledge(group, *id);
+                deleted.extend(stream.acknowledge(group, *id).then_some(*id));
                 return false;
             }
             let forced = Pending { id: *id, consumer, delivered_ms: now_ms, deliveries: 1 };
@@ -250,17 +260,22 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
                 Some(pending) => Some(pending).filter(|pending| claim.matches(pending, now_ms)),
                 None => force.then_some(forced),
             };
-            pending.map(|pending| claim.apply(stream, group, consumer, pending)).is_some()
+            pending.map(|pending| claim.apply(stream, group, consumer, pending, level)).is_some()
         });
         if !ids.is_empty() {
             own.active_ms = Some(now_ms);
         }
-        stream.update(group, consumer, own);
+        if !is_release {
+            stream.update(group, consumer, own);
+        }
         is_new
     })?;
-    if done == Some(true) {
+    let new_consumer = (done == Some(true)).then_some(consumer);
+    if new_consumer.is_some() {
         cx.notify(key, CONSUMER_CREATED);
     }
+    let change = GroupChange { new_consumer, has_advanced: last_id > state.last_id };
+    changes::group(cx, key, name, &change, ids.iter().chain(&deleted).copied());
     claim.reply(cx.collection::<Stream>(key)?, &ids, out);
     Ok(())
 }
@@ -273,7 +288,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     const WRONG_IDLE: CmdError = CmdError::fixed("ERR Invalid min-idle-time argument for XAUTOCLAIM");
     const WRONG_COUNT: CmdError = CmdError::fixed("ERR COUNT must be > 0");
     let (key, name, consumer) = (args.next()?, args.next()?, args.next()?);
-    let (hasher, now_ms) = (cx.group().hasher, cx.now_ms());
+    let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
     let min_idle_ms = number::parse_int(args.next()?).ok_or(WRONG_IDLE)?;
     let start = Id::parse_from(args.next()?)?;
     let mut claim = Claim { min_idle_ms, delivered_ms: now_ms, deliveries: None, just_id: false };
@@ -312,19 +327,22 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     out.meter().charge_each(found.len() + deleted.len() + 1, 7 * cost::RECORD)?;
     cx.reserve_reply(if claim.just_id { 0 } else { bytes })?;
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
-        let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms);
+        let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms, level);
         deleted.iter().for_each(|id| _ = stream.acknowledge(group, *id));
-        found.iter().for_each(|pending| claim.apply(stream, group, consumer, *pending));
+        found.iter().for_each(|pending| claim.apply(stream, group, consumer, *pending, level));
         if !found.is_empty() {
             own.active_ms = Some(now_ms);
         }
         stream.update(group, consumer, own);
         is_new
     })?;
-    if done == Some(true) {
+    let new_consumer = (done == Some(true)).then_some(consumer);
+    if new_consumer.is_some() {
         cx.notify(key, CONSUMER_CREATED);
     }
     let claimed: Vec<Id> = found.iter().map(|pending| pending.id).collect();
+    let change = GroupChange { new_consumer, has_advanced: false };
+    changes::group(cx, key, name, &change, claimed.iter().chain(&deleted).copied());
     out.array(3);
     put_id(out, next);
     claim.reply(cx.collection::<Stream>(key)?, &claimed, out);

@@ -1,14 +1,17 @@
 //! XREAD and XREADGROUP. With BLOCK, they wait if there is nothing to return, and run again when a key is ready.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
 
-use super::groups::{CONSUMER_CREATED, no_group};
-use super::{edit_unwatched, put_entries, put_entry, put_id, stream_at};
+use super::changes::{self, GroupChange};
+use super::groups::{CONSUMER_CREATED, Target, no_group};
+use super::pending::idle_ms;
+use super::{edit_unwatched, put_entries, put_entry, put_id, put_id_and_fields, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
-use crate::base::meter::cost;
+use crate::base::meter::{Meter, cost};
 use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::cx::{ReadCx, Wait, WriteCx};
@@ -25,6 +28,8 @@ struct Request<'a> {
     group: Option<(&'a [u8], &'a [u8])>,
     no_ack: bool,
     count: usize,
+    /// CLAIM: pending entries that have been idle for this many milliseconds come before the new ones.
+    min_idle_ms: Option<i64>,
     /// The timeout of BLOCK in milliseconds.
     block_ms: Option<u64>,
     keys: &'a [&'a [u8]],
@@ -42,19 +47,39 @@ fn timeout(text: &[u8], now_ms: u64) -> Result<u64, CmdError> {
     }
 }
 
+/// Parses the argument of CLAIM, in milliseconds.
+fn min_idle(text: &[u8], for_group: bool) -> Result<i64, CmdError> {
+    Err(CmdError::fixed(match number::parse_int(text) {
+        _ if !for_group => "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
+        None => "ERR min-idle-time is not an integer or out of range",
+        Some(..0) => "ERR min-idle-time must be a positive integer",
+        Some(ms) => return Ok(ms),
+    }))
+}
+
 impl<'a> Request<'a> {
-    fn parse(args: &mut Args<'a>, for_group: bool, now_ms: u64) -> Result<Self, CmdError> {
+    fn parse(args: &mut Args<'a>, for_group: bool, now_ms: u64, level: Level) -> Result<Self, CmdError> {
         const NO_GROUPS: CmdError =
             CmdError::fixed("ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.");
         const NO_ACKS: CmdError =
             CmdError::fixed("ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.");
-        let mut request = Self { group: None, no_ack: false, count: usize::MAX, block_ms: None, keys: &[], after: &[] };
+        let mut request = Self {
+            group: None,
+            no_ack: false,
+            count: usize::MAX,
+            min_idle_ms: None,
+            block_ms: None,
+            keys: &[],
+            after: &[],
+        };
         while !args.is_empty() {
             let left = args.remaining() - 1;
             if left >= 1 && args.keyword("BLOCK") {
                 request.block_ms = Some(timeout(args.next()?, now_ms)?);
             } else if left >= 1 && args.keyword("COUNT") {
                 request.count = usize::try_from(args.int()?).ok().filter(|count| *count > 0).unwrap_or(usize::MAX);
+            } else if left >= 1 && level >= level::NEWER_OPTIONS && args.keyword("CLAIM") {
+                request.min_idle_ms = Some(min_idle(args.next()?, for_group)?);
             } else if left >= 1 && args.keyword("STREAMS") {
                 if !left.is_multiple_of(2) {
                     return Err(unbalanced(for_group));
@@ -120,7 +145,7 @@ fn start(id: &[u8], stream: Option<&Stream>, level: Level) -> Result<Id, CmdErro
 }
 
 pub(super) fn xread(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let request = Request::parse(args, false, cx.now_ms())?;
+    let request = Request::parse(args, false, cx.now_ms(), cx.group().level)?;
     let mut found = Vec::new();
     let mut starts = Vec::new();
     for (key, id) in request.streams() {
@@ -166,25 +191,88 @@ fn history(
     start.next().map(|from| stream.owned(group, consumer, from))
 }
 
+/// What CLAIM finds in a group.
+#[derive(Default)]
+struct Idle {
+    /// The pending entries to claim, with the oldest delivery first.
+    ids: Vec<Id>,
+    /// The size of their fields.
+    bytes: usize,
+    /// Milliseconds until the next entry has been idle for long enough.
+    next_ms: Option<u64>,
+}
+
+impl Idle {
+    /// Visits all pending entries, because they are sorted by id and not by time.
+    fn find(
+        target: &Target<'_>,
+        min_idle_ms: i64,
+        count: usize,
+        now_ms: u64,
+        meter: &mut Meter,
+    ) -> Result<Self, CmdError> {
+        let pending = target.stream.pending(target.group, Id::MIN, Id::MAX);
+        meter.charge_each(pending.len(), 4 * cost::SCAN)?;
+        let mut oldest: BinaryHeap<_> = pending.map(|pending| Reverse((pending.delivered_ms, pending.id))).collect();
+        let mut found = Self::default();
+        while let Some(Reverse((delivered_ms, id))) = oldest.pop().filter(|_| found.ids.len() < count) {
+            let idle_ms = idle_ms(now_ms, delivered_ms).max(0);
+            if idle_ms < min_idle_ms {
+                found.next_ms = Some(min_idle_ms.abs_diff(idle_ms));
+                break;
+            }
+            meter.charge(cost::RECORD)?;
+            if let Some(entry) = target.stream.entry(id) {
+                meter.charge(7 * cost::RECORD)?;
+                found.ids.push(id);
+                found.bytes += entry.names.len() + entry.values.len();
+            }
+        }
+        Ok(found)
+    }
+}
+
 /// What a consumer gets from one stream.
 struct Delivery {
     /// These are the consumer's own pending entries, not new ones.
     is_history: bool,
+    /// The entries that CLAIM takes, in their state before that.
+    claimed: Vec<Pending>,
     ids: Vec<Id>,
 }
 
 impl Delivery {
     /// Finds the entries for a consumer. `start` is as [`history_start`] returns it.
-    fn of(stream: &Stream, hasher: &Hasher, request: &Request<'_>, start: Option<Id>) -> Option<Self> {
+    fn of(stream: &Stream, hasher: &Hasher, request: &Request<'_>, start: Option<Id>, idle: &[Id]) -> Option<Self> {
         let (group, consumer) = request.group?;
         let (group, state) = stream.find::<Group>(hasher, GROUPS, group)?;
+        let claimed: Vec<_> = idle.iter().filter_map(|id| stream.pending_entry(group, *id)).collect();
         let ids = match start {
-            None => new_entries(stream, state).take(request.count).map(|entry| entry.key.id).collect(),
+            None => new_entries(stream, state).take(request.count - claimed.len()).map(|entry| entry.key.id).collect(),
             Some(start) => {
                 history(stream, hasher, group, consumer, start).into_iter().flatten().take(request.count).collect()
             }
         };
-        Some(Self { is_history: start.is_some(), ids })
+        Some(Self { is_history: start.is_some(), claimed, ids })
+    }
+
+    /// The claimed entries and the others, unless NOACK keeps those from becoming pending.
+    fn pending_ids(&self, no_ack: bool) -> impl Iterator<Item = Id> {
+        let others = self.ids.iter().copied().filter(move |_| self.is_history || !no_ack);
+        self.claimed.iter().map(|pending| pending.id).chain(others)
+    }
+
+    /// Writes the entries for CLAIM: each with its idle time and its number of earlier deliveries.
+    fn put_with_counts(&self, stream: &Stream, now_ms: u64, out: &mut ReplyBuf) {
+        out.array(self.claimed.len() + self.ids.len());
+        let claimed = self.claimed.iter().map(|old| (old.id, idle_ms(now_ms, old.delivered_ms), old.deliveries));
+        for (id, idle_ms, deliveries) in claimed.chain(self.ids.iter().map(|id| (*id, 0, 0))) {
+            let Some(entry) = stream.entry(id).filter(|_| !out.is_muted()) else { break };
+            out.array(4);
+            put_id_and_fields(out, entry);
+            out.int(idle_ms.max(0));
+            out.int(deliveries.cast_signed());
+        }
     }
 
     /// The most that [`Delivery::of`] can find: the number of entries, and the size of their fields. `with_new` says whether new
@@ -212,18 +300,22 @@ impl Delivery {
     }
 
     /// Records the delivery in the group. Creates the consumer if it is new, and returns whether it was.
-    fn record(&self, stream: &mut Stream, hasher: &Hasher, request: &Request<'_>, now_ms: u64) -> bool {
+    fn record(&self, stream: &mut Stream, hasher: &Hasher, request: &Request<'_>, now_ms: u64, level: Level) -> bool {
         let found =
             request.group.and_then(|(group, consumer)| Some((stream.find::<Group>(hasher, GROUPS, group)?, consumer)));
         let Some(((group, mut state), name)) = found else { return false };
-        let (consumer, mut own, is_new) = stream.call_of(hasher, group, name, now_ms);
+        let (consumer, mut own, is_new) = stream.call_of(hasher, group, name, now_ms, level);
+        for old in &self.claimed {
+            stream.assign(group, Pending { consumer, delivered_ms: now_ms, deliveries: old.next_count(level), ..*old });
+            own.active_ms = Some(now_ms);
+        }
         if self.is_history {
             for id in &self.ids {
                 // Entries that were deleted are not delivered again.
                 if stream.entry(*id).is_some()
                     && let Some(pending) = stream.pending_entry(group, *id)
                 {
-                    let deliveries = pending.deliveries.saturating_add(1);
+                    let deliveries = pending.next_count(level);
                     stream.assign(group, Pending { delivered_ms: now_ms, deliveries, ..pending });
                 }
             }
@@ -255,57 +347,75 @@ fn history_start(id: &[u8]) -> Result<Option<Id>, CmdError> {
 }
 
 pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let (hasher, now_ms) = (cx.group().hasher, cx.now_ms());
-    let request = Request::parse(args, true, now_ms)?;
-    let (group, _) = request.group.ok_or(CmdError::fixed("ERR Missing GROUP option for XREADGROUP"))?;
+    let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
+    let request = Request::parse(args, true, now_ms, level)?;
+    let (group, consumer) = request.group.ok_or(CmdError::fixed("ERR Missing GROUP option for XREADGROUP"))?;
     let mut starts = Vec::with_capacity(request.keys.len());
-    let (mut entries, mut bytes, mut read) = (0, 0, BTreeSet::new());
+    let (mut entries, mut bytes, mut read) = (0, 0, BTreeMap::new());
+    let mut block_ms = request.block_ms;
     for (key, id) in request.streams() {
-        let stream = cx.collection::<Stream>(key)?;
-        if stream.and_then(|stream| stream.find::<Group>(&hasher, GROUPS, group)).is_none() {
+        let Some(target) = Target::find(cx.collection::<Stream>(key)?, &hasher, group) else {
             return Err(no_group(key, group, " in XREADGROUP with GROUP option"));
-        }
+        };
         let start = history_start(id)?;
-        starts.push(start);
-        if let Some(stream) = stream {
-            let room = cx.memory_left().saturating_sub(entries * PENDING_BYTES);
-            // What one key delivers belongs to the history when the same key comes again.
-            let with_new = start.is_none() || read.contains(key);
-            let most = Delivery::most(stream, &hasher, &request, start, with_new, room)?;
-            entries += most.0;
-            out.meter().charge_each(most.0 + 1, if start.is_some() { 6 * cost::RECORD } else { 2 * cost::RECORD })?;
-            bytes += most.1;
-            read.extend(start.is_none().then_some(key));
+        let room = cx.memory_left().saturating_sub(entries * PENDING_BYTES);
+        // What one key delivers belongs to the history when the same key comes again.
+        let with_new = start.is_none() || read.contains_key(key);
+        let most = Delivery::most(target.stream, &hasher, &request, start, with_new, room)?;
+        entries += most.0;
+        out.meter().charge_each(most.0 + 1, if start.is_some() { 6 * cost::RECORD } else { 2 * cost::RECORD })?;
+        let mut idle = Idle::default();
+        if start.is_none() && !read.contains_key(key) {
+            if let Some(min_idle_ms) = request.min_idle_ms {
+                idle = Idle::find(&target, min_idle_ms, request.count, now_ms, out.meter())?;
+                let visited = target.stream.pending(target.group, Id::MIN, Id::MAX).len();
+                cx.reserve_work(visited as u64, out.meter())?;
+            }
+            read.insert(key, (idle.ids.len(), idle.bytes));
         }
+        let claimed = read.get(key).copied().unwrap_or_default();
+        entries += claimed.0;
+        bytes += most.1 + claimed.1;
+        // No timer runs a waiting call again. So it ends once there is an entry to claim, and the client repeats it.
+        if let Some((block_ms, next_ms)) = block_ms.as_mut().zip(idle.next_ms) {
+            *block_ms = if *block_ms == 0 { next_ms } else { next_ms.min(*block_ms) };
+        }
+        starts.push((start, idle.ids));
     }
     // Nothing may change, or be collected, before all is charged.
     cx.reserve(entries * PENDING_BYTES)?;
     cx.reserve_reply(bytes)?;
     let mut deliveries = Vec::with_capacity(request.keys.len());
-    for (key, start) in request.keys.iter().zip(starts) {
+    for (key, (start, idle)) in request.keys.iter().zip(starts) {
         let stream = cx.collection::<Stream>(key)?;
-        let Some(delivery) = stream.and_then(|stream| Delivery::of(stream, &hasher, &request, start)) else { continue };
-        let record = |stream: &mut Stream| delivery.record(stream, &hasher, &request, now_ms);
-        if edit_unwatched(cx, key, Event::NONE, record)? == Some(true) {
+        let Some(delivery) = stream.and_then(|stream| Delivery::of(stream, &hasher, &request, start, &idle)) else {
+            continue;
+        };
+        let record = |stream: &mut Stream| delivery.record(stream, &hasher, &request, now_ms, level);
+        let new_consumer = (edit_unwatched(cx, key, Event::NONE, record)? == Some(true)).then_some(consumer);
+        if new_consumer.is_some() {
             cx.notify(key, CONSUMER_CREATED);
         }
-        if delivery.is_history || !delivery.ids.is_empty() {
+        let change = GroupChange { new_consumer, has_advanced: !delivery.is_history && !delivery.ids.is_empty() };
+        changes::group(cx, key, group, &change, delivery.pending_ids(request.no_ack));
+        if delivery.is_history || !delivery.ids.is_empty() || !delivery.claimed.is_empty() {
             deliveries.push((key, delivery));
         }
     }
     if deliveries.is_empty() {
         out.null_array();
-        if let Some(timeout_ms) = request.block_ms {
+        if let Some(timeout_ms) = block_ms {
             // Without its key or group, the command fails.
             cx.wait(Wait { on_removal: true, ..Wait::until(event::STREAM, timeout_ms) });
         }
         return Ok(());
     }
     begin(out, deliveries.len());
-    for (key, Delivery { is_history, ids }) in &deliveries {
+    for (key, delivery @ Delivery { is_history, ids, .. }) in &deliveries {
         begin_stream(out, key);
         match cx.collection::<Stream>(key)? {
             Some(stream) if *is_history => put_history(out, stream, ids),
+            Some(stream) if request.min_idle_ms.is_some() => delivery.put_with_counts(stream, now_ms, out),
             Some(stream) => put_entries(out, stream.entries(ids[0], ids[ids.len() - 1])),
             None => out.array(0),
         }
@@ -317,8 +427,10 @@ pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
 pub(super) fn read_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     /// With a low COUNT, reading the streams would cost more than the estimate is worth.
     const FEW: usize = 100;
-    let Ok(request) = Request::parse(&mut Args::new(args, 1), args::is(args[0], "xreadgroup"), 0) else { return 0 };
-    if request.count <= FEW {
+    let Ok(request) = Request::parse(&mut Args::new(args, 1), args::is(args[0], "xreadgroup"), 0, view.level()) else {
+        return 0;
+    };
+    if request.count <= FEW && request.min_idle_ms.is_none() {
         return (request.count * request.keys.len()) as u64;
     }
     let steps = |(key, id): (&[u8], &[u8])| {
@@ -328,7 +440,10 @@ pub(super) fn read_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
             (Some((_, group)), b">") => group.last_id,
             _ => start(id, Some(stream), view.level()).ok()?,
         };
-        Some(stream.steps_of_entries(stream.entries(after, Id::MAX).len().min(request.count)))
+        let claiming = group.filter(|_| request.min_idle_ms.is_some());
+        let pending = claiming.map_or(0, |(group, _)| stream.pending(group, Id::MIN, Id::MAX).len());
+        let returned = (pending + stream.entries(after, Id::MAX).len()).min(request.count);
+        Some((pending + 30 * pending.min(request.count)) as u64 + stream.steps_of_entries(returned))
     };
     request.streams().filter_map(steps).sum()
 }

@@ -1,6 +1,6 @@
 //! The table of the commands on streams.
 
-use super::{groups, info, pending, range_steps, read, trim_steps};
+use super::{groups, info, pending, range_steps, read, release, trim_steps};
 use super::{xadd, xdel, xlen, xrange, xrevrange, xsetid, xtrim};
 use crate::base::level;
 use crate::spec::{Arg, Begin, Command, Find, Group, Handler, KeySpec, Meta, ReadFn, Work, WriteFn, acl, flag, key};
@@ -23,12 +23,14 @@ const TRIM: &[Arg] = &[
     Arg::string("threshold"),
     Arg::int("count").token("LIMIT").optional().since("6.2.0"),
 ];
-const REFERENCES: Arg = Arg::one_of(
+const CONDITION: Arg = Arg::one_of(
     "condition",
     &[Arg::word("keepref", "KEEPREF"), Arg::word("delref", "DELREF"), Arg::word("acked", "ACKED")],
 )
-.optional()
-.since("8.2.0");
+.optional();
+const REFERENCES: Arg = CONDITION.since("8.2.0");
+const ID_LIST: Arg = Arg::block("ids", &[Arg::int("numids"), Arg::string("id").multiple()]).token("IDS");
+const DELETE_WORK: &str = "O(log N) for each ID; with `DELREF` or `ACKED`, in each consumer group";
 const WITH_REFERENCES: (&str, &str) = ("8.2.0", "Accepts `KEEPREF`, `DELREF` and `ACKED`.");
 const GROUP_START: Arg = Arg::one_of("id-selector", &[Arg::string("id"), Arg::word("new-id", "$")]);
 const ENTRIES_READ: Arg = Arg::int("entries-read").token("ENTRIESREAD").optional();
@@ -48,7 +50,7 @@ const fn streams(from: i32) -> KeySpec {
 }
 
 const fn stream(name: &'static str, arity: i32, handler: Handler, meta: Meta) -> Command<Handler> {
-    let level = level::COLLECTIONS;
+    let level = if meta.level == 0 { level::COLLECTIONS } else { meta.level };
     let meta = Meta { name, arity, group: Group::Stream, acl: acl::STREAM, level, ..meta };
     Command { meta, handler, subcommands: &[] }
 }
@@ -95,6 +97,22 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::FAST,
             keys: UPDATE,
             args: &[KEY, GROUP, IDS],
+            ..Meta::BASE
+        },
+    ),
+    write(
+        "xackdel",
+        -6,
+        release::xackdel,
+        Meta {
+            summary: "Acknowledges entries in a consumer group and deletes them from the stream.",
+            since: "8.2.0",
+            level: level::NEWER_OPTIONS,
+            complexity: DELETE_WORK,
+            work: Work::Of(release::delete_steps),
+            flags: flag::FAST,
+            keys: &[KeySpec::one(key::RW | key::UPDATE | key::DELETE)],
+            args: &[KEY, GROUP, CONDITION, ID_LIST],
             ..Meta::BASE
         },
     ),
@@ -188,6 +206,22 @@ pub static COMMANDS: &[Command<Handler>] = &[
             ..Meta::BASE
         },
     ),
+    write(
+        "xdelex",
+        -5,
+        release::xdelex,
+        Meta {
+            summary: "Deletes entries of a stream, with a choice of how to treat references of consumer groups.",
+            since: "8.2.0",
+            level: level::NEWER_OPTIONS,
+            complexity: DELETE_WORK,
+            work: Work::Of(release::delete_steps),
+            flags: flag::FAST,
+            keys: DELETE,
+            args: &[KEY, CONDITION, ID_LIST],
+            ..Meta::BASE
+        },
+    ),
     container("xgroup", "Container for commands that manage consumer groups.", XGROUP),
     container("xinfo", "Container for commands that inspect streams.", XINFO),
     read(
@@ -200,6 +234,32 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::FAST,
             keys: &[KeySpec::one(key::RO)],
             args: &[KEY],
+            ..Meta::BASE
+        },
+    ),
+    write(
+        "xnack",
+        -7,
+        release::xnack,
+        Meta {
+            summary: "Releases pending entries from their consumers, so that others can claim them at once.",
+            since: "8.8.0",
+            level: level::NEWER_OPTIONS,
+            complexity: "O(log P) for each ID, with P pending entries",
+            work: Work::Arguments,
+            flags: flag::FAST,
+            keys: UPDATE,
+            args: &[
+                KEY,
+                GROUP,
+                Arg::one_of(
+                    "mode",
+                    &[Arg::word("silent", "SILENT"), Arg::word("fail", "FAIL"), Arg::word("fatal", "FATAL")],
+                ),
+                ID_LIST,
+                Arg::int("count").token("RETRYCOUNT").optional(),
+                Arg::word("force", "FORCE").optional(),
+            ],
             ..Meta::BASE
         },
     ),
@@ -270,7 +330,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Returns new or pending entries to a consumer of a group; can wait for new entries.",
             since: "5.0.0",
-            complexity: "O(M log P) for M returned entries, with P pending entries",
+            complexity: "O(M log P) for M returned entries, with P pending entries; `CLAIM` adds O(P)",
             work: Work::Of(read::read_steps),
             flags: flag::BLOCKING | flag::RETURNS_VALUE,
             keys: &[streams(4)],
@@ -278,6 +338,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::block("group-block", &[GROUP, CONSUMER]).token("GROUP"),
                 COUNT,
                 BLOCK,
+                Arg::int("min-idle-time").token("CLAIM").optional().since("8.4.0"),
                 Arg::word("noack", "NOACK").optional(),
                 STREAMS,
             ],

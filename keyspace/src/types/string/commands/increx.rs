@@ -138,7 +138,7 @@ pub(super) fn increx(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
         _ if options.persist => Ttl::Clear,
         _ => Ttl::Keep,
     };
-    if matches!(ttl, Ttl::At(end) if end <= now_ms) {
+    if matches!(ttl, Ttl::At(end) if end <= cx.cutoff_ms()) {
         cx.remove(key);
     } else {
         let text = new.to_text();

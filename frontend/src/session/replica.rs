@@ -1,0 +1,171 @@
+//! SYNC and PSYNC: the connection carries an export, and then the change log.
+//!
+//! Replicas are asynchronous. They never count for WAIT, and the member ignores their acknowledgements.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_keyspace::entry::encode_ping_unit;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::number::parse_int;
+use quorate_shard::changes::Cursor;
+use quorate_shard::executor::{Executor, Unit};
+use quorate_shard::export::{Export, Target, series_id};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
+
+use super::Session;
+use crate::connection::state::Replica;
+use crate::server::replication::NO_CHANGE_LOG;
+
+/// How long a member waits for an offset that the replica has got from another one.
+const CATCH_UP: Duration = Duration::from_secs(5);
+/// Time without changes after which the log gets a PING. Redis gives up after 60 s.
+const PING_AFTER: Duration = Duration::from_secs(5);
+/// How long a replica may take to accept a piece.
+const STALLED: Duration = Duration::from_secs(60);
+/// The size of a piece.
+const PIECE_BYTES: usize = 256 << 10;
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// `args` are those of PSYNC, or none for SYNC.
+    pub(super) async fn serve_replica(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
+        self.state.replica.user_revision = self.user_revision();
+        let (shared, wants) = (self.shared.clone(), self.state.replica);
+        let (executor, group) = (shared.groups().main(), shared.facts().group.clone());
+        let log = executor.engine().changes();
+        executor.until_applied(executor.latest_revision().await?).await;
+        let series = log.end().id;
+        // Tools such as `redis-cli --rdb` before 6.2 send SYNC, and disconnect after the file.
+        if series == 0 && !wants.only_file && !args.is_empty() {
+            return Err(NO_CHANGE_LOG);
+        }
+        let id = series_id(&group, series);
+        if let [named, next, ..] = args
+            && *named == id
+            && let Some(offset) = parse_int(next).and_then(|next| u64::try_from(next.checked_sub(1)?).ok())
+            && (offset == 0 || timeout(CATCH_UP, log.until_after(series, Cursor::Offset(offset - 1))).await.is_ok())
+            && log.read(series, Cursor::Offset(offset)).await.is_ok()
+        {
+            self.out.simple(&format!("CONTINUE {id}"));
+            tracing::info!(replica = %self.client.addr, offset, "a replica continues");
+            let ended = self.send_changes(executor, series, offset).await;
+            return self.end_replica(ended);
+        }
+        let target = if wants.is_valkey { Target::Valkey } else { Target::Redis };
+        let export = Export::take(executor, target, !wants.only_functions).await?;
+        let at = export.position;
+        if !args.is_empty() {
+            self.out.simple(&format!("FULLRESYNC {} {}", series_id(&group, at.id), at.offset));
+        }
+        tracing::info!(replica = %self.client.addr, offset = at.offset, "sending all data to a replica");
+        let mut ended = self.send_file(export, wants, !args.is_empty() && !wants.only_file).await;
+        if ended.is_ok() && !wants.only_file && at.id != 0 {
+            ended = self.send_changes(executor, at.id, at.offset).await;
+        }
+        self.end_replica(ended)
+    }
+
+    fn end_replica(&mut self, ended: io::Result<()>) -> Result<(), CmdError> {
+        if let Err(reason) = ended {
+            tracing::info!(replica = %self.client.addr, %reason, "closed the connection of a replica");
+        }
+        self.state.closing = true;
+        Ok(())
+    }
+
+    async fn send_to_replica(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for piece in bytes.chunks(PIECE_BYTES) {
+            if self.client.must_leave() || self.shared.users.is_outdated() || !self.may_replicate() {
+                return Err(io::Error::other("the member stops, or the user has changed"));
+            }
+            self.out.raw(piece);
+            timeout(STALLED, self.flush()).await.map_err(|_| ErrorKind::TimedOut)??;
+            self.socket.stream.input.clear();
+        }
+        Ok(())
+    }
+
+    /// After any change of its user, the replica has to connect again.
+    fn may_replicate(&mut self) -> bool {
+        self.follow_users() && self.user_revision() == self.state.replica.user_revision
+    }
+
+    fn user_revision(&self) -> u64 {
+        self.state.user.as_ref().map_or(0, |user| user.stored().revision)
+    }
+
+    /// Waits for `work`, and meanwhile sends the empty lines that keep a replica waiting for its file.
+    async fn keep_waiting<T>(&mut self, work: impl Future<Output = T>) -> io::Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            match timeout(Duration::from_secs(1), &mut work).await {
+                Ok(done) => return Ok(done),
+                Err(_) => self.send_to_replica(b"\n").await?,
+            }
+        }
+    }
+
+    async fn send_file(&mut self, export: Export, wants: Replica, has_sequel: bool) -> io::Result<()> {
+        let mark = format!("{:020}{:020}", self.shared.env.random(), self.shared.env.random());
+        let head = match wants.knows_mark {
+            true => format!("$EOF:{mark}\r\n"),
+            false => format!("${}\r\n", self.keep_waiting(export.size()).await?),
+        };
+        let mut pieces = export.pieces();
+        let mut piece = self.keep_waiting(pieces.recv()).await?;
+        self.send_to_replica(head.as_bytes()).await?;
+        while let Some(bytes) = piece {
+            self.send_to_replica(&bytes).await?;
+            piece = pieces.recv().await;
+        }
+        if wants.knows_mark {
+            self.send_to_replica(mark.as_bytes()).await?;
+            // A replica looks for the mark at the end of what it has read. It acknowledges once it has loaded the file.
+            while has_sequel && !self.socket.stream.input.contains(&b'*') {
+                self.socket.stream.input.clear();
+                if !timeout(STALLED, self.socket.read()).await.map_err(|_| ErrorKind::TimedOut)?? {
+                    return Err(ErrorKind::UnexpectedEof.into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_changes(&mut self, executor: &Executor, series: u64, mut offset: u64) -> io::Result<()> {
+        let (log, client) = (executor.engine().changes(), self.client.clone());
+        self.flush().await?;
+        loop {
+            let records = log.read(series, Cursor::Offset(offset)).await;
+            let records = records.map_err(|_| io::Error::other("this member lacks the changes that it needs"))?;
+            let mut bytes = Vec::new();
+            records
+                .iter()
+                .for_each(|record| bytes.extend(&record.commands[offset.saturating_sub(record.offset) as usize..]));
+            offset += bytes.len() as u64;
+            self.send_to_replica(&bytes).await?;
+            let changed = async {
+                if timeout(PING_AFTER, log.until_after(series, Cursor::Offset(offset))).await.is_err() {
+                    // Without a majority, the replica should look for another member.
+                    executor.write(Unit::of_member(encode_ping_unit())).await.map_err(io::Error::other)?;
+                }
+                io::Result::Ok(())
+            };
+            tokio::select! {
+                biased;
+                () = client.dismissed() => return Ok(()),
+                changed = changed => changed?,
+                read = self.discard_input() => return read,
+            }
+        }
+    }
+
+    /// Returns when the replica has closed the connection.
+    async fn discard_input(&mut self) -> io::Result<()> {
+        while self.socket.read().await? {
+            self.socket.stream.input.clear();
+        }
+        Ok(())
+    }
+}

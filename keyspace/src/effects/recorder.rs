@@ -1,0 +1,113 @@
+//! Collects the changes of an entry as Redis commands, for the change log. Unlike other effects, they are the same on all
+//! members.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::base::number::{INT_LEN, write_int};
+use crate::base::resp::put_command;
+
+/// The end of the change log. Part of the state, so that readers can continue on any member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChangePosition {
+    /// Names an unbroken series of changes; 0 while the change log is off.
+    pub id: u64,
+    /// The index of the last entry with changes, or of the one after which the series begins.
+    pub index: u64,
+    /// The size of all its commands.
+    pub offset: u64,
+    /// Their checksum, so that the comparison of the members covers them.
+    pub checksum: u64,
+}
+
+impl ChangePosition {
+    /// Ends an entry, and returns its commands. A new series begins after the entry, with `seed` as its id.
+    pub(crate) fn advance(&mut self, recorder: Recorder, is_on: bool, index: u64, seed: u64) -> Bytes {
+        if !is_on || self.id == 0 {
+            *self = if is_on { Self { id: seed | 1, index, ..Self::default() } } else { Self::default() };
+            return Bytes::new();
+        }
+        if !recorder.bytes.is_empty() {
+            let checksum = xxh3_64_with_seed(&recorder.bytes, self.checksum);
+            *self = Self { id: self.id, index, offset: self.offset + recorder.bytes.len() as u64, checksum };
+        }
+        recorder.bytes.into()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Recorder {
+    pub(super) bytes: Vec<u8>,
+    pub(super) state: RecorderState,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct RecorderState {
+    pub(super) is_on: bool,
+    /// The selected database. Each entry selects one, so that a reader can begin with any.
+    db: Option<u16>,
+    /// The number of open atomic sections, and of the commands in the outermost.
+    depth: usize,
+    commands: usize,
+    /// The running handler has recorded its changes itself.
+    is_replaced: bool,
+}
+
+impl Recorder {
+    pub(crate) fn new(is_on: bool) -> Self {
+        Self { bytes: Vec::new(), state: RecorderState { is_on, ..RecorderState::default() } }
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
+        self.state.is_on
+    }
+
+    pub(crate) fn command(&mut self, db: u16, args: &[&[u8]]) {
+        if !self.state.is_on {
+            return;
+        }
+        if self.state.db.replace(db) != Some(db) {
+            put_command(&mut self.bytes, &[b"SELECT", write_int(db.into(), &mut [0; INT_LEN])]);
+        }
+        put_command(&mut self.bytes, args);
+        self.state.commands += 1;
+    }
+
+    /// A command in place of the running one. Without arguments, nothing takes its place.
+    pub(crate) fn replacement(&mut self, db: u16, args: &[&[u8]]) {
+        if !args.is_empty() {
+            self.command(db, args);
+        }
+        self.state.is_replaced = true;
+    }
+
+    /// Whether there was a replacement since the last call.
+    pub(crate) fn take_replaced(&mut self) -> bool {
+        std::mem::take(&mut self.state.is_replaced)
+    }
+
+    pub(crate) fn ping(&mut self) {
+        if self.state.is_on {
+            put_command(&mut self.bytes, &[b"PING"]);
+        }
+    }
+
+    /// Begins commands that a replica must apply together. Returns the argument of [`Recorder::end_atomic`].
+    #[inline]
+    pub(crate) fn begin_atomic(&mut self) -> usize {
+        if self.state.depth == 0 {
+            self.state.commands = 0;
+        }
+        self.state.depth += 1;
+        self.bytes.len()
+    }
+
+    #[inline]
+    pub(crate) fn end_atomic(&mut self, start: usize) {
+        self.state.depth -= 1;
+        if self.state.depth == 0 && self.state.commands > 1 {
+            self.bytes.splice(start..start, *b"*1\r\n$5\r\nMULTI\r\n");
+            put_command(&mut self.bytes, &[b"EXEC"]);
+        }
+    }
+}

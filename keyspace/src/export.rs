@@ -1,0 +1,270 @@
+//! Writes a view as an RDB file, and compares keys with the payloads of another server.
+
+use std::ops::ControlFlow::{self, Continue};
+
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::base::level::LEVEL;
+use crate::base::number::{INT_LEN, format_double};
+use crate::commands::object::Restored;
+use crate::cx::ReadCx;
+use crate::item::{Head, Item, NEVER};
+use crate::rdb::{Dump, Encodings, Payload, crc64_after};
+use crate::state::db::Place;
+use crate::state::view::View;
+use crate::trie::Keyed;
+use crate::types::hash::HashRef;
+use crate::types::traits::{GroupState, ValueType};
+use crate::types::value::ValueRef;
+
+/// The size from which bytes are passed on.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The server that loads an export. Redis and Valkey reject each other's newest files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Target {
+    /// Redis 5.0 to 6.2, which have neither functions nor fields with a TTL.
+    Redis6,
+    /// Redis 7.0 or later; 7.4 or later if fields have a TTL.
+    #[default]
+    Redis,
+    /// Valkey; 9.0 or later if fields have a TTL.
+    Valkey,
+}
+
+/// An RDB file of a view, in the oldest version that can hold it. It includes expired keys that were not removed yet, so that
+/// the change log can continue it.
+pub struct Export<'a> {
+    view: &'a View,
+    target: Target,
+    has_keys: bool,
+    has_streams: bool,
+    has_functions: bool,
+    has_field_ttls: bool,
+}
+
+impl<'a> Export<'a> {
+    /// Looks at all keys. Without `has_keys`, the file holds only functions.
+    pub fn new(view: &'a View, target: Target, has_keys: bool) -> Self {
+        let (mut has_streams, mut has_field_ttls) = (false, false);
+        for item in view.dbs.iter().filter(|_| has_keys).flat_map(|slots| slots.iter()) {
+            has_streams |= matches!(item.value(), ValueRef::Stream(_));
+            has_field_ttls |= item.value().next_expiry() != NEVER;
+        }
+        let has_functions = ReadCx::new(view, 0, 0, 0).libraries().into_iter().next().is_some();
+        Self { view, target, has_keys, has_streams, has_functions, has_field_ttls }
+    }
+
+    /// What the file lacks, because the target cannot hold it.
+    pub fn losses(&self) -> Vec<&'static str> {
+        let all = [(self.has_functions, "functions"), (self.has_field_ttls, "TTLs of hash fields")];
+        all.into_iter().filter(|(has, _)| *has && self.target == Target::Redis6).map(|(_, what)| what).collect()
+    }
+
+    /// Passes the file to `sink` in pieces, until that breaks. Each call gives the same bytes.
+    pub fn write(&self, sink: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> ControlFlow<()> {
+        let mut file = File { out: Dump::at(0, Encodings::Portable), crc: 0, sink };
+        file.out.raw(match self.target {
+            Target::Redis6 if self.has_streams => b"REDIS0009",
+            Target::Redis if self.has_field_ttls => b"REDIS0012",
+            Target::Valkey if self.has_field_ttls => b"VALKEY080",
+            Target::Redis | Target::Valkey if self.has_streams || self.has_functions => b"REDIS0010",
+            _ => b"REDIS0006",
+        });
+        if self.target != Target::Redis6 {
+            for source in ReadCx::new(self.view, 0, 0, 0).libraries() {
+                file.out.byte(245);
+                file.string(&source)?;
+            }
+        }
+        for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.has_keys && slots.len() > 0) {
+            file.out.byte(254);
+            file.out.length(db);
+            slots.iter().try_for_each(|item| self.write_key(item, &mut file))?;
+        }
+        file.out.byte(255);
+        file.flush()?;
+        (file.sink)(&file.crc.to_le_bytes())
+    }
+
+    fn write_key(&self, item: &Item, file: &mut File<'_>) -> ControlFlow<()> {
+        if let Some(at) = item.expire_at() {
+            file.out.byte(252);
+            file.out.raw(&at.to_le_bytes());
+        }
+        let begin = |file: &mut File<'_>, rdb_type: u8, len: usize| {
+            file.head(rdb_type, item.key());
+            file.out.length(len);
+        };
+        match item.value() {
+            ValueRef::String(string) => {
+                file.head(0, item.key());
+                file.string(&string.whole())
+            }
+            ValueRef::List(list) => {
+                begin(file, 1, list.len());
+                list.range(..).try_for_each(|element| file.string(&element.bytes(&mut [0; INT_LEN])))
+            }
+            ValueRef::Set(set) => {
+                begin(file, 2, set.len());
+                set.iter().try_for_each(|member| file.string(&member))
+            }
+            ValueRef::ZSet(set) => {
+                begin(file, 3, set.len());
+                set.iter().try_for_each(|(member, score)| {
+                    file.string(member)?;
+                    let text = if score.is_finite() { format_double(score) } else { String::new() };
+                    file.out.byte(if score.is_finite() { text.len() as u8 } else { 254 + u8::from(score < 0.0) });
+                    file.out.raw(text.as_bytes());
+                    Continue(())
+                })
+            }
+            ValueRef::Hash(hash) => self.write_hash(item.key(), hash, file),
+            ValueRef::Stream(stream) => {
+                let mut value = Dump::default();
+                stream.dump_as(if self.target == Target::Redis6 { 15 } else { 19 }, &mut value);
+                let (rdb_type, rest) = value.written().split_at(1);
+                file.head(rdb_type[0], item.key());
+                rest.chunks(PIECE_BYTES).try_for_each(|piece| {
+                    file.out.raw(piece);
+                    file.flush_if_full()
+                })
+            }
+        }
+    }
+
+    fn write_hash(&self, key: &[u8], hash: HashRef<'_>, file: &mut File<'_>) -> ControlFlow<()> {
+        let first = ValueType::next_expiry(&hash);
+        let rdb_type = match self.target {
+            Target::Redis if first != NEVER => 24,
+            Target::Valkey if first != NEVER => 22,
+            _ => 4,
+        };
+        file.head(rdb_type, key);
+        if rdb_type == 24 {
+            file.out.raw(&first.to_le_bytes());
+        }
+        let mut fields = hash.iter().filter(|field| rdb_type != 4 || field.is_live(self.view.now_ms));
+        file.out.length(if first == NEVER { hash.len() } else { fields.clone().count() });
+        fields.try_for_each(|field| {
+            if rdb_type == 24 {
+                file.out.length(if field.end == NEVER { 0 } else { (field.end - first) as usize + 1 });
+            }
+            file.string(field.name)?;
+            file.string(field.value)?;
+            if rdb_type == 22 {
+                file.out.raw(&(if field.end == NEVER { u64::MAX } else { field.end }).to_le_bytes());
+            }
+            Continue(())
+        })
+    }
+}
+
+struct File<'s> {
+    out: Dump,
+    crc: u64,
+    sink: &'s mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+}
+
+impl File<'_> {
+    fn head(&mut self, rdb_type: u8, key: &[u8]) {
+        self.out.byte(rdb_type);
+        self.out.string(key);
+    }
+
+    fn string(&mut self, string: &[u8]) -> ControlFlow<()> {
+        self.out.string(string);
+        self.flush_if_full()
+    }
+
+    fn flush_if_full(&mut self) -> ControlFlow<()> {
+        if self.out.written().len() < PIECE_BYTES { Continue(()) } else { self.flush() }
+    }
+
+    fn flush(&mut self) -> ControlFlow<()> {
+        let bytes = self.out.written();
+        self.crc = crc64_after(self.crc, bytes);
+        bytes.chunks(2 * PIECE_BYTES).try_for_each(|piece| (self.sink)(piece))?;
+        bytes.clear();
+        Continue(())
+    }
+}
+
+/// A key, to compare it with that of another server.
+pub struct StoredKey<'a> {
+    view: &'a View,
+    item: &'a Item,
+}
+
+impl View {
+    /// A key, even if it has expired.
+    pub fn stored(&self, db: u16, key: &[u8]) -> Option<StoredKey<'_>> {
+        let item = self.dbs.get(usize::from(db))?.get(Place::of(&self.hasher, key))?;
+        Some(StoredKey { view: self, item })
+    }
+
+    /// About `count` keys from a cursor on, including expired ones, and the next cursor; 0 at the end.
+    pub fn stored_keys(&self, db: u16, cursor: u64, count: usize) -> (Vec<Vec<u8>>, u64) {
+        let mut keys = Vec::new();
+        let page =
+            |slots: &crate::state::db::Slots| slots.scan_page(cursor, count, |item| keys.push(item.key().to_vec()));
+        let next = self.dbs.get(usize::from(db)).map_or(0, page);
+        (keys, next)
+    }
+}
+
+impl StoredKey<'_> {
+    /// The key's type, length and expiry.
+    pub fn outline(&self) -> (&'static str, usize, Option<u64>) {
+        (self.item.value().type_name(), self.item.value().len(), self.item.expire_at())
+    }
+
+    /// Whether the key or all its fields have expired at this time.
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        self.item.is_expired(now_ms)
+    }
+
+    /// Its estimated size in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.item.footprint()
+    }
+
+    /// Whether a payload of DUMP has the same value, as far as Redis replicates it exactly.
+    pub fn has_value_of(&self, payload: &[u8], limit: usize) -> bool {
+        let View { settings, hasher, .. } = self.view;
+        let group = GroupState { settings, level: LEVEL, hasher: *hasher, revision: 1 };
+        let value = Payload::open(payload, limit, limit).and_then(|mut payload| Restored::read(&mut payload, group));
+        let head = Head::new(b"", 1, NEVER, 0, 0);
+        value.is_some_and(|value| {
+            let other = match value {
+                Restored::String(bytes) => Item::string(head, b"", &bytes),
+                Restored::Collection(value) => Item::object(head, b"", value),
+            };
+            digest(&other) == digest(self.item)
+        })
+    }
+}
+
+fn digest(item: &Item) -> (&'static str, u128) {
+    let (mut sum, mut hasher) = (0u128, Xxh3::new());
+    let mut add = |parts: &[&[u8]]| {
+        hasher.reset();
+        for part in parts {
+            hasher.update(&(part.len() as u64).to_le_bytes());
+            hasher.update(part);
+        }
+        sum = sum.wrapping_add(hasher.digest128());
+    };
+    match item.value() {
+        ValueRef::String(string) => match string.whole().split_at_checked(16) {
+            // A HyperLogLog, without its cached cardinality.
+            Some((head, registers)) if head.starts_with(b"HYLL") => add(&[&head[..8], registers]),
+            _ => add(&[&string.whole()]),
+        },
+        value => value.for_each_element(&mut add),
+    }
+    if let ValueRef::Stream(stream) = item.value() {
+        stream.for_each_replicated_fact(&mut add);
+    }
+    (item.value().type_name(), sum)
+}

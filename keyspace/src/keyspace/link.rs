@@ -1,0 +1,281 @@
+//! Applies the units of a link ([`crate::state::link`]).
+
+use std::mem::{replace, swap, take};
+
+use crate::base::args::{Args, is};
+use crate::base::error::{CmdError, Corrupt};
+use crate::base::number::parse_int;
+use crate::base::reply::ReplyBuf;
+use crate::base::resp::{put_command, read_command};
+use crate::commands::{self, load};
+use crate::cx::WriteCx;
+use crate::item::{Head, Item, NEVER};
+use crate::state::db::{Expiries, Slots};
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::link::{Link, LinkPosition, LinkStep};
+use crate::state::scripts::ScriptUse;
+use crate::state::view::View;
+
+/// The keys of [`View::link_items`]: the start of a command or a transaction, and the commands on functions that wait for the
+/// end of a load.
+const PARTIAL: &[u8] = b"partial";
+const FUNCTIONS: &[u8] = b"functions";
+
+/// Commands in the stream of a source that change no data here.
+const IGNORED: [&str; 8] = ["ping", "replconf", "multi", "exec", "pfcount", "xcfgset", "xidmprecord", "debug"];
+
+impl KeyspaceState {
+    pub(super) fn run_link(
+        &mut self,
+        id: u64,
+        version: u64,
+        step: LinkStep<'_>,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
+        let current = self.link().filter(|link| link.id == id).cloned();
+        let (present, is_set) = (current.as_ref().map_or(0, |link| link.version), matches!(step, LinkStep::Set(_)));
+        // The link of an import stays after its load, so that its client can still learn the outcome.
+        let is_free = self.link().is_none_or(|link| !link.follows && !link.is_loading);
+        let next = match (step, current) {
+            (LinkStep::End, Some(_)) => {
+                self.discard_load();
+                self.link = None;
+                out.int(1);
+                return Ok(());
+            }
+            (LinkStep::Set(link), None) if version == 0 && is_free => self.set_link(link),
+            (LinkStep::Set(link), Some(before)) if before.version == version => self.set_link(link),
+            (LinkStep::Set(_), Some(_)) => Ok(None),
+            (_, Some(link)) if !link.error.is_empty() => Err(CmdError::new(format!("ERR {}", link.error))),
+            (_, Some(link)) if link.version != version => Ok(None),
+            (LinkStep::Commands { shard, is_partial, bytes }, Some(link)) if shard < link.positions.len() => {
+                Ok(Some(self.run_stream(link, shard, is_partial, bytes)?))
+            }
+            (LinkStep::Commit(next), Some(link)) if link.is_loading => self.commit(&link)?.map(|()| Some(next)),
+            _ => Ok(None),
+        };
+        match next {
+            Ok(Some(link)) => {
+                match is_set || link.error.is_empty() {
+                    true => out.int(version.cast_signed() + 1),
+                    false => out.fail(&CmdError::new(format!("ERR {}", link.error))),
+                }
+                self.link = Some(Link { version: version + 1, changed_ms: self.now_ms, ..link }.into());
+            }
+            Ok(None) => out.int(-present.cast_signed()),
+            Err(error) => out.fail(&error),
+        }
+        self.serve_ready()
+    }
+
+    fn set_link(&mut self, link: Link) -> Result<Option<Link>, CmdError> {
+        if link.follows && !link.replaces && !link.has_loaded && self.keys() > 0 {
+            return Err(CmdError::fixed("ERR the group is not empty: to discard its keys, pass --replace"));
+        }
+        self.discard_load();
+        if link.is_loading {
+            self.view.staged.resize_with(self.view.dbs.len(), Slots::default);
+            self.staged_due.resize_with(self.view.dbs.len(), Expiries::default);
+        }
+        Ok(Some(link))
+    }
+
+    /// Empties the staged databases. They stay in the view, so that the next checkpoint removes their chunks.
+    fn discard_load(&mut self) {
+        self.revision += 1;
+        for (slots, due) in self.view.staged.iter_mut().zip(&mut self.staged_due) {
+            self.garbage.database((take(slots), take(due)));
+            slots.moved(self.view.revision);
+        }
+        [PARTIAL, FUNCTIONS].into_iter().for_each(|name| drop(self.take_aside(name)));
+    }
+
+    fn put_aside(&mut self, name: &[u8], bytes: &[u8]) {
+        self.revision += 1;
+        let View { link_items, hasher, revision, now_ms, .. } = &mut self.view;
+        link_items.stamp(*revision);
+        let append = |item: &mut Item| item.write(item.as_str().map_or(0, |old| old.len()), bytes, *revision, *now_ms);
+        if link_items.edit(hasher.hash(name), name, append).is_none() {
+            let item = Item::string(Head::new(name, *revision, NEVER, 0, *now_ms), name, bytes);
+            link_items.insert(hasher.hash(name), name, item);
+        }
+    }
+
+    fn take_aside(&mut self, name: &[u8]) -> Vec<u8> {
+        let item = self.take_system_item(|view| &mut view.link_items, name);
+        item.and_then(|item| Some(item.as_str()?.whole().into_owned())).unwrap_or_default()
+    }
+
+    fn run_stream(&mut self, mut link: Link, shard: usize, is_partial: bool, bytes: &[u8]) -> Result<Link, Corrupt> {
+        if is_partial {
+            self.put_aside(PARTIAL, bytes);
+            return Ok(link);
+        }
+        let mut joined = self.take_aside(PARTIAL);
+        let mut rest = match joined.is_empty() {
+            true => bytes,
+            false => {
+                joined.extend_from_slice(bytes);
+                &joined
+            }
+        };
+        // Readers must see neither staged data nor a part of a transaction.
+        let show = self.show.take();
+        let staging = link.is_loading.then(|| (self.effects.suspend(), take(&mut self.waiters)));
+        self.swap_staged(link.is_loading);
+        let (start, mut args) = (self.effects.recorder.begin_atomic(), Vec::new());
+        self.in_link = true;
+        while !rest.is_empty() && link.error.is_empty() {
+            let Ok(size) = read_command(rest, &mut args) else {
+                link.error = "the source has sent something else than a command".into();
+                break;
+            };
+            let skips = link.failed_shard == shard as u64 + 1 && take(&mut link.skips);
+            let position = &mut link.positions[shard];
+            // The shards of a cluster have the same functions.
+            let skips = skips || shard > 0 && args.first().is_some_and(|name| is(name, "function"));
+            match if skips { Ok(()) } else { self.run_link_command(position, &args, link.is_loading) } {
+                Ok(()) => (position.offset, rest) = (position.offset + size as u64, &rest[size..]),
+                Err(error) => (link.error, link.failed_shard) = (failure(&args, &error), shard as u64 + 1),
+            }
+        }
+        self.in_link = false;
+        self.effects.recorder.end_atomic(start);
+        self.swap_staged(link.is_loading);
+        if let Some((effects, waiters)) = staging {
+            self.effects.truncate(effects);
+            self.waiters = waiters;
+        }
+        self.show = show;
+        self.open_account();
+        if link.error.is_empty() && link.is_loading {
+            link.error = self.overwritten(&link).map(|error| reason(&error).to_owned()).unwrap_or_default();
+        }
+        Ok(link)
+    }
+
+    fn swap_staged(&mut self, is_loading: bool) {
+        if is_loading {
+            swap(&mut self.view.dbs, &mut self.view.staged);
+            swap(&mut self.due, &mut self.staged_due);
+        }
+    }
+
+    fn run_link_command(&mut self, at: &mut LinkPosition, args: &[&[u8]], is_loading: bool) -> Result<(), CmdError> {
+        self.open_account();
+        let number = |text: &[u8]| parse_int(text).and_then(|n| u64::try_from(n).ok()).ok_or(CmdError::NOT_INTEGER);
+        match *args {
+            [name, db] if is(name, "select") => {
+                let db = u16::try_from(number(db)?).ok().filter(|db| *db < self.databases());
+                at.db = db.ok_or_else(|| CmdError::new(format!("ERR the group has {} databases", self.databases())))?;
+                Ok(())
+            }
+            _ if at.db >= self.databases() => Err(CmdError::DB_RANGE),
+            [b"LOAD", key, expiry, value] if is_loading => {
+                load::load(&mut WriteCx::new(self, self.now_ms, at.db), key, number(expiry)?, value)
+            }
+            [b"EXTEND", key, piece] if is_loading => {
+                load::extend(&mut WriteCx::new(self, self.now_ms, at.db), key, piece)
+            }
+            [] => Ok(()),
+            [name, ..] if IGNORED.iter().any(|ignored| is(name, ignored)) => Ok(()),
+            [name, ..] if is_loading && is(name, "function") => {
+                let mut bytes = Vec::new();
+                put_command(&mut bytes, args);
+                self.put_aside(FUNCTIONS, &bytes);
+                Ok(())
+            }
+            [name, ..] if is(name, "xadd") => self.run_foreign(at.db, &without_producer(args)),
+            [name, ref rest @ ..] if is(name, "restore-asking") => {
+                self.run_foreign(at.db, &[&[&b"restore"[..]], rest].concat())
+            }
+            _ => self.run_foreign(at.db, args),
+        }
+    }
+
+    /// Runs a command that no member has checked.
+    fn run_foreign(&mut self, db: u16, args: &[&[u8]]) -> Result<(), CmdError> {
+        // The same error on all members, whether they know a later level's command or not.
+        let known = commands::lookup_full(args).ok().filter(|(command, _)| command.meta.level <= self.level);
+        let (command, at) = known.ok_or(CmdError::fixed("ERR the command is not supported, or has wrong arguments"))?;
+        let done = self.run_handler(db, command, &mut Args::new(args, at), &mut ReplyBuf::muted(), false);
+        self.wait = None;
+        done
+    }
+
+    /// The error if a load would replace keys although it may not.
+    fn overwritten(&self, link: &Link) -> Option<CmdError> {
+        let is_lost = |(old, new): (&Slots, &Slots)| old.len() > 0 && new.len() > 0;
+        let db = self.dbs.iter().zip(&self.staged).position(is_lost).filter(|_| !link.replaces && !link.follows)?;
+        Some(CmdError::new(format!("ERR database {db} of the group is not empty: to discard its keys, pass --replace")))
+    }
+
+    /// Swaps in the staged databases: all for a link that follows, and otherwise those with keys.
+    fn commit(&mut self, link: &Link) -> Result<Result<(), CmdError>, Corrupt> {
+        if let Some(error) = self.overwritten(link) {
+            return Ok(Err(error));
+        }
+        let (scripts, effects) = (self.scripts.clone(), self.effects.suspend());
+        let (functions, mut args, mut done) = (self.take_aside(FUNCTIONS), Vec::new(), Ok(()));
+        let mut rest = &functions[..];
+        self.in_link = true;
+        while done.is_ok()
+            && let Ok(size) = read_command(rest, &mut args)
+        {
+            self.open_account();
+            done = self.run_foreign(0, &args).map_err(|error| CmdError::new(format!("ERR {}", failure(&args, &error))));
+            rest = &rest[size..];
+        }
+        self.in_link = false;
+        self.effects.truncate(effects);
+        if done.is_err() {
+            self.script_use = ScriptUse::of(&scripts)?;
+            self.view.scripts = scripts;
+            self.put_aside(FUNCTIONS, &functions);
+            return Ok(done);
+        }
+        self.revision += 1;
+        for db in 0..self.databases() {
+            let (view, at) = (&mut self.view, usize::from(db));
+            if link.follows || view.staged[at].len() > 0 {
+                view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
+                swap(&mut self.due[at], &mut self.staged_due[at]);
+                view.dbs[at].moved(view.revision);
+                self.effects.database_changed(db);
+                self.waiters.signal_database(db);
+            }
+        }
+        self.writes += 1;
+        self.discard_load();
+        // The change log does not hold the loaded data, so its readers must start again.
+        self.change_position.id = 0;
+        Ok(Ok(()))
+    }
+}
+
+fn reason(error: &CmdError) -> &str {
+    error.text().strip_prefix("ERR ").unwrap_or(error.text())
+}
+
+/// Describes a command that has failed, by its name and its first argument.
+fn failure(args: &[&[u8]], error: &CmdError) -> String {
+    let shown = |arg: &[u8]| arg[..arg.len().min(100)].escape_ascii().to_string();
+    let first = args.get(1).map(|first| format!(" \"{}\"", shown(first))).unwrap_or_default();
+    let what = if matches!(args[0], b"LOAD" | b"EXTEND") { "the key".into() } else { shown(args[0]).to_uppercase() };
+    format!("cannot apply {what}{first}: {}", reason(error))
+}
+
+/// An XADD without the options with which Redis 8.6 recognizes repeated messages.
+fn without_producer<'a>(args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let is_id = |arg: &[u8]| arg.first().is_some_and(u8::is_ascii_digit) && arg.contains(&b'-');
+    let mut kept = args.to_vec();
+    for at in 2..args.len() {
+        let words = if is(args[at], "idmp") { 3 } else { 2 * usize::from(is(args[at], "idmpauto")) };
+        let is_threshold = ["minid", "=", "~"].iter().any(|word| is(args[at - 1], word)) && at > 2;
+        if words > 0 || is_id(args[at]) && !is_threshold {
+            kept.drain(at..args.len().min(at + words));
+            break;
+        }
+    }
+    kept
+}

@@ -1,0 +1,162 @@
+//! The state of a link, which copies data from files or from another server into the group.
+//!
+//! A link applies streams of Redis commands. Each of its units names the link's version and raises it, so data and position
+//! change together, and a unit that is repeated or outdated has no effect.
+//!
+//! While a link loads, its commands change hidden *staged* databases. One unit then swaps them in, so a load that fails has
+//! changed nothing.
+
+use crate::base::error::{CmdError, Corrupt};
+use crate::base::settings::Setting;
+use crate::base::wire::{self, Reader};
+use crate::state::db::Slots;
+use crate::state::view::View;
+
+/// The number of the first staged database in the ids of chunks.
+pub(crate) const STAGED: u16 = 4096;
+
+/// A link. A group has one at most.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Link {
+    /// A random number.
+    pub id: u64,
+    /// The number of its units that had an effect.
+    pub version: u64,
+    /// The group time of the last one.
+    pub changed_ms: u64,
+    /// The link follows a server, which alone writes and expires keys. Otherwise it imports files.
+    pub follows: bool,
+    /// A load may replace existing keys.
+    pub replaces: bool,
+    /// Commands go to the staged databases.
+    pub is_loading: bool,
+    /// A load was completed.
+    pub has_loaded: bool,
+    /// Why the link has stopped; empty while it runs.
+    pub error: String,
+    /// The shard whose command has failed, plus one; 0 if no command has.
+    pub failed_shard: u64,
+    /// The next command of that shard is omitted.
+    pub skips: bool,
+    /// One for each shard of the source.
+    pub positions: Vec<LinkPosition>,
+    /// What else the member that runs the link needs to know.
+    pub description: Vec<u8>,
+}
+
+/// How much of a stream of commands was applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkPosition {
+    /// In bytes.
+    pub offset: u64,
+    /// The database that the stream has selected.
+    pub db: u16,
+}
+
+/// What a unit of a link does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LinkStep<'a> {
+    /// Creates the link if the unit names version 0, or replaces it. Discards staged data.
+    Set(Link),
+    /// Applies commands. The link stops before the first one that fails.
+    Commands {
+        /// The index of their position.
+        shard: usize,
+        /// The bytes are only put aside, because the rest of a command or of a transaction follows.
+        is_partial: bool,
+        /// The next bytes of the stream.
+        bytes: &'a [u8],
+    },
+    /// Swaps in the staged databases, and replaces the link.
+    Commit(Link),
+    /// Removes the link, whatever its version.
+    End,
+}
+
+impl Link {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        let flags = [self.follows, self.replaces, self.is_loading, self.has_loaded, self.skips];
+        out.push(flags.iter().rfold(0, |bits, flag| bits << 1 | u8::from(*flag)));
+        [self.id, self.version, self.changed_ms, self.failed_shard].into_iter().for_each(|n| wire::put_u64(out, n));
+        wire::put_bytes(out, self.error.as_bytes());
+        wire::put_bytes(out, &self.description);
+        wire::put_len(out, self.positions.len());
+        self.positions.iter().flat_map(|at| [at.offset, at.db.into()]).for_each(|n| wire::put_u64(out, n));
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
+        let bits = reader.u8()?;
+        let [follows, replaces, is_loading, has_loaded, skips] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
+        Ok(Self {
+            follows,
+            replaces,
+            is_loading,
+            has_loaded,
+            skips,
+            id: reader.u64()?,
+            version: reader.u64()?,
+            changed_ms: reader.u64()?,
+            failed_shard: reader.u64()?,
+            error: String::from_utf8_lossy(reader.bytes()?).into_owned(),
+            description: reader.bytes()?.to_vec(),
+            positions: (0..reader.count(2)?)
+                .map(|_| Ok(LinkPosition { offset: reader.u64()?, db: reader.u16()? }))
+                .collect::<Result<_, Corrupt>>()?,
+        })
+    }
+}
+
+impl<'a> LinkStep<'a> {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Set(link) | Self::Commit(link) => {
+                out.push(if matches!(self, Self::Set(_)) { 0 } else { 1 });
+                link.put(out);
+            }
+            Self::Commands { shard, is_partial, bytes } => {
+                out.push(2 + u8::from(*is_partial));
+                wire::put_len(out, *shard);
+                wire::put_bytes(out, bytes);
+            }
+            Self::End => out.push(4),
+        }
+    }
+
+    pub(crate) fn read(mut reader: Reader<'a>) -> Result<Self, Corrupt> {
+        let step = match reader.u8()? {
+            0 => Self::Set(Link::read(&mut reader)?),
+            1 => Self::Commit(Link::read(&mut reader)?),
+            kind @ (2 | 3) => {
+                Self::Commands { shard: reader.u16()?.into(), is_partial: kind == 3, bytes: reader.bytes()? }
+            }
+            4 => Self::End,
+            _ => return Err(reader.corrupt("unknown step of a link")),
+        };
+        reader.end().map(|()| step)
+    }
+}
+
+impl View {
+    /// The group's link.
+    pub fn link(&self) -> Option<&Link> {
+        self.link.as_deref()
+    }
+
+    /// Whether the group follows a source.
+    #[inline]
+    pub fn follows(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.follows)
+    }
+
+    /// The number of keys that the link has loaded and not swapped in yet.
+    pub fn staged_keys(&self) -> u64 {
+        self.staged.iter().map(Slots::len).sum()
+    }
+
+    /// The error for writes of clients, if the group rejects them.
+    #[inline]
+    pub(crate) fn read_only(&self) -> Option<CmdError> {
+        let is_read_only = self.follows() || self.settings.get(Setting::ReadOnly) != 0;
+        is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."))
+    }
+}

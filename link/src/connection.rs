@@ -1,0 +1,192 @@
+//! A client connection to a node of the source. Its replies are not trusted: every wait and every size is bounded.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use quorate_keyspace::base::resp::put_command;
+use quorate_keyspace::number::parse_int;
+use quorate_raft::Stream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::address::Credentials;
+use crate::error::{Error, Result, shown};
+use crate::input::{Input, Source};
+use crate::stream::LARGEST;
+
+/// How long a node may take to accept a connection, and to answer the first command.
+pub(crate) const GREETING: Duration = Duration::from_secs(5);
+/// How long a node may send nothing. Redis' default for replicas.
+pub(crate) const SILENCE: Duration = Duration::from_secs(60);
+/// Maximum nesting of a reply, and number of elements of an array.
+const DEPTH: usize = 4;
+const ELEMENTS: i64 = 1 << 20;
+
+impl Source for Stream {
+    async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
+        buffer.reserve(16 << 10);
+        match timeout(SILENCE, self.read_buf(buffer)).await.map_err(|_| io::ErrorKind::TimedOut)?? {
+            0 => Err(io::Error::other("the server has closed the connection")),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Reply {
+    Null,
+    /// A string or a number.
+    Text(Bytes),
+    Array(Vec<Reply>),
+    Error(String),
+}
+
+impl Reply {
+    pub(crate) fn bytes(&self) -> &[u8] {
+        if let Self::Text(bytes) = self { bytes } else { &[] }
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        std::str::from_utf8(self.bytes()).unwrap_or_default()
+    }
+
+    pub(crate) fn items(&self) -> &[Self] {
+        if let Self::Array(items) = self { items } else { &[] }
+    }
+}
+
+/// The fields of INFO.
+pub(crate) struct Info(pub(crate) BTreeMap<String, String>);
+
+impl Info {
+    pub(crate) fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    pub(crate) fn is_quorate(&self) -> bool {
+        self.0.contains_key("quorate_version")
+    }
+
+    /// The id of the node's replication stream, and its end.
+    pub(crate) fn position(&self) -> (&str, u64) {
+        let [id, offset] = if self.is_quorate() {
+            ["change_log_id", "change_log_offset"]
+        } else {
+            ["master_replid", "master_repl_offset"]
+        };
+        // Before 4.0, the stream has the id of the process.
+        (
+            Some(self.get(id)).filter(|id| !id.is_empty()).unwrap_or(self.get("run_id")),
+            self.get(offset).parse().unwrap_or(0),
+        )
+    }
+}
+
+pub(crate) struct Connection {
+    pub(crate) address: String,
+    pub(crate) input: Input<Stream>,
+}
+
+impl Connection {
+    /// Connects and logs in.
+    pub(crate) async fn open(address: &str, credentials: &Credentials) -> Result<Self> {
+        let open = async {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            let mut connection =
+                Self { address: address.to_owned(), input: Input::new(secured(address, stream, credentials).await?) };
+            if let Some(password) = &credentials.password {
+                let words = [Some("AUTH"), credentials.user.as_deref(), Some(password)];
+                if let Reply::Error(error) = connection.ask(&words.into_iter().flatten().collect::<Vec<_>>()).await? {
+                    // Some errors quote the command.
+                    return Err(Error::Temporary(format!(
+                        "it rejects the login: {}",
+                        error.replace(password, "(password)")
+                    )));
+                }
+            }
+            Ok(connection)
+        };
+        let opened =
+            timeout(GREETING, open).await.unwrap_or_else(|_| Err(Error::Temporary("it does not answer".into())));
+        opened.map_err(|error| Error::Temporary(format!("cannot connect to {address}: {error}")))
+    }
+
+    pub(crate) async fn send(&mut self, commands: &[u8]) -> Result<()> {
+        send(&mut self.input.source, commands).await.map_err(Error::from)
+    }
+
+    /// Runs a command. An error is a reply.
+    pub(crate) async fn ask(&mut self, words: &[&str]) -> Result<Reply> {
+        let mut command = Vec::new();
+        put_command(&mut command, &words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
+        self.send(&command).await?;
+        self.reply().await
+    }
+
+    /// Runs a command that must succeed.
+    pub(crate) async fn call(&mut self, words: &[&str]) -> Result<Reply> {
+        match self.ask(words).await {
+            Ok(Reply::Error(error)) => {
+                Err(Error::Temporary(format!("{} answers {} with: {error}", self.address, words[0])))
+            }
+            Err(error) => Err(Error::Temporary(format!("{} does not answer {}: {error}", self.address, words[0]))),
+            reply => reply,
+        }
+    }
+
+    pub(crate) async fn info(&mut self) -> Result<Info> {
+        let late = Error::Temporary(format!("{} does not answer INFO", self.address));
+        let reply = timeout(GREETING, self.call(&["INFO"])).await.map_err(|_| late)??;
+        let text = String::from_utf8_lossy(reply.bytes());
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        Ok(Info(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
+    }
+
+    pub(crate) async fn reply(&mut self) -> Result<Reply> {
+        read_reply(&mut self.input, DEPTH).await
+    }
+}
+
+pub(crate) async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
+    let sent = async {
+        stream.write_all(bytes).await?;
+        stream.flush().await
+    };
+    timeout(SILENCE, sent).await.map_err(|_| io::ErrorKind::TimedOut)?
+}
+
+async fn read_reply(input: &mut Input<Stream>, depth: usize) -> Result<Reply> {
+    let line = input.line().await?;
+    match (line[0], parse_int(&line[1..])) {
+        (b'+' | b':', _) => Ok(Reply::Text(line.slice(1..))),
+        (b'-', _) => Ok(Reply::Error(shown(&line[1..]))),
+        (b'$' | b'*', Some(-1)) => Ok(Reply::Null),
+        (b'$', Some(size @ 0..)) if size as usize <= LARGEST => {
+            Ok(Reply::Text(input.take(size as usize + 2).await?.slice(..size as usize)))
+        }
+        (b'*', Some(count @ 0..=ELEMENTS)) if depth > 0 => {
+            let mut items = Vec::new();
+            for _ in 0..count {
+                items.push(Box::pin(read_reply(input, depth - 1)).await?);
+            }
+            Ok(Reply::Array(items))
+        }
+        _ => Err(Error::Temporary("the server does not speak RESP: check the port, and whether it needs TLS".into())),
+    }
+}
+
+async fn secured(address: &str, stream: TcpStream, credentials: &Credentials) -> io::Result<Stream> {
+    #[cfg(not(madsim))]
+    if let Some(pem) = &credentials.authorities {
+        let authorities = quorate_common::tls::Authorities::new(pem.as_bytes());
+        let authorities = authorities.map_err(|why| io::Error::other(format!("the certificate authority {why}")))?;
+        let host = crate::address::host_of(address).unwrap_or_default();
+        return authorities.connect(host, credentials.identity.as_deref(), stream).await;
+    }
+    let _ = (address, credentials);
+    Ok(Stream::Plain(stream))
+}

@@ -1,0 +1,293 @@
+//! The leader's task that replicates a source.
+//!
+//! It keeps no state of its own. After any error, and on a new leader, it starts again from the link's replicated state.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use quorate_keyspace::base::resp::put_command;
+use quorate_keyspace::{Link, LinkPosition, LinkStep};
+use tokio::time::sleep;
+
+use crate::address::Credentials;
+use crate::error::{Error, Result, shown};
+use crate::input::{Input, Sink};
+use crate::links::{Links, Progress};
+use crate::rdb::{self, Options, Summary};
+use crate::source::{discover, greet, have_same_slots, is_related};
+use crate::spool::Spool;
+use crate::state::{Description, Shard, Writer};
+use crate::stream::{Batch, next_batch};
+
+/// The first and the longest pause before another attempt.
+const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
+/// Interval at which the link checks whether other nodes serve the source.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// A source that is no cluster is checked only after this time without even a PING.
+const QUIET_MS: u64 = 12_000;
+/// Time after which an import without requests is discarded.
+const ABANDONED_MS: u64 = 60_000;
+
+/// Runs on every member, as long as the process does.
+pub async fn run(links: Arc<Links>) {
+    let (engine, group) = (links.executor.engine(), links.executor.group());
+    let identity = || links.link().map(|link| (link.id, link.error.is_empty()));
+    loop {
+        let (seen, leads) = (identity(), group.is_leader());
+        tokio::select! {
+            biased;
+            () = engine.reconfigured().until(|| identity() != seen) => {}
+            () = group.leadership().until(|| group.is_leader() != leads) => {}
+            () = attend(&links, leads) => {}
+        }
+        *links.progress.lock() = Progress::default();
+    }
+}
+
+/// Does what the present link needs. Never returns.
+async fn attend(links: &Links, leads: bool) {
+    let mut pause = PAUSES[0];
+    loop {
+        let link = links.link();
+        let is_unused = || links.credentials.owner().is_some_and(|id| links.link().is_none_or(|link| link.id != id));
+        if is_unused() {
+            let _changing = links.changing.lock().await;
+            // This member may lag, or replay its log.
+            let latest = links.executor.latest_revision().await;
+            if latest.is_ok_and(|latest| latest <= links.executor.revision()) && is_unused() {
+                let _ = links.credentials.set(None).await;
+            }
+        }
+        match link {
+            None if links.credentials.owner().is_none() => std::future::pending().await,
+            Some(link) if leads && link.follows && link.error.is_empty() => {
+                let Err(error) = replicate(links).await;
+                let was_connected = !std::mem::take(&mut links.progress.lock().spools).is_empty();
+                pause = if was_connected { PAUSES[0] } else { PAUSES[1].min(2 * pause) };
+                report(links, error).await;
+            }
+            Some(link)
+                if leads && !link.follows && links.executor.engine().now_ms() > link.changed_ms + ABANDONED_MS =>
+            {
+                tracing::warn!("discarding an import whose client has gone");
+                let _ = Writer::of(&links.executor, &link).attempt(&LinkStep::End).await;
+            }
+            link => {
+                if let Some(link) = link {
+                    let _ = links.credentials_of(&link).await;
+                }
+                pause = PAUSES[1];
+            }
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn report(links: &Links, error: Error) {
+    let text = error.to_string();
+    if links.progress.lock().error.replace(text.clone()).as_ref() != Some(&text) {
+        tracing::warn!(%error, "the link does not proceed");
+    }
+    if let (Error::Fatal(error), Some(link)) = (error, links.link().filter(|link| link.error.is_empty())) {
+        let stopped = Link { error, failed_shard: 0, ..link.clone() };
+        let _ = Writer::of(&links.executor, &link).step(&LinkStep::Set(stopped)).await;
+    }
+}
+
+/// A shard's answer to PSYNC.
+struct Sync {
+    input: Input<Spool>,
+    history: String,
+    /// The offset at which the stream begins, if an RDB file comes first.
+    full_from: Option<u64>,
+}
+
+async fn replicate(links: &Links) -> Result<Infallible> {
+    let mut link = links.following().await?;
+    let (credentials, mut description) = (links.credentials_of(&link).await?, Description::of(&link));
+    let mut shards = discover(&description, &credentials).await?;
+    let mut writer = Writer::of(&links.executor, &link);
+    let is_same = have_same_slots(&shards, &description.shards);
+    if is_same {
+        shards
+            .iter_mut()
+            .zip(&description.shards)
+            .for_each(|(shard, before)| shard.history.clone_from(&before.history));
+    }
+    let start = |positions: Option<&[LinkPosition]>| {
+        let mut all = Vec::new();
+        for (nth, shard) in shards.iter().enumerate() {
+            all.push(psync(links, shard, &credentials, positions.map(|all| all[nth].offset), nth));
+        }
+        try_join_all(all)
+    };
+    let mut syncs = start((is_same && !link.is_loading).then_some(&link.positions)).await;
+    let full = syncs.iter().flatten().filter(|sync| sync.full_from.is_some()).count();
+    if (1..shards.len()).contains(&full) {
+        drop(syncs);
+        syncs = start(None).await;
+    }
+    if let Err(Error::Fatal(error)) = &syncs {
+        writer.step(&LinkStep::Set(Link { error: error.clone(), is_loading: true, ..link.clone() })).await?;
+    }
+    let mut syncs = syncs?;
+    *links.progress.lock() =
+        Progress { spools: syncs.iter().map(|sync| sync.input.source.counters.clone()).collect(), error: None };
+    description.shards = shards;
+    if full > 0 {
+        load(&mut writer, &mut link, &mut description, &mut syncs).await?;
+    }
+    description.shards.iter_mut().zip(&syncs).for_each(|(shard, sync)| shard.history.clone_from(&sync.history));
+    link.description = description.encode();
+    writer.step(&if full > 0 { LinkStep::Commit(link.clone()) } else { LinkStep::Set(link.clone()) }).await?;
+    tracing::info!(
+        source = description.shards[0].nodes[0],
+        offset = link.positions[0].offset,
+        "the link follows its source"
+    );
+    tokio::select! {
+        biased;
+        ended = stream(&mut writer, link, syncs) => ended,
+        changed = watch(links, &description, &credentials) => changed,
+    }
+}
+
+/// Asks for the stream after `offset`, or for all data.
+async fn psync(
+    links: &Links,
+    shard: &Shard,
+    credentials: &Credentials,
+    offset: Option<u64>,
+    nth: usize,
+) -> Result<Sync> {
+    let (mut connection, info) = greet(&shard.nodes[0], credentials).await?;
+    if !shard.history.is_empty() && !is_related(&info, &shard.history) {
+        return Err(Error::Fatal(format!(
+            "{} does not continue the data that the group has copied, perhaps because it has restarted: to replace the \
+             group's data with what it holds now, run 'quorate follow resume'",
+            connection.address
+        )));
+    }
+    // Older servers reject some of these. Without a version, Valkey cannot send fields with a TTL.
+    for words in [["REPLCONF", "capa", "eof"], ["REPLCONF", "capa", "psync2"], ["REPLCONF", "version", "9.0.0"]] {
+        connection.ask(&words).await?;
+    }
+    let (id, next) = offset.map_or(("?", "-1".into()), |offset| (&shard.history[..], (offset + 1).to_string()));
+    let reply = connection.call(&["PSYNC", id, &next]).await?;
+    let (history, full_from) = match reply.text().split(' ').collect::<Vec<_>>()[..] {
+        ["CONTINUE"] if offset.is_some() => (id, None),
+        ["CONTINUE", id] if offset.is_some() => (id, None),
+        ["FULLRESYNC", id, from] if from.parse::<i64>().is_ok_and(|from| from >= 0) => (id, from.parse().ok()),
+        _ => {
+            return Err(Error::Temporary(format!(
+                "{} answers PSYNC with: {}",
+                connection.address,
+                shown(reply.bytes())
+            )));
+        }
+    };
+    let settings = &links.process.settings;
+    let limit = if cfg!(madsim) { 0 } else { settings.link_spool_bytes() };
+    let input = Spool::start(connection, settings.dir().join(format!("link-spool-{nth}")), limit);
+    Ok(Sync { input, history: history.to_owned(), full_from })
+}
+
+/// Loads the files of all shards into the staged databases, and prepares the link for their commit.
+async fn load(
+    writer: &mut Writer<'_>,
+    link: &mut Link,
+    description: &mut Description,
+    syncs: &mut [Sync],
+) -> Result<()> {
+    tracing::info!(source = description.shards[0].nodes[0], "the link loads all data of its source");
+    // The former histories stay until the commit: they belong to the data that the group has.
+    let (positions, described) = (vec![LinkPosition::default()], description.encode());
+    writer
+        .step(&LinkStep::Set(Link {
+            is_loading: true,
+            skips: false,
+            positions,
+            description: described,
+            ..link.clone()
+        }))
+        .await?;
+    let mut flush = Vec::new();
+    put_command(&mut flush, &[b"FUNCTION", b"FLUSH"]);
+    writer.send(&flush).await?;
+    let (options, mut summary) =
+        (Options { skips_unsupported: description.skips_unsupported, ..Options::default() }, Summary::default());
+    link.positions.clear();
+    for Sync { input, full_from, .. } in syncs {
+        let head = input.line().await?;
+        input.offset = 0;
+        rdb::read(input, writer, options, &mut summary).await?;
+        let is_whole = match head.strip_prefix(b"$EOF:") {
+            Some(mark) => input.take(mark.len()).await? == mark,
+            None => *head == *format!("${}", input.offset).as_bytes(),
+        };
+        let offset = full_from
+            .filter(|_| is_whole)
+            .ok_or_else(|| Error::Temporary("the RDB file does not end as announced".into()))?;
+        link.positions.push(LinkPosition { offset, db: summary.stream_db });
+    }
+    if summary.skipped > 0 {
+        tracing::warn!(count = summary.skipped, keys = ?summary.skipped_keys, "the link has left out unsupported values");
+    }
+    description.skipped_keys = summary.skipped;
+    (link.is_loading, link.has_loaded, link.skips) = (false, true, false);
+    Ok(())
+}
+
+async fn receive(nth: usize, mut input: Input<Spool>) -> (usize, Result<Option<Batch>>, Input<Spool>) {
+    (nth, next_batch(&mut input).await, input)
+}
+
+/// Applies the commands of all shards.
+async fn stream(writer: &mut Writer<'_>, link: Link, syncs: Vec<Sync>) -> Result<Infallible> {
+    let (is_cluster, mut batches) = (syncs.len() > 1, FuturesUnordered::new());
+    for (nth, Sync { mut input, .. }) in syncs.into_iter().enumerate() {
+        input.offset = link.positions[nth].offset;
+        input.source.counters.committed.store(input.offset, Relaxed);
+        input.source.counters.ack.notify_one();
+        batches.push(receive(nth, input));
+    }
+    while let Some((nth, batch, input)) = batches.next().await
+        && let Some(batch) = batch?
+    {
+        if is_cluster && (batch.flushes || batch.moves_slots) {
+            // The streams of two shards have no common order.
+            writer.step(&LinkStep::Set(Link { is_loading: true, ..link })).await?;
+            return Err(Error::Temporary(
+                "the cluster moves or removes slots, so the link loads all data again".into(),
+            ));
+        }
+        writer.shard = nth;
+        writer.send(&batch.commands).await?;
+        input.source.counters.committed.store(input.offset, Relaxed);
+        if batch.wants_ack {
+            input.source.counters.ack.notify_one();
+        }
+        batches.push(receive(nth, input));
+    }
+    Err(Error::Temporary("the source has closed the connection".into()))
+}
+
+/// Returns when the link should replicate other nodes.
+async fn watch(links: &Links, description: &Description, credentials: &Credentials) -> Result<Infallible> {
+    let known = &description.shards;
+    loop {
+        sleep(WATCH_EVERY).await;
+        if (!known[0].slots.is_empty() || links.view().is_some_and(|view| view.age_ms > QUIET_MS))
+            && let Ok(shards) = discover(description, credentials).await
+            && (!have_same_slots(&shards, known)
+                || shards.iter().zip(known).any(|(now, then)| now.nodes[0] != then.nodes[0]))
+        {
+            return Err(Error::Temporary("other nodes serve the source now".into()));
+        }
+    }
+}

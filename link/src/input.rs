@@ -1,0 +1,101 @@
+//! Buffered input. Invariant: the buffer grows with the bytes that arrive, never with a length that they declare.
+
+use std::io;
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use crate::error::{Error, Result};
+
+/// Where bytes come from.
+pub trait Source: Send {
+    /// Appends some bytes, or none at the end.
+    fn fill(&mut self, buffer: &mut BytesMut) -> impl Future<Output = io::Result<()>> + Send;
+}
+
+/// Where commands go.
+pub trait Sink: Send {
+    /// Takes whole commands and transactions.
+    fn send(&mut self, commands: &[u8]) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// Delivers its bytes in pieces of this size.
+impl Source for (&[u8], usize) {
+    async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
+        buffer.extend_from_slice(self.0.split_off(..self.1.min(self.0.len())).unwrap_or_default());
+        Ok(())
+    }
+}
+
+impl Sink for Vec<u8> {
+    async fn send(&mut self, commands: &[u8]) -> Result<()> {
+        self.extend_from_slice(commands);
+        Ok(())
+    }
+}
+
+/// A source with its unread bytes.
+pub struct Input<S> {
+    pub(crate) source: S,
+    pub(crate) buffer: BytesMut,
+    /// The number of bytes that were read.
+    pub(crate) offset: u64,
+}
+
+impl<S: Source> Input<S> {
+    /// Starts at offset 0.
+    pub fn new(source: S) -> Self {
+        Self { source, buffer: BytesMut::new(), offset: 0 }
+    }
+
+    /// Waits until the buffer has this many bytes. Returns false if the input ends before.
+    pub(crate) async fn has(&mut self, bytes: usize) -> Result<bool> {
+        while self.buffer.len() < bytes {
+            let before = self.buffer.len();
+            self.source.fill(&mut self.buffer).await?;
+            if self.buffer.len() == before {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The next bytes, without reading them.
+    pub(crate) async fn peek(&mut self, bytes: usize) -> Result<&[u8]> {
+        if self.buffer.len() < bytes && !self.has(bytes).await? {
+            return Err(Error::Truncated(self.offset));
+        }
+        Ok(&self.buffer[..bytes])
+    }
+
+    /// Skips bytes that are in the buffer.
+    pub(crate) fn advance(&mut self, bytes: usize) {
+        self.buffer.advance(bytes);
+        self.offset += bytes as u64;
+    }
+
+    pub(crate) async fn take(&mut self, bytes: usize) -> Result<Bytes> {
+        self.peek(bytes).await?;
+        self.offset += bytes as u64;
+        Ok(self.buffer.split_to(bytes).freeze())
+    }
+
+    /// The next line that is not empty, without its end.
+    pub(crate) async fn line(&mut self) -> Result<Bytes> {
+        const LONGEST: usize = 4096;
+        let mut searched = 0;
+        loop {
+            self.peek(searched + 1).await?;
+            match self.buffer.iter().take(LONGEST).position(|byte| *byte == b'\n') {
+                Some(end) => {
+                    let line = self.take(end + 1).await?;
+                    if !line.trim_ascii().is_empty() {
+                        return Ok(line.slice_ref(line.trim_ascii_end()));
+                    }
+                    searched = 0;
+                }
+                None if self.buffer.len() < LONGEST => searched = self.buffer.len(),
+                None => return Err(Error::Temporary("the server does not speak RESP".into())),
+            }
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Links: they copy data into a group, from files or from a live server.
+//!
+//! Every source becomes a stream of Redis commands, which the keyspace applies exactly once ([`quorate_keyspace::Link`]).
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`input`], `spool` | bytes from a file or a socket |
+//! | [`rdb`], [`stream`], [`import`] | the formats: RDB files, commands, and files with either |
+//! | [`address`], `connection`, `credentials`, `source` | finding and reaching the nodes of a source |
+//! | [`state`], [`links`] | the link's replicated state, and what operators do with it |
+//! | [`follow`] | the leader's task that acts as a replica |
+//! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
+
+pub mod address;
+mod connection;
+mod credentials;
+mod error;
+pub mod follow;
+pub mod import;
+pub mod input;
+pub mod links;
+pub mod promote;
+pub mod rdb;
+mod source;
+mod spool;
+pub mod state;
+pub mod stream;
+pub mod verify;
+
+pub use error::Error;
+pub use links::Links;

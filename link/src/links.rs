@@ -1,0 +1,318 @@
+//! What operators do with the link of a group. Only [`Links::import`] works on a follower.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_keyspace::{Link, LinkPosition, LinkStep, View, level};
+use quorate_shard::executor::Executor;
+use quorate_shard::process::ProcessCx;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::address::{Credentials, host_of};
+use crate::credentials::{self, CredentialStore};
+use crate::error::{Error, Result};
+use crate::source::{discover, greet};
+use crate::spool::Counters;
+use crate::state::{Description, Writer};
+
+/// Where a link copies from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Origin {
+    /// `HOST:PORT` of some of its nodes.
+    pub sources: Vec<String>,
+    /// How to log in.
+    pub credentials: Credentials,
+    /// Discard the group's keys once the copy is complete.
+    pub replace: bool,
+    /// Leave out values of modules and arrays.
+    pub skip_unsupported: bool,
+}
+
+/// How a link continues.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Resume {
+    /// Omit the command that has failed.
+    pub skip: bool,
+    /// Other addresses and credentials.
+    pub origin: Option<Origin>,
+}
+
+/// The state of a link, for operators.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LinkView {
+    /// `importing`, `connecting`, `loading`, `following` or `stopped`.
+    pub state: String,
+    /// The nodes that it replicates, or else those that the operator has given.
+    pub sources: Vec<String>,
+    /// Why it has stopped, or cannot connect.
+    pub error: Option<String>,
+    /// Whether the group has a complete copy, perhaps an old one.
+    pub has_copy: bool,
+    /// The keys that were loaded, and that clients do not see yet.
+    pub loaded_keys: u64,
+    /// The keys that the last load has left out.
+    pub skipped_keys: u64,
+    /// The replication offset that was applied, for each shard.
+    pub offsets: Vec<u64>,
+    /// Bytes that were received and not applied.
+    pub lag_bytes: u64,
+    /// Milliseconds since the link has applied something. An idle Redis sends a PING every 10 s.
+    pub age_ms: u64,
+    /// Advice about the source's settings.
+    pub warnings: Vec<String>,
+}
+
+/// A step of an import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ImportStep {
+    /// Begins an import into empty databases.
+    Begin,
+    /// Begins one that replaces the databases for which it has keys.
+    Replace,
+    /// The start of commands that exceed a request.
+    Partial,
+    /// Whole commands, or their end.
+    Commands,
+    /// Makes the data visible.
+    Commit,
+    /// Ends the import, and discards its data unless that was committed.
+    End,
+}
+
+/// What the leader knows of its connections to the source.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) spools: Vec<Arc<Counters>>,
+    pub(crate) error: Option<String>,
+}
+
+/// See the module's documentation.
+pub struct Links {
+    pub(crate) process: Arc<ProcessCx>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) credentials: Arc<CredentialStore>,
+    pub(crate) progress: Mutex<Progress>,
+    /// Held while an operator changes the link, or this member its credentials.
+    pub(crate) changing: tokio::sync::Mutex<()>,
+}
+
+impl Links {
+    /// Also starts to answer other members. [`crate::follow::run`] does the rest.
+    pub fn new(process: Arc<ProcessCx>, executor: Arc<Executor>) -> Arc<Self> {
+        let credentials = CredentialStore::open(process.settings.dir().join("link-credentials"));
+        executor.node().serve(executor.group().service(credentials::SERVICE), credentials.clone());
+        Arc::new(Self { process, executor, credentials, progress: Mutex::default(), changing: Default::default() })
+    }
+
+    /// The link as this member has applied it.
+    pub(crate) fn link(&self) -> Option<Link> {
+        self.executor.engine().with(|view| view.link().cloned())
+    }
+
+    /// The link that follows a source, with all committed changes.
+    pub(crate) async fn following(&self) -> Result<Link> {
+        self.executor.latest_revision().await?;
+        self.link().filter(|link| link.follows).ok_or_else(|| Error::Fatal("the group follows no source".into()))
+    }
+
+    pub(crate) async fn credentials_of(&self, link: &Link) -> Result<Credentials> {
+        match Description::of(link).has_credentials {
+            true => self.credentials.fetch(link.id, &self.executor).await,
+            false => Ok(Credentials::default()),
+        }
+    }
+
+    /// Waits until the link has applied these histories up to these offsets.
+    pub(crate) async fn reach(&self, positions: &[(String, u64)], limit: Duration) -> Result<()> {
+        let has_reached = |link: Link| {
+            let reached = Description::of(&link).shards.into_iter().zip(&link.positions).zip(positions);
+            let reached =
+                reached.filter(|((shard, at), (history, offset))| shard.history == *history && at.offset >= *offset);
+            !link.is_loading && reached.count() == positions.len()
+        };
+        let reached = self.executor.engine().progress().until(|| self.link().is_some_and(has_reached));
+        let late = || format!("the link has not caught up with the source within {} s", limit.as_secs());
+        timeout(limit, reached).await.map_err(|_| Error::Temporary(late()))
+    }
+
+    fn check_level(&self) -> Result<()> {
+        let is_ready = self.executor.engine().level() >= level::LINKS;
+        is_ready
+            .then_some(())
+            .ok_or_else(|| Error::Fatal("not all members run a version that supports this: upgrade them".into()))
+    }
+
+    /// Checks that a source answers, and stores its credentials for a new link. Returns the link's id, and advice.
+    async fn adopt(&self, origin: Origin, description: &mut Description) -> Result<(u64, Vec<String>)> {
+        if origin.sources.is_empty() || !origin.sources.iter().all(|address| host_of(address).is_some()) {
+            return Err(Error::Fatal("each source must be HOST:PORT".into()));
+        }
+        let Origin { sources, credentials, skip_unsupported, .. } = origin;
+        let given = Description { sources: sources.clone(), ..Description::default() };
+        let node = discover(&given, &credentials).await?.swap_remove(0).nodes.swap_remove(0);
+        let (_, info) = greet(&node, &credentials).await?;
+        let (number, mut warnings) = (|name: &str| info.get(name).parse::<f64>().unwrap_or(0.0), Vec::new());
+        if info.is_quorate() && info.get("change_log_id").is_empty() {
+            return Err(Error::Fatal(format!("the change log of {node} is off: run CONFIG SET change-log yes there")));
+        } else if info.is_quorate()
+            && info.get("change_log_id").starts_with(&self.process.facts().group.replace('-', "")[..24])
+        {
+            return Err(Error::Fatal("a group cannot follow itself".into()));
+        } else if !info.is_quorate()
+            && number("repl_backlog_size") < (60e3 * number("instantaneous_input_kbps")).max(16e6)
+        {
+            warnings.push(format!(
+                "repl-backlog-size of {node} is only {} bytes, so a failover may need a new full copy: raise it to a minute of writes",
+                number("repl_backlog_size")
+            ));
+        }
+        description.sources = sources;
+        description.skips_unsupported |= skip_unsupported;
+        description.has_credentials = credentials != Credentials::default();
+        let id = self.process.env.random() >> 11 | 1;
+        if description.has_credentials {
+            self.credentials.set(Some((id, credentials))).await?;
+        }
+        Ok((id, warnings))
+    }
+
+    /// Starts to follow a source.
+    ///
+    /// # Errors
+    /// If the source does not answer, or the group has a link or keys.
+    pub async fn start(&self, origin: Origin) -> Result<LinkView> {
+        self.check_level()?;
+        let _changing = self.changing.lock().await;
+        if self.link().is_some_and(|link| link.follows || link.is_loading) {
+            return Err(has_link());
+        }
+        let (replaces, mut description) = (origin.replace, Description::default());
+        let (id, warnings) = self.adopt(origin, &mut description).await?;
+        let link = Link {
+            id,
+            follows: true,
+            replaces,
+            is_loading: true,
+            description: description.encode(),
+            ..Link::default()
+        };
+        Writer::of(&self.executor, &link).step(&LinkStep::Set(link.clone())).await?;
+        tracing::info!(sources = ?description.sources, "the group now follows a source");
+        Ok(LinkView { warnings, ..self.view().unwrap_or_default() })
+    }
+
+    /// Lets a link that has stopped go on, or gives a link another origin.
+    ///
+    /// # Errors
+    /// If there is nothing to resume or to skip.
+    pub async fn resume(&self, resume: Resume) -> Result<LinkView> {
+        let _changing = self.changing.lock().await;
+        let link = self.following().await?;
+        if resume.skip && (link.failed_shard == 0 || link.is_loading || link.error.is_empty()) {
+            return Err(Error::Fatal("the link has not stopped at a command that it could skip".into()));
+        }
+        let (mut description, mut credentials_id) = (Description::of(&link), link.id);
+        if let Some(origin) = resume.origin {
+            credentials_id = self.adopt(origin, &mut description).await?.0;
+        }
+        // The units of a link that still runs may come first.
+        loop {
+            let link = self.following().await?;
+            description.shards = Description::of(&link).shards;
+            if link.is_loading && !link.error.is_empty() {
+                // Accept any history.
+                description.shards.clear();
+            }
+            let next = Link {
+                id: credentials_id,
+                error: String::new(),
+                skips: resume.skip,
+                description: description.encode(),
+                ..link.clone()
+            };
+            if Writer::of(&self.executor, &link).attempt(&LinkStep::Set(next)).await? >= 0 {
+                return Ok(self.view().unwrap_or_default());
+            }
+        }
+    }
+
+    /// Removes the link. The group keeps its last complete copy, and accepts writes. Returns the link's last state.
+    ///
+    /// # Errors
+    /// If there is no link.
+    pub async fn cancel(&self) -> Result<LinkView> {
+        let (link, view) = self.link().zip(self.view()).ok_or_else(|| Error::Fatal("the group has no link".into()))?;
+        Writer::of(&self.executor, &link).attempt(&LinkStep::End).await?;
+        tracing::info!(sources = ?view.sources, "removed the link");
+        Ok(view)
+    }
+
+    /// Takes a step of the import with this id. The first has version 0. Repeating the last step has no effect.
+    ///
+    /// # Errors
+    /// If the step has failed. After [`Error::Temporary`], repeat it.
+    pub async fn import(&self, id: u64, version: u64, step: ImportStep, bytes: &[u8]) -> Result<()> {
+        self.check_level()?;
+        let (replaces, positions) = (step == ImportStep::Replace, vec![LinkPosition::default()]);
+        let unit = match step {
+            ImportStep::Begin | ImportStep::Replace => {
+                LinkStep::Set(Link { id, replaces, is_loading: true, positions, ..Link::default() })
+            }
+            ImportStep::Partial | ImportStep::Commands => {
+                LinkStep::Commands { shard: 0, is_partial: step == ImportStep::Partial, bytes }
+            }
+            ImportStep::Commit => LinkStep::Commit(Link { id, has_loaded: true, ..Link::default() }),
+            ImportStep::End => LinkStep::End,
+        };
+        match (Writer { executor: &self.executor, id, version, shard: 0 }).attempt(&unit).await?.unsigned_abs() {
+            now if step == ImportStep::End || now.checked_sub(1) == Some(version) => Ok(()),
+            0 if version == 0 => Err(has_link()),
+            _ => Err(Error::Fatal("the import was cancelled, or was idle for a minute".into())),
+        }
+    }
+
+    /// A warning for the status of a member, if clients cannot write because of the link.
+    pub fn warning(&self) -> Option<String> {
+        let stopped =
+            if self.link().filter(|link| link.follows)?.error.is_empty() { "" } else { ", and its link has stopped" };
+        Some(format!(
+            "the group rejects writes, because it follows another server{stopped}: see 'quorate follow status'"
+        ))
+    }
+
+    /// The link's state, if there is one.
+    pub fn view(&self) -> Option<LinkView> {
+        let link = self.link().filter(|link| link.follows || link.is_loading)?;
+        let (description, progress) = (Description::of(&link), self.progress.lock());
+        let state = match () {
+            () if !link.error.is_empty() => "stopped",
+            () if !link.follows => "importing",
+            () if progress.spools.is_empty() => "connecting",
+            () if link.is_loading => "loading",
+            () => "following",
+        };
+        let nodes: Vec<_> = description.shards.iter().filter_map(|shard| shard.nodes.first().cloned()).collect();
+        Some(LinkView {
+            state: state.to_owned(),
+            sources: if nodes.is_empty() { description.sources } else { nodes },
+            error: Some(link.error).filter(|error| !error.is_empty()).or_else(|| progress.error.clone()),
+            has_copy: link.has_loaded,
+            loaded_keys: self.executor.engine().with(View::staged_keys),
+            skipped_keys: description.skipped_keys,
+            offsets: link.positions.iter().filter(|_| !link.is_loading).map(|at| at.offset).collect(),
+            lag_bytes: progress.spools.iter().map(|spool| spool.waiting.load(Relaxed)).sum(),
+            age_ms: self.executor.engine().now_ms().saturating_sub(link.changed_ms),
+            warnings: Vec::new(),
+        })
+    }
+}
+
+fn has_link() -> Error {
+    Error::Fatal("the group already imports or follows: wait, or run 'quorate follow cancel'".into())
+}

@@ -1,0 +1,105 @@
+//! The replicated state of a link, and the units that change it.
+
+use quorate_keyspace::entry::encode_link_unit;
+use quorate_keyspace::number::parse_int;
+use quorate_keyspace::{Link, LinkStep};
+use quorate_shard::executor::{Executor, Unit};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+use crate::input::Sink;
+
+/// Maximum size of the commands in one unit.
+pub const UNIT_BYTES: usize = 4 << 20;
+
+/// [`Link::description`], in JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Description {
+    /// The addresses that the operator has given.
+    pub(crate) sources: Vec<String>,
+    pub(crate) has_credentials: bool,
+    pub(crate) skips_unsupported: bool,
+    /// The number of keys that the last load has skipped.
+    pub(crate) skipped_keys: u64,
+    /// One for each position.
+    pub(crate) shards: Vec<Shard>,
+}
+
+/// A server with its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Shard {
+    /// The one to replicate comes first.
+    pub(crate) nodes: Vec<String>,
+    /// First and last slots; empty unless the source is a cluster.
+    pub(crate) slots: Vec<(u16, u16)>,
+    /// The replication id.
+    pub(crate) history: String,
+}
+
+impl Description {
+    pub(crate) fn of(link: &Link) -> Self {
+        serde_json::from_slice(&link.description).unwrap_or_default()
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+/// Writes the units of a link, one after the other.
+pub(crate) struct Writer<'a> {
+    pub(crate) executor: &'a Executor,
+    pub(crate) id: u64,
+    pub(crate) version: u64,
+    /// The position that commands advance.
+    pub(crate) shard: usize,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) fn of(executor: &'a Executor, link: &Link) -> Self {
+        Self { executor, id: link.id, version: link.version, shard: 0 }
+    }
+
+    /// Writes a unit, and returns its reply ([`encode_link_unit`]).
+    pub(crate) async fn attempt(&self, step: &LinkStep<'_>) -> Result<i64> {
+        if matches!(step, LinkStep::Commands { .. }) && !self.executor.engine().has_memory() {
+            return Err(Error::Fatal("the group has reached maxmemory".into()));
+        }
+        let reply = self.executor.write(Unit::of_member(encode_link_unit(self.id, self.version, step))).await?.concat();
+        let error = || String::from_utf8_lossy(reply.trim_ascii_end()).trim_start_matches("-ERR ").to_owned();
+        reply
+            .strip_prefix(b":")
+            .and_then(|number| parse_int(number.trim_ascii_end()))
+            .ok_or_else(|| Error::Fatal(error()))
+    }
+
+    pub(crate) async fn step(&mut self, step: &LinkStep<'_>) -> Result<()> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::LinkPositionIgnored) && self.version % 50 == 49 {
+            // Like a retry after a lost reply.
+            self.version = self.attempt(step).await?.unsigned_abs();
+        }
+        let version = u64::try_from(self.attempt(step).await?).ok().filter(|version| *version > 0);
+        self.version = version.ok_or_else(|| Error::Temporary("the link has changed meanwhile".into()))?;
+        Ok(())
+    }
+}
+
+impl Sink for Writer<'_> {
+    async fn send(&mut self, commands: &[u8]) -> Result<()> {
+        for (is_partial, bytes) in units(commands) {
+            self.step(&LinkStep::Commands { shard: self.shard, is_partial, bytes }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Cuts commands into the bytes of units, each with whether more follows.
+pub fn units(commands: &[u8]) -> impl Iterator<Item = (bool, &[u8])> + Send {
+    let count = commands.len().div_ceil(UNIT_BYTES);
+    (1..=count).map(move |nth| nth < count).zip(commands.chunks(UNIT_BYTES))
+}

@@ -1,0 +1,230 @@
+//! Compares the group's keys with those of the source, while both change.
+//!
+//! Each database is scanned on every shard of the source, and then here. A key that differs is compared again after the link has
+//! caught up. If it changes on the source each time, it stays unverified.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use quorate_keyspace::View;
+use quorate_keyspace::base::resp::put_command;
+use quorate_keyspace::export::StoredKey;
+use quorate_raft::blocking;
+use serde::{Deserialize, Serialize};
+
+use crate::connection::{Connection, Reply};
+use crate::error::{Error, Result, shown};
+use crate::links::Links;
+use crate::source::greet;
+use crate::state::Description;
+use crate::stream::LARGEST;
+
+const SCAN_KEYS: usize = 500;
+/// The number of scans in one request.
+const SCANS: usize = 40;
+const RECHECKS: usize = 3;
+const CATCH_UP: Duration = Duration::from_secs(30);
+/// A larger value is compared by its length: DUMP would block the source for seconds.
+const LARGE_BYTES: u64 = 64 << 20;
+/// A larger payload is decoded on another thread.
+const INLINE_BYTES: usize = 64 << 10;
+/// Before Redis 7.0, TTLs are replicated relative to the time of their arrival.
+const RELATIVE_TTL_MS: u64 = 10_000;
+/// Maximum number of keys that a page names.
+const NAMED: usize = 100;
+
+/// How far a comparison has come. It starts with the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Cursor {
+    db: u16,
+    /// The shard that is scanned; after the last one, the group.
+    side: usize,
+    scan: u64,
+}
+
+/// The result of a part of a comparison.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Page {
+    /// Where to continue; null at the end.
+    pub next: Option<Cursor>,
+    /// Keys of the source that were compared.
+    pub keys: u64,
+    /// Those of them that were compared only by type, length and expiry, because they are large.
+    pub by_length: u64,
+    /// Keys that differ, or that one side lacks.
+    pub different: u64,
+    /// Keys that kept changing.
+    pub unverified: u64,
+    /// The first keys of both kinds.
+    pub examples: Vec<String>,
+}
+
+/// Compares some thousand keys.
+///
+/// # Errors
+/// If the source does not answer, or the link does not follow it.
+pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
+    let link = links.following().await?;
+    if link.is_loading || !link.error.is_empty() {
+        return Err(Error::Fatal("the link has no current copy of the source: see 'quorate follow status'".into()));
+    }
+    let (credentials, shards) = (links.credentials_of(&link).await?, Description::of(&link).shards);
+    let mut comparison =
+        Comparison { links, nodes: Vec::new(), has_db: false, db: 0, is_old: false, page: Page::default() };
+    for shard in &shards {
+        let (connection, info) = greet(&shard.nodes[0], &credentials).await?;
+        comparison.is_old |=
+            info.get("redis_version").split('.').next().and_then(|major| major.parse().ok()) < Some(7u32);
+        comparison.nodes.push(connection);
+    }
+    let engine = links.executor.engine();
+    for _ in 0..SCANS {
+        if at.db >= engine.with(View::databases) {
+            return Ok(comparison.page);
+        }
+        comparison.select(at.db).await?;
+        at.scan = if at.side >= shards.len() {
+            let (keys, next) = engine.with(|view| view.stored_keys(at.db, at.scan, SCAN_KEYS));
+            for (nth, shard) in shards.iter().enumerate() {
+                comparison.compare(nth, keys.iter().filter(|key| shard.owns(key)).cloned().collect(), true).await?;
+            }
+            next
+        } else if comparison.has_db {
+            let reply = comparison.nodes[at.side]
+                .call(&["SCAN", &at.scan.to_string(), "COUNT", &SCAN_KEYS.to_string()])
+                .await?;
+            let [next, keys] = reply.items() else {
+                return Err(Error::Temporary("the reply to SCAN is invalid".into()));
+            };
+            comparison.page.keys += keys.items().len() as u64;
+            comparison.compare(at.side, keys.items().iter().map(|key| key.bytes().to_vec()).collect(), false).await?;
+            next.text().parse().unwrap_or(0)
+        } else {
+            0
+        };
+        if at.scan == 0 {
+            (at.db, at.side) = if at.side < shards.len() { (at.db, at.side + 1) } else { (at.db + 1, 0) };
+        }
+    }
+    Ok(Page { next: Some(at), ..comparison.page })
+}
+
+struct Comparison<'a> {
+    links: &'a Links,
+    nodes: Vec<Connection>,
+    db: u16,
+    /// Whether the source has this database.
+    has_db: bool,
+    /// The source is older than Redis 7.0.
+    is_old: bool,
+    page: Page,
+}
+
+impl Comparison<'_> {
+    async fn select(&mut self, db: u16) -> Result<()> {
+        self.db = db;
+        for node in &mut self.nodes {
+            self.has_db = !matches!(node.ask(&["SELECT", &db.to_string()]).await?, Reply::Error(_));
+        }
+        Ok(())
+    }
+
+    /// `only_existence`: the scan of the source compares the values.
+    async fn compare(&mut self, shard: usize, keys: Vec<Vec<u8>>, only_existence: bool) -> Result<()> {
+        // The keys that differ, each with a digest of the source's first answer, and whether another one was different.
+        let mut suspects: BTreeMap<Vec<u8>, (Option<u64>, bool)> =
+            keys.into_iter().map(|key| (key, (None, false))).collect();
+        for round in 0..if self.has_db { 1 + RECHECKS } else { 0 } {
+            if suspects.is_empty() {
+                break;
+            }
+            if round > 0 {
+                self.catch_up().await?;
+            }
+            let (view, mut commands) = (self.links.executor.engine().current(), Vec::new());
+            let mut names = Vec::new();
+            for key in suspects.keys() {
+                names.push(command_for(view.stored(self.db, key).filter(|_| !only_existence)));
+                put_command(&mut commands, &[names[names.len() - 1].as_bytes(), key]);
+                put_command(&mut commands, &[if self.is_old { b"PTTL" } else { b"PEXPIRETIME" }, key]);
+            }
+            self.nodes[shard].send(&commands).await?;
+            for ((key, (first, has_changed)), name) in std::mem::take(&mut suspects).into_iter().zip(names) {
+                let (value, expiry) = (self.nodes[shard].reply().await?, self.nodes[shard].reply().await?);
+                if let Reply::Error(error) = &expiry {
+                    return Err(Error::Temporary(format!(
+                        "the source does not return the key \"{}\": {error}",
+                        shown(&key)
+                    )));
+                }
+                if !self.is_equal(&view, &key, name, &value, &expiry).await {
+                    let mut hasher = DefaultHasher::new();
+                    (value, Some(expiry).filter(|_| !self.is_old)).hash(&mut hasher);
+                    let has_changed = has_changed || round > 1 && first != Some(hasher.finish());
+                    suspects.insert(key, (Some(hasher.finish()), has_changed));
+                }
+            }
+        }
+        for (key, (_, has_changed)) in suspects {
+            *if has_changed { &mut self.page.unverified } else { &mut self.page.different } += 1;
+            if self.page.examples.len() < NAMED {
+                let what = if has_changed { "keeps changing" } else { "differs" };
+                self.page.examples.push(format!("\"{}\" in database {} {what}", shown(&key), self.db));
+            }
+        }
+        Ok(())
+    }
+
+    async fn catch_up(&mut self) -> Result<()> {
+        let mut positions = Vec::new();
+        for node in &mut self.nodes {
+            let info = node.info().await?;
+            positions.push((info.position().0.to_owned(), info.position().1));
+        }
+        self.links.reach(&positions, CATCH_UP).await
+    }
+
+    /// Compares a key with the replies to the command `name` and to the one for its expiry.
+    async fn is_equal(&mut self, view: &View, key: &[u8], name: &str, value: &Reply, expiry: &Reply) -> bool {
+        let (now_ms, theirs) = (self.links.executor.engine().now_ms(), expiry.text().parse::<i64>().unwrap_or(-2));
+        let Some(stored) = view.stored(self.db, key).filter(|_| theirs != -2) else {
+            return theirs == -2 && view.stored(self.db, key).is_none_or(|stored| stored.is_expired(now_ms));
+        };
+        let (_, length, ours) = stored.outline();
+        let has_same_expiry = match (ours, u64::try_from(theirs).ok()) {
+            (Some(ours), Some(left)) if self.is_old => ours.abs_diff(now_ms + left) < RELATIVE_TTL_MS,
+            (ours, theirs) => ours == theirs,
+        };
+        let has_same_value = match name {
+            "EXISTS" => return true,
+            "DUMP" if value.bytes().len() <= INLINE_BYTES && stored.bytes() <= INLINE_BYTES as u64 => {
+                stored.has_value_of(value.bytes(), LARGEST)
+            }
+            "DUMP" => {
+                let (view, db, key, value) = (view.clone(), self.db, key.to_vec(), value.clone());
+                let compare =
+                    move || view.stored(db, &key).is_some_and(|stored| stored.has_value_of(value.bytes(), LARGEST));
+                blocking(compare).await.unwrap_or(false)
+            }
+            _ => value.text().parse() == Ok(length),
+        };
+        self.page.by_length += u64::from(name != "DUMP" && has_same_value && has_same_expiry);
+        has_same_value && has_same_expiry
+    }
+}
+
+/// The command whose reply is compared with a key.
+fn command_for(stored: Option<StoredKey<'_>>) -> &'static str {
+    match stored.map(|stored| (stored.bytes() > LARGE_BYTES, stored.outline().0)) {
+        None => "EXISTS",
+        Some((false, _)) => "DUMP",
+        Some((true, "string")) => "STRLEN",
+        Some((true, "list")) => "LLEN",
+        Some((true, "set")) => "SCARD",
+        Some((true, "zset")) => "ZCARD",
+        Some((true, "hash")) => "HLEN",
+        Some((true, _)) => "XLEN",
+    }
+}

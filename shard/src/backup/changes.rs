@@ -1,0 +1,150 @@
+//! Keeps the change log beside the backups, and applies it to one for recovery to a point in time.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bytes::BytesMut;
+use quorate_keyspace::entry::encode_link_unit;
+use quorate_keyspace::{Keyspace, Link, LinkPosition, LinkStep, Stamp, View, encode_entry_at};
+use quorate_raft::{Throttle, blocking};
+use quorate_storage::disk::OsDisk;
+
+use super::utc;
+use crate::changes::{ChangeLog, Cursor, Store, Trimmed};
+
+const COPY_EVERY: Duration = Duration::from_secs(10);
+
+/// Copies new records to `dir`, and removes those up to the index of the `oldest` backup. Sets `gap` if the copy cannot continue
+/// where it has ended: the later records then need a new backup.
+pub(super) async fn archive(
+    log: Arc<ChangeLog>,
+    dir: PathBuf,
+    gap: Arc<AtomicBool>,
+    oldest: impl Fn() -> u64 + Clone + Send + 'static,
+) {
+    let (mut store, mut at, mut failures) = (None::<Store>, None, Throttle::default());
+    // The index up to which this round copies.
+    let mut due = 0;
+    loop {
+        // While the log is off, its series is 0.
+        log.until_after(0, Cursor::Index(u64::MAX)).await;
+        let records = match at {
+            Some((series, index)) => log.read(series, Cursor::Index(index)).await,
+            None => Ok(Vec::new()),
+        };
+        let records = records.unwrap_or_else(|Trimmed| {
+            at = Some((log.end().id, log.end().index));
+            gap.store(true, Ordering::SeqCst);
+            Vec::new()
+        });
+        let last = records.last().map(|last| (last.series, last.index));
+        let (open, dir, oldest) = (store.take(), dir.clone(), oldest.clone());
+        let write = move || {
+            let mut store = open.map_or_else(|| Store::open(Arc::new(OsDisk), dir), Ok)?;
+            store
+                .append(&records)
+                .and_then(|()| store.sync())
+                .and_then(|()| store.trim(u64::MAX, oldest()))
+                .map(|()| store)
+        };
+        match blocking(write).await.flatten() {
+            Ok(written) => {
+                let is_first = at.is_none();
+                at = last.or(at).or(written.end()).or(Some((0, 0)));
+                store = Some(written);
+                if is_first || last.is_some_and(|(_, index)| index < due) {
+                    continue;
+                }
+            }
+            Err(error) if failures.is_due(error.kind()) => {
+                tracing::error!(%error, "cannot copy the change log to backup-dir, retrying")
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(COPY_EVERY).await;
+        due = log.end().index;
+    }
+}
+
+/// The last change that a recovery applies.
+#[derive(Clone, Copy, Debug)]
+pub enum Until {
+    /// A log index.
+    Index(u64),
+    /// Group time, in milliseconds since 1970.
+    Time(u64),
+}
+
+/// Applies the records in `dir` to the state of a backup with its log index, and returns the new ones. `show` gets the index and
+/// the time of some records.
+///
+/// # Errors
+/// If the records do not continue the backup without a gap. The text is for operators.
+pub fn replay(
+    (view, mut index): (View, u64),
+    dir: &Path,
+    until: Option<Until>,
+    mut show: impl FnMut(u64, u64),
+) -> anyhow::Result<(View, u64)> {
+    let is_wanted = |index: u64, time_ms: u64| match until {
+        Some(Until::Index(last)) => index <= last,
+        Some(Until::Time(last)) => time_ms <= last,
+        None => true,
+    };
+    let start = view.change_position();
+    if start.id == 0 {
+        bail!("the change log was off when this backup was taken; nothing was changed. Use a later backup");
+    } else if !is_wanted(start.index, view.now_ms()) {
+        bail!(
+            "the backup (entry {index}, {}) is later than --until; nothing was changed. Use an earlier one",
+            utc(view.now_ms())
+        );
+    }
+    let store =
+        Store::open(Arc::new(OsDisk), dir.to_owned()).with_context(|| format!("cannot read {}", dir.display()))?;
+    let (_, end) =
+        store.end().with_context(|| format!("{} holds no change log; nothing was changed", dir.display()))?;
+    let mut keyspace = Keyspace::from_view(&view);
+    drop(view);
+    let link =
+        Link { id: 1, follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
+    [LinkStep::End, LinkStep::Set(link)].iter().try_for_each(|step| apply(&mut keyspace, 0, step))?;
+    let mut last = start.index;
+    'all: while last < end && !matches!(until, Some(Until::Index(wanted)) if wanted <= index) {
+        let records = store.read(start.id, Cursor::Index(last))?;
+        if records.is_empty() {
+            bail!(
+                "the changes after entry {index} ({}) are missing in {}; nothing was changed. Pass --until {index}, or use a later \
+                 backup or the changes of another member",
+                utc(keyspace.now_ms()),
+                dir.display()
+            );
+        }
+        for record in &records {
+            if !is_wanted(record.index, record.time_ms) {
+                break 'all;
+            }
+            let step = LinkStep::Commands { shard: 0, is_partial: false, bytes: &record.commands };
+            apply(&mut keyspace, record.time_ms, &step)
+                .with_context(|| format!("cannot apply entry {}", record.index))?;
+            (last, index) = (record.index, record.index);
+        }
+        show(index, keyspace.now_ms());
+    }
+    apply(&mut keyspace, 0, &LinkStep::End)?;
+    Ok((keyspace.view(), index))
+}
+
+/// Takes a step of the keyspace's link, or creates the one with id 1.
+fn apply(keyspace: &mut Keyspace, time_ms: u64, step: &LinkStep<'_>) -> anyhow::Result<()> {
+    let ((id, version), mut entry) = (keyspace.link().map_or((1, 0), |link| (link.id, link.version)), BytesMut::new());
+    encode_entry_at(keyspace.level(), Stamp { time_ms, seed: 1 }, &[encode_link_unit(id, version, step)], &mut entry);
+    let reply = keyspace.apply(&entry, true)?.concat();
+    if let Some(error) = reply.strip_prefix(b"-ERR ") {
+        bail!("{}", String::from_utf8_lossy(error.trim_ascii_end()));
+    }
+    Ok(())
+}

@@ -1,0 +1,166 @@
+//! This member's copy of the change log: the latest records in memory, and the others on disk.
+//!
+//! Invariant: applying an entry never waits for the copy. If the disk fails or lags, the copy gets a gap, and its readers learn
+//! of that.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_common::config::Settings;
+use quorate_keyspace::ChangePosition;
+use quorate_raft::{Signal, Throttle, blocking};
+pub use quorate_storage::changes::{Cursor, Record, Store};
+
+/// Size of the written records that stay in memory, and of those that a reader gets at once.
+const RECENT_BYTES: usize = 4 << 20;
+/// Maximum size of the records in memory, unless there is only one.
+const QUEUE_BYTES: usize = 64 << 20;
+/// Minimum time between two writes.
+const WRITE_EVERY: Duration = Duration::from_millis(50);
+
+/// This member lacks the next records, or their series has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trimmed;
+
+/// See the module's documentation.
+#[derive(Default)]
+pub struct ChangeLog {
+    recent: Mutex<Recent>,
+    files: Mutex<Option<Files>>,
+    grown: Signal,
+}
+
+#[derive(Default)]
+struct Recent {
+    /// Invariant: they are consecutive, and the last one ends at `end`.
+    records: VecDeque<Record>,
+    bytes: usize,
+    end: ChangePosition,
+    /// The index up to which the records were passed to the store.
+    written: u64,
+}
+
+struct Files {
+    store: Store,
+    settings: Settings,
+    failures: Throttle<std::io::ErrorKind>,
+}
+
+fn size_of_record(record: &Record) -> usize {
+    size_of::<Record>() + record.commands.len()
+}
+
+impl Recent {
+    fn shrink(&mut self) {
+        while let Some(oldest) =
+            self.records.front().filter(|_| self.records.len() > 1 || self.written == self.end.index)
+            && self.bytes > if oldest.index <= self.written { RECENT_BYTES } else { QUEUE_BYTES }
+        {
+            self.bytes -= size_of_record(oldest);
+            self.records.pop_front();
+        }
+    }
+}
+
+impl ChangeLog {
+    pub(crate) fn keep_in(&self, store: Store, settings: Settings) {
+        *self.files.lock() = Some(Files { store, settings, failures: Throttle::default() });
+    }
+
+    /// Adds the commands that lead to `end`. Without any, the state has got there in another way.
+    pub(crate) fn add(&self, end: ChangePosition, time_ms: u64, commands: Bytes) {
+        let mut recent = self.recent.lock();
+        let before = std::mem::replace(&mut recent.end, end);
+        if commands.is_empty() {
+            (recent.records, recent.bytes) = (VecDeque::new(), 0);
+        } else {
+            let (previous, offset) = (before.index, before.offset);
+            let record = Record { series: end.id, previous, index: end.index, time_ms, offset, commands };
+            recent.bytes += size_of_record(&record);
+            recent.records.push_back(record);
+            recent.shrink();
+        }
+        drop(recent);
+        self.grown.notify();
+    }
+
+    /// Where the log ends. Its id is 0 while it is off.
+    pub fn end(&self) -> ChangePosition {
+        self.recent.lock().end
+    }
+
+    /// Waits until there are records after the cursor, or the series has ended.
+    pub async fn until_after(&self, series: u64, cursor: Cursor) {
+        self.grown.until(|| self.end().id != series || is_before(cursor, self.end())).await;
+    }
+
+    /// The next records of a series; none if this member has no later ones yet.
+    ///
+    /// # Errors
+    /// If it will never have them.
+    pub async fn read(self: &Arc<Self>, series: u64, cursor: Cursor) -> Result<Vec<Record>, Trimmed> {
+        {
+            let Recent { records, end, .. } = &*self.recent.lock();
+            if end.id != series || series == 0 {
+                return Err(Trimmed);
+            }
+            if !is_before(cursor, *end) {
+                return Ok(Vec::new());
+            }
+            if records.front().is_some_and(|oldest| oldest.reaches_back_to(series, cursor)) {
+                let (mut bytes, later) =
+                    (0, records.range(records.partition_point(|record| !record.is_after(cursor))..));
+                let fits = |record: &&Record| {
+                    bytes += size_of_record(record);
+                    bytes - size_of_record(record) < RECENT_BYTES
+                };
+                return Ok(later.take_while(fits).cloned().collect());
+            }
+        }
+        let log = self.clone();
+        let stored = blocking(move || log.files.lock().as_ref()?.store.read(series, cursor).ok()).await;
+        stored.ok().flatten().filter(|records| !records.is_empty()).ok_or(Trimmed)
+    }
+
+    /// Writes the new records, and removes old ones. Blocks.
+    pub(crate) fn flush(&self, syncs: bool) {
+        let mut files = self.files.lock();
+        let (records, end): (Vec<Record>, _) = {
+            let Recent { records, written, end, .. } = &*self.recent.lock();
+            (records.range(records.partition_point(|record| record.index <= *written)..).cloned().collect(), *end)
+        };
+        if let Some(Files { store, settings, failures }) = &mut *files {
+            let kept = if end.id == 0 { 0 } else { settings.change_log_bytes() };
+            let done = store.append(&records).and(store.trim(kept, 0));
+            if let Err(error) = done.and_then(|()| if syncs { store.sync() } else { Ok(()) })
+                && failures.is_due(error.kind())
+            {
+                tracing::warn!(%error, "cannot write the change log: its readers must use another member, or start again");
+            }
+        }
+        let mut recent = self.recent.lock();
+        recent.written = end.index;
+        recent.shrink();
+    }
+
+    pub(crate) async fn write_to_disk(self: Arc<Self>) {
+        loop {
+            self.grown
+                .until(|| Some(self.recent.lock()).is_some_and(|recent| recent.written != recent.end.index))
+                .await;
+            let log = self.clone();
+            let _ = blocking(move || log.flush(false)).await;
+            tokio::time::sleep(WRITE_EVERY).await;
+        }
+    }
+}
+
+fn is_before(cursor: Cursor, end: ChangePosition) -> bool {
+    match cursor {
+        Cursor::Index(index) => index < end.index,
+        Cursor::Offset(offset) => offset < end.offset,
+    }
+}

@@ -1,0 +1,212 @@
+//! `quorate follow`: the group as a replica of another server.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use quorate_link::address::{Credentials, Url};
+use quorate_link::links::{LinkView, Origin, Resume};
+use quorate_link::promote::{Promote, Promoted};
+use quorate_link::verify::{Cursor, Page};
+use serde_json::{Value, json};
+
+use super::Target;
+use super::http::{self, Client, Problem, refused};
+use super::progress::Line;
+use super::table::bytes;
+
+/// Where systems keep their certificate authorities.
+const BUNDLES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+
+/// Follow a live Redis, Valkey, Redis Cluster or Quorate as its replica, and cut over
+///
+/// The group rejects writes while it follows. docs/migrate.md describes a migration.
+#[derive(Debug, Args)]
+pub(super) struct Follow {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Copy all data of a server, and then its changes
+    #[command(mut_arg("urls", |urls| urls.required(true)))]
+    Start {
+        #[command(flatten)]
+        source: Source,
+        /// Discard the group's keys once the copy is complete. Otherwise the group must be empty
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Show progress and lag. Fails if the link has stopped
+    Status,
+    /// Compare all keys with the source. Fails if any differ
+    Verify,
+    /// Make the source reject writes, wait for its last ones, and let the group accept writes
+    Promote {
+        /// You have stopped all writers, so leave the source's settings alone
+        #[arg(long)]
+        writers_stopped: bool,
+        /// Do not contact the source, as after a disaster. Changes that have not arrived are lost
+        #[arg(long, conflicts_with = "writers_stopped")]
+        force: bool,
+    },
+    /// Let a stopped link try again, perhaps with other addresses or passwords
+    Resume(Source),
+    /// Let a stopped link go on without the command that has failed
+    Skip,
+    /// Stop following, or end an import. The group keeps its last complete copy, and accepts writes
+    Cancel,
+}
+
+#[derive(Debug, Args)]
+struct Source {
+    /// The master, and any replicas; or any node of a cluster. Use rediss:// for TLS
+    #[arg(value_name = "redis://USER:PASSWORD@HOST:PORT")]
+    urls: Vec<String>,
+    /// Password of the source, if the URL has none
+    #[arg(long, value_name = "PASSWORD", env = "QUORATE_SOURCE_PASSWORD", hide_env_values = true)]
+    source_password: Option<String>,
+    /// Certificate authority of the source (PEM); by default those of this system
+    #[arg(long, value_name = "FILE")]
+    source_cacert: Option<PathBuf>,
+    /// Client certificate for the source (PEM)
+    #[arg(long, value_name = "FILE", requires = "source_key")]
+    source_cert: Option<PathBuf>,
+    /// Its key (PEM)
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_key: Option<PathBuf>,
+    /// Leave out values of modules and arrays in the first copy
+    #[arg(long)]
+    skip_unsupported: bool,
+}
+
+impl Source {
+    fn origin(&self, replace: bool) -> Result<Origin, Problem> {
+        let invalid = |why: String| refused("bad_source", why, "nothing was changed");
+        let urls = self.urls.iter().flat_map(|urls| urls.split_whitespace());
+        let urls: Vec<Url> =
+            urls.map(Url::parse).collect::<Result<_, _>>().map_err(|why| invalid(format!("invalid URL: {why}")))?;
+        let read = |path: &Path| {
+            std::fs::read_to_string(path).map_err(|error| invalid(format!("cannot read {}: {error}", path.display())))
+        };
+        let mut logins = urls.iter().map(|url| &url.credentials).filter(|login| **login != Credentials::default());
+        let mut credentials = logins.next().cloned().unwrap_or_default();
+        if logins.any(|other| *other != credentials) {
+            return Err(invalid("all nodes of the source need the same user and password".into()));
+        }
+        credentials.password = credentials.password.or(self.source_password.clone());
+        if urls.iter().any(|url| url.has_tls) || self.source_cacert.is_some() || self.source_cert.is_some() {
+            let file = self.source_cacert.as_deref().or(BUNDLES.iter().map(Path::new).find(|path| path.exists()));
+            credentials.authorities =
+                Some(read(file.ok_or_else(|| invalid("TLS needs --source-cacert FILE".into()))?)?);
+        }
+        if let (Some(certificate), Some(key)) = (&self.source_cert, &self.source_key) {
+            credentials.identity = Some(read(certificate)? + "\n" + &read(key)?);
+        }
+        let sources = urls.into_iter().map(|url| url.address).collect();
+        Ok(Origin { sources, credentials, replace, skip_unsupported: self.skip_unsupported })
+    }
+}
+
+impl Follow {
+    pub(super) fn run(&self) -> Result<(), Problem> {
+        let client = self.target.client_for_long_requests()?;
+        let answer = match &self.action {
+            Action::Start { source, replace } => client.post("/v1/link", &source.origin(*replace)?)?,
+            Action::Status => client.get("/v1/link")?,
+            Action::Verify => return self.verify(&client),
+            Action::Promote { writers_stopped, force } => {
+                client.post("/v1/link/promote", &Promote { force: *force, writers_stopped: *writers_stopped })?
+            }
+            Action::Resume(source) => {
+                let origin = if source.urls.is_empty() { None } else { Some(source.origin(false)?) };
+                client.post("/v1/link/resume", &Resume { skip: false, origin })?
+            }
+            Action::Skip => client.post("/v1/link/resume", &Resume { skip: true, origin: None })?,
+            Action::Cancel => client.delete("/v1/link")?,
+        };
+        let has_stopped = matches!(self.action, Action::Status) && answer["state"] == "stopped";
+        match self.action {
+            _ if self.target.json => http::print_json(&answer),
+            Action::Status if answer == Value::Null => println!("The group follows no source."),
+            Action::Promote { force, .. } => show_promoted(&http::view(&client, answer)?, force),
+            Action::Cancel => println!("Removed the link. The group accepts writes."),
+            _ => show(&http::view(&client, answer)?),
+        }
+        if has_stopped && !self.target.json {
+            let hint =
+                "remove the cause, then run 'quorate follow resume'; 'quorate follow skip' omits a command that fails";
+            return Err(refused("stopped", "the link has stopped".into(), hint));
+        }
+        Ok(())
+    }
+
+    fn verify(&self, client: &Client) -> Result<(), Problem> {
+        let (mut all, mut line) = (Page { next: Some(Cursor::default()), ..Page::default() }, Line::new());
+        while let Some(cursor) = all.next {
+            let page: Page = http::view(client, client.post("/v1/link/verify", &cursor)?)?;
+            (all.next, all.keys, all.by_length) = (page.next, all.keys + page.keys, all.by_length + page.by_length);
+            (all.different, all.unverified) = (all.different + page.different, all.unverified + page.unverified);
+            all.examples.extend(page.examples.into_iter().take(100 - all.examples.len()));
+            line.show(&format!("compared {} keys, {} differ", all.keys, all.different));
+        }
+        line.end("");
+        if self.target.json {
+            http::print_json(&json!(all));
+        } else {
+            println!(
+                "Compared {} keys: {} differ, {} kept changing and are unverified.",
+                all.keys, all.different, all.unverified
+            );
+            if all.by_length > 0 {
+                println!("  {} values above 64 MB were compared only by their length.", all.by_length);
+            }
+            all.examples.iter().for_each(|example| println!("  {example}"));
+        }
+        let hint = "to copy all data again, run 'quorate follow cancel' and 'quorate follow start --replace'";
+        if all.different == 0 {
+            Ok(())
+        } else {
+            Err(refused("not_the_same", "the group differs from its source".into(), hint))
+        }
+    }
+}
+
+fn show(link: &LinkView) {
+    println!("  state       {}", link.state);
+    if !link.sources.is_empty() {
+        println!("  source      {}", link.sources.join(", "));
+    }
+    if link.offsets.is_empty() {
+        println!("  loaded      {} keys, which clients do not see yet", link.loaded_keys);
+    } else {
+        println!("  offset      {}", link.offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(", "));
+    }
+    println!(
+        "  lag         {} received and not applied; last progress {:.1} s ago",
+        bytes(link.lag_bytes),
+        link.age_ms as f64 / 1e3
+    );
+    if link.skipped_keys > 0 {
+        println!("  left out    {} keys with unsupported values", link.skipped_keys);
+    }
+    link.error.iter().for_each(|error| println!("  ERROR       {error}"));
+    link.warnings.iter().for_each(|warning| println!("  WARNING     {warning}"));
+}
+
+fn show_promoted(promoted: &Promoted, is_forced: bool) {
+    match is_forced {
+        true => println!(
+            "The group accepts writes. It last heard from its source {:.1} s ago; later changes are lost.",
+            promoted.link.age_ms as f64 / 1e3
+        ),
+        false => println!("The group has all changes of its source, and accepts writes."),
+    }
+    for (node, commands) in &promoted.fenced {
+        println!("  {node} rejects writes now. To lift that, run there: {}", commands.join(", "));
+    }
+    promoted.warnings.iter().for_each(|warning| println!("  WARNING     {warning}"));
+}

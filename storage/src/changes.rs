@@ -1,0 +1,274 @@
+//! The files of the change log: a directory of numbered segments, each with consecutive records.
+//!
+//! The log may have gaps, and segments may end with a torn record. Each record names the one before it, so a reader gets an
+//! unbroken series or nothing. `docs/formats.md` specifies the bytes.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::disk::{Disk, DiskFile};
+
+/// The first bytes of a segment, with the version of the format.
+const MAGIC: &[u8] = b"QCHANGES\x01";
+const SUFFIX: &str = ".changes";
+/// A checksum and six numbers.
+const HEAD_BYTES: usize = 4 + 6 * 8;
+/// Readers load a whole segment, so segments are small.
+const SEGMENT_BYTES: u64 = 4 << 20;
+
+/// The changes of one log entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Record {
+    /// Names an unbroken series of records.
+    pub series: u64,
+    /// The index of the record before, or of the entry after which the series begins.
+    pub previous: u64,
+    /// The index of the entry.
+    pub index: u64,
+    /// The group's time, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The size of all earlier commands of the series.
+    pub offset: u64,
+    /// Redis commands in RESP.
+    pub commands: Bytes,
+}
+
+/// How much of a series a reader has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cursor {
+    /// The changes of all entries up to this one.
+    Index(u64),
+    /// This many bytes of commands.
+    Offset(u64),
+}
+
+impl Record {
+    /// Whether a reader lacks some of its commands.
+    pub fn is_after(&self, cursor: Cursor) -> bool {
+        match cursor {
+            Cursor::Index(index) => self.index > index,
+            Cursor::Offset(offset) => self.offset + self.commands.len() as u64 > offset,
+        }
+    }
+
+    /// Whether a reader of this series has all records before this one.
+    pub fn reaches_back_to(&self, series: u64, cursor: Cursor) -> bool {
+        self.series == series
+            && match cursor {
+                Cursor::Index(index) => self.previous <= index,
+                Cursor::Offset(offset) => self.offset <= offset,
+            }
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.put_u32_le(0);
+        let Self { series, previous, index, time_ms, offset, ref commands } = *self;
+        [series, previous, index, time_ms, offset, commands.len() as u64].into_iter().for_each(|n| out.put_u64_le(n));
+        out.extend_from_slice(commands);
+        let checksum = crc32fast::hash(&out[start + 4..]);
+        out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
+    }
+
+    /// The record without its commands, its checksum, and the size of the commands.
+    fn head(mut bytes: &[u8]) -> Option<(Self, u32, usize)> {
+        let checksum = bytes.try_get_u32_le().ok()?;
+        let [series, previous, index, time_ms, offset, size] = std::array::from_fn(|_| bytes.try_get_u64_le().ok());
+        let head = Self {
+            series: series?,
+            previous: previous?,
+            index: index?,
+            time_ms: time_ms?,
+            offset: offset?,
+            ..Self::default()
+        };
+        Some((head, checksum, usize::try_from(size?).ok()?))
+    }
+
+    fn take(bytes: &mut Bytes) -> Option<Self> {
+        let (head, checksum, size) = Self::head(bytes)?;
+        let covered = bytes.get(4..size.checked_add(HEAD_BYTES)?)?;
+        (crc32fast::hash(covered) == checksum)
+            .then(|| Self { commands: bytes.split_to(HEAD_BYTES + size).slice(HEAD_BYTES..), ..head })
+    }
+}
+
+struct Segment {
+    number: u64,
+    /// Its first record, without the commands. Only a hint, because no checksum was verified.
+    first: Record,
+    bytes: u64,
+}
+
+/// A directory of segments. It is created with the first record. All methods block.
+pub struct Store {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    segments: Vec<Segment>,
+    /// The last segment, if this process has written all of it.
+    file: Option<Arc<dyn DiskFile>>,
+    /// The series and the index of the last record.
+    end: Option<(u64, u64)>,
+}
+
+impl Store {
+    /// Finds the segments, and changes nothing.
+    pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<Self> {
+        let names = match disk.list(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            names => names?,
+        };
+        let mut store = Self { disk, dir, segments: Vec::new(), file: None, end: None };
+        for number in names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()) {
+            let (file, mut start) = (store.disk.open(&store.path(number))?, [0; MAGIC.len() + HEAD_BYTES]);
+            let head = file.read_at(&mut start, 0).ok().and_then(|()| Record::head(start.strip_prefix(MAGIC)?));
+            store.segments.push(Segment { number, first: head.unwrap_or_default().0, bytes: file.size()? });
+        }
+        for segment in store.segments.iter().rev() {
+            if let Some(last) = store.records_of(segment)?.pop() {
+                store.end = Some((last.series, last.index));
+                break;
+            }
+        }
+        Ok(store)
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.dir.join(format!("{number:016}{SUFFIX}"))
+    }
+
+    /// The records up to the first damaged one.
+    fn records_of(&self, segment: &Segment) -> io::Result<Vec<Record>> {
+        let mut bytes = vec![0; segment.bytes as usize];
+        self.disk.open(&self.path(segment.number))?.read_at(&mut bytes, 0)?;
+        let mut rest = if bytes.starts_with(MAGIC) { Bytes::from(bytes).slice(MAGIC.len()..) } else { Bytes::new() };
+        Ok(std::iter::from_fn(|| Record::take(&mut rest)).collect())
+    }
+
+    /// The series and the index of the last record.
+    pub fn end(&self) -> Option<(u64, u64)> {
+        self.end
+    }
+
+    /// The size of all segments.
+    pub fn bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.bytes).sum()
+    }
+
+    /// Adds the records that are later than the last one: a restart applies entries again.
+    pub fn append(&mut self, records: &[Record]) -> io::Result<()> {
+        let mut pending = Vec::new();
+        for record in records {
+            if self.end.is_some_and(|(_, index)| record.index <= index) {
+                continue;
+            }
+            let is_full = self.segments.last().is_none_or(|last| last.bytes + pending.len() as u64 >= SEGMENT_BYTES);
+            if is_full || self.file.is_none() || self.end != Some((record.series, record.previous)) {
+                self.write(&mut pending)?;
+                self.begin_segment(record)?;
+                pending.extend_from_slice(MAGIC);
+            }
+            record.put(&mut pending);
+            self.end = Some((record.series, record.index));
+        }
+        self.write(&mut pending)
+    }
+
+    fn begin_segment(&mut self, first: &Record) -> io::Result<()> {
+        self.sync()?;
+        self.file = None;
+        let number = self.segments.last().map_or(1, |last| last.number + 1);
+        self.disk.create_dir_all(&self.dir)?;
+        let file = self.disk.create(&self.path(number))?;
+        self.segments.push(Segment { number, first: Record { commands: Bytes::new(), ..first.clone() }, bytes: 0 });
+        self.disk.sync_dir(&self.dir)?;
+        self.file = Some(file);
+        Ok(())
+    }
+
+    fn write(&mut self, pending: &mut Vec<u8>) -> io::Result<()> {
+        // After an error, the next record begins another segment.
+        if let (Some(file), Some(last)) = (self.file.take_if(|_| !pending.is_empty()), self.segments.last_mut()) {
+            file.write_at(pending, last.bytes)?;
+            last.bytes += std::mem::take(pending).len() as u64;
+            self.file = Some(file);
+        }
+        Ok(())
+    }
+
+    /// Makes all records durable.
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.file.as_ref().map_or(Ok(()), |file| file.sync_data()).inspect_err(|_| self.file = None)
+    }
+
+    /// Removes the oldest segments as long as the others exceed `bytes`, or hold all records after `index`.
+    pub fn trim(&mut self, bytes: u64, index: u64) -> io::Result<()> {
+        let mut total = self.bytes();
+        while let [oldest, rest @ ..] = &self.segments[..] {
+            total -= oldest.bytes;
+            if total < bytes && rest.first().is_none_or(|next| next.first.series == 0 || next.first.previous > index) {
+                break;
+            }
+            self.disk.remove(&self.path(oldest.number))?;
+            self.segments.remove(0);
+            self.file.take_if(|_| self.segments.is_empty());
+        }
+        Ok(())
+    }
+
+    /// The next records of a series, up to the end of their segment. Empty if the store lacks them.
+    pub fn read(&self, series: u64, cursor: Cursor) -> io::Result<Vec<Record>> {
+        let Some(segment) = self.segments.iter().rfind(|segment| segment.first.reaches_back_to(series, cursor)) else {
+            return Ok(Vec::new());
+        };
+        let mut records = self.records_of(segment)?;
+        records.retain(|record| record.is_after(cursor));
+        Ok(records)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::OsDisk;
+
+    fn record(series: u64, index: u64) -> Record {
+        let commands = vec![index as u8; 1 << 20].into();
+        Record { series, previous: index - 1, index, time_ms: index, offset: (index - 1) << 20, commands }
+    }
+
+    fn after(store: &Store, series: u64, mut index: u64) -> Vec<u64> {
+        let mut found = Vec::new();
+        while let records = store.read(series, Cursor::Index(index)).unwrap()
+            && let Some(last) = records.last()
+        {
+            index = last.index;
+            found.extend(records.iter().map(|record| record.index));
+        }
+        found
+    }
+
+    #[test]
+    fn a_reader_stops_at_a_gap_a_torn_record_and_another_series() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Store::open(Arc::new(OsDisk), dir.path().join("changes")).unwrap();
+        let mut store = open();
+        store.append(&[1, 2, 3, 4, 5, 6].map(|index| record(7, index))).unwrap();
+        let last = OsDisk.open(&store.path(2)).unwrap();
+        last.set_len(last.size().unwrap() - 1).unwrap();
+        let mut store = open();
+        assert_eq!(after(&store, 7, 2), [3, 4, 5]);
+        store.append(&[record(7, 5), record(7, 6), record(7, 8), record(9, 9)]).unwrap();
+        assert_eq!((after(&store, 7, 0), after(&store, 7, 7)), (vec![1, 2, 3, 4, 5, 6], vec![8]));
+        assert_eq!((after(&store, 9, 8), after(&store, 9, 7)), (vec![9], vec![]));
+        assert_eq!(store.read(7, Cursor::Offset((2 << 20) + 1)).unwrap()[0], record(7, 3));
+
+        store.trim(u64::MAX, 4).unwrap();
+        assert_eq!((after(&store, 7, 3), after(&store, 7, 4)), (vec![], vec![5, 6]));
+        store.trim(0, 0).unwrap();
+        assert_eq!(open().bytes(), 0);
+    }
+}
