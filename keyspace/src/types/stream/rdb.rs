@@ -22,7 +22,7 @@ const OLDEST: u8 = 15;
 /// Redis 7.0, without the active time of consumers.
 const OLDER: u8 = 19;
 /// Redis 7.2. DUMP writes it.
-pub const WRITTEN: u8 = 21;
+const WRITTEN: u8 = 21;
 /// Redis 8.6, with the producers of `XADD IDMP`.
 const WITH_PRODUCERS: u8 = 26;
 /// Redis 8.8, with the entries that XNACK has released.
@@ -168,7 +168,8 @@ fn items_of(fields: i64, same: bool) -> i64 {
 
 /// The RDB type of a payload.
 pub(super) fn type_for(stream: &Stream, encodings: Encodings) -> u8 {
-    let mut consumers = stream.members::<Group>(GROUPS).flat_map(|group| stream.members::<Consumer>(group.number));
+    let mut consumers =
+        stream.members::<Group>(GROUPS).into_iter().flat_map(|group| stream.members::<Consumer>(group.number));
     match encodings {
         Encodings::Released => WRITTEN,
         Encodings::Lossless if consumers.any(|consumer| consumer.state.active_ms != Some(consumer.state.seen_ms)) => {
