@@ -229,6 +229,11 @@ impl StoredKey<'_> {
         self.item.footprint()
     }
 
+    /// A digest of its value, as far as Redis replicates that exactly.
+    pub fn digest(&self) -> (&'static str, u128) {
+        digest(self.item)
+    }
+
     /// Whether a payload of DUMP has the same value, as far as Redis replicates it exactly.
     pub fn has_value_of(&self, payload: &[u8], limit: usize) -> bool {
         let View { settings, hasher, .. } = self.view;

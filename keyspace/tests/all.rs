@@ -15,6 +15,7 @@ mod hyperloglogs;
 mod idempotency;
 mod keys;
 mod limits;
+mod links;
 mod lists;
 mod once;
 mod options;

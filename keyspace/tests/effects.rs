@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::common::{Member, fingerprint, words};
+use crate::links;
+use quorate_keyspace::LinkStep;
 use quorate_keyspace::commands;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::entry::encode_subscribers_unit;
@@ -413,4 +415,27 @@ fn publish_counts_the_receivers_that_members_have_reported() {
     assert_eq!(group.keyspace.subscriber_members(), [2]);
     report(&mut group, [2, 0, 0], &[]);
     assert_eq!(group.keyspace.view().chunks().count(), 0);
+}
+
+/// The replica applies the commands much later, and with other random numbers.
+#[test]
+fn a_replica_of_the_change_log_reaches_the_same_keys_after_each_write() {
+    for ((line, _), age_ms) in EVENTS.iter().flat_map(|event| [(event, 0), (event, 200_000)]) {
+        let (mut member, mut replica) = (filled(), filled());
+        member.set("change-log", 1);
+        member.now_ms += age_ms;
+        let unit = member.unit(UnitKind::Batch, &[], &[line]);
+        let changes = links::recorded(&mut member, unit);
+        (replica.now_ms, replica.seed) = (member.now_ms + (1 << 30), 99);
+        links::step(&mut replica, &LinkStep::Set(links::following()));
+        assert_eq!(links::send(&mut replica, &changes), r":2\r\n", "{line}");
+        for db in 0..16 {
+            let [keys, copied] = [&member, &replica].map(|side| side.keyspace.stored_keys(db, 0, 100).0);
+            assert_eq!(keys, copied, "{line}");
+            for key in keys {
+                let [one, other] = [&member, &replica].map(|side| side.keyspace.stored(db, &key).unwrap());
+                assert_eq!((one.outline(), one.digest()), (other.outline(), other.digest()), "{line}");
+            }
+        }
+    }
 }

@@ -23,6 +23,7 @@ const VIEW_V2_SET: &str = include_str!("../../tests/formats/view-v2-set.hex");
 const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.hex");
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
+const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
 const VIEW_V5_SCRIPTS: &str = include_str!("../../tests/formats/view-v5-scripts.hex");
@@ -304,6 +305,29 @@ fn users_records_and_evictions_are_written_unchanged() {
     }
     for view in [member.keyspace.view(), member.restored().keyspace.view()] {
         golden::check("users and records", USERS_V6, &[files.clone(), view_files(&view)].concat());
+    }
+}
+
+#[test]
+fn links_and_the_change_log_are_written_unchanged() {
+    use quorate_keyspace::{Link, LinkPosition, LinkStep, entry};
+    let (mut member, mut files) = (Member::newest(), Files::new());
+    member.set("change-log", 1);
+    let (positions, description) = (vec![LinkPosition { offset: 300, db: 1 }], b"{}".to_vec());
+    let link = Link { id: 7, follows: true, is_loading: true, positions, description, ..Link::default() };
+    let commands = |is_partial, bytes| LinkStep::Commands { shard: 0, is_partial, bytes };
+    let steps =
+        [LinkStep::Set(link.clone()), commands(false, b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"), commands(true, b"*1")];
+    for (step, version) in steps.iter().chain(&[LinkStep::Commit(link), LinkStep::End]).zip(0..) {
+        let unit = entry::encode_link_unit(7, version, step);
+        files.push((format!("step-{version}"), unit.to_vec()));
+        if version < 3 {
+            member.apply(unit);
+        }
+    }
+    member.apply(entry::encode_ping_unit());
+    for view in [member.keyspace.view(), member.restored().keyspace.view()] {
+        golden::check("link", LINK_V6, &[files.clone(), view_files(&view)].concat());
     }
 }
 

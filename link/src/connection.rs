@@ -101,11 +101,9 @@ impl Connection {
             if let Some(password) = &credentials.password {
                 let words = [Some("AUTH"), credentials.user.as_deref(), Some(password)];
                 if let Reply::Error(error) = connection.ask(&words.into_iter().flatten().collect::<Vec<_>>()).await? {
-                    // Some errors quote the command.
-                    return Err(Error::Temporary(format!(
-                        "it rejects the login: {}",
-                        error.replace(password, "(password)")
-                    )));
+                    // Only its code, because some errors quote the command.
+                    let code = error.split(' ').next().unwrap_or_default();
+                    return Err(Error::Temporary(format!("it rejects the user or the password ({code})")));
                 }
             }
             Ok(connection)

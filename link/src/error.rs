@@ -1,7 +1,5 @@
 //! Why a link does not proceed.
 
-use quorate_shard::executor::{ExecError, Refusal};
-
 /// See the module's documentation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -21,15 +19,6 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
         Self::Temporary(error.to_string())
-    }
-}
-
-impl From<ExecError> for Error {
-    fn from(error: ExecError) -> Self {
-        match error {
-            ExecError::NotDone(Refusal::Invalid(why)) => Self::Fatal(why),
-            error => Self::Temporary(error.to_string()),
-        }
     }
 }
 

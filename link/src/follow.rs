@@ -24,8 +24,8 @@ use crate::spool::Spool;
 use crate::state::{Description, Shard, Writer};
 use crate::stream::{Batch, next_batch};
 
-/// The first and the longest pause before another attempt.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
+/// The first pause before another attempt, the longest, and the longest before another load, which costs the source a fork.
+const PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_secs(2), Duration::from_secs(30)];
 /// Interval at which the link checks whether other nodes serve the source.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// A source that is no cluster is checked only after this time without even a PING.
@@ -68,7 +68,12 @@ async fn attend(links: &Links, leads: bool) {
             Some(link) if leads && link.follows && link.error.is_empty() => {
                 let Err(error) = replicate(links).await;
                 let was_connected = !std::mem::take(&mut links.progress.lock().spools).is_empty();
-                pause = if was_connected { PAUSES[0] } else { PAUSES[1].min(2 * pause) };
+                let needs_load = links.link().is_some_and(|link| link.is_loading);
+                pause = match (was_connected, needs_load) {
+                    (true, false) => PAUSES[0],
+                    (true, true) => PAUSES[2].min(4 * pause),
+                    (false, _) => PAUSES[1].min(2 * pause),
+                };
                 report(links, error).await;
             }
             Some(link)

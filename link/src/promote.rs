@@ -100,8 +100,18 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
 async fn positions(shards: &[Shard], credentials: &Credentials) -> Result<Vec<(String, u64)>> {
     let mut all = Vec::new();
     for shard in shards {
-        let (connection, info) = greet(&shard.nodes[0], credentials).await?;
-        if info.get("role") != "master" {
+        let (mut connection, mut info) = greet(&shard.nodes[0], credentials).await?;
+        if info.is_quorate() {
+            // Before a member rejects an id, it applies all committed entries.
+            if !matches!(connection.ask(&["CHANGES", "none", "0"]).await?, Reply::Error(error) if error.starts_with("TRIMMED"))
+            {
+                return Err(Error::Temporary(format!(
+                    "{} does not confirm the end of its change log",
+                    connection.address
+                )));
+            }
+            info = connection.info().await?;
+        } else if info.get("role") != "master" {
             return Err(Error::Temporary(format!(
                 "{} is a replica, and its master does not answer",
                 connection.address

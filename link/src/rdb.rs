@@ -345,11 +345,13 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             9..=13 | 16 | 17 | 20 => ("s", ""),
             18 => ("", "ns"),
             22 if is_valkey => ("", "ss8"),
+            22 => ("", "nss"),
+            23 if !is_valkey => ("s", ""),
             24 if !is_valkey => ("8", "nss"),
             25 if !is_valkey => ("8s", ""),
             26 | 27 if !is_valkey => ("", "ss"),
             28 if !is_valkey => ("", ""),
-            6 | 22 | 23 | 246 if !is_valkey => {
+            6 | 246 if !is_valkey => {
                 return invalid(format!("type {rdb_type} is that of a release candidate of Redis"));
             }
             107 => {
@@ -364,7 +366,11 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
         }
         let is_wanted = expiry == 0 || self.options.now_ms.is_none_or(|now_ms| expiry > now_ms);
         let mut value = Value { key, expiry: expiry.to_string(), is_wanted, is_split: false };
-        self.piece = vec![rdb_type];
+        self.piece = match rdb_type {
+            // Release candidates of Redis 7.4 lack the time to which the others are relative.
+            22 | 23 if !is_valkey => [&[rdb_type + 2][..], &1u64.to_le_bytes()].concat(),
+            _ => vec![rdb_type],
+        };
         self.fields(start).await?;
         if rdb_type == 0 {
             self.string_value(&mut value).await?;

@@ -24,6 +24,8 @@ use crate::input::{Input, Source};
 use crate::stream::BATCH_BYTES;
 
 const MEMORY_BYTES: usize = 8 << 20;
+/// The file leaves as much space free as it takes, and this much more.
+const RESERVE_BYTES: u64 = 1 << 30;
 const ACK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the link and the spool's task tell each other.
@@ -82,6 +84,10 @@ impl Overflow {
             let create = || File::options().read(true).write(true).create(true).truncate(true).open(&path);
             let file =
                 file.map_or_else(|| create().and_then(|file| std::fs::remove_file(&path).map(|()| file.into())), Ok)?;
+            let space = rustix::fs::fstatvfs(&*file)?;
+            if space.f_bavail.saturating_mul(space.f_frsize) < at + RESERVE_BYTES {
+                return Err(io::Error::other("the rest of the disk is needed for the log"));
+            }
             file.write_all_at(&copy, at).map(|()| file)
         };
         match blocking(write).await.flatten() {

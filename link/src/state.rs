@@ -3,7 +3,7 @@
 use quorate_keyspace::entry::encode_link_unit;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::{Link, LinkStep};
-use quorate_shard::executor::{Executor, Unit};
+use quorate_shard::executor::{ExecError, Executor, Refusal, Unit};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
@@ -50,6 +50,15 @@ impl Description {
     }
 }
 
+impl From<ExecError> for Error {
+    fn from(error: ExecError) -> Self {
+        match error {
+            ExecError::NotDone(Refusal::Invalid(why)) => Self::Fatal(why),
+            error => Self::Temporary(error.to_string()),
+        }
+    }
+}
+
 /// Writes the units of a link, one after the other.
 pub(crate) struct Writer<'a> {
     pub(crate) executor: &'a Executor,
@@ -67,14 +76,15 @@ impl<'a> Writer<'a> {
     /// Writes a unit, and returns its reply ([`encode_link_unit`]).
     pub(crate) async fn attempt(&self, step: &LinkStep<'_>) -> Result<i64> {
         if matches!(step, LinkStep::Commands { .. }) && !self.executor.engine().has_memory() {
-            return Err(Error::Fatal("the group has reached maxmemory".into()));
+            return Err(Error::Fatal("the group has reached maxmemory: raise it on all members".into()));
         }
         let reply = self.executor.write(Unit::of_member(encode_link_unit(self.id, self.version, step))).await?.concat();
-        let error = || String::from_utf8_lossy(reply.trim_ascii_end()).trim_start_matches("-ERR ").to_owned();
-        reply
-            .strip_prefix(b":")
-            .and_then(|number| parse_int(number.trim_ascii_end()))
-            .ok_or_else(|| Error::Fatal(error()))
+        let text = String::from_utf8_lossy(reply.trim_ascii_end());
+        match text.strip_prefix("-TRYAGAIN ") {
+            Some(why) => Err(Error::Temporary(why.to_owned())),
+            None => parse_int(&text.as_bytes()[1..])
+                .ok_or_else(|| Error::Fatal(text.trim_start_matches("-ERR ").to_owned())),
+        }
     }
 
     pub(crate) async fn step(&mut self, step: &LinkStep<'_>) -> Result<()> {

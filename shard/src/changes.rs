@@ -38,6 +38,8 @@ struct Recent {
     /// Invariant: they are consecutive, and the last one ends at `end`.
     records: VecDeque<Record>,
     bytes: usize,
+    /// Unwritten records from before a gap, or of an earlier series.
+    earlier: Vec<Record>,
     end: ChangePosition,
     /// The index up to which the records were passed to the store.
     written: u64,
@@ -75,7 +77,9 @@ impl ChangeLog {
         let mut recent = self.recent.lock();
         let before = std::mem::replace(&mut recent.end, end);
         if commands.is_empty() {
-            (recent.records, recent.bytes) = (VecDeque::new(), 0);
+            let (written, records) = (recent.written, std::mem::take(&mut recent.records));
+            recent.earlier.extend(records.into_iter().filter(|record| record.index > written));
+            recent.bytes = 0;
         } else {
             let (previous, offset) = (before.index, before.offset);
             let record = Record { series: end.id, previous, index: end.index, time_ms, offset, commands };
@@ -104,10 +108,10 @@ impl ChangeLog {
     pub async fn read(self: &Arc<Self>, series: u64, cursor: Cursor) -> Result<Vec<Record>, Trimmed> {
         {
             let Recent { records, end, .. } = &*self.recent.lock();
-            if end.id != series || series == 0 {
+            if series == 0 {
                 return Err(Trimmed);
             }
-            if !is_before(cursor, *end) {
+            if end.id == series && !is_before(cursor, *end) {
                 return Ok(Vec::new());
             }
             if records.front().is_some_and(|oldest| oldest.reaches_back_to(series, cursor)) {
@@ -121,7 +125,11 @@ impl ChangeLog {
             }
         }
         let log = self.clone();
-        let stored = blocking(move || log.files.lock().as_ref()?.store.read(series, cursor).ok()).await;
+        let stored = blocking(move || {
+            log.flush(false);
+            log.files.lock().as_ref()?.store.read(series, cursor).ok()
+        })
+        .await;
         stored.ok().flatten().filter(|records| !records.is_empty()).ok_or(Trimmed)
     }
 
@@ -129,8 +137,9 @@ impl ChangeLog {
     pub(crate) fn flush(&self, syncs: bool) {
         let mut files = self.files.lock();
         let (records, end): (Vec<Record>, _) = {
-            let Recent { records, written, end, .. } = &*self.recent.lock();
-            (records.range(records.partition_point(|record| record.index <= *written)..).cloned().collect(), *end)
+            let Recent { records, earlier, written, end, .. } = &mut *self.recent.lock();
+            let later = records.range(records.partition_point(|record| record.index <= *written)..);
+            (earlier.drain(..).chain(later.cloned()).collect(), *end)
         };
         if let Some(Files { store, settings, failures }) = &mut *files {
             let kept = if end.id == 0 { 0 } else { settings.change_log_bytes() };

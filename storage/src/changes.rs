@@ -252,6 +252,14 @@ mod tests {
     }
 
     #[test]
+    fn the_format_is_unchanged() {
+        let mut bytes = MAGIC.to_vec();
+        Record { series: 1, previous: 2, index: 3, time_ms: 4, offset: 5, commands: "PING".into() }.put(&mut bytes);
+        let numbers = [1u64, 2, 3, 4, 5, 4].map(u64::to_le_bytes);
+        assert_eq!(bytes, [b"QCHANGES\x01\xc6\xe8\x08\x89", numbers.as_flattened(), b"PING"].concat());
+    }
+
+    #[test]
     fn a_reader_stops_at_a_gap_a_torn_record_and_another_series() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Store::open(Arc::new(OsDisk), dir.path().join("changes")).unwrap();

@@ -7,6 +7,7 @@ mod answers;
 mod backup;
 mod binding;
 mod blocking;
+mod changes;
 mod check;
 mod clients;
 mod compat;

@@ -5,7 +5,9 @@
 
 mod cases;
 mod fields;
+mod files;
 mod golden;
+mod links;
 mod migrate;
 mod pair;
 mod protocol;

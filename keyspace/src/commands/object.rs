@@ -390,7 +390,7 @@ mod tests {
         for (packed, encoding) in [(512, "listpack"), (2, "hashtable")] {
             let item = restore(&payload, packed).unwrap();
             assert_eq!(item.encoding(), encoding);
-            assert_eq!(elements(&restore(&item.dump(0), packed).unwrap()), elements(&item));
+            assert_eq!(elements(&restore(&item.dump(0, Encodings::Released), packed).unwrap()), elements(&item));
         }
     }
 
@@ -409,7 +409,8 @@ mod tests {
             let items: Vec<_> = words.map(bytes).collect();
             let item = restore(&payload, 8192).unwrap_or_else(|| panic!("{kind}"));
             assert_eq!(elements(&item), items, "{kind}");
-            let written = if matches!(kind, "string" | "listpack") { item.dump(0) } else { hash(&items) };
+            let written =
+                if matches!(kind, "string" | "listpack") { item.dump(0, Encodings::Released) } else { hash(&items) };
             same += usize::from(written == payload);
         }
         assert_eq!(same, 19);

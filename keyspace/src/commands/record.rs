@@ -4,14 +4,18 @@
 //! syntax than the data needs. The expired keys of a command are removed before it runs: then the replica has the same keys as
 //! the command sees, and most commands can be recorded as they are.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
+use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::item::NEVER;
-use crate::rdb::Encodings;
+use crate::rdb::{Dump, Encodings};
 use crate::spec::{Group, Meta, WriteFn, key, keys_of};
 use crate::types::hash::Hash;
+use crate::types::value::Variant;
 
 /// Runs a write, and records what it has changed.
 pub(crate) fn run(
@@ -37,12 +41,22 @@ pub(crate) fn run(
         "blmove" | "brpoplpush" => cx.record(&[&[unblocked], &line[1..line.len() - 1]].concat()),
         "blmpop" | "bzmpop" => cx.record(&[&[unblocked], &line[2..]].concat()),
         "expire" | "pexpire" | "expireat" | "pexpireat" | "getex" => record_expiry(cx, line[1]),
-        "hincrbyfloat" => record_fields(cx, line[1], &line[2..3]),
+        "hincrbyfloat" => record_fields(cx, line[1], [line[2]].into_iter(), true),
+        "georadius" | "georadiusbymember" => {
+            // The last of several destinations counts.
+            let stores = line.windows(2).filter(|pair| is(pair[0], "store") || is(pair[0], "storedist"));
+            stores.for_each(|pair| record_key(cx, pair[1]));
+        }
+        "restore" if meta.group == Group::Scripting => {
+            // Under the version of Redis 7.0.
+            let mut payload = Dump::default();
+            payload.raw(&line[2][..line[2].len() - 10]);
+            cx.record(&[&line[..2], &[&payload.finish()], &line[3..]].concat());
+        }
         "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" | "hpersist" | "hgetex" | "hgetdel" | "hsetex" => {
-            let after = line[2..].iter().position(|arg| is(arg, "fields")).map_or(&[][..], |at| &line[at + 4..]);
-            // Options may follow the fields. It does no harm to record a field that has not changed, or does not exist.
-            let fields: Vec<_> = after.iter().copied().step_by(if meta.name == "hsetex" { 2 } else { 1 }).collect();
-            record_fields(cx, line[1], &fields);
+            let at = line.iter().skip(2).position(|arg| is(arg, "fields")).map_or(0, |at| at + 3);
+            let (count, sets) = (parse_int(line[at]).unwrap_or(0) as usize, meta.name == "hsetex");
+            record_fields(cx, line[1], line[at + 1..].iter().copied().step_by(1 + usize::from(sets)).take(count), sets);
         }
         "set" if line.len() == 3 => cx.record(line),
         "bitop" if ["and", "or", "xor", "not"].iter().any(|operation| is(line[1], operation)) => cx.record(line),
@@ -81,6 +95,17 @@ fn record_key(cx: &mut WriteCx<'_>, key: &[u8]) {
     match (item.as_str(), end) {
         (Some(string), None) => cx.record(&[b"SET", key, &string.whole()]),
         (Some(string), Some(end)) => cx.record(&[b"SET", key, &string.whole(), b"PXAT", end.as_bytes()]),
+        // Redis and Valkey reject each other's payloads of such hashes.
+        (None, _) if item.value().next_expiry() != NEVER => {
+            cx.record(&[b"DEL", key]);
+            record_fields(
+                cx,
+                key,
+                Hash::from_ref(item.value()).into_iter().flat_map(|hash| hash.iter()).map(|field| field.name),
+                true,
+            );
+            record_expiry(cx, key);
+        }
         (None, end) => {
             let (end, payload) = (end.unwrap_or_else(|| "0".into()), item.dump(0, Encodings::Portable));
             cx.record(&[b"RESTORE", key, end.as_bytes(), &payload, b"REPLACE", b"ABSTTL"]);
@@ -96,19 +121,30 @@ fn record_expiry(cx: &mut WriteCx<'_>, key: &[u8]) {
     }
 }
 
-/// Records fields of a hash as they are now. Removals come last, because the key must not vanish in between.
-fn record_fields(cx: &mut WriteCx<'_>, key: &[u8], names: &[&[u8]]) {
-    let mut gone = vec![b"HDEL", key];
-    for name in names {
-        let field = cx.collection::<Hash>(key).ok().flatten().and_then(|hash| hash.get(name, 0));
-        let Some((value, end)) = field.map(|field| (field.value.to_vec(), field.end)) else {
+/// Records the expiries of fields as they are now, and `with_values` these too. Removals come last, because the key must not
+/// vanish in between.
+fn record_fields<'a>(cx: &mut WriteCx<'_>, key: &[u8], names: impl Iterator<Item = &'a [u8]>, with_values: bool) {
+    // A copy shares a large hash.
+    let item = cx.get(key).cloned();
+    let hash = item.as_ref().and_then(|item| Hash::from_ref(item.value()));
+    let (mut set, mut gone, mut by_end) = (vec![b"HSET", key], vec![b"HDEL", key], BTreeMap::<u64, Vec<&[u8]>>::new());
+    for name in names.collect::<BTreeSet<_>>() {
+        let Some(field) = hash.and_then(|hash| hash.get(name, 0)) else {
             gone.push(name);
             continue;
         };
-        cx.record(&[b"HSET", key, name, &value]);
-        if end != NEVER {
-            cx.record(&[b"HPEXPIREAT", key, end.to_string().as_bytes(), b"FIELDS", b"1", name]);
+        set.extend([name, field.value].iter().filter(|_| with_values));
+        if !with_values || field.end != NEVER {
+            by_end.entry(field.end).or_default().push(name);
         }
+    }
+    if set.len() > 2 {
+        cx.record(&set);
+    }
+    for (end, names) in by_end {
+        let (time, count) = (end.to_string(), names.len().to_string());
+        let command: &[&[u8]] = if end == NEVER { &[b"HPERSIST", key] } else { &[b"HPEXPIREAT", key, time.as_bytes()] };
+        cx.record(&[command, &[b"FIELDS", count.as_bytes()], &names].concat());
     }
     if gone.len() > 2 {
         cx.record(&gone);

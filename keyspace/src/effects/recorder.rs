@@ -7,6 +7,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::base::number::{INT_LEN, write_int};
 use crate::base::resp::put_command;
 
+/// Maximum size of an entry's commands. A few bytes can cause many, so a larger entry ends the series instead of the memory.
+const LARGEST: usize = 768 << 20;
+
 /// The end of the change log. Part of the state, so that readers can continue on any member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChangePosition {
@@ -23,7 +26,7 @@ pub struct ChangePosition {
 impl ChangePosition {
     /// Ends an entry, and returns its commands. A new series begins after the entry, with `seed` as its id.
     pub(crate) fn advance(&mut self, recorder: Recorder, is_on: bool, index: u64, seed: u64) -> Bytes {
-        if !is_on || self.id == 0 {
+        if !is_on || self.id == 0 || recorder.state.is_too_large {
             *self = if is_on { Self { id: seed | 1, index, ..Self::default() } } else { Self::default() };
             return Bytes::new();
         }
@@ -51,6 +54,8 @@ pub(super) struct RecorderState {
     commands: usize,
     /// The running handler has recorded its changes itself.
     is_replaced: bool,
+    /// The commands exceed [`LARGEST`].
+    is_too_large: bool,
 }
 
 impl Recorder {
@@ -64,6 +69,10 @@ impl Recorder {
 
     pub(crate) fn command(&mut self, db: u16, args: &[&[u8]]) {
         if !self.state.is_on {
+            return;
+        }
+        self.state.is_too_large |= self.bytes.len() + args.iter().map(|arg| arg.len() + 16).sum::<usize>() > LARGEST;
+        if self.state.is_too_large {
             return;
         }
         if self.state.db.replace(db) != Some(db) {
@@ -105,7 +114,7 @@ impl Recorder {
     #[inline]
     pub(crate) fn end_atomic(&mut self, start: usize) {
         self.state.depth -= 1;
-        if self.state.depth == 0 && self.state.commands > 1 {
+        if self.state.depth == 0 && self.state.commands > 1 && !self.state.is_too_large {
             self.bytes.splice(start..start, *b"*1\r\n$5\r\nMULTI\r\n");
             put_command(&mut self.bytes, &[b"EXEC"]);
         }

@@ -115,7 +115,7 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
         self.revision += 1;
-        let (policy, revision) = (self.settings.policy().filter(|_| !self.follows()), self.revision);
+        let (policy, revision) = (self.settings.policy().filter(|_| self.may_evict()), self.revision);
         while let Some((db, key)) = keys.next_key()? {
             let place = Place::of(&self.hasher, key);
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));

@@ -1,5 +1,6 @@
 //! Applies the units of a link ([`crate::state::link`]).
 
+use std::collections::BTreeSet;
 use std::mem::{replace, swap, take};
 
 use crate::base::args::{Args, is};
@@ -7,8 +8,9 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::base::resp::{put_command, read_command};
+use crate::base::settings::Setting;
 use crate::commands::{self, load};
-use crate::cx::WriteCx;
+use crate::cx::{ReadCx, WriteCx};
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
@@ -36,6 +38,7 @@ impl KeyspaceState {
         let (present, is_set) = (current.as_ref().map_or(0, |link| link.version), matches!(step, LinkStep::Set(_)));
         // The link of an import stays after its load, so that its client can still learn the outcome.
         let is_free = self.link().is_none_or(|link| !link.follows && !link.is_loading);
+        let mut is_cut = false;
         let next = match (step, current) {
             (LinkStep::End, Some(_)) => {
                 self.discard_load();
@@ -49,7 +52,9 @@ impl KeyspaceState {
             (_, Some(link)) if !link.error.is_empty() => Err(CmdError::new(format!("ERR {}", link.error))),
             (_, Some(link)) if link.version != version => Ok(None),
             (LinkStep::Commands { shard, is_partial, bytes }, Some(link)) if shard < link.positions.len() => {
-                Ok(Some(self.run_stream(link, shard, is_partial, bytes)?))
+                let next;
+                (next, is_cut) = self.run_stream(link, shard, is_partial, bytes)?;
+                Ok(Some(next))
             }
             (LinkStep::Commit(next), Some(link)) if link.is_loading => self.commit(&link)?.map(|()| Some(next)),
             _ => Ok(None),
@@ -57,6 +62,7 @@ impl KeyspaceState {
         match next {
             Ok(Some(link)) => {
                 match is_set || link.error.is_empty() {
+                    true if is_cut => out.error("TRYAGAIN the commands have reached the limits of one unit"),
                     true => out.int(version.cast_signed() + 1),
                     false => out.fail(&CmdError::new(format!("ERR {}", link.error))),
                 }
@@ -106,10 +112,17 @@ impl KeyspaceState {
         item.and_then(|item| Some(item.as_str()?.whole().into_owned())).unwrap_or_default()
     }
 
-    fn run_stream(&mut self, mut link: Link, shard: usize, is_partial: bool, bytes: &[u8]) -> Result<Link, Corrupt> {
+    /// Also returns whether a limit has ended the unit early.
+    fn run_stream(
+        &mut self,
+        mut link: Link,
+        shard: usize,
+        is_partial: bool,
+        bytes: &[u8],
+    ) -> Result<(Link, bool), Corrupt> {
         if is_partial {
             self.put_aside(PARTIAL, bytes);
-            return Ok(link);
+            return Ok((link, false));
         }
         let mut joined = self.take_aside(PARTIAL);
         let mut rest = match joined.is_empty() {
@@ -125,7 +138,10 @@ impl KeyspaceState {
         self.swap_staged(link.is_loading);
         let (start, mut args) = (self.effects.recorder.begin_atomic(), Vec::new());
         self.in_link = true;
-        while !rest.is_empty() && link.error.is_empty() {
+        // Each command has the limits of a unit. Together they may use them once more, so that a few bytes cannot stop the group.
+        let (limit, mut memory, mut work) = (self.settings.limit(Setting::WriteMemoryLimit) as u64, 0, 0);
+        while !rest.is_empty() && link.error.is_empty() && memory < limit && work < self.script_work_limit() {
+            self.open_account();
             let Ok(size) = read_command(rest, &mut args) else {
                 link.error = "the source has sent something else than a command".into();
                 break;
@@ -138,6 +154,11 @@ impl KeyspaceState {
                 Ok(()) => (position.offset, rest) = (position.offset + size as u64, &rest[size..]),
                 Err(error) => (link.error, link.failed_shard) = (failure(&args, &error), shard as u64 + 1),
             }
+            (memory, work) = (memory + (limit - self.memory_left) + self.account.bytes, work + self.unit_work());
+        }
+        let is_cut = !rest.is_empty() && link.error.is_empty();
+        if is_cut && link.is_loading {
+            link.error = "a megabyte of commands exceeds write-memory-limit or script-work-limit".into();
         }
         self.in_link = false;
         self.effects.recorder.end_atomic(start);
@@ -151,7 +172,7 @@ impl KeyspaceState {
         if link.error.is_empty() && link.is_loading {
             link.error = self.overwritten(&link).map(|error| reason(&error).to_owned()).unwrap_or_default();
         }
-        Ok(link)
+        Ok((link, is_cut))
     }
 
     fn swap_staged(&mut self, is_loading: bool) {
@@ -162,23 +183,25 @@ impl KeyspaceState {
     }
 
     fn run_link_command(&mut self, at: &mut LinkPosition, args: &[&[u8]], is_loading: bool) -> Result<(), CmdError> {
-        self.open_account();
         let number = |text: &[u8]| parse_int(text).and_then(|n| u64::try_from(n).ok()).ok_or(CmdError::NOT_INTEGER);
         match *args {
             [name, db] if is(name, "select") => {
-                let db = u16::try_from(number(db)?).ok().filter(|db| *db < self.databases());
-                at.db = db.ok_or_else(|| CmdError::new(format!("ERR the group has {} databases", self.databases())))?;
+                at.db = u16::try_from(number(db)?).unwrap_or(u16::MAX);
                 Ok(())
             }
-            _ if at.db >= self.databases() => Err(CmdError::DB_RANGE),
+            [] => Ok(()),
+            [name, ..] if IGNORED.iter().any(|ignored| is(name, ignored)) => Ok(()),
+            _ if at.db >= self.databases() => Err(CmdError::new(format!(
+                "ERR it is in database {}, but the group has {} databases",
+                at.db,
+                self.databases()
+            ))),
             [b"LOAD", key, expiry, value] if is_loading => {
                 load::load(&mut WriteCx::new(self, self.now_ms, at.db), key, number(expiry)?, value)
             }
             [b"EXTEND", key, piece] if is_loading => {
                 load::extend(&mut WriteCx::new(self, self.now_ms, at.db), key, piece)
             }
-            [] => Ok(()),
-            [name, ..] if IGNORED.iter().any(|ignored| is(name, ignored)) => Ok(()),
             [name, ..] if is_loading && is(name, "function") => {
                 let mut bytes = Vec::new();
                 put_command(&mut bytes, args);
@@ -203,6 +226,10 @@ impl KeyspaceState {
         done
     }
 
+    fn library_sources(&self) -> BTreeSet<Vec<u8>> {
+        ReadCx::new(self, 0, 0, 0).libraries().into_iter().map(|source| source.to_vec()).collect()
+    }
+
     /// The error if a load would replace keys although it may not.
     fn overwritten(&self, link: &Link) -> Option<CmdError> {
         let is_lost = |(old, new): (&Slots, &Slots)| old.len() > 0 && new.len() > 0;
@@ -217,7 +244,7 @@ impl KeyspaceState {
         }
         let (scripts, effects) = (self.scripts.clone(), self.effects.suspend());
         let (functions, mut args, mut done) = (self.take_aside(FUNCTIONS), Vec::new(), Ok(()));
-        let mut rest = &functions[..];
+        let (mut rest, before) = (&functions[..], self.library_sources());
         self.in_link = true;
         while done.is_ok()
             && let Ok(size) = read_command(rest, &mut args)
@@ -228,6 +255,11 @@ impl KeyspaceState {
         }
         self.in_link = false;
         self.effects.truncate(effects);
+        if done.is_ok() && !link.follows && !link.replaces && !before.is_subset(&self.library_sources()) {
+            done = Err(CmdError::fixed(
+                "ERR the import would change a library of the group: to allow that, pass --replace",
+            ));
+        }
         if done.is_err() {
             self.script_use = ScriptUse::of(&scripts)?;
             self.view.scripts = scripts;

@@ -8,6 +8,7 @@ use crate::base::admission::USERS_CHANGED;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::{Proto, ReplyBuf};
+use crate::base::settings::Setting;
 use crate::commands;
 use crate::cx::Wait;
 use crate::effects::Outcome;
@@ -255,6 +256,9 @@ impl KeyspaceState {
 
     /// Puts the elements that are held for a member back, the last one first, so that they regain their order.
     fn put_back(&mut self, owner: u128) -> Result<(), Corrupt> {
+        // This undoes a write, so it is none.
+        let read_only = self.settings.get(Setting::ReadOnly);
+        self.settings.set("read-only", 0)?;
         for key in self.waiters.outcomes.up_to(owner, u64::MAX).into_iter().rev().filter(|key| key.is_held) {
             let Some(KeptOutcome { call, reply }) = self.take_outcome(key)? else { continue };
             for (db, command) in commands::undo_pop(&call, &reply) {
@@ -262,7 +266,7 @@ impl KeyspaceState {
                 self.answer(db, &command, &mut ReplyBuf::muted(), false)?;
             }
         }
-        Ok(())
+        self.settings.set("read-only", read_only)
     }
 }
 

@@ -148,6 +148,11 @@ impl View {
         self.link.as_ref().is_some_and(|link| link.follows)
     }
 
+    /// Only a source removes the keys that it has sent, and a load that fails must not have cost any others.
+    pub(crate) fn may_evict(&self) -> bool {
+        self.link.as_ref().is_none_or(|link| !link.follows && !link.is_loading)
+    }
+
     /// The number of keys that the link has loaded and not swapped in yet.
     pub fn staged_keys(&self) -> u64 {
         self.staged.iter().map(Slots::len).sum()

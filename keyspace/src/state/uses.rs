@@ -44,7 +44,7 @@ impl View {
 
     /// Whether the policy allows to evict any key.
     pub fn has_evictable_keys(&self) -> bool {
-        let Some(policy) = self.settings.policy().filter(|_| !self.follows()) else { return false };
+        let Some(policy) = self.settings.policy().filter(|_| self.may_evict()) else { return false };
         self.dbs.iter().any(|slots| if policy.is_volatile { slots.expires() } else { slots.len() } > 0)
     }
 }

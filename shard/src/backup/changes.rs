@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use quorate_keyspace::entry::encode_link_unit;
-use quorate_keyspace::{Keyspace, Link, LinkPosition, LinkStep, Stamp, View, encode_entry_at};
+use quorate_keyspace::{Keyspace, Link, LinkPosition, LinkStep, Stamp, View, encode_entry_at, encode_setting_unit};
 use quorate_raft::{Throttle, blocking};
 use quorate_storage::disk::OsDisk;
 
@@ -112,6 +112,10 @@ pub fn replay(
     let link =
         Link { id: 1, follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
     [LinkStep::End, LinkStep::Set(link)].iter().try_for_each(|step| apply(&mut keyspace, 0, step))?;
+    // Changes of settings are not recorded, and the group may have raised its limits.
+    let limits = [("proto-max-bulk-len", i64::MAX), ("write-memory-limit", i64::MAX)];
+    let former = limits.map(|(name, _)| (name, keyspace.get_setting(name).unwrap_or(0)));
+    limits.iter().try_for_each(|(name, value)| apply_unit(&mut keyspace, 0, encode_setting_unit(name, *value)))?;
     let mut last = start.index;
     'all: while last < end && !matches!(until, Some(Until::Index(wanted)) if wanted <= index) {
         let records = store.read(start.id, Cursor::Index(last))?;
@@ -134,16 +138,30 @@ pub fn replay(
         }
         show(index, keyspace.now_ms());
     }
+    if let Some(Until::Index(wanted)) = until.filter(|_| last >= end)
+        && wanted > index
+    {
+        bail!(
+            "the changes in {} end with entry {index}; nothing was changed. Pass --until {index}, or use those of another member",
+            dir.display()
+        );
+    }
+    former.iter().try_for_each(|(name, value)| apply_unit(&mut keyspace, 0, encode_setting_unit(name, *value)))?;
     apply(&mut keyspace, 0, &LinkStep::End)?;
     Ok((keyspace.view(), index))
 }
 
 /// Takes a step of the keyspace's link, or creates the one with id 1.
 fn apply(keyspace: &mut Keyspace, time_ms: u64, step: &LinkStep<'_>) -> anyhow::Result<()> {
-    let ((id, version), mut entry) = (keyspace.link().map_or((1, 0), |link| (link.id, link.version)), BytesMut::new());
-    encode_entry_at(keyspace.level(), Stamp { time_ms, seed: 1 }, &[encode_link_unit(id, version, step)], &mut entry);
+    let (id, version) = keyspace.link().map_or((1, 0), |link| (link.id, link.version));
+    apply_unit(keyspace, time_ms, encode_link_unit(id, version, step))
+}
+
+fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Result<()> {
+    let mut entry = BytesMut::new();
+    encode_entry_at(keyspace.level(), Stamp { time_ms, seed: 1 }, &[unit], &mut entry);
     let reply = keyspace.apply(&entry, true)?.concat();
-    if let Some(error) = reply.strip_prefix(b"-ERR ") {
+    if let Some(error) = reply.strip_prefix(b"-") {
         bail!("{}", String::from_utf8_lossy(error.trim_ascii_end()));
     }
     Ok(())

@@ -101,6 +101,12 @@ impl RedisServer {
         replica
     }
 
+    /// The directory of its files.
+    #[must_use]
+    pub fn dir(&self) -> &std::path::Path {
+        self.dir.path()
+    }
+
     /// A new connection.
     ///
     /// # Panics

@@ -19,6 +19,7 @@
 
 mod calls;
 mod compare;
+mod copies;
 mod events;
 mod rules;
 mod run;
@@ -26,6 +27,7 @@ mod scripts;
 mod search;
 mod users;
 
+use crate::links::{follow, group, quorate, replicate};
 use crate::pair::Pair;
 use quorate_testkit::RedisServer;
 use quorate_testkit::ports::PortBlock;
@@ -102,4 +104,24 @@ fn random_users_have_the_permissions_of_redis() {
 #[test]
 fn two_real_servers_agree_on_random_commands() {
     check(&Pair::both_genuine());
+}
+
+/// Group, Redis, group: each follows the one before.
+#[test]
+fn replicas_and_links_stay_equal_under_random_commands() {
+    let ((seed, commands), [first, last]) = (extent(), [group(1, "--change-log yes"), group(1, "")]);
+    let mut ports = PortBlock::take();
+    let redis = RedisServer::start(&mut ports, &[("repl-diskless-sync-delay", "0"), ("hz", "500")]);
+    let version = calls::version(&redis.conn().info("server", "redis_version"));
+    replicate(&redis, first.members[0].client);
+    report(&copies::run([first.members[0].client, redis.addr], version, seed, commands / 2));
+
+    redis.conn().cmd("REPLICAOF NO ONE").expect("a reply");
+    follow(&last, &format!("redis://{}", redis.addr));
+    report(&copies::run([redis.addr, last.members[0].client], version, seed, commands / 2));
+
+    // All commands, also those that this Redis lacks.
+    quorate(&last, "follow cancel").expect("success");
+    follow(&last, &format!("redis://{} --replace", first.members[0].client));
+    report(&copies::run([&first, &last].map(|group| group.members[0].client), [u32::MAX, 0], seed, commands / 2));
 }

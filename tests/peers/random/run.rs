@@ -188,7 +188,7 @@ fn allow_idle_conversions(before: &[Call], calls: &mut [Call]) {
 }
 
 /// The calls that read a whole value of this type, with its encoding and TTL.
-fn read_value(key: &str, type_reply: &str) -> Vec<Call> {
+pub fn read_value(key: &str, type_reply: &str) -> Vec<Call> {
     let name = type_reply.trim_end().trim_start_matches('+');
     let (line, compare) = match name {
         "string" => (format!("GET {key}"), Compare::Exact),

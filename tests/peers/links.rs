@@ -1,0 +1,346 @@
+//! A group follows a real Redis, and a real Redis follows a group.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_testkit::ports::PortBlock;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, Value, wait_until};
+
+use crate::pair::BINARY;
+
+const SOURCE: [(&str, &str); 2] = [("repl-diskless-sync-delay", "0"), ("repl-backlog-size", "32mb")];
+
+pub fn group(members: usize, args: &str) -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).members(members).args(args))
+}
+
+/// Runs a command line against a running member. Returns all that it prints.
+pub fn quorate(group: &Cluster, line: &str) -> Result<String, String> {
+    let admin = group.members[group.running()[0]].admin_url();
+    let output = Command::new(BINARY).args(line.split(' ')).env("QUORATE_ADMIN", admin).output().unwrap();
+    let said = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    if output.status.success() { Ok(said) } else { Err(said) }
+}
+
+fn wait_for_status(group: &Cluster, text: &str) {
+    wait_until(text, || quorate(group, "follow status").unwrap_or_else(|said| said).contains(text).then_some(()));
+}
+
+pub fn follow(group: &Cluster, source: &str) {
+    quorate(group, &format!("follow start {source}")).unwrap();
+    wait_for_status(group, "following");
+}
+
+pub fn replicate(replica: &RedisServer, of: SocketAddr) {
+    replica.conn().cmd(&format!("REPLICAOF {} {}", of.ip(), of.port())).unwrap();
+    wait_until("the replica is connected", || {
+        (replica.conn().info("replication", "master_link_status") == "up").then_some(())
+    });
+}
+
+pub fn run(conn: &mut Conn, lines: &[&str]) {
+    for line in lines {
+        let reply = conn.cmd(line).unwrap();
+        assert!(reply.error().is_none(), "{line}: {reply:?}");
+    }
+}
+
+/// Every type in a small and in a large encoding, with values that a link cuts into pieces.
+pub fn fill(conn: &mut Conn) {
+    let script = "for n = 1, 3000 do local long = redis.sha1hex(n):rep(12) \
+        redis.call('rpush', 'L', long) redis.call('sadd', 'S', long) redis.call('hset', 'H', n, long) \
+        redis.call('zadd', 'Z', n / 4, long) redis.call('xadd', 'X', n .. '-1', 'f', long) redis.call('set', n, n) end";
+    conn.call(&["EVAL", script, "0"]).unwrap();
+    conn.call(&["FUNCTION", "LOAD", "#!lua name=lib\nredis.register_function('one', function() return 1 end)"])
+        .unwrap();
+    let lines = "SET s text|SETRANGE sparse 3000000 x|PEXPIREAT L 4000000000000|SET ttl v PXAT 4000000000001|RPUSH l a 1|SADD ints 1 2|\
+        SADD set a b|HSET h f v|ZADD z 1.5 a -inf b inf c|XGROUP CREATE X g 0|XREADGROUP GROUP g ann COUNT 2 STREAMS X >|XDEL X 1-1|\
+        XGROUP CREATE empty g $ MKSTREAM|SELECT 3|SET other db|SELECT 0";
+    run(conn, &lines.split('|').collect::<Vec<_>>());
+    // Only newer servers have these.
+    for line in ["HPEXPIREAT h 4000000000002 FIELDS 1 f", "HPEXPIREAT H 4000000000003 FIELDS 2 7 2999"] {
+        conn.cmd(line).unwrap();
+    }
+}
+
+/// All keys with their values and expiries, and the names of the functions, in a form that is equal on all servers.
+pub fn contents(addr: SocketAddr) -> BTreeMap<String, String> {
+    let (mut conn, mut all) = (Conn::open(addr).unwrap(), BTreeMap::new());
+    for db in 0..16 {
+        conn.cmd(&format!("SELECT {db}")).unwrap();
+        for key in conn.cmd("KEYS *").unwrap().items() {
+            let Value::Bulk(key) = key else { panic!("{key:?}") };
+            let mut ask = |line: &str| {
+                let words: Vec<&[u8]> =
+                    line.split(' ').map(|word| if word == "KEY" { &key[..] } else { word.as_bytes() }).collect();
+                conn.call(&words).unwrap()
+            };
+            let sorted = |value: Value, width| {
+                let mut items: Vec<_> = value.items().chunks(width).map(|item| format!("{item:?}")).collect();
+                items.sort();
+                items.concat()
+            };
+            let value = match &ask("TYPE KEY").as_text().unwrap()[..] {
+                "string" => format!("{:?}", ask("GET KEY")),
+                "list" => format!("{:?}", ask("LRANGE KEY 0 -1")),
+                "set" => sorted(ask("SMEMBERS KEY"), 1),
+                "hash" => {
+                    let ends = ask("HPEXPIRETIME KEY FIELDS 4 f 7 2999 field1");
+                    let ends = if ends.error().is_some() { Vec::new() } else { ends.items() };
+                    sorted(ask("HGETALL KEY"), 2)
+                        + &format!("{:?}", ends.iter().filter(|end| end.as_int() > Some(0)).collect::<Vec<_>>())
+                }
+                "zset" => {
+                    let scored = |pair: &[Value]| {
+                        format!("{:?} {}", pair[0], pair[1].as_text().unwrap().parse::<f64>().unwrap())
+                    };
+                    ask("ZRANGE KEY 0 -1 WITHSCORES").items().chunks(2).map(scored).collect()
+                }
+                _ => {
+                    let groups = ask("XINFO GROUPS KEY").items();
+                    let pending: Vec<_> = groups
+                        .iter()
+                        .map(|group| ask(&format!("XPENDING KEY {}", group.items()[1].as_text().unwrap())))
+                        .collect();
+                    format!(
+                        "{:?} {pending:?} {:?}",
+                        ask("XRANGE KEY - +"),
+                        groups.iter().map(|group| group.items()[..8].to_vec()).collect::<Vec<_>>()
+                    )
+                }
+            };
+            all.insert(format!("{db} {}", key.escape_ascii()), format!("{:?} {value}", ask("PEXPIRETIME KEY")));
+        }
+    }
+    all.extend(
+        conn.cmd("FUNCTION LIST")
+            .unwrap()
+            .items()
+            .iter()
+            .map(|library| (format!("{:?}", library.items()[1]), String::new())),
+    );
+    all
+}
+
+#[track_caller]
+pub fn assert_same(one: SocketAddr, other: SocketAddr) {
+    let [one, other] = [one, other].map(contents);
+    let differing: Vec<_> =
+        one.keys().chain(other.keys()).filter(|key| one.get(*key) != other.get(*key)).take(3).collect();
+    let show = |key: &&String| {
+        format!("{key}: {:.300} and {:.300}", format!("{:?}", one.get(*key)), format!("{:?}", other.get(*key)))
+    };
+    assert!(differing.is_empty(), "{:#?}", differing.iter().map(show).collect::<Vec<_>>());
+}
+
+/// Writes until a write fails or `stop` is set. Returns the number of acknowledged rounds.
+fn write_until(mut conn: Conn, stop: &AtomicBool) -> i64 {
+    let script =
+        "redis.call('rpush', 'queue', 'x') redis.call('set', 'lease', 'x', 'px', 5000) return redis.call('incr', 'n')";
+    let mut rounds = 0;
+    while !stop.load(Ordering::SeqCst) && conn.call(&["EVAL", script, "0"]).is_ok_and(|reply| reply.error().is_none()) {
+        rounds += 1;
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    rounds
+}
+
+/// Ends the writers when a test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn a_migration_survives_failovers_on_both_sides_and_loses_no_write() {
+    let (mut ports, mut group) = (PortBlock::take(), group(3, ""));
+    let mut master = RedisServer::start(&mut ports, &SOURCE);
+    let replica = master.start_replica(&mut ports, &SOURCE);
+    fill(&mut master.conn());
+    let mut logged_in = [&master, &replica].map(RedisServer::conn);
+    logged_in.iter_mut().for_each(|conn| run(conn, &["ACL SETUSER mover on >s3cr@t +@all ~*"]));
+    assert!(
+        quorate(&group, &format!("follow start redis://mover:wrong@{}", master.addr))
+            .unwrap_err()
+            .contains("WRONGPASS")
+    );
+    follow(&group, &format!("redis://mover:s3cr%40t@{}", master.addr));
+    assert!(group.members[0].conn().cmd("SET a b").unwrap().error().unwrap().starts_with("READONLY"));
+
+    let (stop, writer) = (AtomicBool::new(false), master.conn());
+    let before = std::thread::scope(|scope| {
+        let (writing, stopping) = (scope.spawn(|| write_until(writer, &stop)), StopOnDrop(&stop));
+        for _ in 0..2 {
+            let leader = group.leader();
+            group.members[leader].kill();
+            wait_for_status(&group, "following");
+            group.members[leader].start();
+            group.wait_settled();
+        }
+        drop(stopping);
+        writing.join().unwrap()
+    });
+    assert_eq!(master.conn().info("stats", "sync_full"), "2", "that of the replica, and the first of the link");
+    wait_until("the replica has all", || {
+        (replica.conn().cmd("GET n").unwrap() == Value::bulk(before.to_string())).then_some(())
+    });
+    master.process.kill();
+    run(&mut replica.conn(), &["REPLICAOF NO ONE"]);
+
+    let (stop, writer) = (AtomicBool::new(false), replica.conn());
+    let after = std::thread::scope(|scope| {
+        let (writing, _stopping) = (scope.spawn(|| write_until(writer, &stop)), StopOnDrop(&stop));
+        wait_until("the link follows the new master", || {
+            let said = quorate(&group, "follow status").unwrap();
+            (said.contains("following") && said.contains(&replica.addr.to_string())).then_some(())
+        });
+        assert!(quorate(&group, "follow verify").unwrap().contains(": 0 differ"));
+        assert!(quorate(&group, "follow promote").unwrap().contains("CONFIG SET min-slaves-to-write 0"));
+        writing.join().unwrap()
+    });
+    let mut conn = group.members[0].conn();
+    assert_eq!(conn.cmd("LLEN queue").unwrap(), Value::Int(before + after));
+    assert_eq!(conn.cmd("INCR n").unwrap(), Value::Int(before + after + 1));
+    quorate(&group, "check").unwrap();
+    for member in &group.members {
+        wait_until("the password is deleted", || (!member.dir.join("link-credentials").exists()).then_some(()));
+        let log = std::fs::read_dir(member.dir.join("wal"))
+            .unwrap()
+            .flat_map(|file| std::fs::read(file.unwrap().path()).unwrap());
+        let written: Vec<u8> = log.chain(member.output().into_bytes()).collect();
+        assert!(!String::from_utf8_lossy(&written).contains("s3cr"));
+    }
+}
+
+#[test]
+fn a_link_stops_rather_than_lose_data() {
+    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    let mut redis = RedisServer::start(&mut ports, &[("repl-diskless-sync", "no")]);
+    fill(&mut redis.conn());
+    let (source, mut conn) = (format!("redis://{}", redis.addr), group.members[0].conn());
+    run(&mut conn, &["SET ours 1"]);
+    assert!(quorate(&group, &format!("follow start {source}")).unwrap_err().contains("--replace"));
+    follow(&group, &format!("{source} --replace"));
+    assert_same(redis.addr, group.members[0].client);
+
+    // A command that fails here makes the two differ.
+    run(&mut conn, &["CONFIG SET proto-max-bulk-len 4mb"]);
+    run(&mut redis.conn(), &["SETRANGE s 5000000 x", "SET later 1"]);
+    wait_for_status(&group, "cannot apply SETRANGE");
+    assert!(quorate(&group, "follow promote").is_err());
+    assert_eq!(conn.cmd("EXISTS later").unwrap(), Value::Int(0));
+    quorate(&group, "follow skip").unwrap();
+    let said = quorate(&group, "follow verify").unwrap_err();
+    assert!(said.contains(": 1 differ") && said.contains("\"s\" in database 0 differs"), "{said}");
+
+    std::fs::remove_file(redis.dir().join("dump.rdb")).unwrap();
+    redis.restart(&[]);
+    wait_for_status(&group, "does not continue");
+    assert_eq!(conn.cmd("EXISTS later").unwrap(), Value::Int(1));
+    quorate(&group, "follow resume").unwrap();
+    wait_for_status(&group, "following");
+    assert_eq!(conn.cmd("DBSIZE").unwrap(), Value::Int(0));
+}
+
+#[test]
+fn a_group_follows_a_cluster_through_a_failover_and_a_resharding() {
+    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    let mut start = || {
+        let bus = ports.next_port().to_string();
+        let settings = [
+            SOURCE[0],
+            SOURCE[1],
+            ("cluster-enabled", "yes"),
+            ("cluster-port", &bus),
+            ("cluster-node-timeout", "3000"),
+        ];
+        (RedisServer::start(&mut ports, &settings), bus)
+    };
+    let nodes = [start(), start(), start(), start()];
+    let mut conns: Vec<Conn> = nodes.iter().map(|(node, _)| node.conn()).collect();
+    let ids: Vec<String> = conns.iter_mut().map(|conn| conn.cmd("CLUSTER MYID").unwrap().as_text().unwrap()).collect();
+    for (nth, (conn, slots)) in conns.iter_mut().zip(["0 5000", "5001 10000", "10001 16383"]).enumerate() {
+        let library = "FUNCTION LOAD \"#!lua name=lib\\nredis.register_function('one', function() return 1 end)\"";
+        run(
+            conn,
+            &[&format!("CLUSTER SET-CONFIG-EPOCH {}", nth + 1), &format!("CLUSTER ADDSLOTSRANGE {slots}"), library],
+        );
+    }
+    for (nth, conn) in conns.iter_mut().enumerate() {
+        nodes[..nth]
+            .iter()
+            .for_each(|(node, bus)| run(conn, &[&format!("CLUSTER MEET 127.0.0.1 {} {bus}", node.addr.port())]));
+    }
+    for conn in &mut conns {
+        wait_until("the cluster is up", || {
+            conn.cmd("CLUSTER INFO").unwrap().as_text()?.contains("state:ok").then_some(())
+        });
+    }
+    run(&mut conns[3], &[&format!("CLUSTER REPLICATE {}", ids[0])]);
+    // The slots of b, c and a are 3300, 7365 and 15495.
+    let increment = |conns: &mut [Conn], first| {
+        [(first, "b"), (1, "c"), (2, "a")].map(|(at, key): (usize, _)| run(&mut conns[at], &[&format!("INCR {key}")]))
+    };
+    let wait_for = |values: [&str; 3]| {
+        wait_until("the group has all", || {
+            (group.members[0].conn().cmd("MGET b c a").unwrap().items() == values.map(Value::bulk)).then_some(())
+        });
+    };
+    increment(&mut conns, 0);
+    follow(&group, &format!("redis://{}", nodes[1].0.addr));
+    increment(&mut conns, 0);
+    wait_for(["2"; 3]);
+
+    wait_until("the replica takes over", || {
+        conns[3].cmd("CLUSTER FAILOVER").unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        (conns[3].info("replication", "role") == "master").then_some(())
+    });
+    increment(&mut conns, 3);
+    wait_for(["3"; 3]);
+
+    run(&mut conns[2], &[&format!("CLUSTER SETSLOT 7365 IMPORTING {}", ids[1])]);
+    run(
+        &mut conns[1],
+        &[
+            &format!("CLUSTER SETSLOT 7365 MIGRATING {}", ids[2]),
+            &format!("MIGRATE 127.0.0.1 {} c 0 5000", nodes[2].0.addr.port()),
+        ],
+    );
+    [2, 1, 3].into_iter().for_each(|at| run(&mut conns[at], &[&format!("CLUSTER SETSLOT 7365 NODE {}", ids[2])]));
+    run(&mut conns[2], &["INCR c"]);
+    wait_for(["3", "4", "3"]);
+    wait_until("the link has the new slots", || {
+        quorate(&group, "follow verify").ok().filter(|said| said.contains("3 keys: 0 differ"))
+    });
+    wait_until("all nodes agree on them", || quorate(&group, "follow promote").ok());
+    assert!(conns[2].cmd("INCR a").unwrap().error().unwrap().starts_with("NOREPLICAS"));
+    assert_eq!(group.members[0].conn().cmd("FCALL one 0").unwrap(), Value::Int(1));
+}
+
+#[test]
+fn a_replica_continues_on_another_member_without_a_full_sync() {
+    let (mut ports, mut group) = (PortBlock::take(), group(3, "--change-log yes"));
+    let redis = RedisServer::start(&mut ports, &[]);
+    let (leader, follower) = (group.leader(), group.follower());
+    let mut conn = group.members[follower].conn();
+    fill(&mut conn);
+    if redis.conn().cmd("HPERSIST h FIELDS 1 f").unwrap().error().is_some() {
+        run(&mut conn, &["HPERSIST h FIELDS 1 f", "HPERSIST H FIELDS 2 7 2999"]);
+    }
+    replicate(&redis, group.members[leader].client);
+    group.members[leader].kill();
+    // More than a member keeps in memory.
+    (0..8).for_each(|n| run(&mut conn, &[&format!("SET big{n} {}", "x".repeat(1 << 20))]));
+    run(&mut conn, &["SPOP S 5", "EXPIRE s 1000", "SET last 1"]);
+    replicate(&redis, group.members[follower].client);
+    wait_until("the replica has all", || (redis.conn().cmd("EXISTS last").unwrap() == Value::Int(1)).then_some(()));
+    assert_same(redis.addr, group.members[follower].client);
+    let said = group.members[follower].output();
+    assert!(said.contains("a replica continues") && !said.contains("sending all data"), "{said}");
+}
