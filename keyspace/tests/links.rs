@@ -174,7 +174,6 @@ fn lines(mut bytes: &[u8]) -> String {
 #[test]
 fn the_change_log_has_no_clock_no_chance_and_no_part_of_a_transaction() {
     let mut member = Member::newest();
-    member.now_ms = 1000;
     member.set("change-log", 1);
     let check = |member: &mut Member, kind, given: &[&str], expected: &str| {
         let unit = member.unit(kind, &[], given);
@@ -185,17 +184,17 @@ fn the_change_log_has_no_clock_no_chance_and_no_part_of_a_transaction() {
         &mut member,
         batch,
         &["SET a 1 EX 1", "SET a 2 NX", "SADD s x", "SPOP s"],
-        "SELECT 0, SET a 1 PXAT 2000, SADD s x, SREM s x",
+        "SELECT 0, SET a 1 PXAT 1700000001000, SADD s x, SREM s x",
     );
     check(
         &mut member,
         batch,
         &["HSET h f 1 g 2 k 3", "HPEXPIRE h 5 FIELDS 1 f"],
-        "SELECT 0, HSET h f 1 g 2 k 3, HPEXPIREAT h 1005 FIELDS 1 f",
+        "SELECT 0, HSET h f 1 g 2 k 3, HPEXPIREAT h 1700000000005 FIELDS 1 f",
     );
     check(&mut member, batch, &["HGETDEL h FIELDS 3 k k k"], "SELECT 0, HDEL h k");
     check(&mut member, batch, &["GET a", "DEL nothing", "INCR h"], "");
-    member.now_ms = 3000;
+    member.now_ms += 2000;
     check(
         &mut member,
         multi,
@@ -204,8 +203,8 @@ fn the_change_log_has_no_clock_no_chance_and_no_part_of_a_transaction() {
     );
     member.set("script-work-limit", 1);
     check(&mut member, batch, &["EVAL \"redis.call('incr', 'a') while true do end\" 0", "INCR a"], "SELECT 0, INCR a");
-    check(&mut member, batch, &["PEXPIRE a 1"], "SELECT 0, PEXPIREAT a 3001");
-    member.now_ms = 4000;
+    check(&mut member, batch, &["PEXPIRE a 1"], "SELECT 0, PEXPIREAT a 1700000002001");
+    member.now_ms += 1000;
     assert_eq!(lines(&recorded(&mut member, encode_expire_unit([(0, &b"a"[..])].into_iter()))), "SELECT 0, DEL a");
     assert_eq!(member.restored().keyspace.change_position(), member.keyspace.change_position());
 }

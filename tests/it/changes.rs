@@ -45,7 +45,8 @@ fn changes_has_every_write_once_on_every_member_or_says_that_it_lacks_some() {
     fails(&mut conn, "CHANGES none 0", "ERR the change log is off");
     ok(&mut conn, "CONFIG SET change-log yes");
     let exported = run(&cluster.members[1], &format!("export {}/a.rdb --json", cluster.root().display()));
-    let exported: serde_json::Value = serde_json::from_str(&exported).unwrap();
+    let exported: serde_json::Value =
+        serde_json::Deserializer::from_str(&exported).into_iter().next().unwrap().unwrap();
     let (id, first) = (exported["change_id"].as_str().unwrap(), exported["change_index"].as_i64().unwrap());
     let expected: Vec<_> = (0..10).map(|n| format!("SET k{n} xxxxxxxxx")).collect();
     for n in 0..10 {

@@ -33,7 +33,11 @@ fn files_go_in_and_out() {
     shell(&piped);
     assert_same(redis.addr, ours);
 
-    let server = if conn.info("server", "valkey_version").is_empty() { "redis" } else { "valkey" };
+    let server = if format!("{:?}", conn.cmd("INFO server").unwrap().as_text()).contains("valkey_version") {
+        "valkey"
+    } else {
+        "redis"
+    };
     quorate(&group, &format!("export {dir}/export.rdb --for {server}")).unwrap();
     assert_same(redis.addr, loaded(&mut ports, &redis.dir().join("export.rdb")).addr);
     assert!(quorate(&group, &format!("export {dir}/6.rdb --for redis-6")).unwrap_err().contains("--lossy"));

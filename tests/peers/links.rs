@@ -93,8 +93,9 @@ pub fn contents(addr: SocketAddr) -> BTreeMap<String, String> {
                         + &format!("{:?}", ends.iter().filter(|end| end.as_int() > Some(0)).collect::<Vec<_>>())
                 }
                 "zset" => {
+                    // Only some versions keep the sign of zero.
                     let scored = |pair: &[Value]| {
-                        format!("{:?} {}", pair[0], pair[1].as_text().unwrap().parse::<f64>().unwrap())
+                        format!("{:?} {}", pair[0], pair[1].as_text().unwrap().parse::<f64>().unwrap() + 0.0)
                     };
                     ask("ZRANGE KEY 0 -1 WITHSCORES").items().chunks(2).map(scored).collect()
                 }

@@ -31,7 +31,8 @@ fn exchange(conn: &mut Conn, calls: &[Call]) -> io::Result<Vec<Vec<u8>>> {
 fn difference([source, copy]: &mut [Conn; 2], steps: &[Step], sequence: u64) -> io::Result<Option<Difference>> {
     let lines = |lines: &[&str]| lines.iter().map(|line| Call::line(line, Compare::Shape)).collect::<Vec<_>>();
     let (start, end) = (lines(&["FLUSHALL", "FUNCTION FLUSH"]), lines(&["RESET", &format!("SET sequence {sequence}")]));
-    exchange(source, &[start, steps.concat(), end].concat())?;
+    // On a connection of its own, because Redis 8.8 has a command that replies twice.
+    exchange(&mut Conn::open(source.stream().peer_addr()?)?, &[start, steps.concat(), end].concat())?;
     let calls = steps.iter().flatten().map(show_call).collect::<Vec<_>>().join("\n  ");
     wait_until(&format!("the copy has\n  {calls}"), || {
         (copy.cmd("GET sequence").unwrap() == Value::bulk(sequence.to_string())).then_some(())
