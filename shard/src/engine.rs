@@ -205,7 +205,7 @@ impl Engine {
 
     /// Returns whether to signal [`Engine::reconfigured`] once readers see the view.
     fn note_link(&self, view: &keyspace_view::View) -> bool {
-        self.lacks_data.store(view.link().is_some_and(|link| link.follows && !link.has_loaded), Ordering::Relaxed);
+        self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
         let state = view.link().map_or(0, |link| link.id << 1 | u64::from(link.error.is_empty()));
         self.link_state.swap(state, Ordering::Relaxed) != state
     }
@@ -618,6 +618,12 @@ impl StateMachine for Engine {
 /// The number of keys in each database of an engine's view.
 pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
     keyspace_of(view).map_or_else(Vec::new, |view| view.keys_by_database().collect())
+}
+
+/// [`Engine::lacks_data`] for one view.
+#[inline]
+pub(crate) fn lacks_data(view: &keyspace_view::View) -> bool {
+    view.link().is_some_and(|link| link.follows && !link.has_loaded)
 }
 
 /// The keyspace in an engine's view.

@@ -14,22 +14,22 @@ use bytes::Bytes;
 use quorate_common::background::BackgroundThreads;
 use quorate_common::config::ReadMode;
 use quorate_common::metrics::memory::Hold;
-use quorate_keyspace::error::Corrupt;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::{Budget, Moment};
 use quorate_raft::Group;
 use tokio::time::Instant;
 
+use super::error::Refusal;
 use super::reply_memory::{ReplyMemory, Reservation};
 use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
-use crate::engine::Engine;
+use crate::engine::{Engine, lacks_data};
 
 /// Work budget for quick commands that follow a long read in the same unit.
 const MORE_STEPS: u64 = 1000;
 
 /// The result of a read on a view.
 struct Read {
-    answered: Result<ReadReplies, Corrupt>,
+    answered: Result<ReadReplies, ExecError>,
     moment: Moment,
     /// The term in which this member led when the view was taken.
     term: Option<u64>,
@@ -50,10 +50,15 @@ fn read(
     if !confirmed && !group.lease_ready() {
         return None;
     }
+    // The member that has received the read may not know of the link yet.
+    if lacks_data(&view) {
+        return Some(Read { answered: Err(ExecError::NotDone(Refusal::Loading)), moment, term });
+    }
     let (steps, bytes, first_bytes) = (MORE_STEPS, ANSWER_BYTES, LARGEST);
     let budget = Budget { steps, bytes, first_bytes, must: true, may_need_memory };
     let mut out = ReplyBuf::asking(memory.grant());
-    let answered = view.read_unit_into(&moment, unit, budget, &mut out);
+    let malformed = |corrupt| ExecError::invalid(format!("a malformed request from another member: {corrupt}"));
+    let answered = view.read_unit_into(&moment, unit, budget, &mut out).map_err(malformed);
     let answered =
         answered.map(|commands| ReadReplies { commands, replies: memory.with_all(out.take_pieces()), revision: None });
     Some(Read { answered, moment, term })
@@ -102,8 +107,7 @@ impl Executor {
                 }
             }
             self.count(&moment);
-            let malformed = |corrupt| ExecError::invalid(format!("a malformed request from another member: {corrupt}"));
-            return Attempt::Done(answered.map_err(malformed));
+            return Attempt::Done(answered);
         }
     }
 }

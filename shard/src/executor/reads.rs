@@ -17,6 +17,7 @@ use super::error::{ExecError, Refusal};
 use super::unit::Unit;
 use super::wire::Request;
 use super::{ANSWER_BYTES, Attempt, Executor, NO_GRACE, ReadReplies};
+use crate::engine::lacks_data;
 
 /// Maximum number of expired keys that one entry removes.
 const EXPIRE_KEYS: usize = 1000;
@@ -100,7 +101,9 @@ impl Executor {
         let (mode, mark) = (reads.mode, reads.out.mark());
         let run = |reads: &mut Reads<'_, R, U>, moment: &Moment| {
             let budget = self.engine.quick(ANSWER_BYTES, reads.may_need_memory);
-            let answered = self.engine.with(|keyspace| (reads.run)(keyspace, moment, budget, reads.out));
+            // A view without data counts as a long read, which reports it.
+            let run = |view: &View| if lacks_data(view) { 0 } else { (reads.run)(view, moment, budget, reads.out) };
+            let answered = self.engine.with(run);
             self.engine.worked(moment.steps());
             answered
         };
