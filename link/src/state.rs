@@ -89,7 +89,7 @@ impl<'a> Writer<'a> {
 
     pub(crate) async fn step(&mut self, step: &LinkStep<'_>) -> Result<()> {
         #[cfg(madsim)]
-        if mutants::on(Mutant::LinkPositionIgnored) && self.version % 50 == 49 {
+        if mutants::on(Mutant::LinkPositionIgnored) && self.version % 10 == 9 {
             // Like a retry after a lost reply.
             self.version = self.attempt(step).await?.unsigned_abs();
         }
