@@ -56,7 +56,7 @@ struct Options {
     /// Test the checks: find every deliberate fault within its expected number of seeds, or within --seeds
     #[arg(long)]
     mutants: bool,
-    /// Run the scripted scenarios, or those with NAME in their name
+    /// Run the scripted scenarios, or those with NAME in their name; with seed 1, unless --seed or --seeds is given
     #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "")]
     scenarios: Option<String>,
     /// With --mutants: run without the deliberate faults and expect no failures
@@ -124,11 +124,15 @@ fn scenarios(options: &Options, name: &str) -> ExitCode {
         quorate_raft::run_openrafts_suite();
         println!("openraft's test suite: the simulated runtime passes");
     }
-    let failed = count_failures(options, &wanted, |scenario| {
-        let plan = || Plan { mutant: options.mutant.map(|row| row.mutant), ..scenario.plan() };
+    let first = options.seed.unwrap_or(1);
+    let seeds = first..first + options.seeds.unwrap_or(1);
+    let wanted: Vec<_> = seeds.flat_map(|seed| wanted.iter().map(move |scenario| (scenario, seed))).collect();
+    let failed = count_failures(options, &wanted, |&(scenario, seed)| {
+        let plan = || Plan { mutant: options.mutant.map(|row| row.mutant), ..scenario.plan(seed) };
         let report = twice_if(options.twice, || run(plan()));
         let _together = std::io::stdout().lock();
-        print_report(&report, options, &format!("scenario {}", scenario.name)) == ExitCode::SUCCESS
+        let flag = if seed == 1 { String::new() } else { format!(" --seed {seed}") };
+        print_report(&report, options, &format!("scenario {}{flag}", scenario.name)) == ExitCode::SUCCESS
     });
     println!("{} scenarios, {failed} failed", wanted.len());
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -16,7 +16,14 @@ use crate::plan::chance::Chance;
 use crate::world::machine::Machine;
 use crate::world::run::Run;
 
-pub async fn nemesis(run: Arc<Run>) {
+/// Injects faults for the duration of the plan.
+pub async fn inject(run: &Arc<Run>) {
+    let nemesis = tokio::spawn(nemesis(run.clone()));
+    sleep(run.plan.duration).await;
+    nemesis.abort();
+}
+
+async fn nemesis(run: Arc<Run>) {
     let mut chance = Chance::new(run.plan.seed.rotate_left(32) ^ 0x006e_656d_6573_6973);
     if run.plan.faults.is_empty() {
         return;

@@ -111,11 +111,7 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     }
     match run.plan.scenario {
         Some(name) => scenarios::named(name.0).play(&run).await,
-        None => {
-            let nemesis = tokio::spawn(nemesis::nemesis(run.clone()));
-            sleep(run.plan.duration).await;
-            nemesis.abort();
-        }
+        None => nemesis::inject(&run).await,
     }
     nemesis::heal(&run).await;
     run.trace.record(Lane::Run, Kind::Note, "all faults have ended");

@@ -50,7 +50,12 @@ const fn scripted(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> 
 
 /// Replaces the drawn plan with that of a scenario.
 fn play(plan: &mut Plan, name: &str) {
-    *plan = Plan { mutant: plan.mutant, ..scenarios::named(name).plan() };
+    *plan = Plan { mutant: plan.mutant, ..scenarios::named(name).plan(1) };
+}
+
+/// A group that follows a source.
+fn follow(plan: &mut Plan) {
+    play(plan, "a_following_group_holds_a_state_of_its_source");
 }
 
 /// Long leases, so that there is time for events at their end.
@@ -546,6 +551,8 @@ pub const ROWS: &[MutantSpec] = &[
             (plan.clients, plan.padding, plan.preload) = (2, 0, 0);
         },
     },
+    scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
+    scripted(Mutant::Inside(Inside::FollowerExpires), "a group that follows a source expires keys itself", follow),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

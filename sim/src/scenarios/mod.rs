@@ -6,10 +6,12 @@
 //! waited for.
 
 mod blocking;
+mod changes;
 mod clients;
 mod clocks;
 mod crashes;
 mod leaders;
+mod links;
 mod members;
 mod panics;
 mod partitions;
@@ -21,7 +23,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::plan::{LONG_STEP_US, Plan, ScenarioName};
+use quorate_keyspace::LEVEL;
+
+use crate::plan::{Fault, LONG_STEP_US, Plan, ScenarioName};
 use crate::world::run::Run;
 use script::{ScenarioResult, Stage};
 
@@ -122,6 +126,17 @@ pub const ALL: &[Scenario] = &[
     scenario!(panics::a_local_failure_of_a_majority_loses_no_write),
     scenario!(upgrades::an_upgrade_member_by_member_uses_new_features_at_its_end, |plan| plan.tuning.known_level = 0),
     scenario!(members::members_are_the_same_after_replay_and_snapshot, with_snapshots),
+    scenario!(links::a_following_group_holds_a_state_of_its_source, |plan| {
+        with_random_faults(plan);
+        plan.use_no_extras();
+        (plan.clients, plan.preload) = (0, 0);
+    }),
+    scenario!(changes::a_reader_of_the_change_log_gets_no_gap, with_random_faults),
+    scenario!(changes::every_member_has_the_whole_change_log, |plan| {
+        with_random_faults(plan);
+        plan.tuning.keep_log_bytes = 1 << 30;
+        plan.faults.retain(|fault| *fault != Fault::DiskTrouble);
+    }),
 ];
 
 /// The row of [`ALL`] with this name.
@@ -137,10 +152,19 @@ fn with_snapshots(plan: &mut Plan) {
     plan.tuning.snapshot_frame_bytes = 1 << 10;
 }
 
+/// The plan of the seed, with few clients, a short log, and always the most common faults.
+fn with_random_faults(plan: &mut Plan) {
+    *plan = Plan::of(plan.seed);
+    (plan.machines, plan.clients, plan.padding) = (plan.machines.max(3), 2, 0);
+    (plan.tuning.known_level, plan.tuning.forms) = (LEVEL, false);
+    plan.use_small_log();
+    plan.faults.extend([Fault::Kill, Fault::PowerCut, Fault::Partition, Fault::Pause]);
+}
+
 impl Scenario {
-    /// The plan for this scenario.
-    pub fn plan(self) -> Plan {
-        let mut plan = Plan::calm();
+    /// The plan for this scenario. Scripts that depend on exact timing pass only with seed 1.
+    pub fn plan(self, seed: u64) -> Plan {
+        let mut plan = Plan { seed, ..Plan::calm() };
         (self.tune)(&mut plan);
         plan.scenario = Some(ScenarioName(self.name));
         plan

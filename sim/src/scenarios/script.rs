@@ -13,9 +13,11 @@ use quorate::resp::Reply;
 use serde_json::Value;
 use tokio::time::sleep;
 
+use crate::faults::nemesis;
 use crate::faults::network::mark_cut;
 use crate::record::history::{Act, Cmd, Outcome, Ret};
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
+use crate::workloads::caller;
 use crate::workloads::client::{Client, Connection};
 use crate::workloads::operations::Draft;
 use crate::workloads::queues::Worker;
@@ -74,6 +76,17 @@ impl Stage {
         sleep(Duration::from_millis(ms)).await;
     }
 
+    /// The time at which a wait that begins now fails.
+    pub fn deadline(&self) -> Duration {
+        self.run.trace.now() + TIMEOUT
+    }
+
+    /// Injects the faults of the plan, and then ends them.
+    pub async fn random_faults(&self) {
+        nemesis::inject(&self.run).await;
+        nemesis::heal(&self.run).await;
+    }
+
     /// The latest machine, once that leader's group has added it. The machine itself may not know yet.
     pub async fn taken_in_by(&self, leader: usize) -> Result<(Arc<Machine>, quorate_raft::Group), String> {
         let group = self.machine(leader)?.group().ok_or("the leader does not serve")?;
@@ -86,7 +99,7 @@ impl Stage {
 
     /// Waits until the condition holds.
     pub async fn until(&self, words: &str, mut holds: impl FnMut() -> bool) -> ScenarioResult {
-        let deadline = self.run.trace.now() + TIMEOUT;
+        let deadline = self.deadline();
         while !holds() {
             if self.run.trace.now() > deadline {
                 return Err(format!("timed out after {} s: {words}", TIMEOUT.as_secs()));
@@ -103,7 +116,7 @@ impl Stage {
 
     /// Waits for another leader. If several members claim to lead, returns the latest one.
     pub async fn leader_besides(&self, not: usize) -> Result<usize, String> {
-        let deadline = self.run.trace.now() + TIMEOUT;
+        let deadline = self.deadline();
         loop {
             let mut latest = None;
             for machine in self.run.machines().iter().filter(|machine| machine.number != not) {
@@ -121,7 +134,7 @@ impl Stage {
 
     /// Requests a transfer of leadership to this machine, and waits for it.
     pub async fn hand_over(&self, to: usize) -> ScenarioResult {
-        let deadline = self.run.trace.now() + TIMEOUT;
+        let deadline = self.deadline();
         let leads = || self.machine(to).is_ok_and(|m| m.leads());
         while !leads() {
             if self.run.trace.now() > deadline {
@@ -241,6 +254,11 @@ impl Stage {
         Caller { client, run: self.run.clone(), number, written: 0 }
     }
 
+    /// A client that moves between machines. The script checks its replies.
+    pub fn caller(&self) -> caller::Caller {
+        caller::Caller::new(self.callers.fetch_add(1, Relaxed) + 1, self.run.clone())
+    }
+
     /// A client of queues that stays with one machine.
     pub fn worker(&self, machine: usize) -> Worker {
         Worker::for_script(self.callers.fetch_add(1, Relaxed) + 1, self.run.clone(), machine)
@@ -248,7 +266,7 @@ impl Stage {
 
     /// Opens a raw connection.
     pub async fn connection(&self, machine: usize) -> Result<Connection, String> {
-        let deadline = self.run.trace.now() + TIMEOUT;
+        let deadline = self.deadline();
         loop {
             match Connection::open(machine, Duration::from_millis(500)).await {
                 Some(connection) => return Ok(connection),
@@ -341,6 +359,11 @@ impl Caller {
         let lost: Vec<_> = texts.iter().filter(|text| !found.contains(text.as_str())).collect();
         expect(lost.is_empty(), format!("acknowledged writes are missing: {lost:?}; found {found}"))
     }
+}
+
+/// The number in a string.
+pub fn number_in(reply: &Reply) -> Option<u64> {
+    std::str::from_utf8(reply.text()?).ok()?.parse().ok()
 }
 
 /// The text of the first reply, or an empty one.

@@ -9,4 +9,5 @@ pub mod operations;
 pub mod queues;
 pub mod retries;
 pub mod scripts;
+pub mod source;
 pub mod users;
