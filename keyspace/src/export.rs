@@ -10,7 +10,7 @@ use crate::commands::object::Restored;
 use crate::cx::ReadCx;
 use crate::item::{Head, Item, NEVER};
 use crate::rdb::{Dump, Encodings, Payload, crc64_after};
-use crate::state::db::Place;
+use crate::state::db::{Place, Slots};
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::hash::HashRef;
@@ -206,8 +206,7 @@ impl View {
     /// About `count` keys from a cursor on, including expired ones, and the next cursor; 0 at the end.
     pub fn stored_keys(&self, db: u16, cursor: u64, count: usize) -> (Vec<Vec<u8>>, u64) {
         let mut keys = Vec::new();
-        let page =
-            |slots: &crate::state::db::Slots| slots.scan_page(cursor, count, |item| keys.push(item.key().to_vec()));
+        let page = |slots: &Slots| slots.scan_page(cursor, count, |item| keys.push(item.key().to_vec()));
         let next = self.dbs.get(usize::from(db)).map_or(0, page);
         (keys, next)
     }

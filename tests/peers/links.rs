@@ -345,3 +345,28 @@ fn a_replica_continues_on_another_member_without_a_full_sync() {
     let said = group.members[follower].output();
     assert!(said.contains("a replica continues") && !said.contains("sending all data"), "{said}");
 }
+
+#[test]
+fn a_link_uses_tls_and_verifies_the_source() {
+    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    let certificate = |name: &str| {
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        [("crt", made.cert.pem()), ("key", made.signing_key.serialize_pem())].map(|(suffix, pem)| {
+            let path = format!("{}/{name}.{suffix}", group.root().display());
+            std::fs::write(&path, pem).map(|()| path).unwrap()
+        })
+    };
+    let ([cert, key], [other, _], port) = (certificate("source"), certificate("other"), ports.next_port().to_string());
+    let settings =
+        [SOURCE[0], ("tls-port", &port), ("tls-cert-file", &cert), ("tls-key-file", &key), ("tls-ca-cert-file", &cert)];
+    let redis = RedisServer::start(&mut ports, &settings);
+    run(&mut redis.conn(), &["SET a 1"]);
+    let source = |host: &str, authority: &str| {
+        format!("rediss://{host}:{port} --source-cacert {authority} --source-cert {cert} --source-key {key}")
+    };
+    for wrong in [source("localhost", &other), source("127.0.0.1", &cert)] {
+        assert!(quorate(&group, &format!("follow start {wrong}")).unwrap_err().contains("certificate"));
+    }
+    follow(&group, &source("localhost", &cert));
+    assert_same(redis.addr, group.members[0].client);
+}

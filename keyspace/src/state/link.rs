@@ -6,11 +6,8 @@
 //! While a link loads, its commands change hidden *staged* databases. One unit then swaps them in, so a load that fails has
 //! changed nothing.
 
-use crate::base::error::{CmdError, Corrupt};
-use crate::base::settings::Setting;
+use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
-use crate::state::db::Slots;
-use crate::state::view::View;
 
 /// The number of the first staged database in the ids of chunks.
 pub(crate) const STAGED: u16 = 4096;
@@ -133,35 +130,5 @@ impl<'a> LinkStep<'a> {
             _ => return Err(reader.corrupt("unknown step of a link")),
         };
         reader.end().map(|()| step)
-    }
-}
-
-impl View {
-    /// The group's link.
-    pub fn link(&self) -> Option<&Link> {
-        self.link.as_deref()
-    }
-
-    /// Whether the group follows a source.
-    #[inline]
-    pub fn follows(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.follows)
-    }
-
-    /// Only a source removes the keys that it has sent, and a load that fails must not have cost any others.
-    pub(crate) fn may_evict(&self) -> bool {
-        self.link.as_ref().is_none_or(|link| !link.follows && !link.is_loading)
-    }
-
-    /// The number of keys that the link has loaded and not swapped in yet.
-    pub fn staged_keys(&self) -> u64 {
-        self.staged.iter().map(Slots::len).sum()
-    }
-
-    /// The error for writes of clients, if the group rejects them.
-    #[inline]
-    pub(crate) fn read_only(&self) -> Option<CmdError> {
-        let is_read_only = self.follows() || self.settings.get(Setting::ReadOnly) != 0;
-        is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."))
     }
 }

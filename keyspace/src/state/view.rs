@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::Level;
-use crate::base::settings::Settings;
+use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
@@ -74,6 +75,34 @@ impl View {
     /// The number of idempotency keys, including expired ones that were not removed yet.
     pub fn idempotency_keys(&self) -> u64 {
         self.records.len()
+    }
+
+    /// The group's link.
+    pub fn link(&self) -> Option<&Link> {
+        self.link.as_deref()
+    }
+
+    /// Whether the group follows a source.
+    #[inline]
+    pub fn follows(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.follows)
+    }
+
+    /// Only a source removes the keys that it has sent, and a load that fails must not have cost any others.
+    pub(crate) fn may_evict(&self) -> bool {
+        self.link.as_ref().is_none_or(|link| !link.follows && !link.is_loading)
+    }
+
+    /// The number of keys that the link has loaded and not swapped in yet.
+    pub fn staged_keys(&self) -> u64 {
+        self.staged.iter().map(Slots::len).sum()
+    }
+
+    /// The error for writes of clients, if the group rejects them.
+    #[inline]
+    pub(crate) fn read_only(&self) -> Option<CmdError> {
+        let is_read_only = self.follows() || self.settings.get(Setting::ReadOnly) != 0;
+        is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."))
     }
 
     /// The end of the change log.
