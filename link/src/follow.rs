@@ -172,6 +172,9 @@ async fn psync(
 ) -> Result<Sync> {
     let (mut connection, info) = greet(&shard.nodes[0], credentials).await?;
     if !shard.history.is_empty() && !is_related(&info, &shard.history) {
+        if info.get("master_link_status") == "down" {
+            return Err(Error::Temporary(format!("only {} answers, a replica with other data", connection.address)));
+        }
         return Err(Error::Fatal(format!(
             "{} does not continue the data that the group has copied, perhaps because it has restarted: to replace the \
              group's data with what it holds now, run 'quorate follow resume'",

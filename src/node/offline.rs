@@ -106,6 +106,7 @@ pub fn restore_with(
     // First, so that an unloadable file does not become a group.
     let (view, mut facts) = backup::load(file)?;
     let (view, index) = change(view, facts.index)?;
+    let view = backup::changes::without_link(view)?;
     facts.keys = view.keys();
     let lock = DataDir::open(Arc::new(OsDisk), dir)?;
     // Leftovers of an interrupted restore are replaced.

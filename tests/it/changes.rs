@@ -99,6 +99,18 @@ fn a_remote_copy_serves_reads_and_takes_over_after_a_disaster() {
     assert_eq!(copy.members[0].output().matches("loads all data").count(), 1);
     assert!(run(&copy.members[0], "follow verify").contains("1 keys: 0 differ"));
     assert!(run(&copy.members[0], "status").contains("follows another server"));
+    let (backup, mut restored) =
+        (copy.root().join("copy.backup"), Cluster::prepare(ClusterOptions::new(BINARY).members(1)));
+    run(&copy.members[0], &format!("backup {}", backup.display()));
+    assert!(
+        quorate(&["restore", backup.to_str().unwrap(), "--dir", restored.members[0].dir.to_str().unwrap()])
+            .status
+            .success()
+    );
+    restored.members[0].start();
+    restored.members[0].wait_ready();
+    assert_eq!(restored.members[0].conn().cmd("DECR n").unwrap(), Value::Int(2), "a restored group follows nobody");
+
     source.members.iter_mut().filter(|member| member.is_running()).for_each(Member::kill);
     assert!(!quorate(&["follow", "promote", "--admin", &copy.members[0].admin_url()]).status.success());
     fails(&mut here, "INCR n", "READONLY");

@@ -107,11 +107,10 @@ pub fn replay(
         Store::open(Arc::new(OsDisk), dir.to_owned()).with_context(|| format!("cannot read {}", dir.display()))?;
     let (_, end) =
         store.end().with_context(|| format!("{} holds no change log; nothing was changed", dir.display()))?;
-    let mut keyspace = Keyspace::from_view(&view);
-    drop(view);
+    let mut keyspace = Keyspace::from_view(&without_link(view)?);
     let link =
         Link { id: 1, follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
-    [LinkStep::End, LinkStep::Set(link)].iter().try_for_each(|step| apply(&mut keyspace, 0, step))?;
+    apply(&mut keyspace, 0, &LinkStep::Set(link))?;
     // Changes of settings are not recorded, and the group may have raised its limits.
     let limits = [("proto-max-bulk-len", i64::MAX), ("write-memory-limit", i64::MAX)];
     let former = limits.map(|(name, _)| (name, keyspace.get_setting(name).unwrap_or(0)));
@@ -165,4 +164,16 @@ fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Res
         bail!("{}", String::from_utf8_lossy(error.trim_ascii_end()));
     }
     Ok(())
+}
+
+/// The state of a backup without its link, which would replace the restored data with that of its source.
+///
+/// # Errors
+/// Never for a state that was loaded.
+pub fn without_link(view: View) -> anyhow::Result<View> {
+    if view.link().is_none() {
+        return Ok(view);
+    }
+    let mut keyspace = Keyspace::from_view(&view);
+    apply(&mut keyspace, 0, &LinkStep::End).map(|()| keyspace.view())
 }
