@@ -4,12 +4,13 @@
 //! |---|---|
 //! | `source` | encodes a view into a backup stream, as fast as the receiver reads it |
 //! | `schedule` | periodic backups by the member itself |
-//! | `changes` | the change log beside these backups, and recovery to a point in time |
+//! | `archive`, `changes` | the change log beside these backups, and recovery to a point in time |
 //! | `file` | writes, reads, verifies and loads backup files |
 //!
 //! `quorate_storage::backup` defines the format; see also `docs/formats.md`.
 
 #[cfg(not(madsim))]
+mod archive;
 pub mod changes;
 mod file;
 #[cfg(not(madsim))]

@@ -18,7 +18,7 @@ use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_raft::Group;
 
-use super::changes::archive;
+use super::archive::archive;
 use super::{Existing, Facts, Source, save, utc};
 use crate::changes::ChangeLog;
 
