@@ -6,12 +6,16 @@
 //!
 //! Below [`level::MEASURED_WORK`], scripts pay these estimates. So those of the commands of that level must not change.
 
+use crate::base::args::is;
 use crate::base::error::Corrupt;
 use crate::base::level;
+use crate::base::number::parse_int;
+use crate::base::resp::read_command;
 use crate::commands;
 use crate::entry::{Commands, Entry, Origin, Unit};
 use crate::spec::{self, Command, Group, Handler, Work, key};
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::link::LinkStep;
 use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
 use crate::state::view::View;
@@ -125,6 +129,27 @@ impl KeyspaceState {
         steps.sum::<u64>().saturating_mul(1 + copied)
     }
 
+    /// The steps of a link's commands, if these are few and simple.
+    fn steps_of_link(&self, shard: usize, mut bytes: &[u8]) -> Option<u64> {
+        const FEW_BYTES: usize = 16 << 10;
+        let is_simple = bytes.len() <= FEW_BYTES && self.link_items.is_empty() && self.waiters.is_empty();
+        let mut db = self.link().filter(|link| is_simple && !link.is_loading)?.positions.get(shard)?.db;
+        let (mut args, mut steps) = (Vec::new(), bytes.len() as u64 / 8);
+        while let Ok(size) = read_command(bytes, &mut args) {
+            match (commands::lookup_full(&args), &args[..]) {
+                (Ok((command, _)), _) => match (command.handler, command.meta.work) {
+                    (Handler::Script(_), _) | (_, Work::Grows | Work::Creates(_)) => return None,
+                    _ => steps = steps.saturating_add(self.steps_of(db, command, &args)),
+                },
+                (Err(_), [name, number]) if is(name, "select") => db = u16::try_from(parse_int(number)?).ok()?,
+                (Err(_), [name, ..]) if is(name, "restore-asking") => return None,
+                (Err(_), _) => {}
+            }
+            bytes = &bytes[size..];
+        }
+        Some(steps)
+    }
+
     /// See [`Keyspace::work_of_entry`](crate::Keyspace::work_of_entry). `has_reader` returns whether a client waits for
     /// the replies to a unit.
     pub(crate) fn work_of_entry(
@@ -150,6 +175,10 @@ impl KeyspaceState {
             }
             work.steps = work.steps.saturating_add(match &unit {
                 Unit::Subscribers(report) => self.steps_of_report(report),
+                Unit::Link { step: LinkStep::Commands { shard, bytes, .. }, .. } => {
+                    looks = true;
+                    self.steps_of_link(*shard, bytes).unwrap_or(u64::MAX)
+                }
                 Unit::Link { .. } => u64::MAX,
                 Unit::Evict(_, keys) => 10 * keys.len() as u64,
                 Unit::Users(_, change) => {
