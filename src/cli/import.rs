@@ -209,8 +209,7 @@ impl Upload {
 
     fn step(&mut self, step: &str, body: &[u8]) -> Result<(), Problem> {
         let (began, path) = (Instant::now(), format!("/v1/import?id={}&version={}&step={step}", self.id, self.version));
-        loop {
-            let Err(problem) = self.members[0].post_bytes(&path, "application/octet-stream", body) else { break };
+        while let Err(problem) = self.members[0].post_bytes(&path, "application/octet-stream", body) {
             if !["unreachable", "unavailable", "loading", "busy", "unknown_outcome"].contains(&&*problem.as_api().code)
             {
                 return Err(problem);
