@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_keyspace::base::resp::{put_command, read_command};
 use quorate_keyspace::entry::encode_link_unit;
-use quorate_keyspace::{ApplyOptions, Link, LinkPosition, LinkStep, UnitKind, View, encode_expire_unit};
+use quorate_keyspace::{ApplyOptions, Garbage, Link, LinkPosition, LinkStep, UnitKind, View, encode_expire_unit};
 
 use crate::common::{Member, fingerprint, words};
 
@@ -129,6 +129,20 @@ fn a_load_is_invisible_until_its_commit_and_survives_restarts() {
         );
     }
     assert_eq!(member.keyspace.keys_by_database().take(3).collect::<Vec<_>>(), [1, 1, 1]);
+}
+
+#[test]
+fn readers_do_not_make_a_load_copy_its_nodes() {
+    let mut member = Member::newest();
+    step(&mut member, &LinkStep::Set(loading(false)));
+    let sets: Vec<u8> = (0..2000).flat_map(|n| resp(&[&format!("SET {n} v")])).collect();
+    send(&mut member, &sets);
+    for (shares, view_of) in [(false, View::for_readers as fn(&View) -> View), (true, View::clone)] {
+        let view = view_of(&member.keyspace);
+        assert_eq!((view.staged_keys(), view.footprint()), (2000, member.keyspace.footprint()));
+        send(&mut member, &sets);
+        assert_eq!(Garbage::from(view).free(100), shares);
+    }
 }
 
 #[test]

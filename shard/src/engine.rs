@@ -444,9 +444,8 @@ impl Engine {
         if timeout.is_some() && estimate.whole > LONG_ENTRY {
             return None;
         }
-        let shown = OldStateGuard(&self.before);
         let options = if estimate.long_command {
-            (self.show)(keyspace.view());
+            (self.show)(keyspace.for_readers());
             ApplyOptions { show: None, ..options }
         } else {
             options
@@ -469,7 +468,7 @@ impl Engine {
             Ok(applied) => applied,
             Err(panic) => {
                 // Never release the lock of a half-applied state: the process is about to end.
-                std::mem::forget((keyspace, shown));
+                std::mem::forget(keyspace);
                 if let Some(LocalFailure(reason)) = panic.downcast_ref() {
                     self.env.stop(reason);
                     return Some(Err(ApplyError::new(reason)));
@@ -490,8 +489,12 @@ impl Engine {
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
         let has_new_settings =
             (settings.0, &settings.1, users) != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
-        drop(shown);
+        // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
+        let shown = self.before.lock().take();
         drop(keyspace);
+        if let Some(shown) = shown {
+            freeing::free_replaced(shown);
+        }
         if has_new_settings {
             self.share_settings(false);
         }
@@ -533,19 +536,6 @@ impl Engine {
     }
 }
 
-/// While this exists, reads can see a state before the entry is applied. Invariant: it is dropped before the lock is released
-/// and before any client gets a reply to the entry.
-struct OldStateGuard<'a>(&'a Mutex<Option<keyspace_view::View>>);
-
-impl Drop for OldStateGuard<'_> {
-    fn drop(&mut self) {
-        // The view may be the last owner of everything that the entry replaced.
-        if let Some(view) = self.0.lock().take() {
-            freeing::free(view);
-        }
-    }
-}
-
 impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
@@ -577,7 +567,8 @@ impl StateMachine for Engine {
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(KeyspaceView(FreedInBackground::new(self.current()), Some(self.changes.clone())))
+        // No entry is being applied: consensus does one thing after the other.
+        Arc::new(KeyspaceView(FreedInBackground::new(self.keyspace.read().view()), Some(self.changes.clone())))
     }
 
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {

@@ -78,6 +78,11 @@ impl Default for Slots {
 }
 
 impl Slots {
+    /// The same totals without any key.
+    pub(crate) fn totals(&self) -> Self {
+        Self { root: Self::default().root, ..*self }
+    }
+
     pub(crate) fn len(&self) -> u64 {
         self.len
     }

@@ -98,6 +98,13 @@ impl View {
         self.staged.iter().map(Slots::len).sum()
     }
 
+    /// A clone with only the totals of the staged databases, so it is of no use for a checkpoint. A load changes nodes all over
+    /// these databases, and would have to copy each one that a clone shares.
+    #[must_use]
+    pub fn for_readers(&self) -> Self {
+        Self { staged: self.staged.iter().map(Slots::totals).collect(), ..self.clone() }
+    }
+
     /// The error for writes of clients, if the group rejects them.
     #[inline]
     pub(crate) fn read_only(&self) -> Option<CmdError> {

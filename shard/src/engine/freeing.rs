@@ -6,10 +6,24 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::memory::Hold;
-use quorate_keyspace::Garbage;
+use quorate_keyspace::{Garbage, View};
+
+/// Garbage that waits for the thread, or is being freed.
+static PENDING: AtomicU32 = AtomicU32::new(0);
+/// With this much, the thread makes no pauses and still does not keep up.
+const BEHIND: u32 = 8;
+
+/// Frees the state before a long entry, which owns the nodes that the entry has copied. If the thread is behind, the caller does
+/// it, which costs about as much as the copying did. So a series of long entries cannot pile up old states.
+pub(super) fn free_replaced(view: View) {
+    if PENDING.load(Relaxed) < BEHIND {
+        free(view);
+    }
+}
 
 /// Frees removed state in the background.
 pub(super) fn free(garbage: impl Into<Garbage>) {
@@ -29,7 +43,6 @@ pub(super) fn free_values(garbage: Garbage, metrics: Arc<Metrics>) {
 #[cfg(not(madsim))]
 fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
     use std::sync::LazyLock;
-    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
     use std::time::Instant;
 
     use quorate_common::background::BackgroundThreads;
@@ -39,8 +52,6 @@ fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
     /// If no more garbage waits, a pause takes this many times as long as the step before it.
     const PAUSE: u32 = 7;
     static THREAD: LazyLock<BackgroundThreads> = LazyLock::new(|| BackgroundThreads::new("freeing", 1));
-    /// Garbage that waits for the thread, or is being freed.
-    static PENDING: AtomicU32 = AtomicU32::new(0);
 
     PENDING.fetch_add(1, Relaxed);
     let hold = Hold::default();
