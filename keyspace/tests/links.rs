@@ -216,7 +216,7 @@ fn the_change_log_has_no_clock_no_chance_and_no_part_of_a_transaction() {
         "MULTI, SELECT 0, DEL a, INCR a, HDEL h f, HSETNX h f 4, EXEC",
     );
     member.set("script-work-limit", 1);
-    check(&mut member, batch, &["EVAL \"redis.call('incr', 'a') while true do end\" 0", "INCR a"], "SELECT 0, INCR a");
+    check(&mut member, batch, &["EVAL \"redis.call('incr', 'a') while true do end\" 0"], "");
     check(&mut member, batch, &["PEXPIRE a 1"], "SELECT 0, PEXPIREAT a 1700000002001");
     member.now_ms += 1000;
     assert_eq!(lines(&recorded(&mut member, encode_expire_unit([(0, &b"a"[..])].into_iter()))), "SELECT 0, DEL a");

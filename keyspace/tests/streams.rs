@@ -1,8 +1,8 @@
 //! Streams: entries, trims, consumer groups, and what snapshots and payloads keep of them.
 
 use crate::common::{Member, fingerprint, shown};
-use quorate_keyspace::entry::encode_link_unit;
-use quorate_keyspace::{ApplyOptions, LEVEL, Link, LinkPosition, LinkStep, Proto, UnitKind, encode_level_unit};
+use crate::links::{following, send, step};
+use quorate_keyspace::{ApplyOptions, LEVEL, LinkStep, Proto, UnitKind, encode_level_unit};
 
 fn strings(reply: &str) -> Vec<String> {
     let lines: Vec<&str> = reply.split("\\r\\n").collect();
@@ -432,8 +432,7 @@ fn a_later_replay_of_the_change_log_gives_the_same_streams() {
 #[test]
 fn a_link_applies_the_trims_and_claims_of_redis_8_8() {
     let mut member = Member::newest();
-    let link = Link { follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
-    member.apply(encode_link_unit(1, 0, &LinkStep::Set(link)));
+    step(&mut member, &LinkStep::Set(following()));
     let mut bytes = String::new();
     for line in [
         "XADD s 1-0 f v",
@@ -446,7 +445,7 @@ fn a_link_applies_the_trims_and_claims_of_redis_8_8() {
         let words: Vec<_> = line.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
         bytes += &format!("*{}\r\n{}", words.len(), words.concat());
     }
-    member.apply(encode_link_unit(1, 1, &LinkStep::Commands { shard: 0, is_partial: false, bytes: bytes.as_bytes() }));
+    assert_eq!(send(&mut member, bytes.as_bytes()), r":2\r\n");
     member.expect("XLEN s", ":1\r\n");
     assert!(member.run("XINFO STREAM s FULL").contains(":1800000000000"));
 }
