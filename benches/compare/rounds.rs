@@ -1,58 +1,39 @@
-//! The workloads, and one round of them on both sides.
+//! The workloads, and their measurement on all sides.
+//!
+//! Each workload gets fresh servers. The sides then take turns in short rounds, in alternating order, so that a change in
+//! the machine's speed affects them alike. A ratio is the median of the ratios of the rounds.
 
-use crate::load::{self, GET, Mix, SET};
+use crate::load::{self, GET, Mix, Plan, SET, Wait};
 use crate::options::Options;
 use crate::sides::Side;
 use crate::subscribers::Subscribers;
-use quorate_testkit::process;
 use std::net::SocketAddr;
 use std::time::Duration;
-
-/// How to judge a workload.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Measure {
-    Throughput,
-    /// Median latency; a ratio above one means that Quorate is faster.
-    LatencyP50,
-}
 
 /// One row of the table.
 #[derive(Debug)]
 pub struct Workload {
     pub name: &'static str,
-    pub clients: usize,
-    pub pipeline: usize,
-    pub mix: Mix,
+    clients: usize,
+    pipeline: usize,
+    mix: Mix,
     /// A template to send for each key before.
-    pub fill: Option<&'static str>,
+    fill: &'static str,
     /// Number of clients that subscribe to `news`.
-    pub subscribers: usize,
-    pub measure: Measure,
-    /// The ratio that Quorate must reach.
-    pub target: f64,
-    /// RedisRaft's figure on a comparable machine, and the target as a multiple of it. RedisRaft can no longer be
-    /// built.
-    pub ancestor: Option<(f64, f64)>,
+    subscribers: usize,
+    /// Whether it also runs through a follower.
+    through_follower: bool,
+    /// The ratio to the faster peer that Quorate should reach.
+    pub goal: f64,
 }
 
-const fn row(name: &'static str, clients: usize, pipeline: usize, mix: Mix, target: f64) -> Workload {
-    Workload {
-        name,
-        clients,
-        pipeline,
-        mix,
-        fill: None,
-        subscribers: 0,
-        measure: Measure::Throughput,
-        target,
-        ancestor: None,
-    }
+const fn row(name: &'static str, pipeline: usize, mix: Mix, goal: f64) -> Workload {
+    Workload { name, clients: 50, pipeline, mix, fill: SET.first, subscribers: 0, through_follower: false, goal }
 }
 
 const MOSTLY_READS: Mix = Mix { first: SET.first, second: GET.first, first_percent: 10 };
 /// The elements differ from their first byte on, so that the list cannot compress them.
 const QUEUE: Mix = Mix { first: "LPUSH queue ?@", second: "RPOP queue", first_percent: 50 };
-const SADD: Mix = Mix::only("SADD visitors:# +");
 const ZADD: Mix = Mix::only("ZADD scores + member:#");
 const ZRANGE: Mix = Mix::only("ZRANGE scores 1000 1099");
 const XADD: Mix = Mix::only("XADD events MAXLEN ~ 1000000 * field @");
@@ -65,123 +46,182 @@ const EVAL_LIMITER: &str = "EVAL \
 const LIMITER: Mix = Mix::only("EVALSHA cba28a5e38fdecf78c7246aab41abdd8d02498dd 1 limit:#");
 const PUBLISH: Mix = Mix::only("PUBLISH news @");
 
-pub const WORKLOADS: [Workload; 22] = [
-    Workload { ancestor: Some((17_800.0, 2.0)), ..row("SET, 50 clients", 50, 1, SET, 2.0) },
-    Workload { ancestor: Some((26_000.0, 6.0)), ..row("SET, 50 clients, pipeline 16", 50, 16, SET, 2.0) },
-    row("SET, 200 clients", 200, 1, SET, 2.0),
-    Workload { measure: Measure::LatencyP50, ..row("SET, 1 client, latency p50", 1, 1, SET, 1.0) },
-    row("GET, 50 clients", 50, 1, GET, 1.3),
-    Workload { ancestor: Some((59_000.0, 10.0)), ..row("GET, 50 clients, pipeline 16", 50, 16, GET, 2.0) },
-    row("90 % GET, 10 % SET, 50 clients", 50, 1, MOSTLY_READS, 2.5),
-    row("LPUSH and RPOP, 50 clients", 50, 1, QUEUE, 1.5),
-    row("LPUSH and RPOP, 50 clients, pipeline 16", 50, 16, QUEUE, 1.5),
-    row("SADD, 50 clients", 50, 1, SADD, 1.5),
-    row("SADD, 50 clients, pipeline 16", 50, 16, SADD, 1.5),
-    row("ZADD, 50 clients", 50, 1, ZADD, 1.5),
-    row("ZADD, 50 clients, pipeline 16", 50, 16, ZADD, 1.5),
-    Workload { fill: Some(ZADD.first), ..row("ZRANGE of 100, 50 clients", 50, 1, ZRANGE, 1.0) },
-    Workload { fill: Some(ZADD.first), ..row("ZRANGE of 100, 50 clients, pipeline 16", 50, 16, ZRANGE, 1.0) },
-    row("XADD, 50 clients", 50, 1, XADD, 1.5),
-    row("XADD, 50 clients, pipeline 16", 50, 16, XADD, 1.5),
-    row("HSET, 50 clients", 50, 1, HSET, 1.5),
-    row("HSET, 50 clients, pipeline 16", 50, 16, HSET, 1.5),
-    Workload { fill: Some(EVAL_LIMITER), ..row("EVALSHA, 50 clients", 50, 1, LIMITER, 1.5) },
-    Workload { fill: Some(EVAL_LIMITER), ..row("EVALSHA, 50 clients, pipeline 16", 50, 16, LIMITER, 1.5) },
-    Workload { subscribers: 100, ..row("PUBLISH to 100 subscribers, 50 clients", 50, 1, PUBLISH, 1.0) },
+const WORKLOADS: [Workload; 15] = [
+    Workload { through_follower: true, ..row("SET", 1, SET, 2.2) },
+    row("SET, pipeline 16", 16, SET, 2.5),
+    Workload { clients: 200, ..row("SET, 200 clients", 1, SET, 1.8) },
+    Workload { clients: 1, ..row("SET, 1 client", 1, SET, 1.5) },
+    Workload { through_follower: true, ..row("GET", 1, GET, 1.0) },
+    Workload { through_follower: true, ..row("GET, pipeline 16", 16, GET, 1.3) },
+    Workload { through_follower: true, ..row("90 % GET, 10 % SET", 1, MOSTLY_READS, 1.4) },
+    row("LPUSH and RPOP", 1, QUEUE, 2.0),
+    Workload { fill: HSET.first, ..row("HSET", 1, HSET, 1.8) },
+    Workload { fill: ZADD.first, ..row("ZADD, pipeline 16", 16, ZADD, 1.8) },
+    Workload { fill: ZADD.first, ..row("ZRANGE of 100", 1, ZRANGE, 1.0) },
+    row("XADD", 1, XADD, 1.5),
+    Workload { fill: EVAL_LIMITER, ..row("EVALSHA", 1, LIMITER, 1.5) },
+    Workload { fill: EVAL_LIMITER, ..row("EVALSHA, pipeline 16", 16, LIMITER, 1.2) },
+    Workload { subscribers: 100, ..row("PUBLISH to 100 subscribers", 1, PUBLISH, 1.0) },
 ];
 
-/// Workloads that also run through a follower, on Quorate only.
-pub const THROUGH_FOLLOWER: [usize; 4] = [0, 1, 4, 5];
-
-/// The runs of all rounds, by side and workload.
-#[derive(Default)]
-pub struct Runs {
-    pub redis: [Vec<Run>; WORKLOADS.len()],
-    pub ours: [Vec<Run>; WORKLOADS.len()],
-    pub follower: [Vec<Run>; WORKLOADS.len()],
+/// What a column of the table stands for.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Role {
+    /// Redis or Valkey with the promise that is closest to ours, or another build of Quorate.
+    Peer,
+    /// Redis or Valkey with `everysec`, and without waiting for a replica.
+    Relaxed,
+    Ours,
+    /// Quorate, through a follower.
+    Follower,
 }
 
-/// One round: all workloads on Redis, then on Quorate, both freshly started.
-pub fn run(options: &Options, runs: &mut Runs) -> anyhow::Result<()> {
-    if options.wants_side("redis") {
-        let mut redis = Side::start_redis();
-        redis.preload(options.keys)?;
-        let leader = redis.leader();
-        for (number, workload) in wanted(options) {
-            let outcome = measure(&mut redis, leader, workload, options)?;
-            println!("  Redis    {:32} {}", workload.name, line(&outcome));
-            runs.redis[number].push(outcome);
-        }
-    }
-    if options.wants_side("ours") {
-        let mut ours = Side::start_ours(&options.binary);
-        ours.preload(options.keys)?;
-        let leader = ours.leader();
-        for (number, workload) in wanted(options) {
-            let outcome = measure(&mut ours, leader, workload, options)?;
-            println!("  Quorate  {:32} {}", workload.name, line(&outcome));
-            runs.ours[number].push(outcome);
-        }
-        for (number, workload) in wanted(options).filter(|(number, _)| THROUGH_FOLLOWER.contains(number)) {
-            let Some(follower) = ours.follower() else {
-                continue;
-            };
-            let outcome = measure(&mut ours, follower, workload, options)?;
-            println!("  follower {:32} {}", workload.name, line(&outcome));
-            runs.follower[number].push(outcome);
-        }
-    }
-    Ok(())
+/// The rounds of a workload on one side.
+#[derive(Debug)]
+pub struct Column {
+    pub name: String,
+    pub role: Role,
+    pub runs: Vec<Run>,
 }
 
-fn wanted(options: &Options) -> impl Iterator<Item = (usize, &'static Workload)> {
-    let wanted = options.workload.clone().unwrap_or_default();
-    WORKLOADS.iter().enumerate().filter(move |(_, workload)| workload.name.contains(&wanted))
-}
-
-/// One workload on one side, with its CPU cost.
+/// One round.
 #[derive(Debug)]
 pub struct Run {
     pub load: load::Outcome,
-    /// CPU time of all servers per request in microseconds, including the warm-up.
-    pub server_cpu_us: f64,
-    /// The same for the load.
-    pub load_cpu_us: f64,
+    /// CPU time of each server per request in microseconds, the leader first. Includes the warm-up.
+    pub cpu_us: Vec<f64>,
 }
 
-fn measure(side: &mut Side, addr: SocketAddr, workload: &Workload, options: &Options) -> anyhow::Result<Run> {
-    let plan = side.plan(workload.clients, workload.pipeline, workload.mix, options.keys);
-    if let Some(template) = workload.fill {
-        side.fill(template, options.keys)?;
+/// A workload on all sides.
+#[derive(Debug)]
+pub struct Row {
+    pub workload: &'static Workload,
+    pub columns: Vec<Column>,
+}
+
+impl Column {
+    /// The median of a figure over the rounds.
+    pub fn median(&self, figure: impl Fn(&Run) -> f64) -> f64 {
+        quartiles(self.runs.iter().map(figure))[1]
     }
-    let subscribers = Subscribers::start(addr, workload.subscribers)?;
-    let warm = Duration::from_secs_f64(options.seconds.min(1.0));
-    let (server_before, load_before) = (side.cpu_time(), own_cpu_time());
-    let load = load::run(addr, plan, warm, Duration::from_secs_f64(options.seconds))?;
+
+    pub fn per_second(&self) -> f64 {
+        self.median(|run| run.load.per_second())
+    }
+
+    pub fn p99_ms(&self) -> f64 {
+        self.median(|run| run.load.percentile_ms(99.0))
+    }
+
+    /// CPU time of all servers per request.
+    pub fn cpu_us(&self) -> f64 {
+        self.median(|run| run.cpu_us.iter().sum())
+    }
+
+    /// The quartiles of the ratio of this throughput to another.
+    pub fn ratio_to(&self, other: &Column) -> [f64; 3] {
+        quartiles(
+            self.runs.iter().zip(&other.runs).map(|(this, other)| this.load.per_second() / other.load.per_second()),
+        )
+    }
+}
+
+impl Row {
+    /// The fastest column with a role.
+    pub fn best(&self, role: Role) -> Option<&Column> {
+        let columns = self.columns.iter().filter(|column| column.role == role);
+        columns.max_by(|one, other| one.per_second().total_cmp(&other.per_second()))
+    }
+}
+
+fn quartiles(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let last = values.len() - 1;
+    [values[last / 4], f64::midpoint(values[last / 2], values[last.div_ceil(2)]), values[last - last / 4]]
+}
+
+/// Measures the workloads that the options select.
+pub fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
+    let is_wanted = |name: &str| options.workload.is_empty() || options.workload.iter().any(|wanted| wanted == name);
+    WORKLOADS.iter().filter(|workload| is_wanted(workload.name)).map(|workload| compare(workload, options)).collect()
+}
+
+fn start_sides(options: &Options) -> Vec<(Role, Side)> {
+    let mut sides = Vec::new();
+    if let Some(baseline) = &options.baseline {
+        sides.push((Role::Peer, Side::start_ours(baseline)));
+    } else if options.wants_side("redis") {
+        sides.extend(options.peers.iter().map(|peer| (Role::Peer, Side::start_peer(peer, "always"))));
+        sides.extend(options.peers.last().map(|peer| (Role::Relaxed, Side::start_peer(peer, "everysec"))));
+    }
+    if options.wants_side("ours") {
+        sides.push((Role::Ours, Side::start_ours(&options.binary)));
+    }
+    sides
+}
+
+fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row> {
+    println!("{}", workload.name);
+    let (mut sides, mut turns) = (start_sides(options), Vec::new());
+    for (number, (role, side)) in sides.iter().enumerate() {
+        side.fill(workload.fill, options.keys)?;
+        side.await_replicas()?;
+        let mut plan = side.plan(workload.clients, workload.pipeline, workload.mix, options.keys);
+        let column = |role: Role, suffix: &str| Column { name: side.name() + suffix, role, runs: Vec::new() };
+        if *role == Role::Relaxed {
+            plan.wait = Wait::No;
+        }
+        turns.push((
+            number,
+            side.leader(),
+            plan,
+            column(*role, if *role == Role::Relaxed { ", everysec" } else { "" }),
+        ));
+        if let Some(follower) = side.follower().filter(|_| *role == Role::Ours && workload.through_follower) {
+            turns.push((number, follower, plan, column(Role::Follower, ", follower")));
+        }
+    }
+    for round in 0..options.rounds {
+        let mut order: Vec<_> = turns.iter_mut().collect();
+        if round % 2 == 1 {
+            order.reverse();
+        }
+        for (side, addr, plan, column) in order {
+            column.runs.push(measure(&mut sides[*side].1, *addr, *plan, workload, options)?);
+        }
+    }
+    let row = Row { workload, columns: turns.into_iter().map(|(.., column)| column).collect() };
+    for column in &row.columns {
+        let ratio = row.best(Role::Peer).map_or([1.0; 3], |peer| column.ratio_to(peer));
+        println!(
+            "  {:24} {:>8.0}/s  ratio {ratio:.2?}  p99 {:>6.2} ms  CPU {:>6.2} µs, leader {:.2}",
+            column.name,
+            column.per_second(),
+            column.p99_ms(),
+            column.cpu_us(),
+            column.median(|run| run.cpu_us[0]),
+        );
+    }
+    Ok(row)
+}
+
+fn measure(
+    side: &mut Side,
+    addr: SocketAddr,
+    plan: Plan,
+    workload: &Workload,
+    options: &Options,
+) -> anyhow::Result<Run> {
+    let (subscribers, length) =
+        (Subscribers::start(addr, workload.subscribers)?, Duration::from_secs_f64(options.seconds));
+    let before = side.cpu_times();
+    let load = load::run(addr, plan, length / 5, length)?;
     subscribers.stop()?;
-    let all = load.requests_with_warm as f64;
-    let server_cpu_us = (side.cpu_time() - server_before).as_secs_f64() * 1e6 / all;
-    let load_cpu_us = (own_cpu_time() - load_before).as_secs_f64() * 1e6 / all;
-    Ok(Run { load, server_cpu_us, load_cpu_us })
-}
-
-fn own_cpu_time() -> Duration {
-    process::cpu_time_of(std::process::id()).unwrap_or_default()
-}
-
-fn line(run: &Run) -> String {
-    let outcome = &run.load;
-    let errors = match &outcome.first_error {
-        Some(error) => format!("  {} errors, the first: {error}", outcome.errors),
-        None => String::new(),
-    };
-    format!(
-        "{:>9.0}/s  p50 {:>7.3} ms  p99 {:>7.3} ms  p99.9 {:>7.3} ms  cpu {:>6.2} + {:.2} us{errors}",
-        outcome.per_second(),
-        outcome.percentile_ms(50.0),
-        outcome.percentile_ms(99.0),
-        outcome.percentile_ms(99.9),
-        run.server_cpu_us,
-        run.load_cpu_us,
-    )
+    anyhow::ensure!(load.first_error.is_none(), "{} returned an error: {:?}", side.name(), load.first_error);
+    // Replicas that lag would work during the next side's turn.
+    side.await_replicas()?;
+    let per_request =
+        |(after, before): (Duration, Duration)| (after - before).as_secs_f64() * 1e6 / load.requests_with_warm as f64;
+    Ok(Run { cpu_us: side.cpu_times().into_iter().zip(before).map(per_request).collect(), load })
 }

@@ -25,7 +25,9 @@ fn shell(line: &str) {
 #[test]
 fn files_go_in_and_out() {
     let (mut ports, group) = (PortBlock::take(), group(1, ""));
-    let (redis, ours) = (RedisServer::start(&mut ports, &[("appendonly", "yes")]), group.members[0].client);
+    // With `everysec`, Redis replies before it writes to the file while a sync is slow.
+    let redis = RedisServer::start(&mut ports, &[("appendonly", "yes"), ("appendfsync", "always")]);
+    let ours = group.members[0].client;
     let (mut conn, dir) = (redis.conn(), redis.dir().display());
     fill(&mut conn);
     run(&mut conn, &["SAVE"]);

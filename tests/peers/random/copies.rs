@@ -15,10 +15,19 @@ use super::search::{Difference, search, show_call};
 /// Uses the commands of this version of Redis. Returns the differences.
 pub fn run([source, copy]: [SocketAddr; 2], version: [u32; 2], seed: u64, commands: usize) -> Vec<String> {
     let (mut conns, mut sequence) = ([source, copy].map(|addr| Conn::open(addr).unwrap()), 0);
+    let is_redis = conns[0].cmd("INFO server").unwrap().as_text().is_some_and(|info| !info.contains("quorate"));
     search(Generator::new(version), (seed..).map(|seed| (seed, seed)), commands, |steps, known| {
         sequence += 1;
-        difference(&mut conns, steps, sequence).unwrap().filter(|found| !known.contains(&found.what))
+        let steps: Vec<_> =
+            steps.iter().filter(|step| !(is_redis && step.iter().any(may_not_replicate))).cloned().collect();
+        difference(&mut conns, &steps, sequence).unwrap().filter(|found| !known.contains(&found.what))
     })
+}
+
+/// BITFIELD creates or extends its key even if all its writes overflow, but then Redis sends nothing to its replicas.
+fn may_not_replicate(call: &Call) -> bool {
+    let has = |word: &str| call.words.iter().any(|given| given.eq_ignore_ascii_case(word.as_bytes()));
+    has("bitfield") && has("fail")
 }
 
 fn exchange(conn: &mut Conn, calls: &[Call]) -> io::Result<Vec<Vec<u8>>> {
