@@ -78,7 +78,7 @@ pub fn measure(name: &'static str, mut side: Side, options: &Options) -> anyhow:
     // Overwrite every key once, so that the memory effect of overwriting is not attributed to the checkpoint.
     side.preload(options.checkpoint_keys)?;
     sleep(SETTLE);
-    let mut length = Duration::from_secs_f64(options.seconds);
+    let mut length = Duration::from_secs_f64(4.0 * options.seconds);
     for round in 1..=options.rounds {
         let (outcome, extra, _) = run(&mut side, options, warm, Some(length))?;
         without.add(outcome, extra)?;

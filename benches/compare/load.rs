@@ -1,8 +1,8 @@
 //! The load generator: many connections on one thread, closed loop, without allocations per request.
 //!
 //! One thread with an event queue drives all connections, so that on a small machine the load takes little CPU from the
-//! servers, and equally much from both sides. Each connection sends a round (its pipeline, and `WAIT 1` after writes if
-//! requested), reads all replies, records the time, and sends the next round.
+//! servers, and equally much from both sides. Each connection sends a round (its pipeline, and after writes a
+//! command that waits for a replica), reads all replies, records the time, and sends the next round.
 //!
 //! Requests are templates such as `SET key:# @`, encoded once. In a template, `#` is the number of one of the workload's
 //! keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits; `@` pads its word
@@ -16,7 +16,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 pub const VALUE_BYTES: usize = 100;
-const WAIT: &[u8] = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
 /// Commands that change nothing, so that no `WAIT` follows them.
 const READS: [&str; 3] = ["GET", "ZRANGE", "PUBLISH"];
 const DIGITS: usize = 12;
@@ -46,9 +45,18 @@ pub struct Plan {
     pub clients: usize,
     pub pipeline: usize,
     pub mix: Mix,
-    /// Send `WAIT 1` after every round with writes.
-    pub wait: bool,
+    pub wait: Wait,
     pub keys: Keys,
+}
+
+/// What a client waits for after each round with writes.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Wait {
+    No,
+    /// A replica has received the writes.
+    Received,
+    /// The primary and a replica have synced the writes.
+    Synced,
 }
 
 /// The keys to use.
@@ -216,7 +224,7 @@ pub fn run_until(
 
 /// Sends a template once for each of `keys` keys.
 pub fn fill(addr: SocketAddr, template: &'static str, keys: u64) -> io::Result<Outcome> {
-    let plan = Plan { clients: 16, pipeline: 64, mix: Mix::only(template), wait: false, keys: Keys::Each(keys) };
+    let plan = Plan { clients: 16, pipeline: 64, mix: Mix::only(template), wait: Wait::No, keys: Keys::Each(keys) };
     run(addr, plan, Duration::ZERO, Duration::ZERO)
 }
 
@@ -301,9 +309,12 @@ impl Client {
             self.idle = true;
             return Ok(());
         }
-        self.waits = writes && shared.plan.wait;
+        self.waits = writes && shared.plan.wait != Wait::No;
         if self.waits {
-            self.out.extend_from_slice(WAIT);
+            self.out.extend_from_slice(match shared.plan.wait {
+                Wait::Synced => b"*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n1\r\n$1\r\n0\r\n",
+                _ => b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n",
+            });
         }
         self.missing = self.requests + usize::from(self.waits);
         self.sent_at = Instant::now();
@@ -367,7 +378,7 @@ impl Client {
                 b'*' if input[1] != b'-' => self.missing += number(&input[1..end - 1]),
                 b'-' => note_error(shared, &input[..end]),
                 b':' if self.waits && self.missing == 1 && input[1] == b'0' => {
-                    note_error(shared, b"WAIT 1 was answered with 0");
+                    note_error(shared, b"no replica has the write");
                 }
                 _ => {}
             }

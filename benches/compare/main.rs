@@ -1,8 +1,8 @@
-//! Compares Quorate with Redis on the same machine in one run: `cargo bench --bench compare`.
+//! Compares Quorate with Redis and Valkey on the same machine in one run: `cargo bench --bench compare`.
 //!
-//! Redis is Debian's build: a primary with two replicas, `appendfsync always`, and `WAIT 1` after every round of
-//! writes. Quorate is three `quorate serve` processes with default settings. Each round runs all workloads on one side,
-//! then on the other. Only the ratios matter: absolute figures depend mainly on the disk.
+//! A peer is a primary with two replicas and `appendfsync always`, whose clients wait for one replica after each round of
+//! writes. Quorate is three `quorate serve` processes with default settings. Only the ratios matter: absolute figures depend
+//! on the machine.
 
 mod checkpoint;
 mod eviction;
@@ -38,10 +38,7 @@ fn main() -> anyhow::Result<()> {
     let mut report = Report::new(&options);
     println!("{}", report.machine);
     if options.wants("load") {
-        for round in 1..=options.rounds {
-            println!("round {round} of {}", options.rounds);
-            rounds::run(&options, &mut report.runs)?;
-        }
+        report.load = rounds::run(&options)?;
     }
     if options.wants("memory") {
         if options.wants_side("redis") {

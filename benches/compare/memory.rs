@@ -48,7 +48,9 @@ pub struct Row {
 
 /// Measures all contents, each on servers of its own, so that no memory is left from another one.
 pub fn measure(start: impl Fn() -> Side, options: &Options) -> anyhow::Result<Vec<Row>> {
-    let wanted = |content: &Content| options.workload.as_ref().is_none_or(|wanted| content.name.contains(wanted));
+    let wanted = |content: &Content| {
+        options.workload.is_empty() || options.workload.iter().any(|wanted| content.name.contains(wanted))
+    };
     let chosen = CONTENTS.iter().enumerate().filter(|(_, content)| wanted(content));
     chosen.map(|(number, content)| one(start(), number, content, options)).collect()
 }

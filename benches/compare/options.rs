@@ -7,12 +7,18 @@ use std::path::PathBuf;
 #[derive(Debug, Parser)]
 #[command(name = "compare")]
 pub struct Options {
-    /// Number of rounds; each runs every workload on both sides
-    #[arg(long, default_value_t = 5)]
-    pub rounds: usize,
-    /// Seconds to measure each workload, after one second of warm-up
-    #[arg(long, default_value_t = 4.0)]
+    /// Number of rounds of each workload on each side
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
+    pub rounds: u16,
+    /// Seconds to measure in each round, after a warm-up; four times as long for checkpoints and slow commands
+    #[arg(long, default_value_t = 1.0)]
     pub seconds: f64,
+    /// Binaries of Redis or Valkey for the workloads; the last one also runs with everysec
+    #[arg(long, value_delimiter = ',', default_value = "redis-server", env = "QUORATE_TEST_REDIS_SERVER")]
+    pub peers: Vec<PathBuf>,
+    /// Another quorate binary, which takes the place of the peers in the workloads
+    #[arg(long)]
+    pub baseline: Option<PathBuf>,
     /// Run one short round with little data, to check that the benchmark works
     #[arg(long)]
     pub quick: bool,
@@ -58,9 +64,9 @@ pub struct Options {
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover, soak (only if listed here)
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only workloads and memory contents whose name contains this
+    /// Run only the workload with this name, or the memory contents whose name contains it; repeatable
     #[arg(long)]
-    pub workload: Option<String>,
+    pub workload: Vec<String>,
     /// Run only one side, redis or ours, for profiling
     #[arg(long)]
     pub side: Option<String>,

@@ -7,15 +7,13 @@ use crate::memory;
 use crate::options::Options;
 use crate::plot;
 use crate::restart::{self, Restart};
-use crate::rounds::{Measure, Run, Runs, WORKLOADS};
+use crate::rounds::{Column, Role, Row};
 use crate::slow;
 use crate::soak;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{Seek, SeekFrom, Write as _};
 use std::time::{Duration, Instant};
-
-const ROWS: usize = WORKLOADS.len();
 
 /// All results.
 pub struct Report {
@@ -25,7 +23,7 @@ pub struct Report {
     restart_keys: u64,
     /// Redis, then ours.
     pub restarts: Vec<Restart>,
-    pub runs: Runs,
+    pub load: Vec<Row>,
     /// Redis, then ours.
     pub memory: Vec<Vec<memory::Row>>,
     /// Redis, then ours.
@@ -46,13 +44,11 @@ impl Report {
         let (rounds, seconds, keys) = (options.rounds, options.seconds, options.keys);
         Report {
             machine: machine(),
-            settings: format!(
-                "{rounds} rounds, {seconds} s measured per workload, {keys} keys of 16 bytes, values of 100 bytes"
-            ),
+            settings: format!("{rounds} rounds of {seconds} s, {keys} keys of 16 bytes, values of 100 bytes"),
             memory_keys: options.memory_keys,
             restart_keys: options.restart_keys,
             restarts: Vec::new(),
-            runs: Runs::default(),
+            load: Vec::new(),
             memory: Vec::new(),
             checkpoints: Vec::new(),
             checkpoint_keys: options.checkpoint_keys,
@@ -70,7 +66,6 @@ impl Report {
     pub fn markdown(&self) -> String {
         let mut out = format!("Machine: {}.\nSettings: {}.\n", self.machine, self.settings);
         self.load_table(&mut out);
-        self.ancestor_table(&mut out);
         memory::table(&self.memory, self.memory_keys, &mut out);
         restart::table(&self.restarts, self.restart_keys, &mut out);
         checkpoint::table(&self.checkpoints, self.checkpoint_keys, &mut out);
@@ -85,16 +80,8 @@ impl Report {
     pub fn write(&self, options: &Options) -> anyhow::Result<()> {
         fs::create_dir_all(&options.out)?;
         fs::write(options.out.join("compare.md"), self.markdown())?;
-        let panels: Vec<plot::Panel<'_>> = (0..ROWS)
-            .filter(|row| !self.runs.redis[*row].is_empty())
-            .map(|row| plot::Panel {
-                title: WORKLOADS[row].name,
-                redis: &self.runs.redis[row],
-                ours: &self.runs.ours[row],
-            })
-            .collect();
-        if !panels.is_empty() {
-            fs::write(options.out.join("compare.svg"), plot::svg(&panels))?;
+        if !self.load.is_empty() {
+            fs::write(options.out.join("compare.svg"), plot::ratios(&self.load))?;
         }
         if !self.through_sentinel.is_empty() {
             fs::write(options.out.join("failover.svg"), plot::gaps(&self.through_sentinel))?;
@@ -104,76 +91,36 @@ impl Report {
     }
 
     fn load_table(&self, out: &mut String) {
-        if self.runs.ours.iter().all(Vec::is_empty) {
-            return;
-        }
-        out.push_str("\n| workload | Redis 7.0, `WAIT 1` | Quorate | ratio | target | | through a follower |\n");
-        out.push_str("|---|---:|---:|---:|---:|---|---:|\n");
-        for (row, workload) in WORKLOADS.iter().enumerate() {
-            let (redis, ours) = (&self.runs.redis[row], &self.runs.ours[row]);
-            if redis.is_empty() || ours.is_empty() {
-                continue;
+        let rate = |column: Option<&Column>| {
+            column.map_or(String::new(), |column| format!("{:.1}", column.per_second() / 1e3))
+        };
+        let Some(first) = self.load.first() else { return };
+        let names = first.columns.iter().filter(|column| column.role != Role::Follower);
+        let names: Vec<_> = names.map(|column| &column.name[..]).collect();
+        let _ = writeln!(
+            out,
+            "\n| thousands a second | {} | through a follower | ratio (quartiles) | goal | p99 ms: peer, Quorate | CPU µs: peer, Quorate |\n|---|{}",
+            names.join(" | "),
+            "---:|".repeat(names.len() + 5)
+        );
+        for row in &self.load {
+            let direct = row.columns.iter().filter(|column| column.role != Role::Follower);
+            let rates: Vec<_> = direct.map(Some).chain([row.best(Role::Follower)]).map(rate).collect();
+            let _ = write!(out, "| {} | {} |", row.workload.name, rates.join(" | "));
+            if let Some((peer, ours)) = row.best(Role::Peer).zip(row.best(Role::Ours)) {
+                let ([low, ratio, high], goal) = (ours.ratio_to(peer), row.workload.goal);
+                let bold = if ratio >= goal { "**" } else { "" };
+                let _ = write!(out, " {ratio:.2} ({low:.2} to {high:.2}) | {bold}{goal:.1}{bold} |");
+                let _ = write!(
+                    out,
+                    " {:.1}, {:.1} | {:.1}, {:.1} |",
+                    peer.p99_ms(),
+                    ours.p99_ms(),
+                    peer.cpu_us(),
+                    ours.cpu_us()
+                );
             }
-            let value = |run: &Run| figure(workload.measure, run);
-            let ratio = |(theirs, ours): (&Run, &Run)| match workload.measure {
-                Measure::Throughput => value(ours) / value(theirs),
-                Measure::LatencyP50 => value(theirs) / value(ours),
-            };
-            let ratio = median(redis.iter().zip(ours).map(ratio));
-            let show = |runs: &[Run]| match runs {
-                [] => String::new(),
-                some => shown(workload.measure, median(some.iter().map(value))),
-            };
-            let verdict = if ratio >= workload.target { "reached" } else { "**missed**" };
-            let _ = writeln!(
-                out,
-                "| {} | {} | {} | {ratio:.2} × | {} × | {verdict} | {} |",
-                workload.name,
-                show(redis),
-                show(ours),
-                workload.target,
-                show(&self.runs.follower[row]),
-            );
-        }
-        for (name, side) in
-            [("Redis", &self.runs.redis), ("Quorate", &self.runs.ours), ("a follower", &self.runs.follower)]
-        {
-            let errors: u64 = side.iter().flatten().map(|run| run.load.errors).sum();
-            let first = side.iter().flatten().find_map(|run| run.load.first_error.clone());
-            if let Some(first) = first {
-                let _ = writeln!(out, "\n{name} returned {errors} errors, the first: `{first}`");
-            }
-        }
-        out.push_str("\n| latency, ms | Redis p50 | p99 | p99.9 | Quorate p50 | p99 | p99.9 |\n|---|");
-        out.push_str(&"---:|".repeat(6));
-        out.push('\n');
-        for (row, workload) in WORKLOADS.iter().enumerate() {
-            let _ = write!(out, "| {} ", workload.name);
-            for side in [&self.runs.redis[row], &self.runs.ours[row]] {
-                for percentile in [50.0, 99.0, 99.9] {
-                    let _ = write!(out, "| {:.2} ", median(side.iter().map(|run| run.load.percentile_ms(percentile))));
-                }
-            }
-            out.push_str("|\n");
-        }
-    }
-
-    fn ancestor_table(&self, out: &mut String) {
-        if self.runs.ours.iter().all(Vec::is_empty) {
-            return;
-        }
-        out.push_str("\n| workload | RedisRaft (fixed figure) | Quorate | ratio | target | |\n");
-        out.push_str("|---|---:|---:|---:|---:|---|\n");
-        for (row, workload) in WORKLOADS.iter().enumerate() {
-            let (Some((figure, target)), false) = (workload.ancestor, self.runs.ours[row].is_empty()) else {
-                continue;
-            };
-            let ours = median(self.runs.ours[row].iter().map(|run| run.load.per_second()));
-            let verdict = if ours / figure >= target { "reached" } else { "**missed**" };
-            let (theirs, shown_ours) = (shown(Measure::Throughput, figure), shown(Measure::Throughput, ours));
-            let ratio = ours / figure;
-            let name = workload.name;
-            let _ = writeln!(out, "| {name} | {theirs} | {shown_ours} | {ratio:.1} × | {target} × | {verdict} |");
+            out.push('\n');
         }
     }
 
@@ -210,30 +157,6 @@ impl Report {
                 let _ = writeln!(out, "\nThe first other error: `{error}`\n");
             }
         }
-    }
-}
-
-fn figure(measure: Measure, run: &Run) -> f64 {
-    match measure {
-        Measure::Throughput => run.load.per_second(),
-        Measure::LatencyP50 => run.load.percentile_ms(50.0),
-    }
-}
-
-fn shown(measure: Measure, value: f64) -> String {
-    match measure {
-        Measure::Throughput => format!("{:.1} k/s", value / 1000.0),
-        Measure::LatencyP50 => format!("{value:.3} ms"),
-    }
-}
-
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let mut values: Vec<f64> = values.collect();
-    values.sort_by(f64::total_cmp);
-    match values.len() {
-        0 => f64::NAN,
-        count if count % 2 == 1 => values[count / 2],
-        count => f64::midpoint(values[count / 2 - 1], values[count / 2]),
     }
 }
 

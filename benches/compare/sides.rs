@@ -1,6 +1,6 @@
 //! The two sides of the comparison: a Redis primary with two replicas, and three members of ours.
 
-use crate::load::{self, Keys, Mix, Plan, SET};
+use crate::load::{self, Keys, Mix, Plan, SET, Wait};
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer};
@@ -8,14 +8,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-
-/// Settings of Redis. Rewrites of the append-only file are off, so that none distorts a measurement.
-const REDIS_SETTINGS: [(&str, &str); 4] = [
-    ("repl-diskless-sync-delay", "0"),
-    ("appendonly", "yes"),
-    ("appendfsync", "always"),
-    ("auto-aof-rewrite-percentage", "0"),
-];
 
 /// One side, running.
 pub enum Side {
@@ -25,10 +17,32 @@ pub enum Side {
 
 impl Side {
     pub fn start_redis() -> Side {
+        Side::start_peer(&RedisServer::binary(), "always")
+    }
+
+    /// Starts Redis or Valkey. Rewrites of the append-only file are off, so that none distorts a measurement.
+    pub fn start_peer(binary: &Path, appendfsync: &str) -> Side {
+        let settings = [
+            ("repl-diskless-sync-delay", "0"),
+            ("appendonly", "yes"),
+            ("appendfsync", appendfsync),
+            ("auto-aof-rewrite-percentage", "0"),
+        ];
         let mut ports = PortBlock::take();
-        let primary = RedisServer::start(&mut ports, &REDIS_SETTINGS);
-        let replicas = (0..2).map(|_| primary.start_replica(&mut ports, &REDIS_SETTINGS)).collect();
+        let primary = RedisServer::start_binary(binary, &mut ports, &settings);
+        let replicas = (0..2).map(|_| primary.start_replica(&mut ports, &settings)).collect();
         Side::Redis { primary, replicas, _ports: ports }
+    }
+
+    /// The name of the product, with the version of a peer.
+    pub fn name(&self) -> String {
+        let Side::Redis { primary, .. } = self else { return "Quorate".to_owned() };
+        let info = primary.conn().cmd("INFO server").ok().and_then(|info| info.as_text()).unwrap_or_default();
+        let version = |name: &str| Some(info.lines().find_map(|line| line.strip_prefix(name))?.rsplit_once('.')?.0);
+        match version("valkey_version:") {
+            Some(version) => format!("Valkey {version}"),
+            None => format!("Redis {}", version("redis_version:").unwrap_or_default()),
+        }
     }
 
     pub fn start_ours(binary: &Path) -> Side {
@@ -89,11 +103,6 @@ impl Side {
         }
     }
 
-    /// Redis acknowledges a write before a replica has it, unless the client sends WAIT.
-    pub fn waits(&self) -> bool {
-        matches!(self, Side::Redis { .. })
-    }
-
     /// Writes the keys that GETs read.
     pub fn preload(&self, keys: u64) -> io::Result<()> {
         self.fill(SET.first, keys)
@@ -120,17 +129,30 @@ impl Side {
     }
 
     pub fn plan(&self, clients: usize, pipeline: usize, mix: Mix, keys: u64) -> Plan {
-        Plan { clients, pipeline, mix, wait: self.waits(), keys: Keys::Random(keys) }
+        let has_waitaof =
+            |server: &RedisServer| server.conn().cmd("WAITAOF 0 0 0").is_ok_and(|reply| reply.error().is_none());
+        let wait = match self {
+            // Without other writes, a replica reports its sync only once a second.
+            Side::Redis { primary, .. } if clients > 1 && has_waitaof(primary) => Wait::Synced,
+            Side::Redis { .. } => Wait::Received,
+            Side::Ours(_) => Wait::No,
+        };
+        Plan { clients, pipeline, mix, wait, keys: Keys::Random(keys) }
     }
 
-    /// CPU time that all processes of this side have used so far.
-    pub fn cpu_time(&mut self) -> Duration {
+    /// CPU time that each process of this side has used so far, the leader first.
+    pub fn cpu_times(&mut self) -> Vec<Duration> {
         let of = |process: &Process| process.cpu_time().unwrap_or_default();
         match self {
             Side::Redis { primary, replicas, .. } => {
-                of(&primary.process) + replicas.iter().map(|replica| of(&replica.process)).sum::<Duration>()
+                std::iter::once(&*primary).chain(&*replicas).map(|server| of(&server.process)).collect()
             }
-            Side::Ours(cluster) => cluster.members.iter_mut().map(|member| of(member.process())).sum(),
+            Side::Ours(cluster) => {
+                let leader = cluster.leader();
+                let mut times: Vec<_> = cluster.members.iter_mut().map(|member| of(member.process())).collect();
+                times.swap(0, leader);
+                times
+            }
         }
     }
 

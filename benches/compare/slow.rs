@@ -83,7 +83,7 @@ fn beside(
 ) -> anyhow::Result<Row> {
     let (leader, term) = (side.leader(), side.term()?);
     let plan = side.plan(CLIENTS, 1, mix, options.slow_keys);
-    let length = Duration::from_secs_f64(options.seconds);
+    let length = Duration::from_secs_f64(4.0 * options.seconds);
     let warm = length.min(Duration::from_secs(1)) / 2;
     let alone = load::run(leader, plan, warm, length)?;
     let over = AtomicBool::new(false);

@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::resp::Conn;
 use crate::wait::wait_until;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// One redis-server process on loopback.
@@ -17,21 +17,33 @@ pub struct RedisServer {
     pub process: Process,
     /// Where clients connect.
     pub addr: SocketAddr,
+    binary: PathBuf,
     args: Vec<String>,
     dir: TempDir,
 }
 
-fn binary() -> PathBuf {
-    std::env::var_os("QUORATE_TEST_REDIS_SERVER").map_or_else(|| "redis-server".into(), PathBuf::from)
-}
-
 impl RedisServer {
+    /// The binary that runs unless another is given.
+    #[must_use]
+    pub fn binary() -> PathBuf {
+        std::env::var_os("QUORATE_TEST_REDIS_SERVER").map_or_else(|| "redis-server".into(), PathBuf::from)
+    }
+
     /// Starts a server with `settings` (`("appendonly", "yes")`, …) on the next port of `ports`.
     ///
     /// # Panics
     /// If redis-server is not installed or does not start.
     #[must_use]
     pub fn start(ports: &mut PortBlock, settings: &[(&str, &str)]) -> RedisServer {
+        Self::start_binary(&Self::binary(), ports, settings)
+    }
+
+    /// Like [`RedisServer::start`], with another binary.
+    ///
+    /// # Panics
+    /// As [`RedisServer::start`].
+    #[must_use]
+    pub fn start_binary(binary: &Path, ports: &mut PortBlock, settings: &[(&str, &str)]) -> RedisServer {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let addr = SocketAddr::from(([127, 0, 0, 1], ports.next_port()));
         let mut args = vec!["--port".to_owned(), addr.port().to_string()];
@@ -41,7 +53,7 @@ impl RedisServer {
             args.push(format!("--{name}"));
             args.extend(value.split(' ').map(str::to_owned));
         }
-        Self::spawn(addr, args, dir)
+        Self::spawn(binary.to_owned(), addr, args, dir)
     }
 
     /// Starts one of three Sentinels that watch `master` as `mymaster`.
@@ -58,13 +70,13 @@ impl RedisServer {
             format!("sentinel down-after-milliseconds mymaster {down_after_ms}"),
         ];
         std::fs::write(&file, lines.join("\n")).expect("a configuration file");
-        Self::spawn(addr, vec![file.display().to_string(), "--sentinel".to_owned()], dir)
+        Self::spawn(Self::binary(), addr, vec![file.display().to_string(), "--sentinel".to_owned()], dir)
     }
 
-    fn spawn(addr: SocketAddr, args: Vec<String>, dir: TempDir) -> RedisServer {
-        let process = Process::spawn(&binary(), &args, &dir.path().join("output"))
+    fn spawn(binary: PathBuf, addr: SocketAddr, args: Vec<String>, dir: TempDir) -> RedisServer {
+        let process = Process::spawn(&binary, &args, &dir.path().join("output"))
             .expect("redis-server must be installed for this (Debian: apt-get install redis-server)");
-        let server = RedisServer { process, addr, args, dir };
+        let server = RedisServer { process, addr, binary, args, dir };
         wait_until("redis-server answers", || {
             let reply = Conn::open(addr).ok()?.cmd("PING").ok()?;
             (reply.as_text()? == "PONG").then_some(())
@@ -81,7 +93,7 @@ impl RedisServer {
         self.process.kill();
         let args = [&self.args, more].concat();
         let output = self.dir.path().join("output");
-        self.process = Process::spawn(&binary(), &args, &output).expect("redis-server starts again");
+        self.process = Process::spawn(&self.binary, &args, &output).expect("redis-server starts again");
     }
 
     /// Starts a replica of `self` and waits until it is connected.
@@ -93,7 +105,7 @@ impl RedisServer {
         let of = format!("{} {}", self.addr.ip(), self.addr.port());
         let mut settings = settings.to_vec();
         settings.push(("replicaof", &of));
-        let replica = RedisServer::start(ports, &settings);
+        let replica = RedisServer::start_binary(&self.binary, ports, &settings);
         wait_until("the replica's link is up", || {
             let info = replica.conn().cmd("INFO replication").ok()?.as_text()?;
             info.contains("master_link_status:up").then_some(())
@@ -103,7 +115,7 @@ impl RedisServer {
 
     /// The directory of its files.
     #[must_use]
-    pub fn dir(&self) -> &std::path::Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
