@@ -26,8 +26,8 @@ pub fn run([source, copy]: [SocketAddr; 2], version: [u32; 2], seed: u64, comman
 
 /// BITFIELD creates or extends its key even if all its writes overflow, but then Redis sends nothing to its replicas.
 fn may_not_replicate(call: &Call) -> bool {
-    let has = |word: &str| call.words.iter().any(|given| given.eq_ignore_ascii_case(word.as_bytes()));
-    has("bitfield") && has("fail")
+    let text = String::from_utf8_lossy(&call.words.concat()).to_lowercase();
+    text.contains("bitfield") && text.contains("fail")
 }
 
 fn exchange(conn: &mut Conn, calls: &[Call]) -> io::Result<Vec<Vec<u8>>> {
