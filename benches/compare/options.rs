@@ -16,9 +16,9 @@ pub struct Options {
     /// Binaries of Redis or Valkey for the workloads; the last one also runs with everysec
     #[arg(long, value_delimiter = ',', default_value = "redis-server", env = "QUORATE_TEST_REDIS_SERVER")]
     pub peers: Vec<PathBuf>,
-    /// Another quorate binary, which takes the place of the peers in the workloads
-    #[arg(long)]
-    pub baseline: Option<PathBuf>,
+    /// Other quorate binaries, which take the place of the peers in the workloads
+    #[arg(long, value_delimiter = ',')]
+    pub baseline: Vec<PathBuf>,
     /// Run one short round with little data, to check that the benchmark works
     #[arg(long)]
     pub quick: bool,

@@ -8,6 +8,7 @@ use crate::options::Options;
 use crate::sides::Side;
 use crate::subscribers::Subscribers;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// One row of the table.
@@ -147,16 +148,17 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     WORKLOADS.iter().filter(|workload| is_wanted(workload.name)).map(|workload| compare(workload, options)).collect()
 }
 
-fn start_sides(options: &Options) -> Vec<(Role, Side)> {
-    let mut sides = Vec::new();
-    if let Some(baseline) = &options.baseline {
-        sides.push((Role::Peer, Side::start_ours(baseline)));
-    } else if options.wants_side("redis") {
-        sides.extend(options.peers.iter().map(|peer| (Role::Peer, Side::start_peer(peer, "always"))));
-        sides.extend(options.peers.last().map(|peer| (Role::Relaxed, Side::start_peer(peer, "everysec"))));
+fn start_sides(options: &Options) -> Vec<(Role, String, Side)> {
+    let named = |role: Role, side: Side, suffix: &str| (role, side.name() + suffix, side);
+    let build = |path: &PathBuf| named(Role::Peer, Side::start_ours(path), &format!(" {}", path.display()));
+    let mut sides: Vec<_> = options.baseline.iter().map(build).collect();
+    if sides.is_empty() && options.wants_side("redis") {
+        sides.extend(options.peers.iter().map(|peer| named(Role::Peer, Side::start_peer(peer, "always"), "")));
+        let relaxed = |peer: &PathBuf| named(Role::Relaxed, Side::start_peer(peer, "everysec"), ", everysec");
+        sides.extend(options.peers.last().map(relaxed));
     }
     if options.wants_side("ours") {
-        sides.push((Role::Ours, Side::start_ours(&options.binary)));
+        sides.push(named(Role::Ours, Side::start_ours(&options.binary), ""));
     }
     sides
 }
@@ -164,22 +166,22 @@ fn start_sides(options: &Options) -> Vec<(Role, Side)> {
 fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row> {
     println!("{}", workload.name);
     let (mut sides, mut turns) = (start_sides(options), Vec::new());
-    for (number, (role, side)) in sides.iter().enumerate() {
+    for (number, (role, name, side)) in sides.iter().enumerate() {
         side.fill(workload.fill, options.keys)?;
         side.await_replicas()?;
         let mut plan = side.plan(workload.clients, workload.pipeline, workload.mix, options.keys);
-        let column = |role: Role, suffix: &str| Column { name: side.name() + suffix, role, runs: Vec::new() };
+        let column = |role: Role| Column { name: name.clone(), role, runs: Vec::new() };
         if *role == Role::Relaxed {
             plan.wait = Wait::No;
         }
-        turns.push((
-            number,
-            side.leader(),
-            plan,
-            column(*role, if *role == Role::Relaxed { ", everysec" } else { "" }),
-        ));
+        turns.push((number, side.leader(), plan, column(*role)));
         if let Some(follower) = side.follower().filter(|_| *role == Role::Ours && workload.through_follower) {
-            turns.push((number, follower, plan, column(Role::Follower, ", follower")));
+            turns.push((
+                number,
+                follower,
+                plan,
+                Column { name: "through a follower".to_owned(), ..column(Role::Follower) },
+            ));
         }
     }
     for round in 0..options.rounds {
@@ -188,7 +190,7 @@ fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row
             order.reverse();
         }
         for (side, addr, plan, column) in order {
-            column.runs.push(measure(&mut sides[*side].1, *addr, *plan, workload, options)?);
+            column.runs.push(measure(&mut sides[*side].2, *addr, *plan, workload, options)?);
         }
     }
     let row = Row { workload, columns: turns.into_iter().map(|(.., column)| column).collect() };
