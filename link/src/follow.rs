@@ -290,7 +290,8 @@ async fn watch(links: &Links, description: &Description, credentials: &Credentia
     let known = &description.shards;
     loop {
         sleep(WATCH_EVERY).await;
-        if (!known[0].slots.is_empty() || links.view().is_some_and(|view| view.age_ms > QUIET_MS))
+        let is_quiet = links.link().is_some_and(|link| links.executor.engine().now_ms() > link.changed_ms + QUIET_MS);
+        if (!known[0].slots.is_empty() || is_quiet)
             && let Ok(shards) = discover(description, credentials).await
             && (!have_same_slots(&shards, known)
                 || shards.iter().zip(known).any(|(now, then)| now.nodes[0] != then.nodes[0]))

@@ -175,7 +175,7 @@ impl Links {
         description.sources = sources;
         description.skips_unsupported |= skip_unsupported;
         description.has_credentials = credentials != Credentials::default();
-        let id = self.process.env.random() >> 11 | 1;
+        let id = crate::state::link_id(self.process.env.random());
         if description.has_credentials {
             self.credentials.set(Some((id, credentials))).await?;
         }

@@ -14,6 +14,11 @@ use crate::input::Sink;
 /// Maximum size of the commands in one unit.
 pub const UNIT_BYTES: usize = 4 << 20;
 
+/// The id of a new link. It is never 0, and fits into a JSON number.
+pub fn link_id(random: u64) -> u64 {
+    random >> 11 | 1
+}
+
 /// [`Link::description`], in JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -54,6 +54,9 @@ impl Problem {
     /// The error in the format of the admin interface.
     pub(super) fn as_api(&self) -> ApiError {
         let (code, hint) = match self {
+            Problem::Refused(error) if error.message == "unknown path" => {
+                ("not_found", "this member runs an older version that lacks the command: upgrade all members")
+            }
             Problem::Refused(error) => return ApiError { status: 0, ..error.clone() },
             Problem::Url { .. } => ("bad_address", "pass --admin http://HOST:PORT with the admin port of any member"),
             Problem::Authority { .. } => ("bad_authority", "pass --cacert FILE with certificates in PEM format"),

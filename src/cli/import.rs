@@ -18,7 +18,7 @@ use quorate_link::Error;
 use quorate_link::import::{files_of_manifest, read_file};
 use quorate_link::input::{Input, Sink, Source};
 use quorate_link::rdb::{Options, Summary};
-use quorate_link::state::units;
+use quorate_link::state::{link_id, units};
 use serde_json::json;
 
 use super::Target;
@@ -204,7 +204,7 @@ impl Upload {
         let is_ours = |client: &Client| client.get("/v1/status").is_ok_and(|status| status["group"] == *view.group);
         members.retain(is_ours);
         members.push(asked);
-        Ok(Self { members, id: SystemEnv.random() >> 11 | 1, version: 0, patience: PATIENCE })
+        Ok(Self { members, id: link_id(SystemEnv.random()), version: 0, patience: PATIENCE })
     }
 
     fn step(&mut self, step: &str, body: &[u8]) -> Result<(), Problem> {

@@ -145,7 +145,10 @@ fn recovery_to_a_point_in_time_undoes_a_flushall() {
     let (before, index) = (look(&mut conn), conn.info("replication", "change_log_index"));
     let time =
         chrono::DateTime::from_timestamp_micros(conn.info("server", "server_time_usec").parse().unwrap()).unwrap();
-    std::thread::sleep(std::time::Duration::from_millis(100));
+    wait_until("the member's clock has passed that time", || {
+        let now: i64 = conn.info("server", "server_time_usec").parse().unwrap();
+        (now > time.timestamp_micros() + 100_000).then_some(())
+    });
     ok(&mut conn, "FLUSHALL");
     let archive = wait_until("the changes are beside the backup", || {
         find("-changes").filter(|dir| fs::read_dir(dir).unwrap().next().is_some())
