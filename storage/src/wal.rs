@@ -403,11 +403,11 @@ impl GroupLog {
             return Err(error.into());
         }
         state::check_bytes(self.group, &committed)?;
-        let first = state.is_queue_empty();
+        // A thread that is awake, or waits for `idle_after`, finds the mark by itself.
+        let must_wake = state.is_queue_empty() && (state.is_asleep || shared.wake.is_some());
         state.committed(self.group, committed);
         drop(state);
-        // The driver writes it along with the queued operations.
-        if first {
+        if must_wake {
             shared.notify();
         }
         Ok(())

@@ -133,6 +133,8 @@ pub(super) struct State {
     cache_order: VecDeque<(u64, u64)>,
     pub(super) failed: Option<WalError>,
     pub(super) closing: bool,
+    /// The log's thread waits for longer than `idle_after`.
+    pub(super) is_asleep: bool,
 }
 
 /// Approximate memory overhead of a cached entry, without its place in the index.

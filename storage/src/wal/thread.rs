@@ -70,12 +70,16 @@ fn run(shared: &Shared, driver: &mut WalDriver) {
         let mut state = shared.state.lock();
         while state.urgent == 0 && !state.closing && state.failed.is_none() {
             if driver.is_idle() && state.is_queue_empty() {
+                state.is_asleep = true;
                 shared.work.wait(&mut state);
+                state.is_asleep = false;
                 continue;
             }
-            let timeout =
-                if driver.is_sealed() && state.is_queue_empty() { RETRY_AFTER } else { shared.config.idle_after };
-            if shared.work.wait_for(&mut state, timeout).timed_out() && state.urgent == 0 {
+            state.is_asleep = driver.is_sealed() && state.is_queue_empty();
+            let timeout = if state.is_asleep { RETRY_AFTER } else { shared.config.idle_after };
+            let timed_out = shared.work.wait_for(&mut state, timeout).timed_out();
+            state.is_asleep = false;
+            if timed_out && state.urgent == 0 {
                 drop(state);
                 driver.idle();
                 state = shared.state.lock();
