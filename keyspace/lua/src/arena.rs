@@ -320,14 +320,16 @@ impl Arena {
         image.1.apply(start);
     }
 
-    /// Unmaps the memory that an idle interpreter should not keep. Only [`restore`](Arena::restore) may follow.
-    pub fn release(&mut self) {
+    /// Unmaps the memory that an idle interpreter should not keep, but not the first `keep` bytes. Only
+    /// [`restore`](Arena::restore) may follow.
+    pub fn release(&mut self, keep: usize) {
+        let keep = keep.max(IDLE).next_multiple_of(IDLE);
         // Safety: the interpreter does not run again before its memory is restored.
         unsafe {
-            let extra = (*self.header()).mapped as usize - IDLE;
+            let extra = ((*self.header()).mapped as usize).saturating_sub(keep);
             // If this fails, the memory only stays with the interpreter.
-            if extra > 0 && munmap(self.header().byte_add(IDLE).cast(), extra).is_ok() {
-                (*self.header()).mapped = IDLE as u32;
+            if extra > 0 && munmap(self.header().byte_add(keep).cast(), extra).is_ok() {
+                (*self.header()).mapped = keep as u32;
             }
         }
     }

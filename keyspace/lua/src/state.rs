@@ -114,7 +114,8 @@ pub fn with_interpreter<T>(run: impl FnOnce(&mut Interpreter) -> T) -> T {
     // A host that runs a script itself gets another one.
     let mut interpreter = IDLE.take().unwrap_or_else(|| Box::new(Interpreter::new()));
     let result = run(&mut interpreter);
-    interpreter.arena.release();
+    // The next call of a large library would otherwise fault in all its pages again.
+    interpreter.arena.release(interpreter.compiled.last().map_or(0, |(.., image)| image.len().min(LIBRARY)));
     IDLE.set(Some(interpreter));
     result
 }
