@@ -31,6 +31,8 @@ pub enum Mutant {
     NoReconnect,
     /// Slow work runs in place: reads under the lock, entries on the consensus thread.
     SlowWorkInline,
+    /// A follower reads before it has applied the leader's index.
+    FollowerReadsAtOnce,
     /// A restarted member serves reads before it has caught up with the state that it served earlier.
     NoCatchUp,
     /// Keys expire by the wall clock of the member that serves the request.

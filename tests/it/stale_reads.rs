@@ -94,7 +94,7 @@ impl Clients {
             std::thread::spawn(move || writer(known, addrs, at))
         });
         let writers = writers.collect();
-        let readers = (0..6).map(|at| {
+        let readers = (0..9).map(|at| {
             let (known, addrs) = (known.clone(), addrs.to_vec());
             std::thread::spawn(move || reader(known, addrs, at % 3))
         });
@@ -132,6 +132,31 @@ fn no_read_is_stale_while_leadership_is_handed_around() {
         clients.wait_progress();
     }
     clients.stop();
+}
+
+#[test]
+fn a_busy_follower_answers_reads_itself() {
+    let cluster = three_members();
+    let clients = Clients::start(&cluster.addrs());
+    let mut conn = cluster.members[cluster.follower()].conn();
+    wait_until("it has looked up keys", || {
+        (conn.info("stats", "keyspace_hits").parse::<u64>().unwrap() > 100).then_some(())
+    });
+    clients.stop();
+}
+
+#[test]
+fn a_setting_makes_readonly_connections_linearizable() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--linearizable-readonly yes"));
+    let follower = cluster.follower();
+    let mut conn = cluster.members[follower].conn();
+    assert_eq!([conn.cmd("READONLY").unwrap(), conn.cmd("SET a 1").unwrap()], [Value::ok(), Value::ok()]);
+    assert_eq!(conn.cmd("GET a").unwrap(), Value::bulk("1"));
+    assert_eq!(conn.cmd("WAIT 2 0").unwrap(), Value::Int(2));
+    cluster.members.iter_mut().enumerate().filter(|(at, _)| *at != follower).for_each(|(_, member)| member.kill());
+    assert!(conn.cmd("GET a").unwrap().error().is_some_and(|error| error.starts_with("CLUSTERDOWN")));
+    assert_eq!(conn.cmd("CONFIG SET linearizable-readonly no").unwrap(), Value::ok());
+    wait_until("it reads its own state", || conn.cmd("GET a").unwrap().error().is_none().then_some(()));
 }
 
 #[test]

@@ -168,6 +168,8 @@ settings! {
     ReadMode "read-mode", Kind::Enum(READ_MODES), "lease", NONE,
         "Consistency of reads: linearizable by the leader's lease, linearizable by a quorum round trip, or possibly \
          stale (local)";
+    LinearizableReadonly "linearizable-readonly", Kind::Bool, "no", NONE,
+        "Whether read-mode also applies after READONLY, which otherwise selects local reads";
     WriteTimeout "write-timeout", Kind::Millis(1, INT_MAX), "5s", NONE,
         "Maximum time that a command waits for a leader and a quorum";
     HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED, "Milliseconds between heartbeats of the leader";

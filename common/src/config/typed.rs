@@ -489,6 +489,11 @@ impl Settings {
         leads || self.follower_mode() == FollowerMode::Proxy && self.number(Id::FollowerRole) == 1
     }
 
+    /// `linearizable-readonly`.
+    pub fn linearizable_readonly(&self) -> bool {
+        self.yes(Id::LinearizableReadonly)
+    }
+
     /// `read-mode`.
     pub fn read_mode(&self) -> ReadMode {
         match self.number(Id::ReadMode) {

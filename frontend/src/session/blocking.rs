@@ -18,7 +18,7 @@ use quorate_shard::executor::{CallStart, ExecError, Executor, Unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
-use super::Session;
+use super::{READ_BYTES, Session};
 use crate::connection::registry::Client;
 use crate::dispatch::{Admitted, Call, Class, Permit, ServerCx};
 
@@ -136,7 +136,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             tokio::select! {
                 biased;
                 // First, so that a client that has gone takes no element.
-                read = self.socket.read() => match read {
+                read = self.socket.read(READ_BYTES) => match read {
                     // Without reading on, nobody would notice that the client disconnects.
                     Ok(true) if !self.over_query_limit(self.socket.stream.input.len()) => continue,
                     _ => return None,
@@ -179,7 +179,7 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
         },
         request = blocked.requested() => Some(request),
         () = client.dismissed() => None,
-        () = sleep_until(began + limit.unwrap_or(LONGEST).min(LONGEST)) => None,
+        () = sleep_until(group.timeout_of_call(began, limit.unwrap_or(LONGEST).min(LONGEST))) => None,
     };
     ticket.cancel();
     let reply = match group.within_timeout(ticket.settled()).await {

@@ -15,6 +15,7 @@ mod account;
 mod blocking;
 mod gate;
 mod idempotency;
+mod input;
 mod listener;
 #[cfg(test)]
 mod notice_tests;
@@ -30,8 +31,8 @@ mod transaction;
 mod users;
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use futures_util::FutureExt;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::resp::{Command, Limits, Parser, skip_reply};
@@ -45,7 +46,6 @@ use quorate_keyspace::{Admission, Prefetch, ReadRun};
 use quorate_shard::executor::{ANSWER_BYTES, ExecError, Unit};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::task::yield_now;
 use tokio::time::Instant;
 
 pub use crate::connection::registry;
@@ -56,7 +56,8 @@ use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, Server
 use crate::server::catalog_of;
 use blocking::may_block;
 use gate::is_of_http;
-use socket::Socket;
+use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
+use socket::{READ_BYTES, Socket};
 use subscribe::{ends_subscriptions, is_confirmed};
 
 pub use listener::{Listener, listen};
@@ -97,14 +98,7 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(
     let mut session = Session::new(shared, stream, client);
     // A socket error ends only this connection.
     let _ = session.run().await;
-    session.state.end_tracking(&session.shared.hub, &session.client).await;
-    if let Some(bytes) = session.client.mailbox.overflowed() {
-        session.socket.over_output_limit(bytes);
-    }
-    listener::close(&mut session.socket.stream.inner).await;
-    if session.client.must_leave() && !session.client.is_killed() {
-        listener::linger(&mut session.socket.stream.inner).await;
-    }
+    Box::pin(session.close()).await;
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -117,13 +111,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         session
     }
 
+    async fn close(&mut self) {
+        self.state.end_tracking(&self.shared.hub, &self.client).await;
+        if let Some(bytes) = self.client.mailbox.overflowed() {
+            self.socket.over_output_limit(bytes);
+        }
+        listener::close(&mut self.socket.stream.inner).await;
+        if self.client.must_leave() && !self.client.is_killed() {
+            listener::linger(&mut self.socket.stream.inner).await;
+        }
+    }
+
     async fn run(&mut self) -> std::io::Result<()> {
-        let mut parser = Parser::default();
-        let mut batch: Vec<Command> = Vec::new();
+        // Boxed, so that an idle connection does not hold the state of any command.
+        while self.read(Pause::Idle).await? && Box::pin(self.run_until_idle()).await? {
+            self.socket.stream.free_input();
+            self.out = ReplyBuf::new(self.state.proto);
+        }
+        Ok(())
+    }
+
+    /// Runs requests until the client pauses between two of them. Returns false if the connection has to be closed.
+    async fn run_until_idle(&mut self) -> std::io::Result<bool> {
+        let (mut parser, mut batch) = (Parser::default(), Vec::new());
+        if self.socket.stream.input.len() >= IDLE_READ_BYTES {
+            // The rest of a pipeline belongs into the same batch. The next read finds the end of the connection again.
+            self.socket.read(READ_BYTES).now_or_never().transpose()?;
+        }
+        let mut tick = std::pin::pin!(tokio::time::sleep(IDLE_AFTER));
         loop {
-            if !self.read().await? {
-                return Ok(());
-            }
             loop {
                 self.unread[0] = self.socket.stream.input.len();
                 let broken = self.parse(&mut parser, &mut batch);
@@ -140,53 +156,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 }
                 self.flush().await?;
                 if self.state.closing || self.client.must_leave() {
-                    return Ok(());
+                    return Ok(false);
                 }
-                if none {
-                    if self.over_query_limit(self.socket.stream.input.len() + parser.list_bytes()) {
-                        return Ok(());
+                let unread = self.socket.stream.input.len();
+                if none || unread == 0 {
+                    if self.over_query_limit(unread + parser.list_bytes()) {
+                        return Ok(false);
                     }
                     break;
                 }
             }
-        }
-    }
-
-    /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed.
-    async fn read(&mut self) -> std::io::Result<bool> {
-        loop {
-            if self.socket.stream.input.len() > self.unread[1] {
-                // They came while replies or notices were sent.
+            let is_between_requests = self.socket.stream.input.is_empty();
+            let pause = if is_between_requests { Pause::Until(tick.as_mut()) } else { Pause::WithinRequest };
+            if !self.read(pause).await? {
+                return Ok(false);
+            }
+            if self.socket.stream.input.is_empty() {
                 return Ok(true);
             }
-            self.socket.stream.shrink_input();
-            // A client that only listens is not idle.
-            let mut idle = self.shared.settings.timeout().filter(|_| self.state.subscriptions == [0; 3]);
-            if self.state.user.is_none()
-                && let Some(until) = self.client.update(|view| view.authenticate_until)
-            {
-                let left = until.saturating_duration_since(Instant::now());
-                if left.is_zero() {
-                    return Ok(false);
-                }
-                idle = Some(idle.map_or(left, |idle| idle.min(left)));
-            }
-            let seen = self.socket.seen;
-            if self.client.must_leave() {
-                return Ok(false);
-            }
-            tokio::select! {
-                biased;
-                // Read available data without registering for a wake-up. A kill is noticed after this batch.
-                read = read_in_time(&mut self.socket, idle) => return read,
-                () = self.client.mailbox.beyond(seen) => {}
-            }
-            if self.client.is_killed() {
-                return Ok(false);
-            }
-            // Let publishers that are ready run first, so that one write sends all their messages.
-            yield_now().await;
-            self.socket.send_notices(self.state.proto, Take::All).await?;
         }
     }
 
@@ -299,6 +286,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let last = calls.iter().rev().find_map(|call| call.as_ref().ok()).map(|call| call.entry.full_name.as_str());
         self.show_state(last, self.unread[1]);
+        if calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read) {
+            // Replies then leave in a burst, as those to writes do. That wakes the clients' threads less often.
+            let_others_run().await;
+        }
         Ok(())
     }
 
@@ -559,7 +550,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     fn read_mode(&self) -> ReadMode {
-        if self.state.read_only { ReadMode::Local } else { self.shared.settings.read_mode() }
+        let settings = &self.shared.settings;
+        if self.state.read_only && !settings.linearizable_readonly() { ReadMode::Local } else { settings.read_mode() }
     }
 
     /// A server command, or one of the session's own.
@@ -633,6 +625,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 }
 
+/// Moves the task to the end of its thread's queue. Unlike `yield_now`, it costs no system call.
+async fn let_others_run() {
+    let mut has_moved = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_moved, true) {
+            return std::task::Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        std::task::Poll::Pending
+    })
+    .await;
+}
+
 /// Encodes a run as one unit.
 fn batch(proto: Proto, db: u16, admission: &Admission<'_>, run: Admitted<'_>) -> Unit {
     let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
@@ -647,15 +652,4 @@ fn split_replies(mut replies: &[u8]) -> impl Iterator<Item = &[u8]> {
         replies = rest;
         Some(reply)
     })
-}
-
-/// Reads available data. A client that is idle for too long ends like one that has closed.
-async fn read_in_time<S: AsyncRead + AsyncWrite + Unpin + Send>(
-    socket: &mut Socket<S>,
-    idle: Option<Duration>,
-) -> std::io::Result<bool> {
-    match idle {
-        None => socket.read().await,
-        Some(idle) => tokio::time::timeout(idle, socket.read()).await.unwrap_or(Ok(false)),
-    }
 }

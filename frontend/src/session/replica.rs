@@ -125,7 +125,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             // A replica looks for the mark at the end of what it has read. It acknowledges once it has loaded the file.
             while has_sequel && !self.socket.stream.input.contains(&b'*') {
                 self.socket.stream.input.clear();
-                if !timeout(STALLED, self.socket.read()).await.map_err(|_| ErrorKind::TimedOut)?? {
+                if !timeout(STALLED, self.socket.read(super::READ_BYTES)).await.map_err(|_| ErrorKind::TimedOut)?? {
                     return Err(ErrorKind::UnexpectedEof.into());
                 }
             }
@@ -163,7 +163,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Returns when the replica has closed the connection.
     async fn discard_input(&mut self) -> io::Result<()> {
-        while self.socket.read().await? {
+        while self.socket.read(super::READ_BYTES).await? {
             self.socket.stream.input.clear();
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! Larger runs need fewer locks and log round trips, but a client must not make the member hold a pipeline of large
 //! replies.
 
+use quorate_keyspace::level::MEASURED_WORK;
 use quorate_keyspace::spec::{self, flag};
 use quorate_shard::executor::ANSWER_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -14,8 +15,10 @@ use crate::dispatch::{Call, Class, Resolved, slices};
 /// Maximum number of commands in a unit of writes that return values.
 const UNIT_VALUES: usize = 64;
 
-/// Maximum number of scripts in a unit. Below feature level 4, they share `script-work-limit`.
-const UNIT_SCRIPTS: usize = 16;
+/// Maximum number of scripts in a unit. The keyspace defers the rest of a unit that takes long.
+const UNIT_SCRIPTS: usize = 128;
+/// The same below feature level 4, where they share `script-work-limit`.
+const UNIT_SCRIPTS_SHARING: usize = 16;
 
 /// Whether the reply can be as long as a value. That of SET can only with its GET option.
 fn returns_value(call: &Call<'_>) -> bool {
@@ -72,7 +75,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let mut scripts =
             calls[..end].iter().enumerate().filter(|(_, call)| call.as_ref().is_ok_and(|call| call.entry.runs_script));
-        let end = scripts.nth(UNIT_SCRIPTS).map_or(end, |(at, _)| at);
+        let limit = if self.shared.level() < MEASURED_WORK { UNIT_SCRIPTS_SHARING } else { UNIT_SCRIPTS };
+        let end = scripts.nth(limit).map_or(end, |(at, _)| at);
         self.bounded(&calls[..end])
     }
 

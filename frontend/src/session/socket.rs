@@ -21,7 +21,7 @@ use crate::context::Shared;
 const NOTICE_BYTES: usize = 16 << 10;
 
 /// Free space in the read buffer before each read.
-const READ_BYTES: usize = 16 << 10;
+pub(super) const READ_BYTES: usize = 16 << 10;
 /// A read buffer that has held more is freed when it is empty.
 const KEEP_INPUT_BYTES: usize = 64 << 10;
 
@@ -35,8 +35,8 @@ pub(super) struct BufferedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
-    fn poll_read(&mut self, shared: &Shared, cx: &mut Context<'_>) -> Poll<Result<bool>> {
-        self.input.reserve(READ_BYTES);
+    fn poll_read(&mut self, shared: &Shared, room: usize, cx: &mut Context<'_>) -> Poll<Result<bool>> {
+        self.input.reserve(room);
         let read = ready!(pin!(self.inner.read_buf(&mut self.input)).poll(cx))?;
         shared.metrics.net_in.add(read as u64);
         shared.metrics.socket_reads.inc();
@@ -58,7 +58,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
                     return Poll::Pending;
                 }
                 // A client that has closed its side can still take replies.
-                has_ended = !ready!(self.poll_read(shared, cx))?;
+                has_ended = !ready!(self.poll_read(shared, READ_BYTES, cx))?;
                 client.update(|view| view.input_bytes = self.input.len() as u64);
             }
         })
@@ -68,8 +68,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
     /// Frees a large read buffer that is empty.
     pub(super) fn shrink_input(&mut self) {
         if self.input.is_empty() && self.largest_input > KEEP_INPUT_BYTES {
-            (self.input, self.largest_input) = (BytesMut::new(), 0);
+            self.free_input();
         }
+    }
+
+    /// Frees the read buffer, which must be empty.
+    pub(super) fn free_input(&mut self) {
+        (self.input, self.largest_input) = (BytesMut::new(), 0);
     }
 }
 
@@ -83,13 +88,13 @@ pub(super) struct Socket<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
     pub(super) fn new(stream: S, shared: Arc<Shared>, client: Arc<Client>) -> Self {
-        let input = BytesMut::with_capacity(READ_BYTES);
+        let input = BytesMut::new();
         Self { stream: BufferedStream { inner: stream, input, largest_input: 0 }, shared, client, seen: 0 }
     }
 
-    /// Waits for data and reads it. Returns false if the client has closed the connection.
-    pub(super) async fn read(&mut self) -> Result<bool> {
-        poll_fn(|cx| self.stream.poll_read(&self.shared, cx)).await
+    /// Waits for data and reads it into at least `room` bytes. Returns false if the client has closed the connection.
+    pub(super) async fn read(&mut self, room: usize) -> Result<bool> {
+        poll_fn(|cx| self.stream.poll_read(&self.shared, room, cx)).await
     }
 
     /// Sends some notices from the mailbox. Returns false if there was none. Call it only between two replies.

@@ -1,6 +1,6 @@
 //! The leader's record of the logs and disks of the other members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +14,9 @@ use crate::types::{MemberId, Vote};
 const FULL_FOR: Duration = Duration::from_secs(5);
 /// After a snapshot, the log is kept as long as its receiver acknowledges more of it within this time.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+/// A member gets each entry at once for this time after a request of its clients.
+const SERVES_FOR: Duration = Duration::from_millis(100);
 
 /// The progress of a snapshot that is being sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,9 +67,32 @@ pub(crate) struct Followers {
     full: Mutex<BTreeMap<MemberId, FullDisk>>,
     snapshots: Mutex<BTreeMap<MemberId, SnapshotProgress>>,
     needed_logs: Mutex<BTreeMap<MemberId, NeededLog>>,
+    voters: Mutex<BTreeSet<MemberId>>,
+    /// When each member last sent a request of its clients.
+    served: Mutex<BTreeMap<MemberId, Instant>>,
 }
 
 impl Followers {
+    pub(crate) fn set_voters(&self, voters: BTreeSet<MemberId>) {
+        *self.voters.lock() = voters;
+    }
+
+    /// Records that clients of a member may wait until it has applied an entry.
+    pub(crate) fn serves_clients(&self, id: MemberId) {
+        self.served.lock().insert(id, Instant::now());
+    }
+
+    /// Returns whether nobody has waited for a member's acknowledgement of an entry: the leader and other voters have a majority
+    /// without it, and the member serves no clients. This only decides about latency, never about a commit.
+    pub(crate) fn is_spare(&self, id: MemberId, vote: Vote, index: u64) -> bool {
+        let (voters, matched) = (self.voters.lock(), self.matched.lock());
+        let has_entry = |other: &&MemberId| {
+            **other != id && matched.get(other).is_some_and(|matched| matched.vote == vote && matched.index >= index)
+        };
+        voters.iter().filter(has_entry).count() >= voters.len() / 2
+            && self.served.lock().get(&id).is_none_or(|at| at.elapsed() >= SERVES_FOR)
+    }
+
     /// Returns a member's problem, as known under the leadership `vote`.
     pub(crate) fn trouble(&self, id: MemberId, vote: &Vote) -> Option<Trouble> {
         if self.matched.lock().get(&id).is_some_and(|matched| matched.lost_data && matched.vote == *vote) {
@@ -167,6 +193,18 @@ impl Drop for Sending<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_is_spare_only_if_other_voters_have_a_majority_and_it_serves_nobody() {
+        let (followers, vote) = (Followers::default(), Vote::new(2, 1));
+        followers.set_voters([1, 2, 3, 4, 5].into());
+        [2, 3, 6].into_iter().for_each(|id| followers.matches(id, vote, 10));
+        followers.matches(4, Vote::new(1, 1), 10);
+        assert!(!followers.is_spare(2, vote, 10), "neither a learner nor an earlier term counts");
+        assert!(followers.is_spare(5, vote, 10) && followers.is_spare(6, vote, 10) && !followers.is_spare(5, vote, 11));
+        followers.served.lock().insert(5, Instant::now() + Duration::from_secs(3600));
+        assert!(!followers.is_spare(5, vote, 10));
+    }
 
     #[test]
     fn the_log_behind_a_snapshot_is_kept_until_its_receiver_has_it() {

@@ -323,6 +323,8 @@ pub(crate) fn raft_config(timings: &RaftTimings, may_elect: bool) -> Result<open
         state_machine_channel_size: Some(1 << 24),
         // `network` decides about members that have lost entries. openraft would stop the leader.
         allow_log_reversion: Some(true),
+        // The proposer has batched already, so an entry can leave for the followers at once.
+        broadcast_submitted_on_append: Some(true),
         ..Default::default()
     }
     .validate()

@@ -32,7 +32,7 @@ use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapter};
 use crate::counters::Counters;
 use crate::events::Event;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
 use crate::types::{GroupId, Member, MemberId, TypeConfig, Vote};
 
@@ -47,6 +47,12 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// writes, so they may learn of a commit slightly later. A separate message for each commit would double the traffic of
 /// a busy group.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// Time between two requests to a member that the majority does not need. It then writes and syncs several entries at once. If a
+/// needed member stalls, commits wait at most this long, and the two change roles.
+const SPARE_INTERVAL: Duration = Duration::from_millis(3);
+/// A request of this size, or with this many entries, shows that the member lags, so the next one follows at once.
+const SPARE_BYTES: usize = 512 << 10;
+const SPARE_ENTRIES: usize = 64;
 
 /// Creates openraft's clients, and holds what they share.
 #[derive(Clone)]
@@ -112,6 +118,10 @@ struct AppendStream<S> {
     /// A request without entries that waits for one with entries, which then replaces it. The answer to the later
     /// request answers both, because it is given after both were made.
     held: Option<(AppendEntriesRequest<TypeConfig>, Pin<Box<tokio::time::Sleep>>)>,
+    /// Whether the last answer was not needed; see [`Followers::is_spare`].
+    is_spare: bool,
+    /// When a spare member gets its next request.
+    spare_until: Instant,
     input_ended: bool,
     ended: bool,
 }
@@ -129,7 +139,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
             if self.ended || (self.input_ended && self.open.is_empty() && self.held.is_none()) {
                 return None;
             }
-            let room = self.open.len() < WINDOW && self.open_bytes < WINDOW_BYTES;
+            let pause = if self.is_spare { self.spare_until - Instant::now() } else { Duration::ZERO };
+            let room = self.open.len() < WINDOW && self.open_bytes < WINDOW_BYTES && pause.is_zero();
             tokio::select! {
                 biased;
                 answer = self.exchange.answer(), if !self.open.is_empty() => {
@@ -170,6 +181,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
                         return Some(Err(error));
                     }
                 }
+                () = async { sleep(pause).await }, if !pause.is_zero() => {}
                 () = elapsed(&mut self.held) => {
                     if let Some((request, _)) = self.held.take() && let Err(error) = self.send(request).await {
                         return Some(Err(error));
@@ -188,6 +200,9 @@ impl<S> AppendStream<S> {
         request.leader_commit = request.leader_commit.min(self.network.machine.last_applied());
         let bytes = request.entries.iter().map(payload_bytes).sum();
         let began = Instant::now();
+        if bytes < SPARE_BYTES && (1..SPARE_ENTRIES).contains(&request.entries.len()) {
+            self.spare_until = began + SPARE_INTERVAL;
+        }
         let sent = self.exchange.send(self.lane, Kind::Append, |out| put_append(out, &request)).await;
         if let Err(error) = sent {
             self.ended = true;
@@ -200,14 +215,17 @@ impl<S> AppendStream<S> {
 
     /// Checks whether the member still has what it had acknowledged. openraft assumes that this cannot happen, but a
     /// leader must not fail because another member has lost its disk.
-    fn check(&self, answer: AppendResult, sent: Instant) -> Result<AppendResult, RpcError> {
+    fn check(&mut self, answer: AppendResult, sent: Instant) -> Result<AppendResult, RpcError> {
         let Some(vote) = self.vote else { return Ok(answer) };
         // Even if its log conflicts, the member has accepted this leader.
         if matches!(answer, Ok(_) | Err(StreamAppendError::Conflict(_))) {
             self.network.last_contact.record(self.target, vote, sent);
         }
         match &answer {
-            Ok(Some(id)) => self.network.followers.matches(self.target, vote, id.index()),
+            Ok(Some(id)) => {
+                self.network.followers.matches(self.target, vote, id.index());
+                self.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
+            }
             Err(StreamAppendError::Conflict(at)) => {
                 // With another policy a power failure may take acknowledged entries.
                 if self.network.log.sync_policy() == SyncPolicy::Always
@@ -279,6 +297,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 open: std::collections::VecDeque::new(),
                 open_bytes: 0,
                 held: None,
+                is_spare: false,
+                spare_until: Instant::now(),
                 input_ended: false,
                 ended: false,
             };

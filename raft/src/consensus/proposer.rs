@@ -1,9 +1,10 @@
 //! Batches units into entries: all waiting units become one entry, and several entries are in flight.
 //!
-//! If no entry is in flight, the next one leaves at once. Otherwise it leaves as soon as more units are waiting than in
-//! flight, or when the waiting units are large. The reason is that each entry costs every member a write, a sync and
-//! two messages, whatever its size. (This is Nagle's rule, RFC 896, for units.) Clients in a closed loop share two
-//! entries, one that fills up and one in flight. A single client never waits.
+//! Each entry costs every member a write, a sync and two messages, whatever its size. So the next entry waits, unless its
+//! units are large:
+//!
+//! * while the proposing threads are busy, and each of their turns adds units. A single client never waits for this;
+//! * while fewer units wait than are in flight. (This is Nagle's rule, RFC 896, for units.)
 //!
 //! Only this file decides which result a caller gets. openraft answers `ForwardToLeader` only before it appends
 //! anything, so this answer proves that nothing happened. If an entry was discarded, has no answer, or the group
@@ -12,10 +13,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 
 use crate::api::StateMachine;
@@ -23,7 +26,7 @@ use crate::config::Limits;
 use crate::consensus::state_machine::RaftHandle;
 use crate::counters::Counters;
 use crate::error::ProposeError;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, Spawner};
 use crate::types::{Data, Member, MemberId};
 
 type Outcome = Result<Bytes, ProposeError>;
@@ -162,6 +165,7 @@ impl Proposer {
             });
         }
         self.backlog.add(bytes);
+        self.backlog.gather(Spawner::current);
         self.backlog.wake_if_due();
         // The worker answers every unit unless the group stops.
         rx.await.unwrap_or(Err(ProposeError::Unknown("the group stopped before it responded")))
@@ -175,6 +179,11 @@ struct Backlog {
     waiting_units: AtomicI64,
     waiting_bytes: AtomicI64,
     units_in_flight: AtomicI64,
+    /// Counts the units that were added.
+    added: AtomicU64,
+    is_gathering: AtomicBool,
+    /// The runtime of the last [`Gathering`].
+    gathered_on: Mutex<Option<Spawner>>,
     wake_up: Notify,
     /// No more units can arrive.
     over: AtomicBool,
@@ -183,8 +192,55 @@ struct Backlog {
 /// This many bytes leave as an entry whatever is in flight.
 const LARGE_BYTES: i64 = 64 << 10;
 
+/// Maximum time for which busy threads hold the next entry back, unless a single turn takes longer.
+const GATHER_FOR: Duration = Duration::from_millis(1);
+/// So many turns without a unit show that the threads are not busy.
+const QUIET_TURNS: u32 = 2;
+
+/// Holds the next entry back until it is dropped, which also happens if its runtime ends.
+struct Gathering(Arc<Backlog>);
+
+impl Gathering {
+    async fn run(self, began: Instant) {
+        let mut quiet = 0;
+        while quiet < QUIET_TURNS && began.elapsed() < GATHER_FOR {
+            let added = self.0.added.load(Relaxed);
+            // tokio resumes this task after it has polled the sockets.
+            tokio::task::yield_now().await;
+            quiet = if self.0.added.load(Relaxed) == added { quiet + 1 } else { 0 };
+        }
+    }
+}
+
+impl Drop for Gathering {
+    fn drop(&mut self) {
+        self.0.is_gathering.store(false, SeqCst);
+        self.0.wake_if_due();
+    }
+}
+
 impl Backlog {
+    /// Holds the next entry back while a runtime keeps adding units.
+    fn gather(self: &Arc<Self>, runtime: impl FnOnce() -> Spawner) {
+        if !self.is_gathering.load(SeqCst) && !self.is_gathering.swap(true, SeqCst) {
+            let runtime = runtime();
+            runtime.spawn(Gathering(self.clone()).run(Instant::now()));
+            *self.gathered_on.lock() = Some(runtime);
+        }
+    }
+
+    /// Records that an entry has got its replies. If few units wait, its clients get the chance to join them.
+    fn settled(self: &Arc<Self>, units: i64) {
+        let runtime = self.gathered_on.lock().clone();
+        if let Some(runtime) = runtime.filter(|_| (1..2 * units).contains(&self.waiting_units.load(SeqCst))) {
+            self.gather(|| runtime);
+        }
+        self.units_in_flight.fetch_sub(units, SeqCst);
+        self.wake_if_due();
+    }
+
     fn add(&self, bytes: usize) {
+        self.added.fetch_add(1, Relaxed);
         self.waiting_units.fetch_add(1, SeqCst);
         self.waiting_bytes.fetch_add(bytes as i64, SeqCst);
     }
@@ -196,7 +252,8 @@ impl Backlog {
 
     fn is_due(&self) -> bool {
         let waiting = self.waiting_units.load(SeqCst);
-        waiting > 0 && (waiting >= self.units_in_flight.load(SeqCst) || self.waiting_bytes.load(SeqCst) >= LARGE_BYTES)
+        let is_enough = waiting >= self.units_in_flight.load(SeqCst) && !self.is_gathering.load(SeqCst);
+        waiting > 0 && (is_enough || self.waiting_bytes.load(SeqCst) >= LARGE_BYTES)
     }
 
     /// Wakes the worker if it should send. Otherwise it sleeps on.
@@ -316,8 +373,7 @@ impl Worker {
                 },
             }
             drop(permit);
-            backlog.units_in_flight.fetch_sub(units_in_flight, SeqCst);
-            backlog.wake_if_due();
+            backlog.settled(units_in_flight);
             counters.in_flight.fetch_sub(1, Relaxed);
             if gate.in_flight.fetch_sub(1, SeqCst) == 1 {
                 gate.became_empty.notify_waiters();
@@ -436,6 +492,29 @@ mod tests {
         assert!(backlog.due().await, "what waits at the end is still sent");
         backlog.remove(1);
         assert!(!backlog.due().await);
+    }
+
+    #[tokio::test]
+    async fn units_wait_until_their_runtime_stops_adding_more() {
+        let backlog = Arc::new(Backlog::default());
+        backlog.add(1);
+        backlog.gather(Spawner::current);
+        assert!(!backlog.is_due());
+        assert!(backlog.due().await);
+        backlog.settled(1);
+        assert!(!backlog.is_due(), "the clients of the last entry may join");
+        backlog.add(LARGE_BYTES as usize);
+        assert!(backlog.is_due());
+    }
+
+    #[test]
+    fn a_runtime_that_ends_holds_nothing_back() {
+        let (backlog, runtime) =
+            (Arc::new(Backlog::default()), tokio::runtime::Builder::new_current_thread().build().unwrap());
+        backlog.add(1);
+        runtime.block_on(async { backlog.gather(Spawner::current) });
+        drop(runtime);
+        assert!(backlog.is_due());
     }
 
     #[tokio::test]

@@ -28,6 +28,7 @@ use crate::consensus::digests::{DigestAt, Digests};
 use crate::consensus::health::Health;
 use crate::consensus::panics::Panics;
 use crate::runtime::{self, Instant};
+use crate::signal::Signal;
 use crate::skips::Skips;
 use crate::types::{Data, Entry, GroupId, LogId, Payload, Replies, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -74,6 +75,10 @@ struct Shared {
     strict: AtomicBool,
     /// Counts changes of the system state and of the membership.
     version: AtomicU64,
+    /// The last entry of the state machine that was handed to it. Reads may see its effects before it counts as applied.
+    begun: AtomicU64,
+    /// Signals a change of the last applied entry.
+    advanced: Signal,
     digests: Arc<Digests>,
     panics: Panics,
     skips: OnceLock<Arc<Skips>>,
@@ -181,6 +186,8 @@ impl StateMachineAdapter {
             health: OnceLock::new(),
             strict: AtomicBool::new(true),
             version: AtomicU64::new(1),
+            begun: AtomicU64::new(0),
+            advanced: Signal::default(),
             digests: Arc::default(),
             panics,
             skips: OnceLock::new(),
@@ -231,6 +238,15 @@ impl StateMachineAdapter {
 
     pub(crate) fn applied_index(&self) -> Option<u64> {
         self.last_applied().as_ref().map(LogId::index)
+    }
+
+    /// An index that covers all that a read on this member may have seen.
+    pub(crate) fn visible_index(&self) -> u64 {
+        self.shared.begun.load(SeqCst).max(self.applied_index().unwrap_or(0))
+    }
+
+    pub(crate) async fn until_applied(&self, index: u64) {
+        self.shared.advanced.until(|| self.applied_index() >= Some(index)).await;
     }
 
     /// Changes whenever the system state or the membership does.
@@ -317,6 +333,7 @@ impl StateMachineAdapter {
             Payload::Normal(Data::App(bytes)) => {
                 let (start, index, skips) = (Instant::now(), log_id.index(), shared.skips.get());
                 skips.inspect(|skips| skips.before_entry(log_id.committed_leader_id().term, index));
+                shared.begun.store(index, SeqCst);
                 let Some(applied) = apply(bytes) else { return Ok(None) };
                 let replies = applied.map_err(|error| match error {
                     ApplyError { panicked: true, .. } => shared.panics.record(shared.checkpoints.group, index),
@@ -356,6 +373,7 @@ impl StateMachineAdapter {
             Payload::Blank => Vec::new(),
         };
         shared.applied.lock().last = Some(log_id);
+        shared.advanced.notify();
         Ok(Some(replies))
     }
 }

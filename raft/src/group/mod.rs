@@ -124,6 +124,22 @@ impl Group {
         }
     }
 
+    /// Returns an index that includes every write that any client may have seen, if this member holds the lease. Another member
+    /// serves linearizable reads once it has [applied](Group::until_applied) it.
+    pub fn leased_index(&self) -> Option<u64> {
+        Some(self.replica.consensus.machine.visible_index()).filter(|_| self.lease_ready())
+    }
+
+    /// Waits until this member has applied an entry.
+    pub async fn until_applied(&self, index: u64) {
+        self.replica.consensus.machine.until_applied(index).await;
+    }
+
+    /// Records that another member has sent a request of its clients, so that it gets the next entries without delay.
+    pub fn note_clients_of(&self, member: MemberId) {
+        self.replica.consensus.followers.serves_clients(member);
+    }
+
     /// Returns whether a read that has just run on this member was current. Call it AFTER the read and before its reply
     /// leaves. It costs a few atomic loads. If it returns `false`, run the read again after [`Group::read_index`].
     pub fn lease_ready(&self) -> bool {

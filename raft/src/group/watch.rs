@@ -19,6 +19,8 @@ use crate::types::{Member, MemberId, Metrics};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// The same for a busy group whose leader and members have not changed for [`MAX_POLL_INTERVAL`]. Each look wakes the thread.
+const STEADY_POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Maximum time between them.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -49,6 +51,8 @@ pub(super) async fn watch(replica: Arc<Replica>) {
         was_member: false,
         replica: replica.clone(),
     };
+    let (mut roles, mut changed_at) = (replica.consensus.raft.server_metrics(), Instant::now());
+    let steady = STEADY_POLL_INTERVAL.min(replica.timings.heartbeat / 3);
     loop {
         let seen = metrics.borrow_watched().clone();
         watch.look(&seen);
@@ -67,9 +71,14 @@ pub(super) async fn watch(replica: Arc<Replica>) {
             return;
         }
         // The metrics of an idle member change less often, so that it saves this timer.
-        let rest = MIN_POLL_INTERVAL.saturating_sub(looked.elapsed());
+        let interval = if changed_at.elapsed() < MAX_POLL_INTERVAL { MIN_POLL_INTERVAL } else { steady };
+        let rest = interval.saturating_sub(looked.elapsed());
         if !rest.is_zero() {
-            tokio::time::sleep(rest).await;
+            tokio::select! {
+                biased;
+                _ = roles.changed() => changed_at = Instant::now(),
+                () = tokio::time::sleep(rest) => {}
+            }
         }
     }
 }
@@ -166,6 +175,7 @@ impl Watch {
             && !members.contains_key(&me)
             && metrics.committed_membership_config.get_node(&me).is_none();
         self.was_member |= members.contains_key(&me);
+        replica.consensus.followers.set_voters(voters.clone());
         self.members = members;
         self.voters = voters;
         let committed = metrics.committed_membership_config.membership();

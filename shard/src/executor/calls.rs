@@ -32,6 +32,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const SWEEP_EVERY: Duration = Duration::from_millis(200);
 /// How long a request through a third member shows that its sender is alive.
 const RELAYED_ALIVE: Duration = Duration::from_secs(1);
+/// Calls with a timeout of at least five ticks end at a tick, as in an idle Redis. Workers that wait for nothing then share the
+/// entries that cancel and repeat their calls.
+const TIMEOUT_TICK_MS: u64 = 100;
 /// Maximum number of calls that one entry cancels.
 const CANCEL_CALLS: usize = 10_000;
 
@@ -44,6 +47,15 @@ pub enum CallStart {
 }
 
 impl Executor {
+    /// When a call times out.
+    pub fn timeout_of_call(&self, began: Instant, limit: Duration) -> Instant {
+        if limit < Duration::from_millis(5 * TIMEOUT_TICK_MS) {
+            return began + limit;
+        }
+        let end_ms = (began + limit - self.created).as_millis() as u64 + 1;
+        self.created + Duration::from_millis(end_ms.next_multiple_of(TIMEOUT_TICK_MS))
+    }
+
     /// Proposes a blocking call. `unit` encodes it.
     ///
     /// # Errors

@@ -12,6 +12,7 @@ mod backlog;
 mod calls;
 mod error;
 mod eviction;
+mod follower_reads;
 mod lag;
 mod level;
 mod long_reads;
@@ -72,6 +73,9 @@ pub struct Executor {
     /// See [`Executor::acknowledged`].
     acknowledged: AtomicU64,
     lag: Lag,
+    follower_reads: follower_reads::FollowerReads,
+    /// The origin of the ticks at which blocking calls time out.
+    created: Instant,
     backlog: Backlog,
     forwarded: tokio::sync::Semaphore,
     long_reads: Arc<LongReads>,
@@ -144,6 +148,8 @@ impl Executor {
             write_timeout_ms: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             lag: Lag::default(),
+            follower_reads: follower_reads::FollowerReads::default(),
+            created: Instant::now(),
             backlog: Backlog::default(),
             forwarded: tokio::sync::Semaphore::new(FORWARDED),
             long_reads,
@@ -331,7 +337,8 @@ impl Executor {
             }
             (Some(leader), origin) => {
                 let request = Request::encode_write(&origin.unwrap_or_default(), unit);
-                self.ask(leader, request, deadline, Some(response_grace)).await.map(|answer| {
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.ask(leader, request, deadline, Some(response_grace))).await.map(|answer| {
                     self.acknowledged.fetch_max(answer.revision.unwrap_or(0), Ordering::Relaxed);
                     answer.replies
                 })

@@ -92,12 +92,16 @@ impl Executor {
     }
 
     /// Answers another member with a single attempt; the caller decides about retries.
-    async fn answer(&self, request: Request, runner: &dyn ServerCommandRunner) -> Response {
+    async fn answer(&self, from: MemberId, request: Request, runner: &dyn ServerCommandRunner) -> Response {
         if request != Request::Level && !self.group.is_leader() {
             return Response::NotLeader;
         }
+        if matches!(request, Request::Write(_) | Request::ReadIndex) {
+            self.group.note_clients_of(from);
+        }
         let deadline = self.deadline();
         match request {
+            Request::ReadIndex => self.state_read_index(),
             Request::Level => self.state_level(),
             Request::Calls { owner, seen, is_relayed } => self.state_calls(owner, seen, is_relayed),
             Request::Position => self.state_position().await,
@@ -153,11 +157,11 @@ struct ForPeers {
 }
 
 impl Service for ForPeers {
-    fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
+    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         let (executor, runner) = (self.executor.upgrade(), self.runner.clone());
         Box::pin(async move {
             let response = match (executor, Request::decode(body)) {
-                (Some(executor), Ok(request)) => executor.answer(request, &*runner).await,
+                (Some(executor), Ok(request)) => executor.answer(from, request, &*runner).await,
                 (_, Err(malformed)) => Response::Refused(ExecError::invalid(malformed).to_string()),
                 (None, _) => Response::NotLeader,
             };

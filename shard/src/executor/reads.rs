@@ -10,7 +10,7 @@ use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::{Budget, Moment, USERS_CHANGED, View, encode_expire_unit};
-use quorate_raft::ReadError;
+use quorate_raft::{MemberId, ReadError};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
@@ -58,16 +58,13 @@ impl Executor {
             let attempt = match leader {
                 None => self.read_here(&mut reads).await,
                 Some(leader) => {
-                    let has_scripts = self.engine.level() >= SCRIPTS;
-                    let request = Request::Read {
-                        unit: (reads.unit)().bytes,
-                        quorum: mode == ReadMode::Quorum,
-                        revision: has_scripts,
-                        no_memory: has_scripts && !reads.may_need_memory,
-                    };
-                    match self.ask(leader, request.encode(), self.deadline_of(&mut reads)?, NO_GRACE).await {
-                        Attempt::Done(Ok(answer)) => Attempt::Done(self.keep(answer)),
-                        attempt => attempt,
+                    let reading = self.follower_reads.enter();
+                    let is_current =
+                        mode == ReadMode::Lease && !reading.is_alone && self.catch_up_for_read(leader).await;
+                    match is_current.then(|| self.read_quickly(&mut reads, |moment| moment.hidden() == 0)) {
+                        Some(Ok(answer)) => Attempt::Done(Ok(answer)),
+                        // Boxed, to keep the future of every session small.
+                        _ => Box::pin(self.forward_reads(leader, &mut reads)).await?,
                     }
                 }
             };
@@ -92,6 +89,56 @@ impl Executor {
         }
     }
 
+    async fn forward_reads<R, U: Fn() -> Unit>(
+        &self,
+        leader: MemberId,
+        reads: &mut Reads<'_, R, U>,
+    ) -> Result<Attempt<ReadReplies>, ExecError> {
+        let has_scripts = self.engine.level() >= SCRIPTS;
+        let request = Request::Read {
+            unit: (reads.unit)().bytes,
+            quorum: reads.mode == ReadMode::Quorum,
+            revision: has_scripts,
+            no_memory: has_scripts && !reads.may_need_memory,
+        };
+        Ok(match self.ask(leader, request.encode(), self.deadline_of(reads)?, NO_GRACE).await {
+            Attempt::Done(Ok(answer)) => Attempt::Done(self.keep(answer)),
+            attempt => attempt,
+        })
+    }
+
+    /// Runs reads under the lock. Returns how many were answered.
+    fn run_reads<R, U>(&self, reads: &mut Reads<'_, R, U>, moment: &Moment) -> u32
+    where
+        R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+    {
+        let budget = self.engine.quick(ANSWER_BYTES, reads.may_need_memory);
+        // A view without data counts as a long read, which reports it.
+        let run = |view: &View| if lacks_data(view) { 0 } else { (reads.run)(view, moment, budget, reads.out) };
+        let answered = self.engine.with(run);
+        self.engine.worked(moment.steps());
+        answered
+    }
+
+    /// Runs reads now, and keeps their replies if `is_current` holds afterwards. The error says whether the first read is long.
+    fn read_quickly<R, U>(
+        &self,
+        reads: &mut Reads<'_, R, U>,
+        is_current: impl FnOnce(&Moment) -> bool,
+    ) -> Result<ReadReplies, bool>
+    where
+        R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+    {
+        let (mark, moment) = (reads.out.mark(), self.engine.moment());
+        let answered = self.run_reads(reads, &moment);
+        if answered > 0 && is_current(&moment) {
+            self.count(&moment);
+            return Ok(ReadReplies::in_buffer(answered));
+        }
+        reads.out.truncate(mark);
+        Err(answered == 0)
+    }
+
     /// One attempt on this member: under the lease, else after a barrier, or as a long read.
     pub(super) async fn read_here<R, U>(&self, reads: &mut Reads<'_, R, U>) -> Attempt<ReadReplies>
     where
@@ -99,25 +146,11 @@ impl Executor {
         U: Fn() -> Unit,
     {
         let (mode, mark) = (reads.mode, reads.out.mark());
-        let run = |reads: &mut Reads<'_, R, U>, moment: &Moment| {
-            let budget = self.engine.quick(ANSWER_BYTES, reads.may_need_memory);
-            // A view without data counts as a long read, which reports it.
-            let run = |view: &View| if lacks_data(view) { 0 } else { (reads.run)(view, moment, budget, reads.out) };
-            let answered = self.engine.with(run);
-            self.engine.worked(moment.steps());
-            answered
+        let is_current = |moment: &Moment| mode == ReadMode::Local || self.group.lease_ready() && moment.hidden() == 0;
+        let is_long = match if mode == ReadMode::Quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
+            Ok(answer) => return Attempt::Done(Ok(answer)),
+            Err(is_long) => is_long,
         };
-        let mut is_long = false;
-        if mode != ReadMode::Quorum {
-            let moment = self.engine.moment();
-            let answered = run(reads, &moment);
-            if answered > 0 && (mode == ReadMode::Local || self.group.lease_ready() && moment.hidden() == 0) {
-                self.count(&moment);
-                return Attempt::Done(Ok(ReadReplies::in_buffer(answered)));
-            }
-            is_long = answered == 0;
-            reads.out.truncate(mark);
-        }
         // Boxed, to keep the future of every session small.
         Box::pin(async {
             let deadline = match self.deadline_of(reads) {
@@ -131,7 +164,7 @@ impl Executor {
                 let look = |moment: &Moment| {
                     self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
                     reads.out.truncate(mark);
-                    run(reads, moment)
+                    self.run_reads(reads, moment)
                 };
                 let attempt = self.fresh(deadline, look).await;
                 if !matches!(attempt, Attempt::Done(Ok(1..))) {

@@ -73,6 +73,8 @@ pub enum Request {
         /// Whether the leader may rely on its lease.
         by_lease: bool,
     },
+    /// The index that a follower must apply before it reads, and group time, as big-endian numbers. Needs the lease.
+    ReadIndex,
 }
 
 /// The response.
@@ -141,6 +143,7 @@ impl Request {
             }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
+            Request::ReadIndex => out.put_u8(10),
             Request::Users { by_lease } => out.put_slice(&[9, u8::from(*by_lease)]),
             Request::Evict { seen, bytes } => {
                 out.put_u8(8);
@@ -201,6 +204,7 @@ impl Request {
             }
             8 if bytes.len() == 16 => Ok(Request::Evict { seen: bytes.get_u64(), bytes: bytes.get_u64() }),
             9 if bytes.len() == 1 => Ok(Request::Users { by_lease: bytes.get_u8() != 0 }),
+            10 if bytes.is_empty() => Ok(Request::ReadIndex),
             _ => Err(Malformed),
         }
     }
@@ -283,6 +287,7 @@ mod tests {
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Level,
             Request::Position,
+            Request::ReadIndex,
             Request::Calls { owner: u128::MAX, seen: 7, is_relayed: true },
         ];
         for request in requests {

@@ -336,6 +336,14 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[],
         needs: |plan| plan.tuning.step_us = LONG_STEP_US,
     },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::FollowerReadsAtOnce),
+        words: "a follower reads before it has applied the index that the leader has named",
+        within: 10,
+        oracles: LINEAR,
+        faults: &[],
+        needs: long_lease,
+    },
     // Breaks `a_change_with_a_crash`.
     scripted(
         Mutant::Inside(Inside::NoCatchUp),

@@ -1,0 +1,101 @@
+//! Waits for the next request of a client, and sends notices meanwhile.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use quorate_common::hub::Take;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::yield_now;
+use tokio::time::{Instant, Sleep};
+
+use super::Session;
+use super::socket::{READ_BYTES, Socket};
+
+/// Maximum number of turns of its thread in which a subscriber collects messages for one write.
+const PUBLISHER_TURNS: usize = 4;
+/// A connection frees its buffers after one to two times this long without a request.
+pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);
+/// The read buffer of an idle connection.
+pub(super) const IDLE_READ_BYTES: usize = 512;
+
+/// The wait of a session for its client.
+pub(super) enum Pause<'a> {
+    Idle,
+    WithinRequest,
+    /// Between two requests, until the second tick of this timer. A busy connection sets it once for many requests.
+    Until(Pin<&'a mut Sleep>),
+}
+
+impl Pause<'_> {
+    async fn tick(&mut self) {
+        let Pause::Until(timer) = self else { return std::future::pending().await };
+        timer.as_mut().await;
+        timer.as_mut().reset(Instant::now() + IDLE_AFTER);
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed, and true without new
+    /// input if a [`Pause::Until`] has ended.
+    pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
+        let (room, mut has_ticked) = (if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { READ_BYTES }, false);
+        loop {
+            if self.socket.stream.input.len() > self.unread[1] {
+                // They came while replies or notices were sent.
+                return Ok(true);
+            }
+            self.socket.stream.shrink_input();
+            // A client that only listens is not idle.
+            let mut idle = self.shared.settings.timeout().filter(|_| self.state.subscriptions == [0; 3]);
+            if self.state.user.is_none()
+                && let Some(until) = self.client.update(|view| view.authenticate_until)
+            {
+                let left = until.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    return Ok(false);
+                }
+                idle = Some(idle.map_or(left, |idle| idle.min(left)));
+            }
+            let seen = self.socket.seen;
+            if self.client.must_leave() {
+                return Ok(false);
+            }
+            tokio::select! {
+                biased;
+                // Read available data without registering for a wake-up. A kill is noticed after this batch.
+                read = read_in_time(&mut self.socket, room, idle) => return read,
+                () = self.client.mailbox.beyond(seen) => {}
+                () = pause.tick() => {
+                    if std::mem::replace(&mut has_ticked, true) {
+                        return Ok(true);
+                    }
+                    continue;
+                }
+            }
+            if self.client.is_killed() {
+                return Ok(false);
+            }
+            // Let publishers that are ready run first, so that one write sends all their messages.
+            for _ in 0..PUBLISHER_TURNS {
+                let arrivals = self.client.mailbox.arrivals();
+                yield_now().await;
+                if self.client.mailbox.arrivals() == arrivals {
+                    break;
+                }
+            }
+            self.socket.send_notices(self.state.proto, Take::All).await?;
+        }
+    }
+}
+
+/// Reads available data. A client that is idle for too long ends like one that has closed.
+async fn read_in_time<S: AsyncRead + AsyncWrite + Unpin + Send>(
+    socket: &mut Socket<S>,
+    room: usize,
+    idle: Option<Duration>,
+) -> std::io::Result<bool> {
+    match idle {
+        None => socket.read(room).await,
+        Some(idle) => tokio::time::timeout(idle, socket.read(room)).await.unwrap_or(Ok(false)),
+    }
+}
