@@ -31,6 +31,8 @@ const CONNECT: Duration = Duration::from_secs(3);
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(300);
 pub(super) const LAST_PAUSE: Duration = Duration::from_secs(5);
 
+const NOT_HTTP: &str = "the response is not HTTP: is this the port for clients or peers, and not the admin port?";
+
 /// Why a member could not join.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
@@ -88,6 +90,14 @@ impl Access {
             _ => Ok(()),
         }
     }
+}
+
+/// Checks that these are admin addresses, without contacting them.
+///
+/// # Errors
+/// For the first invalid one.
+pub fn check_urls(urls: &[String]) -> Result<(), JoinError> {
+    Target::all(urls, &Access::default()).map(drop)
 }
 
 /// Asks the members at the addresses in turn until one has added this member. `timeout`: `None` waits
@@ -272,7 +282,7 @@ impl Target {
         stream.flush().await?;
         let mut answer = Vec::new();
         stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
-        split_answer(&answer).ok_or_else(|| Error::new(ErrorKind::InvalidData, "the response is not HTTP"))
+        split_answer(&answer).ok_or_else(|| Error::new(ErrorKind::InvalidData, NOT_HTTP))
     }
 }
 

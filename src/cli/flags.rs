@@ -1,7 +1,21 @@
 //! Creates a flag for every setting from the table of settings.
 
+use std::ffi::OsString;
+
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use quorate_common::config::{INERT, Kind, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS, specs};
+use quorate_common::config::{INERT, Kind, REPEATED, REPLICATED, Spec, WORDS, specs};
+
+/// Every user of the machine can see flags, but not the environment.
+const VARIABLES: [(&str, &str); 8] = [
+    ("requirepass", "QUORATE_REQUIREPASS"),
+    ("requirepass-file", "QUORATE_REQUIREPASS_FILE"),
+    ("secret", "QUORATE_SECRET"),
+    ("secret-file", "QUORATE_SECRET_FILE"),
+    ("admin-token", "QUORATE_ADMIN_TOKEN"),
+    ("admin-token-file", "QUORATE_ADMIN_TOKEN_FILE"),
+    ("sentinel-requirepass", "QUORATE_SENTINEL_REQUIREPASS"),
+    ("sentinel-requirepass-file", "QUORATE_SENTINEL_REQUIREPASS_FILE"),
+];
 
 /// Names and values given as flags or, for secrets, as environment variables.
 #[derive(Clone, Debug, Default)]
@@ -43,12 +57,18 @@ fn flag(spec: &'static Spec) -> Arg {
     if spec.has(WORDS) {
         arg = arg.num_args(0..);
     }
+    match spec.name {
+        "initial-members" => {
+            arg = arg.value_name("HOST:PORT,…").action(ArgAction::Append).num_args(1..).conflicts_with("join")
+        }
+        "join" => arg = arg.value_name("URL").action(ArgAction::Append).num_args(1..),
+        _ => {}
+    }
     if !spec.alias.is_empty() {
         arg = arg.alias(spec.alias);
     }
-    if spec.has(SENSITIVE) && !spec.has(INERT | REPEATED) {
-        // Every user of the machine can see flags, but not the environment.
-        arg = arg.env(variable(spec.name)).hide_env_values(true);
+    if let Some((_, variable)) = VARIABLES.iter().find(|(name, _)| *name == spec.name) {
+        arg = arg.env(*variable).hide_env_values(true);
     }
     if spec.has(INERT) {
         return arg.hide(true);
@@ -79,12 +99,22 @@ fn placeholder(spec: &Spec) -> &'static str {
     }
 }
 
-/// `QUORATE_ADMIN_TOKEN` for `admin-token`. clap needs static names.
-fn variable(name: &str) -> &'static str {
-    match name {
-        "requirepass" => "QUORATE_REQUIREPASS",
-        "admin-token" => "QUORATE_ADMIN_TOKEN",
-        "sentinel-requirepass" => "QUORATE_SENTINEL_REQUIREPASS",
-        _ => "QUORATE_SECRET",
+/// Joins the addresses after `--bind` into one argument, because clap would take an optional one (`-::1`) for a flag.
+pub(super) fn join_bind_addresses(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut joined: Vec<OsString> = Vec::new();
+    let mut is_binding = false;
+    for argument in arguments {
+        let text = argument.to_string_lossy();
+        match joined.last_mut() {
+            Some(last) if is_binding && !text.starts_with("--") && !["-h", "-V"].contains(&&*text) => {
+                last.push(if last == "--bind" { "=" } else { " " });
+                last.push(&argument);
+            }
+            _ => {
+                is_binding = text == "--bind";
+                joined.push(argument);
+            }
+        }
     }
+    joined
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_admin::api::ApiError;
+use quorate_common::config::{FileError, read_secret};
 use quorate_common::tls::Authorities;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,6 +31,9 @@ pub(super) struct Access {
     /// Bearer token for admin HTTP
     #[arg(long, value_name = "TOKEN", env = "QUORATE_ADMIN_TOKEN", hide_env_values = true, global = true)]
     pub(super) token: Option<String>,
+    /// File with the admin token, if --token is not given
+    #[arg(long, value_name = "FILE", env = "QUORATE_ADMIN_TOKEN_FILE", global = true)]
+    pub(super) token_file: Option<PathBuf>,
     /// Certificate authority of the members, for https:// (PEM)
     #[arg(long, value_name = "FILE", env = "QUORATE_CACERT", global = true)]
     pub(super) cacert: Option<PathBuf>,
@@ -112,7 +116,11 @@ impl Client {
         if rest.bytes().any(|byte| byte <= b' ' || byte == 0x7f) || !matches!(port, Some(Ok(_))) {
             return bad("expected http://HOST:PORT");
         }
-        if access.token.as_ref().is_some_and(|token| !token.bytes().all(|byte| byte.is_ascii_graphic())) {
+        let unreadable =
+            |error: FileError| refused("bad_token_file", error.to_string(), "pass --token-file FILE or --token TOKEN");
+        let from_file = access.token_file.as_deref().filter(|_| access.token.is_none()).map(read_secret);
+        let token = from_file.transpose().map_err(unreadable)?.or_else(|| access.token.clone());
+        if token.as_ref().is_some_and(|token| !token.bytes().all(|byte| byte.is_ascii_graphic())) {
             return bad("the token must consist of printable ASCII characters without spaces");
         }
         let tls = match &access.cacert {
@@ -137,7 +145,7 @@ impl Client {
             }
             None => config.into(),
         };
-        Ok(Client { base, token: access.token.clone(), agent })
+        Ok(Client { base, token, agent })
     }
 
     /// The URL of another member of the same group, which has this admin address.

@@ -57,6 +57,11 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks what [`init`] would refuse, apart from the file.
+pub(super) fn check(settings: &Settings) -> anyhow::Result<()> {
+    directives(settings.loglevel()).map(drop)
+}
+
 /// The reason of a panic that this machine has caused, and not a bug. tokio and the standard library report a thread that
 /// cannot start in this way.
 fn local_failure<'p>(panic: &'p PanicHookInfo<'_>) -> Option<&'p str> {

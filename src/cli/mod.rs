@@ -20,6 +20,7 @@ mod member;
 mod parent;
 mod progress;
 mod recover;
+mod reference;
 mod serve;
 mod skip;
 mod status;
@@ -28,7 +29,7 @@ mod table;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use quorate_common::errors::with_causes;
 
 /// A Raft-replicated, strongly consistent, Redis-compatible store.
@@ -58,6 +59,8 @@ enum Command {
     Recover(recover::Recover),
     Skip(skip::Skip),
     Log(log::LogCommand),
+    Completions(reference::Completions),
+    Manual(reference::Manual),
 }
 
 /// How to reach a member, and the output format.
@@ -86,7 +89,7 @@ impl Target {
 
 /// Runs the command line.
 pub fn main() -> ExitCode {
-    let command = Cli::parse().command;
+    let command = Cli::parse_from(flags::join_bind_addresses(std::env::args_os())).command;
     // Whatever the umask of the user: data, logs, backups and configuration can contain secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     if !matches!(command, Command::Serve(_) | Command::Dev(_)) {
@@ -110,6 +113,8 @@ pub fn main() -> ExitCode {
         Command::Follow(follow) => answer(&follow.target, follow.run()),
         Command::Skip(skip) => answer(&skip.target, skip.run()),
         Command::Log(log) => log.run(),
+        Command::Completions(completions) => report(completions.run(Cli::command())),
+        Command::Manual(manual) => report(manual.run(Cli::command())),
     }
 }
 

@@ -4,13 +4,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use clap::{ArgGroup, Args};
-use quorate_common::config::Settings;
-use rustix::fs::{Access, access};
+use clap::Args;
+use quorate_common::config::{Id, PATH, Settings, specs};
 
 use super::flags::SettingFlags;
 use super::{logging, parent};
-use crate::node::Start;
+use crate::node::{Start, check};
 
 /// Not a `long_about`: with one, clap uses three lines for each setting.
 const AFTER_HELP: &str = "Start all members of a new group with the same --initial-members. Add a member to an \
@@ -23,7 +22,7 @@ With --bootstrap, a member creates a group of its own. \
                           member creates a second, empty group.
 
 The configuration file accepts every setting under \
-                          the same name, for example: port = 7001. Flags override the file. Sizes accept units (64mb, \
+                          the same name, as TOML (port = 7001) or in the format of redis.conf (port 7001). Flags override the file. Sizes accept units (64mb, \
                           1gb), and so do times (500ms, 15m, 24h).
 
 Group settings apply to all members. The file and \
@@ -31,27 +30,23 @@ Group settings apply to all members. The file and \
 
 /// Run one member of a group
 #[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP, group = ArgGroup::new("others").args(["initial_members", "join"]))]
+#[command(after_help = AFTER_HELP)]
 pub(super) struct Serve {
-    /// TOML file to read settings from
+    /// File to read settings from: TOML, or a redis.conf
+    #[arg(value_name = "FILE", conflicts_with = "config")]
+    file: Option<PathBuf>,
+    /// The same file, as a flag
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Validate the configuration and exit
+    /// Check that a member could start with this command line, and exit
     #[arg(long)]
     check_config: bool,
     /// Create a new group with this member as its only member, if the data directory is empty
-    #[arg(long, conflicts_with = "others")]
+    #[arg(long, conflicts_with_all = ["initial-members", "join", "rebuild"])]
     bootstrap: bool,
-    /// Admin addresses of all members of a new group, this one included. If the data directory is empty, the member
-    /// forms the group with the others, or joins theirs
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', num_args = 1..)]
-    initial_members: Vec<String>,
-    /// Join the group of the members at these admin addresses, if the data directory is empty
-    #[arg(long, value_name = "URL", num_args = 1..)]
-    join: Vec<String>,
     /// If the log or the checkpoint is damaged, remove this member from the group, set its data aside and join as a new
-    /// member
-    #[arg(long, requires = "others")]
+    /// member; needs 'initial-members' or 'join'
+    #[arg(long)]
     rebuild: bool,
     /// Shut down cleanly at the end of standard input
     #[arg(long, hide = true)]
@@ -62,87 +57,68 @@ pub(super) struct Serve {
 
 impl Serve {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let (settings, problems) = Settings::load_all(self.config.as_deref(), &self.settings.0);
-        let mut problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        let (settings, problems) =
+            Settings::load_all(self.file.as_deref().or(self.config.as_deref()), &self.settings.0);
+        refuse(problems.iter().map(ToString::to_string).collect())?;
+        let start = self.start(&settings)?;
+        let tls =
+            quorate_common::tls::check(&settings).err().map(|error| error.to_string() + &misplaced_file(&settings));
         if self.check_config {
-            problems.extend(unwritable(&settings));
-            problems.extend(quorate_frontend::server::configured_users(&settings).err());
-            problems.extend(quorate_common::tls::check(&settings).err().map(|error| error.to_string()));
-        }
-        match &problems[..] {
-            [] => {}
-            [problem] => bail!("{problem}"),
-            all => bail!("the configuration has {} problems:\n  - {}", all.len(), all.join("\n  - ")),
-        }
-        if self.check_config {
+            let log = logging::check(&settings).err().map(|error| format!("{error:#}"));
+            refuse(check::problems(&settings, &start).into_iter().chain(tls).chain(log).collect())?;
             let mut out = std::io::stdout().lock();
-            for warning in settings.ignored() {
+            for warning in settings.warnings() {
                 let _ = writeln!(out, "warning: {warning}");
-            }
-            for name in settings.without_effect() {
-                let _ = writeln!(out, "warning: '{name}' is a Redis setting that has no effect in Quorate");
             }
             let _ = writeln!(out, "The configuration is valid.");
             return Ok(());
         }
+        refuse(Vec::from_iter(tls))?;
         logging::init(&settings).context("cannot open the log")?;
-        for warning in settings.ignored() {
-            tracing::warn!("{warning}");
-        }
-        for name in settings.without_effect() {
-            tracing::warn!(setting = name, "ignoring a Redis setting that has no effect in Quorate");
-        }
+        settings.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         let parent_exit: quorate_raft::BoxFuture<()> =
             if self.exit_with_parent { Box::pin(parent::gone()?) } else { Box::pin(std::future::pending()) };
-        let start = match self.rebuild {
-            _ if self.bootstrap => Start::Bootstrap,
-            rebuild if !self.initial_members.is_empty() => Start::Form { members: self.initial_members, rebuild },
-            _ if self.join.is_empty() => Start::Resume,
-            true => Start::Rebuild(self.join),
-            false => Start::Join(self.join),
-        };
         crate::node::run(settings, start, parent_exit)
     }
-}
 
-/// The files and directories in the settings that this process could not write. Creates none of them.
-fn unwritable(settings: &Settings) -> Vec<String> {
-    let logfile = settings.logfile().map(|path| PathBuf::from(&*path));
-    let paths = [("dir", Some(settings.dir())), ("backup-dir", settings.backup_dir()), ("logfile", logfile)];
-    let check = |(name, path): (&str, Option<PathBuf>)| {
-        let path = path.filter(|path| !path.as_os_str().is_empty())?;
-        let existing = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-        let wanted = if existing.is_dir() { Access::WRITE_OK | Access::EXEC_OK } else { Access::WRITE_OK };
-        let is_log = name == "logfile" && existing == path;
-        let problem = match access(existing, wanted) {
-            Err(error) => std::io::Error::from(error).to_string(),
-            Ok(()) if existing.is_dir() != is_log => return None,
-            Ok(()) => if is_log { "it is a directory" } else { "it is not a directory" }.to_owned(),
-        };
-        Some(format!("{name} = '{}': cannot write to {}: {problem}", path.display(), existing.display()))
-    };
-    paths.into_iter().filter_map(check).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn directories_that_cannot_be_written_are_found() {
-        let temp = tempfile::tempdir().unwrap();
-        let file = temp.path().join("file");
-        std::fs::write(&file, "").unwrap();
-        let check = |dir: &Path, log: &Path| {
-            let [dir, log] = [dir, log].map(|path| path.display().to_string());
-            unwritable(&Settings::of(&[("dir", dir.as_str()), ("logfile", log.as_str())]).unwrap())
-        };
-        assert_eq!(check(&temp.path().join("new/dir"), &file), Vec::<String>::new());
-        assert_eq!(check(temp.path(), &temp.path().join("new.log")), Vec::<String>::new());
-        assert!(!temp.path().join("new").exists(), "the check has created it");
-        let found = check(&file.join("data"), temp.path());
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert!(found[0].starts_with("dir = ") && found[0].ends_with("file: it is not a directory"), "{found:?}");
-        assert!(found[1].starts_with("logfile = ") && found[1].ends_with("it is a directory"), "{found:?}");
+    /// A flag for one way to find the group overrides another way in the file.
+    fn start(&self, settings: &Settings) -> anyhow::Result<Start> {
+        let has_flag = |wanted: &str| self.settings.0.iter().any(|(name, _)| name == wanted);
+        let [members, join] = [(Id::InitialMembers, "join"), (Id::Join, "initial-members")]
+            .map(|(id, other)| if has_flag(other) { Vec::new() } else { settings.addresses(id) });
+        Ok(match (members.is_empty(), join.is_empty()) {
+            _ if self.bootstrap => Start::Bootstrap,
+            (false, false) => bail!("both 'initial-members' and 'join' are set: keep one of them"),
+            (false, true) => Start::Form { members, rebuild: self.rebuild },
+            (true, false) if self.rebuild => Start::Rebuild(join),
+            (true, false) => Start::Join(join),
+            (true, true) if self.rebuild => {
+                bail!("--rebuild needs the group's addresses: set --initial-members or --join")
+            }
+            (true, true) => Start::Resume,
+        })
     }
+}
+
+fn refuse(problems: Vec<String>) -> anyhow::Result<()> {
+    match &problems[..] {
+        [] => Ok(()),
+        [problem] => bail!("{problem}"),
+        all => bail!("the configuration has {} problems:\n  - {}", all.len(), all.join("\n  - ")),
+    }
+}
+
+/// A hint if a certificate has a relative path, and is missing there.
+fn misplaced_file(settings: &Settings) -> String {
+    let paths = specs()
+        .filter(|spec| spec.has(PATH) && spec.name.starts_with("tls-"))
+        .filter_map(|spec| settings.get(spec.name));
+    let mut relative = paths.map(PathBuf::from).filter(|path| path != Path::new("") && path.is_relative());
+    let Some(path) = relative.find(|path| !path.exists()) else { return String::new() };
+    let here = std::env::current_dir().unwrap_or_default();
+    let beside = settings.file().and_then(|file| std::path::absolute(file.parent()?.join(&path)).ok());
+    let meant = beside
+        .filter(|beside| beside.exists())
+        .map_or("the full path".to_owned(), |beside| beside.display().to_string());
+    format!(". Relative paths start at {}: write {meant}", here.display())
 }

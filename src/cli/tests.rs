@@ -37,7 +37,7 @@ fn flags_become_settings() {
         r#"("bind", "127.0.0.1 ::1")"#,
         r#"("replica-read-only", "no")"#,
         r#"("slowlog-log-slower-than", "-1")"#,
-        r#"join: ["http://a:1", "http://b:2"]"#,
+        r#"("join", "http://a:1 http://b:2")"#,
     ] {
         assert!(shown.contains(part), "{part} in {shown}");
     }
@@ -72,7 +72,7 @@ fn admin_addresses_are_checked() {
     for bad in ["https://h:1", "http://h", "ftp://h:1", "http://h:x", "http://h h:1", ""] {
         assert!(client(bad).is_err(), "{bad}");
     }
-    let access = http::Access { token: Some("a\r\nb".into()), cacert: None };
+    let access = http::Access { token: Some("a\r\nb".into()), ..http::Access::default() };
     assert!(http::Client::new("http://h:1", &access, http::TIMEOUT).is_err());
 }
 

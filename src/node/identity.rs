@@ -16,7 +16,7 @@ use quorate_common::config::Settings;
 use quorate_common::env::Env;
 use quorate_raft::{Identity, Member, NodeError, Start as GroupStart};
 use quorate_storage::codec::{self, CodecError};
-use quorate_storage::disk::{read_file, write_file_atomically};
+use quorate_storage::disk::{Disk, read_file, write_file_atomically};
 use quorate_storage::identity::{DataDir, Identity as Stored};
 use quorate_storage::wal::Inspection;
 use uuid::Uuid;
@@ -142,6 +142,46 @@ fn added(view: &AddedView) -> anyhow::Result<MemberIdentity> {
     })
 }
 
+/// Returns the member in `dir`, if there is one and it may run with these settings. Needs no lock.
+pub(super) fn find(disk: &dyn Disk, settings: &Settings) -> anyhow::Result<Option<MemberIdentity>> {
+    let path = settings.dir();
+    if path.join(NEW_GROUP).exists() {
+        bail!("the recovery of {0} was interrupted: complete it with quorate recover --dir {0}", path.display());
+    }
+    let Some(stored) = DataDir::identity_in(disk, &path)? else { return Ok(None) };
+    let found = MemberIdentity::from_stored(&stored)?;
+    if let Some(expected) = settings.expected_group().filter(|expected| **expected != found.cluster.to_string()) {
+        bail!(
+            "{} belongs to group {}, but 'expected-group' is {expected}; nothing was changed. Check 'dir'. If 'quorate restore' \
+             or 'quorate recover' has created this group, set 'expected-group' to its UUID",
+            path.display(),
+            found.cluster,
+        );
+    }
+    Ok(Some(found))
+}
+
+/// Checks that a process with an empty directory can become a member.
+pub(super) fn check_new(settings: &Settings, start: &Start) -> anyhow::Result<()> {
+    let dir = settings.dir();
+    match (start, settings.expected_group()) {
+        (Start::Form { members: urls, .. } | Start::Join(urls) | Start::Rebuild(urls), _) => {
+            Ok(join::check_urls(urls)?)
+        }
+        (_, Some(expected)) => bail!(
+            "{} belongs to no member, and with 'expected-group' this process creates no group: join group {expected} with \
+             --join http://HOST:ADMIN-PORT or --initial-members",
+            dir.display()
+        ),
+        (Start::Bootstrap, None) => Ok(()),
+        (Start::Resume, None) => bail!(
+            "{} belongs to no member yet: create a new group with --initial-members or --bootstrap, or join an existing group \
+             with --join http://HOST:ADMIN-PORT",
+            dir.display()
+        ),
+    }
+}
+
 /// Returns the member of this directory. If there is none, creates one as `start` says.
 pub(super) async fn find_or_create(
     dir: &DataDir,
@@ -152,19 +192,7 @@ pub(super) async fn find_or_create(
     waiting: &Waiting,
 ) -> anyhow::Result<MemberIdentity> {
     let env = &*environment.env();
-    if dir.path().join(NEW_GROUP).exists() {
-        bail!("the recovery of {0} was interrupted: complete it with quorate recover --dir {0}", dir.path().display());
-    }
-    if let Some(stored) = dir.identity()? {
-        let found = MemberIdentity::from_stored(&stored)?;
-        if let Some(expected) = settings.expected_group().filter(|expected| **expected != found.cluster.to_string()) {
-            bail!(
-                "{} belongs to group {}, but 'expected-group' is {expected}; nothing was changed. Check 'dir'. If \
-                 'quorate restore' or 'quorate recover' has created this group, set 'expected-group' to its UUID",
-                dir.path().display(),
-                found.cluster,
-            );
-        }
+    if let Some(found) = find(&**dir.disk(), settings)? {
         check_log(dir, &found)?;
         if start != Start::Resume {
             tracing::info!(member = found.member, group = %found.cluster, "the data directory already belongs to a member: continuing as this member");
@@ -172,6 +200,7 @@ pub(super) async fn find_or_create(
         return Ok(found);
     }
     check_empty(dir)?;
+    check_new(settings, &start)?;
     let access = join::Access::new(settings, environment.tls());
     let wish = AddMember {
         peer: me.peer.clone(),
@@ -183,12 +212,7 @@ pub(super) async fn find_or_create(
     }
     .prove(&settings.secret());
     let found = match start {
-        Start::Bootstrap | Start::Resume if let Some(expected) = &access.group => bail!(
-            "{} belongs to no member, and with 'expected-group' this process creates no group: join group {expected} \
-             with --join http://HOST:ADMIN-PORT or --initial-members",
-            dir.path().display()
-        ),
-        Start::Bootstrap => founder(env),
+        Start::Bootstrap | Start::Resume => founder(env),
         Start::Join(urls) | Start::Rebuild(urls) => {
             waiting.set_joining(true);
             added(&join::join(&urls, &access, &wish, None).await?)?
@@ -197,11 +221,6 @@ pub(super) async fn find_or_create(
             Formed::Founder => founder(env),
             Formed::Member(identity) => added(&identity)?,
         },
-        Start::Resume => bail!(
-            "{} belongs to no member yet: create a new group with --initial-members or --bootstrap, or join an existing \
-             group with --join http://HOST:ADMIN-PORT",
-            dir.path().display()
-        ),
     };
     dir.save(&found.stored())?;
     Ok(found)
@@ -296,7 +315,6 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
-    use quorate_storage::disk::Disk;
     use quorate_storage::memdisk::MemDisk;
     use quorate_storage::wal::{Wal, WalConfig};
 

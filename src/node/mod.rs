@@ -3,6 +3,8 @@
 //! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces a
 //! damaged one, and `offline` works on a directory without a running member.
 
+#[cfg(not(madsim))]
+pub mod check;
 mod environment;
 mod identity;
 mod life;
@@ -15,6 +17,8 @@ mod rebuild;
 mod restart;
 #[cfg(not(madsim))]
 mod threads;
+#[cfg(not(madsim))]
+mod unix_socket;
 mod users;
 #[cfg(not(madsim))]
 mod watchdog;

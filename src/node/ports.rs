@@ -14,7 +14,10 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
 use super::environment::MemberEnvironment;
+#[cfg(not(madsim))]
+use super::unix_socket::{self, SocketFile};
 
+pub(super) const NO_ADDRESS: &str = "'bind' is empty: set at least one address, for example 127.0.0.1";
 /// Time until the operating system releases a closed port.
 const RELEASE_DELAY: Duration = Duration::from_millis(100);
 
@@ -27,6 +30,9 @@ pub(super) struct Ports {
     client_ports: Vec<(TcpListener, Kind)>,
     /// `None` once it is served.
     pub(super) admin_port: Option<TcpListener>,
+    /// The listener is `None` once it is served.
+    #[cfg(not(madsim))]
+    unix: Option<(Option<tokio::net::UnixListener>, SocketFile)>,
     listeners: Vec<Listener>,
     admin_stop: Arc<Notify>,
 }
@@ -44,11 +50,24 @@ impl Ports {
         let client_ports = bind_clients(&shared.settings).await?;
         let admin_port = Some(bind_admin(&shared.settings).await?);
         let sentinel = (shared.settings.sentinel_port() != 0).then(|| sentinel_of(process));
-        Ok(Self { shared, sentinel, client_ports, admin_port, listeners: Vec::new(), admin_stop: Arc::default() })
+        Ok(Self {
+            #[cfg(not(madsim))]
+            unix: unix_socket::bind(&shared.settings)?.map(|(listener, file)| (Some(listener), file)),
+            shared,
+            sentinel,
+            client_ports,
+            admin_port,
+            listeners: Vec::new(),
+            admin_stop: Arc::default(),
+        })
     }
 
     /// Starts to serve clients.
     pub(super) fn open_to_clients(&mut self) {
+        #[cfg(not(madsim))]
+        if let Some(listener) = self.unix.as_mut().and_then(|(listener, _)| listener.take()) {
+            self.listeners.push(session::listen_locally(self.shared.clone(), listener));
+        }
         for (port, kind) in self.client_ports.drain(..) {
             let (shared, secure) = match (kind, &self.sentinel) {
                 (Kind::Sentinel, Some(sentinel)) => (sentinel, sentinel.settings.tls_sentinel()),
@@ -94,6 +113,10 @@ impl Ports {
     }
 }
 
+pub(super) fn address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 /// Binds the client ports.
 async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, Kind)>> {
     let mut ports = Vec::new();
@@ -105,8 +128,7 @@ async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, K
     ];
     for (port, setting, kind) in wanted.into_iter().filter(|(port, ..)| *port != 0) {
         for (host, optional) in settings.bind() {
-            let addr = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-            match bind(&addr, "the client port", setting).await {
+            match bind(&address(&host, port), "the client port", setting).await {
                 Ok(listener) => ports.push((listener, kind)),
                 Err(error) if optional => last = Some(error),
                 Err(error) => return Err(error),
@@ -115,7 +137,7 @@ async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, K
     }
     match (ports.is_empty(), last) {
         (true, Some(error)) => Err(error),
-        (true, None) => bail!("'bind' is empty: set at least one address, for example 127.0.0.1"),
+        (true, None) => bail!(NO_ADDRESS),
         (false, _) => Ok(ports),
     }
 }

@@ -18,7 +18,8 @@ use crate::codec::{self, CodecError};
 use crate::disk::{self, Disk, LockGuard};
 
 const LOCK_FILE: &str = "LOCK";
-const IDENTITY_FILE: &str = "IDENTITY";
+/// The file that makes a directory that of a member.
+pub const IDENTITY_FILE: &str = "IDENTITY";
 const FORMAT: u8 = 1;
 const LIMIT_BYTES: usize = 64 << 10;
 
@@ -39,7 +40,7 @@ pub struct Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// Another process holds the lock.
-    #[error("the data directory {path} is in use by another process{}", Pid(*.pid))]
+    #[error("the data directory {path} is in use by another process{}: stop the member that uses it first", Pid(*.pid))]
     Locked {
         /// The directory.
         path: PathBuf,
@@ -158,8 +159,16 @@ impl DataDir {
     /// # Errors
     /// If an identity exists but cannot be read. The caller must not treat the directory as empty.
     pub fn identity(&self) -> Result<Option<Identity>, IdentityError> {
-        let path = self.path.join(IDENTITY_FILE);
-        let bytes = match disk::read_file(&*self.disk, &path) {
+        Self::identity_in(&*self.disk, &self.path)
+    }
+
+    /// The same without the lock, so also while the member runs.
+    ///
+    /// # Errors
+    /// As [`DataDir::identity`].
+    pub fn identity_in(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, IdentityError> {
+        let path = dir.join(IDENTITY_FILE);
+        let bytes = match disk::read_file(disk, &path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => {

@@ -38,6 +38,7 @@ mod proxy;
 mod pubsub;
 mod rebuild;
 mod recovery;
+mod redis_conf;
 mod references;
 mod relay;
 #[path = "../releases/mod.rs"]

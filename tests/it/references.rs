@@ -70,7 +70,7 @@ fn the_page_of_metrics_is_current() {
     let types: BTreeMap<_, _> = described("# TYPE ").collect();
     let mut page = "# Metrics\n\n\
         Each member serves these at `/metrics` of its admin port, in Prometheus' text format. The labels are those of a\n\
-        leader without trouble. [operations.md](operations.md) says which metrics to alert on.\n\n\
+        leader without trouble. [runbook.md](runbook.md) explains the alerts.\n\n\
         | metric | type | labels | meaning |\n|---|---|---|---|\n"
         .to_owned();
     for (name, help) in described("# HELP ").collect::<BTreeMap<_, _>>() {

@@ -270,8 +270,9 @@ fn a_member_accepts_no_certificate_that_other_members_would_refuse() {
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     let check = |certificate: &Certificate, mode: &str| {
         let data = dir.path().join("data").display().to_string();
-        let mut words =
-            ["serve", "--check-config", "--dir", &data, "--tls-replication", mode].map(str::to_owned).to_vec();
+        let mut words = ["serve", "--check-config", "--bootstrap", "--dir", &data, "--tls-replication", mode]
+            .map(str::to_owned)
+            .to_vec();
         words.extend(files(certificate, &ours));
         let output = quorate(&words.iter().map(String::as_str).collect::<Vec<_>>());
         (output.status.success(), said(&output))
@@ -567,8 +568,10 @@ fn an_unsupported_algorithm_is_named() {
     let file = |name: &str| format!("{}/tests/it/certificates/{name}.pem", env!("CARGO_MANIFEST_DIR"));
     for own in [file("p521"), file("signed-by-p521")] {
         let tls = ["--tls-cert-file", &own, "--tls-key-file", &own, "--tls-ca-cert-file", &file("p521")];
-        let output =
-            quorate(&[&["serve", "--check-config", "--dir", &data, "--tls-replication", "yes"], &tls[..]].concat());
+        let output = quorate(
+            &[&["serve", "--check-config", "--bootstrap", "--dir", &data, "--tls-replication", "yes"], &tls[..]]
+                .concat(),
+        );
         assert!(!output.status.success() && said(&output).contains("uses the curve P-521"), "{}", said(&output));
     }
 }

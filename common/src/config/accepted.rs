@@ -118,8 +118,6 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     with(FIXED, inert("syslog-ident", Kind::Text, "redis")),
     with(FIXED, inert("disable-thp", Kind::Bool, "yes")),
     with(FIXED, inert("io-threads-do-reads", Kind::Bool, "no")),
-    with(FIXED, fact("it listens on TCP ports only", inert("unixsocket", Kind::Text, ""))),
-    with(FIXED, inert("unixsocketperm", Kind::Octal(0o777), "0")),
     with(FIXED, inert("socket-mark-id", Kind::Int(0, u32::MAX as i64), "0")),
     inert("bind-source-addr", Kind::Text, ""),
     inert("hz", Kind::Int(0, INT_MAX), "10"),

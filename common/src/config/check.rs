@@ -68,6 +68,22 @@ impl Settings {
         found
     }
 
+    /// The probable mistake in `initial-members`, if there is one.
+    pub(super) fn doubt_about_members(&self) -> Option<String> {
+        let plain = |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
+        let listed: Vec<String> = self.addresses(Id::InitialMembers).iter().map(plain).collect();
+        if let Some((_, twice)) = listed.iter().enumerate().find(|(at, address)| listed[..*at].contains(address)) {
+            return Some(format!("{twice} is listed twice and counts once, so the group would have too few members"));
+        }
+        let port = |address: &str| split_address(address).map(|(_, port)| port);
+        let all_use = |wanted: Option<u16>| !listed.is_empty() && listed.iter().all(|address| port(address) == wanted);
+        let admin = port(&self.advertise_admin())?;
+        let others = [("clients", Some(self.client_port())), ("peers", port(&self.peer()))];
+        let (users, _) =
+            others.into_iter().find(|(_, port)| port.is_some_and(|port| port != admin) && all_use(*port))?;
+        Some(format!("this is the port for {users}: list the admin addresses, whose port is {admin} on this member"))
+    }
+
     /// Checks that the certificate files are set if a setting enables TLS.
     fn check_tls(&self) -> Result<(), InvalidCombination> {
         let is_on = |id| *self.text(id) != *"no";

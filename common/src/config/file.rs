@@ -1,5 +1,8 @@
-//! Reads the configuration file: TOML with one key per setting, named as in redis.conf.
+//! Reads the configuration file: TOML with one key per setting, or the format of redis.conf.
+//!
+//! Invariant: no error contains a value or a whole line, because that may be a password.
 
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
@@ -7,6 +10,9 @@ use toml_edit::{DocumentMut, Value as TomlValue};
 
 use super::spec::REPEATED;
 use super::table::LIVE;
+
+/// Maximum size of a file, together with those that it includes.
+pub(super) const FILE_BYTES: usize = 1 << 20;
 
 /// Why the file cannot be used.
 #[derive(Debug, Error)]
@@ -20,7 +26,7 @@ pub enum FileError {
         why: std::io::Error,
     },
     /// The file is not valid TOML.
-    #[error("{path}: {why}", path = .path.display())]
+    #[error("{path}: {}", position_and_cause(.why), path = .path.display())]
     Syntax {
         /// The file.
         path: PathBuf,
@@ -37,26 +43,81 @@ pub enum FileError {
     },
 }
 
-/// A name with its value.
-type Line = Result<(String, String), FileError>;
-
-/// Reads names and values in the order of the file. Each value may have an error of its own.
-pub(super) fn read(path: &Path) -> Result<Vec<Line>, FileError> {
-    let text = std::fs::read_to_string(path).map_err(|why| FileError::Read { path: path.to_path_buf(), why })?;
-    let document: DocumentMut =
-        text.parse().map_err(|why| FileError::Syntax { path: path.to_path_buf(), why: Box::new(why) })?;
-    let separator = |key: &str| if LIVE.iter().any(|spec| spec.has(REPEATED) && spec.name == key) { "\n" } else { " " };
-    let lines =
-        document.iter().map(|(key, item)| match item.as_value().and_then(|value| joined(value, separator(key))) {
-            Some(value) => Ok((key.to_owned(), value)),
-            None => Err(FileError::Shape { path: path.to_path_buf(), key: key.to_owned() }),
-        });
-    Ok(lines.collect())
+/// The error's own text also quotes the line.
+fn position_and_cause(error: &toml_edit::TomlError) -> String {
+    format!("{}: {}", error.to_string().lines().next().unwrap_or_default(), error.message().replace('\n', "; "))
 }
 
-/// A value as the command line and CONFIG SET take it.
-pub(super) fn as_text(value: &TomlValue) -> Option<String> {
-    joined(value, " ")
+/// A setting as the operator has given it.
+pub(super) struct Given {
+    /// The file and perhaps its line, or "flag".
+    pub(super) origin: String,
+    pub(super) name: String,
+    pub(super) value: String,
+    /// Whether TOML has changed the characters of the value, as in `1_000` or `true`.
+    pub(super) is_converted: bool,
+}
+
+impl Given {
+    pub(super) fn new(origin: &str, name: &str, value: &str) -> Self {
+        Self { origin: origin.to_owned(), name: name.to_owned(), value: value.to_owned(), is_converted: false }
+    }
+}
+
+/// Reads a file of at most `limit` bytes.
+pub(super) fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, FileError> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(limit as u64 + 1).read_to_end(&mut bytes));
+    let why = match read {
+        Err(why) => why,
+        Ok(length) if length > limit => {
+            io::Error::other("the configuration is larger than 1 MB: is this the right file?")
+        }
+        Ok(_) if bytes.contains(&0) => io::Error::other("this is no UTF-8 text: save it in that encoding"),
+        Ok(_) => return Ok(bytes),
+    };
+    Err(FileError::Read { path: path.to_owned(), why })
+}
+
+/// The text without the byte order mark that some editors write.
+pub(super) fn without_mark(text: &[u8]) -> &[u8] {
+    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
+}
+
+/// Whether a file has the format of redis.conf. Its first setting decides, and without one, its name.
+pub(super) fn is_redis_conf(path: &Path, text: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(without_mark(text));
+    let has_extension = |wanted: &str| path.extension().is_some_and(|extension| extension == wanted);
+    match text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#')) {
+        _ if has_extension("toml") => false,
+        None => has_extension("conf"),
+        Some(line) => {
+            let is_name = |name: &str| name.split_whitespace().count() == 1;
+            !line.starts_with('[') && !line.split_once('=').is_some_and(|(name, _)| is_name(name))
+        }
+    }
+}
+
+pub(super) fn parse_toml(path: &Path, text: &[u8]) -> Result<DocumentMut, FileError> {
+    let not_text = |error| FileError::Read { path: path.to_owned(), why: io::Error::other(error) };
+    let text = std::str::from_utf8(text).map_err(not_text)?;
+    text.parse().map_err(|why| FileError::Syntax { path: path.to_owned(), why: Box::new(why) })
+}
+
+/// The settings of a TOML file, in their order. Each may have an error of its own.
+pub(super) fn settings_of(path: &Path, document: &DocumentMut) -> Vec<Result<Given, FileError>> {
+    let separator = |key: &str| if LIVE.iter().any(|spec| spec.has(REPEATED) && spec.name == key) { "\n" } else { " " };
+    let setting = |(key, item): (&str, &toml_edit::Item)| {
+        let shape = || FileError::Shape { path: path.to_owned(), key: key.to_owned() };
+        let value = item.as_value().and_then(|value| joined(value, separator(key))).ok_or_else(shape)?;
+        let is_converted = match item.as_value() {
+            Some(TomlValue::Integer(number)) => number.display_repr() != value,
+            Some(TomlValue::Boolean(_)) => true,
+            _ => false,
+        };
+        Ok(Given { is_converted, ..Given::new(&path.display().to_string(), key, &value) })
+    };
+    document.iter().map(setting).collect()
 }
 
 fn joined(value: &TomlValue, separator: &str) -> Option<String> {
@@ -65,7 +126,7 @@ fn joined(value: &TomlValue, separator: &str) -> Option<String> {
         TomlValue::Integer(number) => Some(number.value().to_string()),
         TomlValue::Boolean(truth) => Some(if *truth.value() { "yes" } else { "no" }.to_owned()),
         TomlValue::Array(values) => {
-            let words: Option<Vec<String>> = values.iter().map(as_text).collect();
+            let words: Option<Vec<String>> = values.iter().map(|value| joined(value, " ")).collect();
             words.map(|words| words.join(separator))
         }
         _ => None,

@@ -1,6 +1,6 @@
 //! Configuration: one table of settings, and their current values.
 //!
-//! A TOML file and flags set the initial values of [`Settings`]; CONFIG SET changes them at run time. Names, units and
+//! A file and flags set the initial values of [`Settings`]; CONFIG SET changes them at run time. Names, units and
 //! errors are those of Redis where it has the setting. Reading a setting costs an atomic load or a short lock, so every
 //! command may do it.
 //!
@@ -11,7 +11,11 @@ mod accepted;
 mod change;
 mod check;
 mod file;
+mod load;
+#[cfg(test)]
+mod load_tests;
 mod numbers;
+mod redis_conf;
 mod rewrite;
 mod settings;
 mod shapes;
@@ -21,12 +25,13 @@ mod typed;
 
 pub use change::{Change, SetError};
 pub use file::FileError;
+pub use load::{LoadError, read_secret};
 pub use rewrite::{RewriteError, write_whole};
-pub use settings::{InvalidCombination, LoadError, Settings, specs};
+pub use settings::{InvalidCombination, Settings, specs};
 pub use shapes::BufferLimit;
 pub use spec::{
-    FACT, FIXED, HIDDEN, INERT, Kind, NEVER_SHOWN, PINNED, PROTECTED, REPEATED, REPLICATED, SENSITIVE, Spec, Value,
-    WORDS,
+    FACT, FIXED, HIDDEN, INERT, Kind, NEVER_SHOWN, PATH, PINNED, PROTECTED, REPEATED, REPLICATED, SENSITIVE, Spec,
+    Value, WORDS,
 };
 pub use table::Id;
 pub use typed::{Allowance, Appendfsync, FollowerMode, LogFormat, LogLevel, ReadMode, TlsMode};

@@ -37,3 +37,36 @@ pub(super) fn millis(text: &str) -> Option<i64> {
     };
     digits.parse::<i64>().ok()?.checked_mul(scale)
 }
+
+/// Splits a number, which may have a fraction, from its unit, and multiplies it by what `scale` says for that.
+fn scaled(text: &str, scale: impl Fn(&str) -> Option<i64>) -> Option<i64> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let product = number.parse::<f64>().ok()? * scale(&unit.trim().to_ascii_lowercase())? as f64;
+    (product < i64::MAX as f64).then_some(product.round() as i64)
+}
+
+/// Like [`bytes`], and also `8 GB`, `8GiB`, `8Gi`, `1.5gb` and `1tb`.
+pub(super) fn loose_bytes(text: &str) -> Option<i64> {
+    scaled(text, |unit| match unit {
+        // `1.000` has a different meaning in different countries.
+        "" | "b" if text.contains('.') => None,
+        "t" => Some(1_000_000_000_000),
+        "tb" | "ti" | "tib" => Some(1 << 40),
+        "ki" | "kib" | "mi" | "mib" | "gi" | "gib" => bytes(&format!("1{}b", &unit[..1])),
+        unit if unit.starts_with(|c: char| c.is_ascii_digit()) => None,
+        unit => bytes(&format!("1{unit}")),
+    })
+}
+
+/// Like [`millis`], and also `1d`, `1.5h` and `5 minutes`. A bare number counts `bare` milliseconds.
+pub(super) fn loose_millis(text: &str, bare: i64) -> Option<i64> {
+    scaled(text, |unit| match unit {
+        "" => (!text.contains('.')).then_some(bare),
+        "ms" => Some(1),
+        "s" | "sec" | "second" | "seconds" => Some(1000),
+        "m" | "min" | "minute" | "minutes" => Some(60_000),
+        "h" | "hour" | "hours" => Some(3_600_000),
+        "d" | "day" | "days" => Some(86_400_000),
+        _ => None,
+    })
+}

@@ -6,9 +6,11 @@ use std::path::Path;
 use thiserror::Error;
 use toml_edit::{DocumentMut, Item, Value as TomlValue};
 
-use super::file::as_text;
+use super::file::{self, FILE_BYTES, FileError};
+use super::redis_conf::{name_of, quoted};
 use super::settings::Settings;
-use super::spec::{FACT, Kind, REPEATED, REPLICATED, SENSITIVE, Spec};
+use super::spec::{FACT, Kind, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS};
+use super::table::Id;
 
 /// Why CONFIG REWRITE fails; the texts are Redis'.
 #[derive(Debug, Error)]
@@ -28,67 +30,87 @@ pub enum RewriteError {
 }
 
 impl Settings {
-    /// CONFIG REWRITE: writes the current values to the file, and preserves comments, order and everything else. Adds
-    /// missing settings that were set explicitly and differ from their default. Leaves out group settings, and secrets
+    /// CONFIG REWRITE: writes the current values to the file, and preserves its format, comments, order and the spelling
+    /// of values that have not changed. Leaves out group settings, and secrets
     /// that came from flags. Replaces the file atomically.
     pub fn rewrite(&self) -> Result<(), RewriteError> {
         let path = self.file().ok_or(RewriteError::NoFile)?;
         let _one_at_a_time = self.inner.changing.lock();
-        let text = match std::fs::read_to_string(path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            Err(error) => return Err(error.into()),
+        let text = match file::read_bounded(path, FILE_BYTES) {
+            Err(FileError::Read { why, .. }) if why.kind() != std::io::ErrorKind::NotFound => return Err(why.into()),
+            text => text.unwrap_or_default(),
         };
-        let mut document: DocumentMut = text.parse().map_err(|_| RewriteError::Syntax)?;
+        let written = Settings::in_file(path, &text).map_err(|_| RewriteError::Syntax)?;
+        let mut changes = Vec::new();
         for index in 0..self.count() {
-            let spec = self.spec_at(index);
-            if spec.has(REPLICATED | FACT | REPEATED) {
+            let (spec, value) = (self.spec_at(index), self.text_at(index));
+            let is_of_this_start =
+                spec.has(SENSITIVE) || [Id::InitialMembers as usize, Id::Join as usize].contains(&index);
+            let stays_out = spec.has(REPLICATED | FACT | REPEATED) || is_of_this_start && self.is_by_flag(index);
+            if stays_out || value == written.text_at(index) {
                 continue;
             }
-            let value = self.text_at(index);
-            let key = [spec.name, spec.alias].into_iter().find(|name| !name.is_empty() && document.contains_key(name));
-            let secret = spec.has(SENSITIVE);
-            if secret && self.is_by_flag(index) {
-                continue;
+            if spec.has(SENSITIVE) && !written.is_given(index) && others_may_read(path) {
+                return Err(RewriteError::Readable(spec.name));
             }
-            match key {
-                Some(key) => replace(&mut document[key], spec, &value),
-                None if secret && *value != *spec.default_value().text && others_may_read(path) => {
-                    return Err(RewriteError::Readable(spec.name));
-                }
-                None if self.is_given(index) && *value != *spec.default_value().text => {
-                    document[spec.name] = toml_edit::value(as_toml(spec, &value));
-                }
-                None => {}
-            }
+            changes.push((spec, value.to_string()));
         }
-        write_whole(path, document.to_string().as_bytes())?;
-        Ok(())
+        let text = if file::is_redis_conf(path, &text) {
+            change_lines(&text, changes)
+        } else {
+            let mut document = file::parse_toml(path, &text).map_err(|_| RewriteError::Syntax)?;
+            changes.iter().for_each(|(spec, value)| change_key(&mut document, spec, value));
+            document.to_string().into_bytes()
+        };
+        Ok(write_whole(path, &text)?)
     }
 }
 
-/// Replaces a value and keeps the comment after it. An equivalent value keeps its notation (`1gb`, `true`).
-fn replace(item: &mut Item, spec: &Spec, text: &str) {
-    let Some(old) = item.as_value_mut() else {
-        return;
-    };
-    let same = as_text(old).and_then(|written| spec.read(text, &written).ok()).is_some_and(|value| value.text == text);
-    if same {
-        return;
-    }
-    let mut new = match old {
-        TomlValue::Boolean(_) => TomlValue::from(text == "yes"),
-        _ => as_toml(spec, text),
-    };
-    *new.decor_mut() = old.decor().clone();
-    *old = new;
+fn is_name_of(spec: &Spec, name: &str) -> bool {
+    [spec.name, spec.alias].contains(&&name.to_ascii_lowercase().replace('_', "-")[..])
 }
 
-fn as_toml(spec: &Spec, text: &str) -> TomlValue {
-    match (spec.kind, text.parse::<i64>()) {
-        (Kind::Int(..) | Kind::Memory(..) | Kind::Millis(..), Ok(number)) => TomlValue::from(number),
+/// Changes a file in the format of redis.conf. A value replaces its lines, or goes to the end if an `include` could override it.
+fn change_lines(text: &[u8], mut changes: Vec<(&Spec, String)>) -> Vec<u8> {
+    if changes.iter().any(|(spec, _)| spec.name == "appendfsync") {
+        // Otherwise it would have no effect.
+        changes.push((&super::table::LIVE[Id::Appendonly as usize], "yes".to_owned()));
+    }
+    let end = if text.windows(2).any(|pair| pair == b"\r\n") { "\r\n" } else { "\n" };
+    let mut lines: Vec<Vec<u8>> = text.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+    if let Some(last) = lines.last_mut().filter(|last| !last.ends_with(b"\n")) {
+        last.extend(end.bytes());
+    }
+    for (spec, value) in changes {
+        let words = match spec.kind {
+            _ if spec.has(WORDS) && !value.is_empty() => value.clone(),
+            Kind::Millis(..) => format!("{value}ms"),
+            _ => quoted(&value),
+        };
+        let is_own = |line: &Vec<u8>| name_of(line).is_some_and(|name| is_name_of(spec, &name));
+        let last = lines.iter().rposition(|line| is_own(line) || name_of(line).is_some_and(|name| name == "include"));
+        let at = last.filter(|at| is_own(&lines[*at])).unwrap_or(lines.len());
+        lines.iter_mut().filter(|line| is_own(line)).for_each(Vec::clear);
+        lines.insert(at, format!("{} {words}{end}", spec.name).into_bytes());
+    }
+    lines.concat()
+}
+
+/// Replaces or adds a value, and keeps the comment after it.
+fn change_key(document: &mut DocumentMut, spec: &Spec, text: &str) {
+    let key =
+        document.iter().map(|(key, _)| key).filter(|key| is_name_of(spec, key)).last().unwrap_or(spec.name).to_owned();
+    let old = document.get(&key).and_then(Item::as_value);
+    let mut new = match (old, spec.kind, text.parse::<i64>()) {
+        (Some(TomlValue::Boolean(_)), Kind::Bool, _) => TomlValue::from(text == "yes"),
+        (_, Kind::Int(..) | Kind::Memory(..), Ok(number)) => TomlValue::from(number),
+        (_, Kind::Millis(..), _) => TomlValue::from(format!("{text}ms")),
         _ => TomlValue::from(text),
+    };
+    if let Some(old) = old {
+        *new.decor_mut() = old.decor().clone();
     }
+    document[&key] = Item::Value(new);
 }
 
 /// Whether others can read the file. A new file is created for its owner only.

@@ -10,40 +10,8 @@ use quorate_keyspace::glob;
 use thiserror::Error;
 
 use super::accepted::INERT_SETTINGS;
-use super::file::{self, FileError};
 use super::spec::{HIDDEN, INERT, NEVER_SHOWN, SENSITIVE, Spec, Value};
 use super::table::{Id, LIVE};
-
-/// Why the initial settings are invalid.
-#[derive(Debug, Error)]
-pub enum LoadError {
-    /// The file cannot be read or is not TOML.
-    #[error(transparent)]
-    File(#[from] FileError),
-    /// The setting does not exist.
-    #[error("{origin}: unknown setting '{name}'{}", did_you_mean(.name))]
-    Unknown {
-        /// The file, or "flag".
-        origin: String,
-        /// The name as given.
-        name: String,
-    },
-    /// The value is invalid.
-    #[error("{origin}: {name} = '{value}': {problem}")]
-    Invalid {
-        /// The file, or "flag".
-        origin: String,
-        /// The setting.
-        name: &'static str,
-        /// The value as given; hidden for secrets.
-        value: String,
-        /// Why it is invalid.
-        problem: String,
-    },
-    /// Each value is valid, but the combination is unsafe or cannot work.
-    #[error(transparent)]
-    InvalidCombination(#[from] InvalidCombination),
-}
 
 /// Why the settings as a whole are rejected, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -99,15 +67,6 @@ pub enum InvalidCombination {
     NoDir,
 }
 
-fn did_you_mean(name: &str) -> String {
-    let closeness = |spec: &Spec| strsim::jaro_winkler(name, spec.name);
-    let best = specs().max_by(|a, b| closeness(a).total_cmp(&closeness(b)));
-    match best {
-        Some(spec) if closeness(spec) > 0.85 => format!(" (did you mean '{}'?)", spec.name),
-        _ => String::new(),
-    }
-}
-
 /// Called after a setting has changed. An error reverts the whole CONFIG SET.
 pub(super) type Hook = Arc<dyn Fn(&Settings) -> Result<(), String> + Send + Sync>;
 
@@ -124,6 +83,7 @@ pub(super) struct Inner {
     file: Option<PathBuf>,
     /// Settings with the ignored values that the file and the flags have for them.
     ignored: Mutex<Vec<(usize, String)>>,
+    warnings: Mutex<Vec<String>>,
     hooks: RwLock<Vec<(usize, Hook)>>,
     /// Locked during a change, to serialize changes.
     pub(super) changing: Mutex<()>,
@@ -189,6 +149,7 @@ impl Settings {
             names,
             file,
             ignored: Mutex::default(),
+            warnings: Mutex::default(),
             hooks: RwLock::default(),
             changing: Mutex::default(),
             generation: AtomicU64::new(0),
@@ -196,64 +157,26 @@ impl Settings {
         Settings { inner: Arc::new(inner) }
     }
 
-    /// Loads the initial settings: the file, then the flags, which override it. Checks the result as a whole.
-    ///
-    /// # Errors
-    /// The first problem that [`Settings::load_all`] finds.
-    pub fn load(file: Option<&Path>, flags: &[(String, String)]) -> Result<Self, LoadError> {
-        let (settings, problems) = Self::load_all(file, flags);
-        problems.into_iter().next().map_or(Ok(settings), Err)
-    }
-
-    /// Like [`Settings::load`], but returns all problems. If there are any, the settings must not be used.
-    pub fn load_all(file: Option<&Path>, flags: &[(String, String)]) -> (Self, Vec<LoadError>) {
-        let settings = Self::with_file(file.map(Path::to_path_buf));
-        let mut problems = Vec::new();
-        if let Some(path) = file {
-            let lines = match file::read(path) {
-                Ok(lines) => lines,
-                // Without the file, most other checks would fail, too.
-                Err(error) => return (settings, vec![error.into()]),
-            };
-            let origin = path.display().to_string();
-            for line in lines {
-                let given =
-                    line.map_err(LoadError::from).and_then(|(name, value)| settings.give(&origin, &name, &value));
-                problems.extend(given.err());
-            }
-        }
-        for (name, value) in flags {
-            match settings.give("flag", name, value) {
-                Ok(index) => settings.inner.slots[index].by_flag.store(true, Ordering::Relaxed),
-                Err(error) => problems.push(error),
-            }
-        }
-        problems.extend(settings.problems().into_iter().map(LoadError::from));
-        (settings, problems)
-    }
-
-    /// For tests: the defaults with these changes.
-    pub fn of(pairs: &[(&str, &str)]) -> Result<Self, LoadError> {
-        let flags: Vec<_> = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Self::load(None, &flags)
-    }
-
-    fn give(&self, origin: &str, name: &str, value: &str) -> Result<usize, LoadError> {
-        let index =
-            self.index(name).ok_or_else(|| LoadError::Unknown { origin: origin.to_owned(), name: name.to_owned() })?;
-        let spec = self.inner.slots[index].spec;
-        let value = spec.kind.read(&self.text_at(index), value).map_err(|problem| LoadError::Invalid {
-            origin: origin.to_owned(),
-            name: spec.name,
-            value: if spec.has(SENSITIVE) { "(hidden)".to_owned() } else { value.to_owned() },
-            problem,
-        })?;
-        if spec.is_untrue(&value) {
+    /// Stores a value of the file or of a flag.
+    pub(super) fn store_initial(&self, index: usize, value: Value) {
+        if self.spec_at(index).is_untrue(&value) {
             self.inner.ignored.lock().push((index, value.text));
         } else {
             self.store(index, value);
         }
-        Ok(index)
+    }
+
+    pub(super) fn mark_by_flag(&self, index: usize) {
+        self.inner.slots[index].by_flag.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_warnings(&self, warnings: Vec<String>) {
+        *self.inner.warnings.lock() = warnings;
+    }
+
+    /// What the operator should know about the initial settings: how doubtful values were read, and which have no effect.
+    pub fn warnings(&self) -> Vec<String> {
+        self.inner.warnings.lock().clone()
     }
 
     /// The configuration file, if there is one.
@@ -318,13 +241,17 @@ impl Settings {
 
     /// A warning for each ignored value of a [`FACT`](super::spec::FACT) in the file or in a flag.
     pub fn ignored(&self) -> Vec<String> {
-        let ignored = self.inner.ignored.lock();
-        let warn = |(index, given): &(usize, String)| {
-            let (spec, applies) = (self.spec_at(*index), self.shown(*index));
-            (*given != applies)
-                .then(|| format!("ignoring {} = '{given}'; Quorate uses '{applies}': {}", spec.name, spec.help))
+        let warn = |(spec, given, applies): (&Spec, String, String)| {
+            format!("ignoring {} = '{given}'; Quorate uses '{applies}': {}", spec.name, spec.help)
         };
-        ignored.iter().filter_map(warn).collect()
+        self.ignored_values().into_iter().map(warn).collect()
+    }
+
+    /// The same settings, each with the value that was given and the one that applies.
+    pub(super) fn ignored_values(&self) -> Vec<(&'static Spec, String, String)> {
+        let ignored = self.inner.ignored.lock();
+        let all = ignored.iter().map(|(index, given)| (self.spec_at(*index), given.clone(), self.shown(*index)));
+        all.filter(|(_, given, applies)| given != applies).collect()
     }
 
     /// Settings without effect here that were set explicitly, for a warning in the log.

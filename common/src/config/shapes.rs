@@ -41,13 +41,23 @@ pub(super) fn split_address(address: &str) -> Option<(&str, u16)> {
         None if host.contains(':') => return None,
         None => host,
     };
-    if host.is_empty() || host.contains(char::is_whitespace) || port == 0 { None } else { Some((host, port)) }
+    if host.is_empty() || host.contains(|c: char| c.is_whitespace() || c.is_control()) || port == 0 {
+        None
+    } else {
+        Some((host, port))
+    }
 }
 
 /// Addresses to listen on. One with a leading `-` need not exist on the machine.
 pub(super) fn bind(_: &str, wished: &str) -> Result<String, String> {
-    let list = words(wished);
-    if list.len() > 16 { Err("Too many bind addresses specified.".into()) } else { Ok(list.join(" ")) }
+    let list = addresses("", wished)?;
+    if words(&list).len() > 16 { Err("Too many bind addresses specified.".into()) } else { Ok(list) }
+}
+
+/// Addresses with blanks or commas between them.
+pub(super) fn addresses(_: &str, wished: &str) -> Result<String, String> {
+    let list = words(&wished.replace(',', " ")).join(" ");
+    if list.contains(char::is_control) { Err("an address contains a control character".into()) } else { Ok(list) }
 }
 
 /// One limit of `client-output-buffer-limit`.
@@ -196,7 +206,7 @@ pub(super) fn replica_of(_: &str, wished: &str) -> Result<String, String> {
     if wished.is_empty() || wished.eq_ignore_ascii_case("no one") {
         Ok(String::new())
     } else {
-        Err("the members of a group replicate with Raft: to add a member, run 'quorate member add'".into())
+        Err("the members of a group replicate with Raft: remove this line, and copy the data with 'quorate follow start'".into())
     }
 }
 

@@ -52,6 +52,13 @@ pub const NEVER_SHOWN: u32 = 1 << 9;
 /// Can be given several times, and each value is a line. In the file, each element of an array is one.
 pub const REPEATED: u32 = 1 << 10;
 
+/// Names a file or a directory.
+pub const PATH: u32 = 1 << 11;
+/// A number of seconds, as in Redis. The file and the flags may give it with a unit.
+pub const SECONDS: u32 = 1 << 12;
+/// The same for milliseconds.
+pub const MILLISECONDS: u32 = 1 << 13;
+
 /// The type of a setting.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
@@ -117,6 +124,10 @@ impl Spec {
 }
 
 impl Kind {
+    pub(super) fn is_text(&self) -> bool {
+        matches!(self, Kind::Text)
+    }
+
     pub(super) fn read(&self, present: &str, wished: &str) -> Result<Value, String> {
         match *self {
             Kind::Bool => match wished.to_ascii_lowercase().as_str() {

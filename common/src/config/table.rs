@@ -3,7 +3,10 @@
 use quorate_keyspace::eviction::POLICIES;
 
 use super::shapes;
-use super::spec::{FACT, FIXED, Kind, NEVER_SHOWN, PINNED, PROTECTED, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS};
+use super::spec::{
+    FACT, FIXED, Kind, MILLISECONDS, NEVER_SHOWN, PATH, PINNED, PROTECTED, REPEATED, REPLICATED, SECONDS, SENSITIVE,
+    Spec, WORDS,
+};
 
 macro_rules! settings {
     ($( [$topic:literal]
@@ -52,36 +55,42 @@ settings! {
         "HOST:PORT at which other members reach this member, if it differs from 'peer'";
     AdvertiseAdmin "advertise-admin", Kind::Shaped(shapes::address), "", PINNED,
         "HOST:PORT at which this member's admin HTTP is reached, if it differs from 'admin'";
+    Unixsocket "unixsocket", Kind::Text, "", FIXED | PATH, "Path of a Unix socket for clients [default: none]";
+    Unixsocketperm "unixsocketperm", Kind::Octal(0o777), "0", FIXED,
+        "Permissions of the Unix socket, in octal; 0: only for the member's user";
     TcpBacklog "tcp-backlog", Kind::Int(0, INT_MAX), "511", FIXED,
         "Maximum number of client connections that wait to be accepted";
-    TcpKeepalive "tcp-keepalive", Kind::Int(0, INT_MAX), "300", NONE,
+    TcpKeepalive "tcp-keepalive", Kind::Int(0, INT_MAX), "300", SECONDS,
         "Seconds between TCP keepalives to clients; 0: disabled";
 
     ["Security"]
     Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password of the user 'default', until an ACL command sets its passwords";
-    Aclfile "aclfile", Kind::Text, "", FIXED, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
+    RequirepassFile "requirepass-file", Kind::Text, "", FIXED | PATH, "File with the value of requirepass, which it overrides";
+    Aclfile "aclfile", Kind::Text, "", FIXED | PATH, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
     User "user", Kind::Text, "", FIXED | REPEATED | SENSITIVE | NEVER_SHOWN,
         "Name and ACL rules of a user of a new group; can be repeated";
     AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,
         "Channels of the users and selectors that are created through this member";
     AcllogMaxLen "acllog-max-len", Kind::Int(0, ANY), "128", NONE, "Maximum number of entries in ACL LOG";
-    AuthenticationTimeout "authentication-timeout", Kind::Int(0, INT_MAX), "60", NONE,
+    AuthenticationTimeout "authentication-timeout", Kind::Int(0, INT_MAX), "60", SECONDS,
         "Seconds after which a client that has not sent its password is disconnected; 0: never";
     ProtectedMode "protected-mode", Kind::Bool, "yes", NONE,
         "Reject clients from other machines while no password is set";
     Secret "secret", Kind::Text, "", PINNED | SENSITIVE | NEVER_SHOWN,
         "Shared secret that authenticates members to each other";
+    SecretFile "secret-file", Kind::Text, "", FIXED | PATH, "File with the value of secret, which it overrides";
     AdminToken "admin-token", Kind::Text, "", PINNED | SENSITIVE | NEVER_SHOWN,
         "Bearer token that admin HTTP requires";
+    AdminTokenFile "admin-token-file", Kind::Text, "", FIXED | PATH, "File with the value of admin-token, which it overrides";
     EnableDebugCommand "enable-debug-command", Kind::Enum(ALLOWANCES), "no", FIXED,
         "Clients that may use DEBUG: none (no), all (yes), or those on this machine (local)";
 
     ["TLS"]
     TlsPort "tls-port", Kind::Int(0, 65535), "0", PINNED,
         "Port for clients that use TLS; 0: none. With 'port 0', all clients must use it";
-    TlsCertFile "tls-cert-file", Kind::Text, "", NONE, "Certificate of this member, followed by any intermediate ones (PEM)";
-    TlsKeyFile "tls-key-file", Kind::Text, "", NONE, "Private key of the certificate (PEM, not encrypted)";
-    TlsCaCertFile "tls-ca-cert-file", Kind::Text, "", NONE,
+    TlsCertFile "tls-cert-file", Kind::Text, "", PATH, "Certificate of this member, followed by any intermediate ones (PEM)";
+    TlsKeyFile "tls-key-file", Kind::Text, "", PATH, "Private key of the certificate (PEM, not encrypted)";
+    TlsCaCertFile "tls-ca-cert-file", Kind::Text, "", PATH,
         "Certificate authorities that sign the certificates of clients and members (PEM)";
     TlsAuthClients "tls-auth-clients", Kind::Enum(TLS_MODES), "yes", NONE,
         "Whether clients on tls-port must have a certificate; optional: verify it if they have one";
@@ -102,6 +111,8 @@ settings! {
         "Name of the service that Sentinel clients ask for; the same on all members";
     SentinelRequirepass "sentinel-requirepass", Kind::Text, "", SENSITIVE,
         "Password of the Sentinel port; SENTINEL FAILOVER needs one";
+    SentinelRequirepassFile "sentinel-requirepass-file", Kind::Text, "", FIXED | PATH,
+        "File with the value of sentinel-requirepass, which it overrides";
     TlsSentinel "tls-sentinel", Kind::Bool, "no", PINNED, "Whether the Sentinel port requires TLS, as tls-port does";
     ClusterEnabled "cluster-enabled", Kind::Bool, "no", NONE,
         "Whether CLUSTER commands work, so that Cluster clients can connect; always so with follower-mode redirect";
@@ -111,7 +122,7 @@ settings! {
 
     ["Client limits"]
     Maxclients "maxclients", Kind::Int(1, u32::MAX as i64), "10000", NONE, "Maximum number of client connections";
-    Timeout "timeout", Kind::Int(0, INT_MAX), "0", NONE,
+    Timeout "timeout", Kind::Int(0, INT_MAX), "0", SECONDS,
         "Seconds after which an idle client connection is closed; 0: never";
     ProtoMaxBulkLen "proto-max-bulk-len", Kind::Memory(1 << 20, ANY), "512mb", REPLICATED,
         "Maximum size of one argument of a command";
@@ -123,7 +134,7 @@ settings! {
     MaxmemoryClients "maxmemory-clients", Kind::MemoryOrPercent(100), "0", NONE,
         "Disconnect the clients with the largest buffers while all together take more than this, or than this percentage \
          of maxmemory; 0: no limit";
-    IdempotencyTtl "idempotency-ttl", Kind::Int(1, INT_MAX), "600", REPLICATED,
+    IdempotencyTtl "idempotency-ttl", Kind::Int(1, INT_MAX), "600", REPLICATED | SECONDS,
         "Seconds for which the group remembers an idempotency key";
     IdempotencyMemoryLimit "idempotency-memory-limit", Kind::Memory(0, ANY), "64mb", REPLICATED,
         "Maximum memory for the idempotency keys of each user; new keys beyond it are refused";
@@ -152,6 +163,11 @@ settings! {
         "Maximum total memory for long replies in progress; reads beyond it return an error";
 
     ["Replication"]
+    InitialMembers "initial-members", Kind::Shaped(shapes::addresses), "", FIXED | WORDS,
+        "Admin addresses of all members of a new group, this one included. If the data directory is empty, the member forms \
+         the group with the others, or joins theirs";
+    Join "join", Kind::Shaped(shapes::addresses), "", FIXED | WORDS,
+        "Admin addresses of members of the group to join, if the data directory is empty";
     ExpectedGroup "expected-group", Kind::Shaped(shapes::uuid), "", PINNED,
         "UUID of the only group that this member may join or run in; with it, the member never creates a group";
     JoinAs "join-as", Kind::Enum(&["voter", "learner"]), "voter", PINNED,
@@ -172,8 +188,8 @@ settings! {
         "Whether read-mode also applies after READONLY, which otherwise selects local reads";
     WriteTimeout "write-timeout", Kind::Millis(1, INT_MAX), "5s", NONE,
         "Maximum time that a command waits for a leader and a quorum";
-    HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED, "Milliseconds between heartbeats of the leader";
-    ElectionTimeoutMs "election-timeout-ms", Kind::Int(10, 600_000), "250", PINNED,
+    HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader";
+    ElectionTimeoutMs "election-timeout-ms", Kind::Int(10, 600_000), "250", PINNED | MILLISECONDS,
         "Milliseconds without a leader before a member starts an election; each member adds up to half at random";
     SnapshotRate "snapshot-rate", Kind::Memory(0, ANY), "128mb", PINNED,
         "Maximum bytes per second of a snapshot for a lagging member; 0: no limit";
@@ -181,7 +197,7 @@ settings! {
         "Time between comparisons of the members' data; a member that differs from the majority stops; 0: never";
 
     ["Storage"]
-    Dir "dir", Kind::Text, "./quorate-data", PROTECTED, "Data directory";
+    Dir "dir", Kind::Text, "./quorate-data", PROTECTED | PATH, "Data directory";
     Databases "databases", Kind::Int(1, 4096), "16", FIXED, "Number of databases of a new group";
     Appendonly "appendonly", Kind::Bool, "yes", PINNED | FACT, "The log holds every write, so this is always yes";
     Appendfsync "appendfsync", Kind::Enum(&["everysec", "always", "no"]), "always", NONE,
@@ -200,7 +216,7 @@ settings! {
         "Memory for the cache of the checkpoint store";
     KeepLogBytes "keep-log-bytes", Kind::Memory(0, ANY), "32mb", PINNED,
         "Log to keep after a checkpoint, so that members with a small lag need no snapshot";
-    BackupDir "backup-dir", Kind::Text, "", PINNED, "Directory for automatic backups [default: no automatic backups]";
+    BackupDir "backup-dir", Kind::Text, "", PINNED | PATH, "Directory for automatic backups [default: no automatic backups]";
     BackupInterval "backup-interval", Kind::Millis(1000, ANY), "24h", NONE,
         "Time between automatic backups; the first starts a few minutes after the member";
     BackupKeep "backup-keep", Kind::Int(1, INT_MAX), "7", NONE,
@@ -214,12 +230,12 @@ settings! {
 
     ["Logging and monitoring"]
     Loglevel "loglevel", Kind::Enum(LOG_LEVELS), "notice", NONE, "Minimum severity to log";
-    Logfile "logfile", Kind::Text, "", FIXED, "Log file [default: standard error]";
+    Logfile "logfile", Kind::Text, "", FIXED | PATH, "Log file [default: standard error]";
     LogFormat "log-format", Kind::Enum(LOG_FORMATS), "human", PINNED, "Format of log lines";
     SlowlogLogSlowerThan "slowlog-log-slower-than", Kind::Int(-1, ANY), "10000", NONE,
         "Record commands in the slow log that take longer than this many microseconds, replication included; -1: none";
     SlowlogMaxLen "slowlog-max-len", Kind::Int(0, ANY), "128", NONE, "Maximum number of entries in the slow log";
-    LatencyMonitorThreshold "latency-monitor-threshold", Kind::Int(0, ANY), "0", NONE,
+    LatencyMonitorThreshold "latency-monitor-threshold", Kind::Int(0, ANY), "0", MILLISECONDS,
         "Record events in the latency monitor that take at least this many milliseconds; 0: disabled";
     LatencyTracking "latency-tracking", Kind::Bool, "yes", NONE, "Keep a latency histogram for each command";
     LatencyTrackingInfoPercentiles "latency-tracking-info-percentiles", Kind::Shaped(shapes::percentiles),
@@ -230,7 +246,7 @@ settings! {
     ["Process"]
     IoThreads "io-threads", Kind::Int(0, 128), "0", FIXED,
         "Number of threads that serve clients and peers; 0: the number of cores minus one";
-    ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", NONE,
+    ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", SECONDS,
         "Seconds that clients have to move to other members after a signal; the whole stop takes at most twice as long";
 
     ["Value encodings"]

@@ -294,6 +294,17 @@ impl Settings {
         format!("{host}:{port}")
     }
 
+    /// `initial-members` or `join`: admin addresses.
+    pub fn addresses(&self, id: Id) -> Vec<String> {
+        self.text(id).split_ascii_whitespace().map(str::to_owned).collect()
+    }
+
+    /// `unixsocket`, and its permissions unless they stay those of a new file.
+    pub fn unixsocket(&self) -> Option<(std::path::PathBuf, Option<u32>)> {
+        let mode = Some(self.natural(Id::Unixsocketperm) as u32).filter(|mode| *mode != 0);
+        self.given_text(Id::Unixsocket).map(|path| (std::path::PathBuf::from(&*path), mode))
+    }
+
     /// `expected-group`: a UUID in its usual form.
     pub fn expected_group(&self) -> Option<Arc<str>> {
         self.given_text(Id::ExpectedGroup)

@@ -322,6 +322,9 @@ impl Client {
                 flags.push('B');
             }
         }
+        if self.addr.port() == 0 {
+            flags.push('U');
+        }
         if view.read_only {
             flags.push('r');
         }

@@ -48,45 +48,76 @@ pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tl
         let mut failures = Throttle::default();
         loop {
             match listener.accept().await {
-                Ok((stream, peer)) => accept(&shared, stream, tls.clone(), peer, addr),
-                // Probably out of file descriptors; retrying at once would spin.
-                Err(error) => {
-                    if failures.is_due(error.kind()) {
-                        tracing::warn!(%error, "cannot accept a client connection");
-                    }
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+                Ok((stream, peer)) => {
+                    prepare(&stream, &shared);
+                    let local = stream.local_addr().unwrap_or(addr);
+                    let incoming = match tls.clone() {
+                        Some(tls) => Incoming::Handshake(stream, tls),
+                        None => Incoming::Ready(Stream::Plain(stream)),
+                    };
+                    accept(&shared, incoming, peer, local);
                 }
+                Err(error) => pause_after(&error, &mut failures).await,
             }
         }
     });
     Listener { addr, accepting }
 }
 
-fn accept(shared: &Arc<Shared>, stream: TcpStream, tls: Option<Arc<dyn Tls>>, peer: SocketAddr, local: SocketAddr) {
+/// Serves clients on a Unix socket. They count as clients on loopback, with port 0.
+#[cfg(not(madsim))]
+pub fn listen_locally(shared: Arc<Shared>, listener: tokio::net::UnixListener) -> Listener {
+    let addr = SocketAddr::from(([127, 0, 0, 1], 0));
+    let accepting = tokio::spawn(async move {
+        let mut failures = Throttle::default();
+        loop {
+            match listener.accept().await {
+                // That variant holds any stream, so sessions are compiled only once.
+                Ok((stream, _)) => accept(&shared, Incoming::Ready(Stream::Tls(Box::new(stream))), addr, addr),
+                Err(error) => pause_after(&error, &mut failures).await,
+            }
+        }
+    });
+    Listener { addr, accepting }
+}
+
+/// The process is probably out of file descriptors; accepting again at once would spin.
+async fn pause_after(error: &std::io::Error, failures: &mut Throttle<std::io::ErrorKind>) {
+    if failures.is_due(error.kind()) {
+        tracing::warn!(%error, "cannot accept a client connection");
+    }
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+/// A new connection.
+enum Incoming {
+    Ready(Stream),
+    Handshake(TcpStream, Arc<dyn Tls>),
+}
+
+fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: SocketAddr) {
     shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     shared.metrics.connections.inc();
     if shared.clients.count() as u64 >= shared.settings.maxclients() && !shared.clients.close_unauthenticated() {
         count_rejected(shared);
         // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes.
-        if tls.is_none() {
-            tokio::spawn(async move { refuse(&mut Stream::Plain(stream), TOO_MANY).await });
+        if let Incoming::Ready(mut stream) = incoming {
+            tokio::spawn(async move { refuse(&mut stream, TOO_MANY).await });
         }
         return;
     }
-    prepare(&stream, shared);
-    let local = stream.local_addr().unwrap_or(local);
     let client = shared.clients.open(peer, local);
     shared.metrics.clients.inc();
     // A TLS handshake takes time, too. Until it ends, the connection must be able to make room for others.
-    if tls.is_some() || shared.users.initial().is_none() {
+    if matches!(incoming, Incoming::Handshake(..)) || shared.users.initial().is_none() {
         shared.clients.expect_authentication(&client, shared.settings.authentication_timeout());
     }
     let shared = shared.clone();
     tokio::spawn(async move {
         let _open = Open { shared: shared.clone(), client: client.clone() };
-        let (mut stream, names) = match tls {
-            None => (Stream::Plain(stream), Vec::new()),
-            Some(tls) => tokio::select! {
+        let (mut stream, names) = match incoming {
+            Incoming::Ready(stream) => (stream, Vec::new()),
+            Incoming::Handshake(stream, tls) => tokio::select! {
                 biased;
                 () = client.killed() => return,
                 accepted = tls.accept_named_client(stream) => match accepted {

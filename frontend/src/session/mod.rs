@@ -60,6 +60,8 @@ use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
 use socket::{READ_BYTES, Socket};
 use subscribe::{ends_subscriptions, is_confirmed};
 
+#[cfg(not(madsim))]
+pub use listener::listen_locally;
 pub use listener::{Listener, listen};
 
 /// Maximum number of commands per batch, so that one client's pipeline does not block others.

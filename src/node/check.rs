@@ -1,0 +1,96 @@
+//! Finds what would stop a start, without starting: `--check-config`.
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+
+use quorate_common::config::Settings;
+use quorate_common::errors::with_causes;
+use quorate_storage::disk::OsDisk;
+use rustix::fs::{Access, access};
+
+use super::{Start, identity, ports};
+
+/// The problems of valid settings on this machine. Changes nothing, and accepts that the member runs already.
+pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
+    let mut found = unwritable(settings);
+    let identity = identity::find(&OsDisk, settings);
+    let startable = identity.and_then(|member| member.map_or_else(|| identity::check_new(settings, start), |_| Ok(())));
+    found.extend(startable.err().filter(|_| found.is_empty()).map(|error| with_causes(&error)));
+    found.extend(unbindable(settings));
+    found.extend(quorate_frontend::server::configured_users(settings).err());
+    found.extend(quorate_keyspace::check_script_memory().err().map(|failure| failure.0));
+    found
+}
+
+/// The addresses on which this process could not listen.
+fn unbindable(settings: &Settings) -> Vec<String> {
+    let problem = |addr: &str| {
+        let error = TcpListener::bind(addr).err().filter(|error| error.kind() != ErrorKind::AddrInUse)?;
+        Some(format!("cannot listen on {addr}: {error}"))
+    };
+    let mut found: Vec<_> = [settings.peer(), settings.admin()].iter().filter_map(|addr| problem(addr)).collect();
+    for port in [settings.port(), settings.tls_port(), settings.sentinel_port()].into_iter().filter(|port| *port != 0) {
+        let hosts = settings.bind();
+        let failures =
+            hosts.iter().filter_map(|(host, optional)| Some((problem(&ports::address(host, port))?, *optional)));
+        let failures: Vec<_> = failures.collect();
+        let all_fail = failures.len() == hosts.len();
+        found.extend(failures.into_iter().filter(|(_, optional)| all_fail || !optional).map(|(problem, _)| problem));
+    }
+    found.extend(settings.bind().is_empty().then(|| ports::NO_ADDRESS.to_owned()));
+    found
+}
+
+/// The files and directories in the settings that this process could not write. Creates none of them.
+fn unwritable(settings: &Settings) -> Vec<String> {
+    let (logfile, socket) =
+        (settings.logfile().map(|path| PathBuf::from(&*path)), settings.unixsocket().map(|(path, _)| path));
+    let paths = [
+        ("dir", Some(settings.dir())),
+        ("backup-dir", settings.backup_dir()),
+        ("logfile", logfile),
+        ("unixsocket", socket),
+    ];
+    let check = |(name, path): (&str, Option<PathBuf>)| {
+        let path = path.filter(|path| !path.as_os_str().is_empty())?;
+        // The member creates directories, but not those of files.
+        let depth = if name.ends_with("dir") { usize::MAX } else { 2 };
+        let mut ancestors = path.ancestors().take(depth).map(|path| if path == "" { Path::new(".") } else { path });
+        let Some(existing) = ancestors.find(|path| path.exists()) else {
+            return Some(format!("{name} = '{}': its directory does not exist", path.display()));
+        };
+        let wanted = if existing.is_dir() { Access::WRITE_OK | Access::EXEC_OK } else { Access::WRITE_OK };
+        let is_file = depth == 2 && existing == path;
+        let problem = match access(existing, wanted) {
+            Err(error) => std::io::Error::from(error).to_string(),
+            Ok(()) if existing.is_dir() != is_file => return None,
+            Ok(()) => if is_file { "it is a directory" } else { "it is not a directory" }.to_owned(),
+        };
+        Some(format!("{name} = '{}': cannot write to {}: {problem}", path.display(), existing.display()))
+    };
+    paths.into_iter().filter_map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_that_cannot_be_written_are_found() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = temp.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        let check = |dir: &Path, log: &Path| {
+            let [dir, log] = [dir, log].map(|path| path.display().to_string());
+            unwritable(&Settings::of(&[("dir", dir.as_str()), ("logfile", log.as_str())]).unwrap())
+        };
+        assert_eq!(check(&temp.path().join("new/dir"), &file), Vec::<String>::new());
+        assert_eq!(check(temp.path(), &temp.path().join("new.log")), Vec::<String>::new());
+        assert!(!temp.path().join("new").exists(), "the check has created it");
+        let found = check(&file.join("data"), temp.path());
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found[0].starts_with("dir = ") && found[0].ends_with("file: it is not a directory"), "{found:?}");
+        assert!(found[1].starts_with("logfile = ") && found[1].ends_with("it is a directory"), "{found:?}");
+    }
+}
