@@ -494,6 +494,10 @@ impl From<CheckReport> for CheckView {
 pub enum Request {
     /// The status of this member.
     Status,
+    /// The recent past of this member.
+    Activity,
+    /// Write a backup to this member's `backup-dir`.
+    Backup,
     /// The list of members.
     Members,
     /// Add a member.
@@ -542,7 +546,7 @@ pub enum LinkRequest {
 impl Request {
     /// True if only the leader can answer it.
     pub fn needs_leader(&self) -> bool {
-        !matches!(self, Self::Status | Self::Snapshot | Self::ResetDefaultUser)
+        !matches!(self, Self::Status | Self::Activity | Self::Backup | Self::Snapshot | Self::ResetDefaultUser)
     }
 }
 

@@ -63,6 +63,10 @@ pub trait Local: Send + Sync + 'static {
     fn profiles(&self, _status: &GroupStatus) -> Vec<Listed> {
         Vec::new()
     }
+    /// The process, unless this is a substitute for it.
+    fn process(&self) -> Option<&ProcessCx> {
+        None
+    }
     /// The group that represents the member, once it is open.
     fn main(&self) -> Option<&Executor> {
         None
@@ -108,6 +112,9 @@ impl Local for ProcessCx {
     }
     fn profiles(&self, status: &GroupStatus) -> Vec<Listed> {
         self.members(status)
+    }
+    fn process(&self) -> Option<&ProcessCx> {
+        Some(self)
     }
     fn main(&self) -> Option<&Executor> {
         self.router().map(|router| &**router.main())

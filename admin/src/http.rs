@@ -1,9 +1,10 @@
 //! Serves the admin service over HTTP on its own port, with axum and hyper. Every wait and every size is bounded.
 //!
-//! This layer adds only transport and access control. Health endpoints are open; everything else needs the token, if
-//! one is set. Without a token the port listens on loopback only, and requests that a foreign web page could have sent
-//! are rejected.
+//! This layer adds only transport and access control. Health endpoints and the dashboard's files are open; everything
+//! else needs the token, if one is set. Without a token the port listens on loopback only, and requests that a foreign web
+//! page could have sent are rejected.
 
+mod dashboard;
 mod data;
 
 use std::future::Future;
@@ -80,6 +81,7 @@ impl HttpConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
     Status,
+    Overview,
     Members,
     Add,
     Promote,
@@ -87,6 +89,7 @@ enum Route {
     Leader,
     Snapshot,
     Backup,
+    StartBackup,
     Check,
     ResetDefaultUser,
     Link,
@@ -108,6 +111,7 @@ enum Route {
 impl Route {
     const ALL: &'static [Self] = &[
         Self::Status,
+        Self::Overview,
         Self::Members,
         Self::Add,
         Self::Promote,
@@ -115,6 +119,7 @@ impl Route {
         Self::Leader,
         Self::Snapshot,
         Self::Backup,
+        Self::StartBackup,
         Self::Check,
         Self::ResetDefaultUser,
         Self::Link,
@@ -136,6 +141,7 @@ impl Route {
     const fn method_and_path(self) -> (&'static str, &'static str) {
         match self {
             Self::Status => ("get", "/v1/status"),
+            Self::Overview => ("get", "/v1/overview"),
             Self::Members => ("get", "/v1/members"),
             Self::Add => ("post", "/v1/members"),
             Self::Promote => ("post", "/v1/members/{id}/promote"),
@@ -143,6 +149,7 @@ impl Route {
             Self::Leader => ("post", "/v1/leader"),
             Self::Snapshot => ("post", "/v1/snapshot"),
             Self::Backup => ("get", "/v1/backup"),
+            Self::StartBackup => ("post", "/v1/backup"),
             Self::Check => ("post", "/v1/check"),
             Self::ResetDefaultUser => ("post", "/v1/users/default/reset"),
             Self::Link => ("get", "/v1/link"),
@@ -165,6 +172,7 @@ impl Route {
     fn handler(self) -> MethodRouter<App> {
         match self {
             Self::Status => get(|app| ask(app, Request::Status)),
+            Self::Overview => get(async |State(app): State<App>| answer(Ok(app.service.overview().await))),
             Self::Members => get(|app| ask(app, Request::Members)),
             Self::Add => post(add),
             Self::Promote => post(promote),
@@ -172,6 +180,7 @@ impl Route {
             Self::Leader => post(transfer),
             Self::Snapshot => post(|app| ask(app, Request::Snapshot)),
             Self::Backup => get(backup),
+            Self::StartBackup => post(|app| ask(app, Request::Backup)),
             Self::Check => post(|app| ask(app, Request::Check)),
             Self::ResetDefaultUser => post(|app| ask(app, Request::ResetDefaultUser)),
             Self::Link => get(|app| ask(app, Request::Link(LinkRequest::Status))),
@@ -208,8 +217,9 @@ fn router(service: Arc<AdminService>, config: HttpConfig) -> Router {
     let body_bytes = config.body_bytes;
     let authorized = Arc::new(Semaphore::new(config.connections));
     let app = App { service, config: Arc::new(config), authorized, attempts: Arc::default() };
-    let routes =
-        Route::ALL.iter().fold(Router::new(), |router, route| router.route(route.method_and_path().1, route.handler()));
+    let routes = Route::ALL
+        .iter()
+        .fold(dashboard::routes(), |router, route| router.route(route.method_and_path().1, route.handler()));
     routes
         .fallback(async || {
             refuse(ApiError::new(404, "not_found", "unknown path", "GET /openapi.json describes all paths"))
@@ -366,7 +376,11 @@ async fn guard(
 ) -> Response {
     let path = request.uri().path();
     let factor = if LONG.contains(&path) { LONGER } else { 1 };
-    if path != "/livez" && path != "/readyz" {
+    if dashboard::has(path) {
+        if app.config.token.is_none() && direct_host(request.headers()).is_none() {
+            return refuse(foreign_origin());
+        }
+    } else if path != "/livez" && path != "/readyz" {
         let allowed = match &app.config.token {
             Some(token) => {
                 let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
@@ -428,26 +442,34 @@ fn same(given: &[u8], wanted: &[u8]) -> bool {
     std::hint::black_box(differ) == 0
 }
 
-/// A web page in a local browser can reach loopback, too. Its requests have an `Origin` header, a `Sec-Fetch-Site` header
-/// that names another site, or, after DNS rebinding, a host name in `Host`.
+/// A web page in a local browser can reach loopback, too. Its requests name another site in `Origin` or `Sec-Fetch-Site`,
+/// or, after DNS rebinding, have a host name in `Host`.
 fn check_origin(headers: &HeaderMap) -> Result<(), ApiError> {
+    let host = direct_host(headers).ok_or_else(foreign_origin)?;
+    let is_own = |origin: &str| ["http://", "https://"].iter().any(|scheme| origin.strip_prefix(scheme) == Some(host));
+    let own_origin = headers.get(header::ORIGIN).is_none_or(|origin| origin.to_str().is_ok_and(is_own));
+    let own_site = headers.get("sec-fetch-site").is_none_or(|site| site == "none" || site == "same-origin");
+    (own_origin && own_site).then_some(()).ok_or_else(foreign_origin)
+}
+
+/// The `Host` header, if it names an IP address or localhost.
+fn direct_host(headers: &HeaderMap) -> Option<&str> {
     let host = headers.get(header::HOST).and_then(|h| h.to_str().ok()).unwrap_or("localhost");
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
     };
     let name = name.trim_start_matches('[').trim_end_matches(']');
-    let direct = name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok();
-    let own = headers.get("sec-fetch-site").is_none_or(|site| site == "none" || site == "same-origin");
-    if direct && own && !headers.contains_key(header::ORIGIN) {
-        return Ok(());
-    }
-    Err(ApiError::new(
+    (name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()).then_some(host)
+}
+
+fn foreign_origin() -> ApiError {
+    ApiError::new(
         403,
         "foreign_origin",
-        "without an admin token, requests must go to an IP address or localhost and must not come from a web page",
+        "without an admin token, requests must go to an IP address or localhost and must not come from another web page",
         "set admin-token to allow other requests",
-    ))
+    )
 }
 
 async fn ask(State(app): State<App>, request: Request) -> Response {

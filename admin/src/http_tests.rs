@@ -90,6 +90,7 @@ async fn every_route_answers_and_views_have_the_described_fields() {
         ("POST", "/v1/check", ""),
         ("GET", "/v1/backup", ""),
         ("GET", "/v1/backup?after=100", ""),
+        ("GET", "/v1/overview", ""),
         ("GET", "/livez", ""),
         ("GET", "/readyz?verbose", ""),
         ("GET", "/metrics", ""),
@@ -139,7 +140,7 @@ async fn the_token_guards_everything_but_health() {
         ("authorization: Bearer \r\n", 401),
         ("authorization: bearer right-token\r\n", 200),
     ] {
-        for path in ["/v1/status", "/metrics", "/openapi.json"] {
+        for path in ["/v1/status", "/v1/overview", "/metrics", "/openapi.json"] {
             assert_eq!(send(addr, "GET", path, header, "").await.0, status, "{header} {path}");
         }
     }
@@ -157,8 +158,18 @@ async fn requests_from_web_pages_are_rejected() {
         let header = format!("sec-fetch-site: {site}\r\n");
         assert_eq!(send(addr, "GET", "/v1/backup", &header, "").await.0, status, "{site}");
     }
-    let rebound = format!("GET /v1/status HTTP/1.1\r\nhost: evil.example:{}\r\nconnection: close\r\n\r\n", addr.port());
-    assert!(raw(addr, rebound.as_bytes()).await.starts_with("HTTP/1.1 403"));
+    for (origin, status) in [(format!("http://{addr}"), 200), (format!("http://{addr}0"), 403), ("null".into(), 403)] {
+        assert_eq!(
+            send(addr, "POST", "/v1/snapshot", &format!("origin: {origin}\r\n"), "").await.0,
+            status,
+            "{origin}"
+        );
+    }
+    for path in ["/v1/status", "/"] {
+        let names = "host: evil.example\r\norigin: http://evil.example";
+        let rebound = format!("GET {path} HTTP/1.1\r\n{names}\r\nconnection: close\r\n\r\n");
+        assert!(raw(addr, rebound.as_bytes()).await.starts_with("HTTP/1.1 403"), "{path}");
+    }
     for host in ["localhost:8001", "127.0.0.1", "[::1]:8001"] {
         let request = format!("GET /v1/status HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         assert!(raw(addr, request.as_bytes()).await.starts_with("HTTP/1.1 200"), "{host}");

@@ -1,7 +1,7 @@
 //! The admin interface: status, membership, leadership, health and metrics of a member.
 //!
 //! * [`service::AdminService`] does the work and is independent of HTTP; the simulator calls it directly.
-//! * [`http`] serves it on a port of its own, and is the only place that names axum.
+//! * [`http`] serves it and the dashboard on a port of its own, and is the only place that names axum.
 //! * [`mod@join`] and [`leave`] are clients: for a new member that joins a group, and for one that removes its former
 //!   self.
 //! * [`forming`] lets the initial members of a group agree on the one that creates it.
@@ -22,6 +22,7 @@ pub mod leave;
 mod link;
 mod metrics;
 pub mod moved;
+mod overview;
 pub mod service;
 pub mod skip;
 pub mod waiting;

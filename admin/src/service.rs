@@ -218,9 +218,17 @@ impl AdminService {
         Bytes::from(serde_json::to_vec(&answer).unwrap_or_default())
     }
 
-    async fn here(&self, request: Request) -> Result<Value, ApiError> {
+    pub(super) async fn here(&self, request: Request) -> Result<Value, ApiError> {
         match request {
             Request::Status => Ok(to_value(self.status().await)),
+            Request::Activity => Ok(self.backend.local().process().map_or(Value::Null, crate::overview::activity)),
+            Request::Backup => {
+                let process = self.backend.local().process().filter(|process| process.settings.backup_dir().is_some());
+                let hint = "set backup-dir and restart it, or run 'quorate backup FILE'";
+                let no_dir = || ApiError::new(409, "refused", "this member has no directory for backups", hint);
+                process.ok_or_else(no_dir)?.metrics.backups.request();
+                Ok(json!({}))
+            }
             Request::Members => {
                 let status = self.backend.status().await;
                 if status.role != Role::Leader {

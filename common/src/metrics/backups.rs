@@ -19,6 +19,7 @@ pub struct Backups {
     pub last_bytes: Gauge,
     /// Its duration in milliseconds.
     pub last_took_ms: Gauge,
+    requested: AtomicBool,
     running: AtomicBool,
     last_failed: AtomicBool,
 }
@@ -31,13 +32,25 @@ impl Backups {
             last_s: Gauge::new(),
             last_bytes: Gauge::new(),
             last_took_ms: Gauge::new(),
+            requested: AtomicBool::new(false),
             running: AtomicBool::new(false),
             last_failed: AtomicBool::new(false),
         }
     }
 
+    /// Asks for a backup before the next one is due.
+    pub fn request(&self) {
+        self.requested.store(true, Relaxed);
+    }
+
+    /// Whether a backup was asked for since the last one began.
+    pub fn is_requested(&self) -> bool {
+        self.requested.load(Relaxed)
+    }
+
     /// Records the start of a backup.
     pub fn begun(&self) {
+        self.requested.store(false, Relaxed);
         self.running.store(true, Relaxed);
     }
 

@@ -7,6 +7,7 @@ pub mod allocator;
 pub mod backups;
 pub mod commands;
 pub mod histogram;
+pub mod history;
 pub mod latency;
 pub mod memory;
 pub mod process;
@@ -22,6 +23,7 @@ use quorate_keyspace::ScriptCalls;
 use backups::Backups;
 use commands::CommandStats;
 use histogram::{Counter, Gauge, Histogram};
+use history::{History, Sample};
 use latency::LatencyMonitor;
 use sampler::Sampler;
 use slowlog::SlowLog;
@@ -43,6 +45,8 @@ pub struct Metrics {
     pub commands: CommandStats,
     /// Slow commands.
     pub slowlog: SlowLog,
+    /// The last minutes.
+    pub history: History,
     /// Latency spikes.
     pub latency: LatencyMonitor,
 
@@ -143,6 +147,7 @@ impl Metrics {
             indexes: names.iter().cloned().zip(0..).collect(),
             names,
             slowlog: SlowLog::default(),
+            history: History::default(),
             latency: LatencyMonitor::default(),
             connections: Counter::new(),
             connections_rejected: Counter::new(),
@@ -238,10 +243,15 @@ impl Metrics {
 
     /// Samples rates and memory; call it about every 100 ms.
     pub fn tick(&self, now_ms: u64) {
-        self.ops.sample(now_ms, self.commands.total_calls());
+        let commands = self.commands.total_calls();
+        self.ops.sample(now_ms, commands);
         self.net_in_rate.sample(now_ms, self.net_in.get());
         self.net_out_rate.sample(now_ms, self.net_out.get());
         self.watch_memory(now_ms);
+        self.history.offer(now_ms, || {
+            let (writes, write_us) = (self.propose.count(), self.propose.sum() / 1000);
+            Sample { at_ms: now_ms, commands, writes, write_us, memory: self.memory.get() }
+        });
     }
 
     /// Commands, bytes in and bytes out per second.

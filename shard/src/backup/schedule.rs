@@ -59,7 +59,7 @@ pub fn start_with_changes(
             let begun = Instant::now();
             // After a failure, the retry is due anyway.
             let closes_gap = gap.swap(false, Ordering::SeqCst) && rhythm.failed.is_none();
-            if begun < rhythm.due(interval) && !closes_gap {
+            if begun < rhythm.due(interval) && !closes_gap && !metrics.backups.is_requested() {
                 continue;
             }
             rhythm.begin(begun, interval);

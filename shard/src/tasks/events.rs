@@ -26,9 +26,30 @@ pub(super) async fn warn_if_not_contacted(group: Group, peer: String) {
     }
 }
 
+/// An event in the words of the dashboard, which merges those of all members. `None` for routine.
+fn describe(event: &Event) -> Option<String> {
+    Some(match event {
+        Event::BecameLeader { term } => format!("became the leader in term {term}"),
+        Event::LostLeadership { term } => format!("ended its leadership in term {term}"),
+        Event::LeaderIs { leader: None, .. } => "knew of no leader".to_owned(),
+        Event::MemberAdded { id, member } => format!("added member {id} at {}", member.peer),
+        Event::MemberPromoted { id } => format!("made member {id} a voter"),
+        Event::MemberRemoved { id } => format!("removed member {id}"),
+        Event::SnapshotSent { to, .. } => format!("sent a snapshot to member {to}"),
+        Event::SnapshotInstalled { .. } => "installed a snapshot".to_owned(),
+        Event::Removed => "was removed from the group".to_owned(),
+        Event::Refused { by, reason } => format!("was rejected by member {by}: {reason}"),
+        Event::Failed(reason) => format!("failed: {reason}"),
+        Event::LeaderIs { .. } | Event::Checkpoint { .. } => return None,
+    })
+}
+
 /// Logs one line for each event that matters to an operator.
 pub(super) async fn log_events(mut events: Events, metrics: Arc<Metrics>, env: Arc<dyn Env>) {
     while let Some(event) = events.next().await {
+        if let Some(text) = describe(&event) {
+            metrics.history.record(env.wall_ms(), text);
+        }
         match event {
             Event::BecameLeader { term } => tracing::info!(term, "this member is now the leader"),
             Event::LostLeadership { term } => tracing::warn!(term, "this member is no longer the leader"),

@@ -292,6 +292,7 @@ impl Group {
             None if first.admin_port() == 8001 => String::new(),
             None => format!(" --admin {}", first.admin_url()),
         };
+        say(format_args!("Dashboard:    {}/", first.admin_url()));
         say(format_args!("Inspect:      quorate status{admin}"));
         if let Some(victim) = victim {
             let then = if self.options.no_restart {

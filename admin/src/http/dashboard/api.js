@@ -1,0 +1,55 @@
+// Requests to the member that has served the page, and the types of their responses.
+
+/**
+ * @typedef {{id: number, role: string, voter: boolean, client: string, health: string, lag: ?number, zone: ?string,
+ *   clock_skew_ms: ?number, progress: ?{bytes: number, total: number}}} Member
+ * @typedef {{members: Member[], leader: ?number, term: number, group: string, changing: boolean, removed: boolean}} Group
+ * @typedef {{id: number, version: string, keys: number, warnings?: string[], failed?: string}} Status
+ * @typedef {{at_ms: number, commands: number, writes: number, write_us: number, memory: number}} Sample
+ * @typedef {{dir: string, last_ms: number, last_bytes: number, running: boolean, failed: boolean}} Backups
+ * @typedef {{samples: Sample[], events: {at_ms: number, text: string}[], clients: number, backups: ?Backups,
+ *   slow: {at_ms: number, took_us: number, command: string, client: string}[]}} Activity
+ * @typedef {{status: Status, activity: ?Activity}} Report
+ * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
+ * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], link: ?Link}} Overview
+ */
+
+const TOKEN = 'quorate-admin-token';
+
+/** The member has answered with an error. */
+export class Refusal extends Error {
+  /** @param {number} status @param {string} message */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** @param {string} token */
+export function rememberToken(token) {
+  // A header consists of bytes, and the member compares those of UTF-8.
+  sessionStorage.setItem(TOKEN, String.fromCharCode(...new TextEncoder().encode(token)));
+}
+
+/** @returns {boolean} whether there was one */
+export function forgetToken() {
+  const had = sessionStorage.getItem(TOKEN) !== null;
+  sessionStorage.removeItem(TOKEN);
+  return had;
+}
+
+/**
+ * @param {string} method
+ * @param {string} path relative to the page, so that a proxy may put it below a prefix
+ * @param {{body?: object, signal?: AbortSignal}} options
+ * @returns {Promise<Response>}
+ */
+export async function request(method, path, { body, signal } = {}) {
+  const headers = new Headers({ 'Content-Type': 'application/json' });
+  const token = sessionStorage.getItem(TOKEN);
+  if (token !== null) headers.set('Authorization', `Bearer ${token}`);
+  const response = await fetch(path, { method, headers, signal, body: body && JSON.stringify(body) });
+  if (response.ok) return response;
+  const error = await response.json().catch(() => ({ message: `HTTP status ${response.status}`, hint: 'try again' }));
+  throw new Refusal(response.status, `${error.message}; ${error.hint}`);
+}

@@ -1,0 +1,144 @@
+// Keeps the page up to date, asks for the token, and runs actions after a confirmation.
+
+import { Refusal, forgetToken, rememberToken, request } from './api.js';
+import { byId, element, time } from './dom.js';
+import { show, survives } from './views.js';
+
+/** @typedef {import('./api.js').Overview} Overview */
+/** @typedef {{question: string, consequence: string, verb: string, run: () => Promise<string>}} Action */
+
+const REFRESH_MS = 1000;
+const TIMEOUT_MS = 4000;
+
+const dialog = /** @type {HTMLDialogElement} */ (byId('confirmation'));
+const token = /** @type {HTMLInputElement} */ (byId('token'));
+/** @type {?Overview} */
+let latest = null;
+
+/** @returns {Promise<void>} */
+async function refresh() {
+  try {
+    if (!latest || !document.hidden) {
+      const response = await request('GET', 'v1/overview', { signal: AbortSignal.timeout(TIMEOUT_MS) });
+      latest = /** @type {Overview} */ (await response.json());
+      show(latest);
+      Object.assign(byId('group'), { hidden: false, className: '' });
+      byId('offline').hidden = true;
+    }
+  } catch (error) {
+    // More requests would count as guesses, and delay the right token.
+    if (error instanceof Refusal && error.status === 401) return askForToken();
+    const what = error instanceof Refusal ? `This member reports: ${error.message}.` : 'This member does not answer.';
+    const age = latest ? ` The page shows the group as of ${time(latest.now_ms)}.` : '';
+    const textContent = `${what}${age} The admin port of every other member has the same dashboard.`;
+    if (byId('offline').textContent !== textContent) byId('offline').textContent = textContent;
+    byId('offline').hidden = false;
+    byId('group').className = 'stale';
+  }
+  setTimeout(refresh, REFRESH_MS);
+}
+
+function askForToken() {
+  byId('refusal').textContent = forgetToken() ? 'The token is wrong.' : '';
+  byId('group').hidden = byId('offline').hidden = true;
+  byId('login').hidden = false;
+  token.focus();
+}
+
+/** @param {string} method @param {string} path @param {string} done @param {object} [body] @returns {Action['run']} */
+function change(method, path, done, body) {
+  return async () => {
+    const { warning } = await (await request(method, path, { body })).json();
+    return warning ? `${done} Warning: ${warning}.` : done;
+  };
+}
+
+/** @returns {Promise<string>} */
+async function download() {
+  const href = URL.createObjectURL(await (await request('GET', 'v1/backup')).blob());
+  const name = `quorate-${new Date().toISOString().replace(/[-:]|\.\d+/g, '')}.backup`;
+  /** @type {HTMLElement} */ (element('a', { href, download: name })).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+  return `Downloaded. Check it with: quorate backup verify ${name}`;
+}
+
+/** @type {Record<string, (id: number, overview: Overview) => Action>} */
+const ACTIONS = {
+  transfer: (id) => ({
+    question: `Make member ${id} the leader?`,
+    consequence: 'Writes wait for a moment, and none is lost. A member with a higher priority takes the leadership back.',
+    verb: 'Transfer leadership',
+    run: change('POST', 'v1/leader', `Member ${id} is the leader.`, { to: id }),
+  }),
+  promote: (id, { group }) => {
+    const voters = group.members.filter(({ voter }) => voter).length + 1;
+    return {
+      question: `Promote member ${id}?`,
+      consequence: `Once it has caught up, it votes. Writes then need ${Math.floor(voters / 2) + 1} of ${voters} voters.`,
+      verb: 'Promote',
+      run: change('POST', `v1/members/${id}/promote`, `Member ${id} votes as soon as it has caught up.`),
+    };
+  },
+  remove: (id, { group }) => {
+    const left = group.members.filter((member) => member.voter && member.id !== id);
+    const isSafe = left.every((one) => survives(left, (voter) => voter === one));
+    return {
+      question: `Remove member ${id}?`,
+      consequence:
+        'It leaves the group for good, and can come back only as a new member with an empty data directory. ' +
+        `Voters left: ${left.length}. The group then ${isSafe ? 'survives the loss of one' : 'stops if one of them fails'}.`,
+      verb: 'Remove',
+      run: change('DELETE', `v1/members/${id}`, `Member ${id} was removed. Stop its process.`),
+    };
+  },
+  backup: (id, { reports }) => {
+    const dir = reports.find(({ status }) => status.id === id)?.activity?.backups?.dir;
+    return {
+      question: 'Take a backup?',
+      consequence: dir
+        ? `Member ${id} writes a backup to ${dir} and verifies it. It then deletes its oldest backups beyond backup-keep.`
+        : `Member ${id} has no backup-dir, so this browser downloads the backup, which contains all data and users. ` +
+          'For gigabytes, run "quorate backup FILE" instead.',
+      verb: dir ? 'Write backup' : 'Download backup',
+      run: dir ? change('POST', 'v1/backup', 'The backup has started. The list of backups shows its result.') : download,
+    };
+  },
+};
+
+/** @param {Action} action */
+function confirm({ question, consequence, verb, run }) {
+  const [outcome, yes, no] = ['outcome', 'confirm', 'cancel'].map(byId);
+  byId('question').textContent = question;
+  byId('consequence').textContent = consequence;
+  Object.assign(outcome, { textContent: '', className: '' });
+  Object.assign(yes, { textContent: verb, hidden: false });
+  no.textContent = 'Cancel';
+  yes.onclick = async () => {
+    const asked = yes.onclick;
+    [yes.hidden, no.textContent, outcome.textContent] = [true, 'Close', 'Working…'];
+    no.focus();
+    const lost = 'The connection failed, so the outcome is unknown. Look at the group before you try again.';
+    const result = await run().then(
+      (textContent) => ({ textContent, className: 'good' }),
+      (error) => ({ textContent: error instanceof Refusal ? error.message : lost, className: 'bad' }),
+    );
+    // The dialog may ask another question by now.
+    if (yes.onclick === asked) Object.assign(outcome, result);
+  };
+  dialog.showModal();
+}
+
+byId('cancel').onclick = () => dialog.close();
+byId('backup').onclick = () => latest && confirm(ACTIONS.backup(latest.id, latest));
+byId('members').onclick = ({ target }) => {
+  const { action, id } = /** @type {HTMLElement} */ (target).dataset;
+  if (action && latest) confirm(ACTIONS[action](Number(id), latest));
+};
+byId('login').onsubmit = (event) => {
+  event.preventDefault();
+  rememberToken(token.value.trim());
+  token.value = '';
+  byId('login').hidden = true;
+  refresh();
+};
+refresh();
