@@ -5,9 +5,11 @@ import globals from 'globals';
 
 // These files are older than the check.
 const exempt = ['sim/src/cli/page/page.js', 'tests/clients/{bullmq,redlock,run,tls}.js'];
+const dashboard = 'admin/src/http/dashboard/*.js';
 
 export default [
   { ignores: [...exempt, '**/target/', '**/.venv/'] },
   js.configs.recommended,
-  { languageOptions: { globals: globals.node } },
+  { ignores: [dashboard], languageOptions: { globals: globals.node } },
+  { files: [dashboard], languageOptions: { globals: globals.browser } },
 ];

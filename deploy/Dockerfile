@@ -1,0 +1,13 @@
+# docker build --file deploy/Dockerfile --tag quorate .
+FROM rust:1-slim-trixie AS build
+WORKDIR /src
+COPY . .
+RUN cargo build --profile dist --locked --bin quorate
+
+FROM debian:trixie-slim
+RUN useradd --uid 7001 --no-create-home quorate && install -d -o quorate -m 700 /data
+COPY --from=build /src/target/dist/quorate /usr/local/bin/
+USER 7001
+VOLUME /data
+EXPOSE 7001 8001 17001
+ENTRYPOINT ["quorate"]

@@ -1,0 +1,89 @@
+# Each alert has an entry in docs/runbook.md.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateNoLeader
+        expr: quorate_raft_has_leader == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} knows of no leader, so its clients cannot write"
+      - alert: QuorateMemberDown
+        expr: up{job="quorate"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+      - alert: QuorateMemberUnreachable
+        expr: quorate_raft_peer_healthy == 0 and ignoring (peer) quorate_raft_is_leader == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The leader {{ $labels.instance }} cannot reach member {{ $labels.peer }}"
+      - alert: QuorateMemberLags
+        expr: quorate_raft_peer_lag_entries > 1000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.peer }} lacks {{ $value }} entries"
+      - alert: QuorateLeaderChanges
+        expr: increase(quorate_raft_leader_changes_total[15m]) > 5
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has seen more than 5 new leaders in 15 minutes"
+      - alert: QuorateSlowDisk
+        expr: rate(quorate_log_sync_seconds_sum[5m]) / rate(quorate_log_sync_seconds_count[5m]) > 0.05
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A sync of the log takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+      - alert: QuorateDiskFull
+        expr: quorate_disk_full == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full"
+      - alert: QuorateMemoryNearLimit
+        expr: quorate_memory_counted_bytes / (quorate_memory_limit_bytes > 0) > 0.9
+          unless increase(quorate_evicted_keys_total[1h]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of maxmemory"
+      - alert: QuorateDataDiffers
+        expr: increase(quorate_check_differences_total[1h]) + increase(quorate_checks_undecided_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has found that members hold different data"
+      - alert: QuorateCheckpointFails
+        expr: increase(quorate_checkpoint_failures_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its checkpoint"
+      - alert: QuorateBackupFails
+        expr: increase(quorate_backup_failures_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write a backup"
+      - alert: QuorateCommandPanicked
+        expr: increase(quorate_panics_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A command has hit a bug on {{ $labels.instance }}"
+      - alert: QuorateZoneRisk
+        expr: quorate_zone_risk == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of one zone would stop the group of {{ $labels.instance }}"
+      - alert: QuorateClockOffset
+        expr: max by (group, member) (abs(quorate_clock_skew_seconds)) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of member {{ $labels.member }} is off by {{ $value | humanizeDuration }}"
+      - alert: QuorateLinkStopped
+        expr: quorate_link_stopped == 1 or quorate_link_age_seconds > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The group of {{ $labels.instance }} receives nothing from its source"

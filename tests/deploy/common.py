@@ -1,0 +1,84 @@
+"""Processes for the tests of deploy/ and of the dashboard. QUORATE names the binary."""
+
+import json
+import os
+import random
+import subprocess
+import tempfile
+import time
+import unittest
+import urllib.request
+from pathlib import Path
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+ROOT = Path(__file__).resolve().parents[2]
+DEPLOY = ROOT / "deploy"
+BINARY = Path(os.environ.get("QUORATE", ROOT / "target/debug/quorate")).resolve()
+TOKEN = "a-token"
+TIMEOUT = 120
+
+
+def run(*command, **options):
+    done = subprocess.run(command, capture_output=True, text=True, **options)
+    assert done.returncode == 0, f"{command}:\n{done.stdout}{done.stderr}"
+    return done.stdout + done.stderr
+
+
+def get(url):
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {TOKEN}"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
+        return json.load(response)
+
+
+class Case(unittest.TestCase):
+    """Each machine is a loopback address of its own, so that members keep the ports of the files."""
+
+    def setUp(self):
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        network = f"127.{random.randrange(200, 250)}.{random.randrange(250)}"
+        self.hosts = [f"{network}.{number}" for number in range(1, 6)]
+        self.processes = {}
+
+    def spawn(self, host, *command, **environment):
+        with open(self.dir / f"{host}.log", "a") as log:
+            process = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | environment, cwd=self.dir)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+        self.processes[host] = process
+
+    def serve(self, host, *flags):
+        origin = [] if "--join" in flags else ["--initial-members", ",".join(f"{h}:8001" for h in self.hosts[:3])]
+        addresses = ["--bind", host, "--peer", f"{host}:17001", "--admin", f"{host}:8001"]
+        self.spawn(host, BINARY, "serve", "--dir", host, *addresses, *origin, *flags)
+
+    def kill(self, host):
+        self.processes[host].kill()
+        self.processes[host].wait()
+
+    def client(self, host, port=7001, **options):
+        return self.enterContext(redis.Redis(host, port, retry=Retry(NoBackoff(), 0), **options))
+
+    def wait(self, what, probe):
+        deadline, last = time.monotonic() + TIMEOUT, None
+        while time.monotonic() < deadline:
+            try:
+                if last := probe():
+                    return last
+            except OSError as error:
+                last = error
+            time.sleep(0.2)
+        logs = "".join(f"\n== {log.name}\n{log.read_text()[-2000:]}" for log in sorted(self.dir.glob("*.log")))
+        self.fail(f"timed out until {what}: {last}{logs}")
+
+    def healthy(self, voters=3):
+        """Waits for the group, and returns its members by host."""
+
+        def probe():
+            members = get(f"http://{self.hosts[0]}:8001/v1/members")["members"]
+            is_settled = all(member["health"] == "ok" and member["applied"] for member in members)
+            return is_settled and sum(member["voter"] for member in members) == voters and members
+
+        return {member["admin"].split(":")[0]: member for member in self.wait("the group is healthy", probe)}

@@ -1,0 +1,115 @@
+"""Uses the dashboard in Chromium. SCREENSHOTS names a directory for pictures of each step."""
+
+import os
+import shutil
+
+from playwright.sync_api import expect, sync_playwright
+
+from common import BINARY, TIMEOUT, TOKEN, Case, run
+
+expect.set_options(timeout=TIMEOUT * 1000)
+
+
+class Dashboard(Case):
+    def open(self, host):
+        browser = self.enterContext(sync_playwright()).chromium.launch(executable_path=shutil.which("chromium"))
+        self.page = browser.new_page(viewport={"width": 1200, "height": 800})
+        self.page.set_default_timeout(TIMEOUT * 1000)
+        self.urls, self.errors = [], []
+        self.page.on("request", lambda request: self.urls.append(request.url))
+        self.page.on("pageerror", lambda error: self.errors.append(error))
+        # Requests to killed members fail; violations of the content security policy must not occur.
+        self.page.on("console", lambda line: "Policy" in line.text and self.errors.append(line.text))
+        self.page.goto(f"http://{host}:8001/")
+        return self.page
+
+    def shoot(self, name):
+        if directory := os.environ.get("SCREENSHOTS"):
+            self.page.screenshot(path=f"{directory}/{name}.png", full_page=True)
+
+    def act(self, button, consequence, outcome):
+        """With the keyboard alone."""
+        self.page.get_by_role("button", name=button).press("Enter")
+        expect(self.page.get_by_role("dialog")).to_contain_text(consequence)
+        self.shoot("confirmation")
+        self.page.keyboard.press("Tab")
+        self.page.keyboard.press("Enter")
+        expect(self.page.locator("#outcome")).to_contain_text(outcome)
+        self.page.keyboard.press("Escape")
+
+    def row(self, host):
+        return self.page.get_by_role("row").filter(has_text=f"{host}:7001")
+
+    def test_failover_and_loss_of_the_majority(self):
+        for number, host in enumerate(self.hosts[:3]):
+            # With this timeout, a busy machine causes no election.
+            flags = ["--election-timeout-ms", "2000", "--slowlog-log-slower-than", "0"]
+            self.serve(host, "--admin-token", TOKEN, "--zone", f"zone-{number}", "--backup-dir", "backups", *flags)
+        members = self.healthy()
+        here, successor, third = sorted(members, key=lambda host: members[host]["role"] == "leader")
+        page = self.open(here)
+        state = page.locator("#state")
+
+        page.get_by_label("Admin token").fill("wrong")
+        page.keyboard.press("Enter")
+        expect(page.locator("#refusal")).to_have_text("The token is wrong.")
+        self.shoot("login")
+        page.keyboard.type(f"{TOKEN}\n")
+        expect(state).to_contain_text("survives the loss of any member. It survives the loss of any zone.")
+
+        markup = "<img src=x onerror=alert(1)>"
+        self.client(successor).set(markup, "value")
+        expect(page.locator("#slow")).to_contain_text(markup)
+        expect(page.locator("#charts path[d*=L]").first).to_be_attached()
+        self.act("Take a backup", "writes a backup to backups", "has started")
+        run(BINARY, "backup", "verify", self.wait("it is written", lambda: list(self.dir.glob("backups/*.backup")))[0])
+        self.act(f"Make leader: member {members[successor]['id']}", "none is lost", "is the leader")
+        expect(self.row(successor).locator("[data-label=Role]")).to_have_text("leader")
+        self.shoot("healthy")
+
+        self.kill(successor)
+        expect(self.row(successor)).to_contain_text("unreachable")
+        expect(state).to_contain_text("The group stops if one more voter fails.")
+        expect(page.locator("#events")).to_contain_text("became the leader")
+        page.emulate_media(color_scheme="dark")
+        self.shoot("failover")
+
+        self.kill(third)
+        expect(state).to_contain_text("Restart the missing members")
+        expect(page.locator("#members button")).to_have_count(0)
+        page.set_viewport_size({"width": 360, "height": 740})
+        self.assertEqual(page.evaluate("document.documentElement.scrollWidth"), 360)
+        self.shoot("no-majority")
+
+        self.kill(here)
+        expect(page.locator("#offline")).to_contain_text("does not answer")
+        self.assertEqual([url for url in self.urls if TOKEN in url or not url.startswith(f"http://{here}:8001/")], [])
+        self.assertEqual(self.errors, [])
+
+    def test_membership_and_download_without_a_token(self):
+        here, learner = self.hosts[0], self.hosts[3]
+        for host in self.hosts[:3]:
+            self.serve(host, "--election-timeout-ms", "2000")
+        self.healthy()
+        self.serve(learner, "--election-timeout-ms", "2000", "--join", f"{here}:8001", "--join-as", "learner")
+        page = self.open(here)
+        expect(self.row(learner).locator("[data-label=Health]")).to_have_text("ok")
+
+        page.get_by_role("button", name="Remove: member 4").press("Enter")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("dialog")).to_be_hidden()
+        self.act("Promote: member 4", "3 of 4 voters", "votes as soon as")
+        expect(self.row(learner)).to_contain_text("follower")
+        self.healthy(voters=4)
+        self.act("Remove: member 4", "Voters left: 3", "was removed")
+        expect(self.row(learner)).to_have_count(0)
+
+        with page.expect_download() as download:
+            self.act("Take a backup", "downloads the backup", "Downloaded")
+        run(BINARY, "backup", "verify", download.value.path())
+        self.assertEqual(self.errors, [])
+
+        # As another site.
+        page.goto(f"http://{self.hosts[1]}:8001/livez")
+        with page.expect_console_message(lambda line: "frame-ancestors" in line.text):
+            page.set_content(f"<iframe src='http://{here}:8001/'></iframe>")

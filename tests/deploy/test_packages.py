@@ -1,0 +1,84 @@
+"""Validates the files in deploy/, and forms a group with the command lines in them."""
+
+import json
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import yaml
+
+from common import BINARY, DEPLOY, ROOT, TOKEN, Case, run
+
+TOOLS = Path(sys.executable).parent
+
+
+class Packages(Case):
+    def local(self, text, host):
+        """Replaces the names and paths of a real deployment."""
+        text = re.sub(r"\bdb(\d)\b", lambda name: self.hosts[int(name[1]) - 1], text)
+        text = re.sub(r"quorate-(\d)\.quorate", lambda name: self.hosts[int(name[1])], text)
+        text = re.sub(r"(?<![\w/])/(?=data|etc/|var/|run/|usr/)", f"{self.dir}/{host}/", text)
+        return text.replace("0.0.0.0", host)
+
+    def assert_group_works(self, **client):
+        self.healthy()
+        self.client(self.hosts[1], **client).set("greeting", "hello")
+        self.assertEqual(self.client(self.hosts[2], **client).get("greeting"), b"hello")
+
+    def test_dockerfile(self):
+        linter = ROOT / "tests/clients/node_modules/.bin/dockerfile-utils"
+        self.assertEqual(run(linter, "lint", DEPLOY / "Dockerfile"), "")
+        entry = re.search(r"^ENTRYPOINT (.*)", (DEPLOY / "Dockerfile").read_text(), re.M)
+        self.assertEqual(json.loads(entry[1]), ["quorate"], "the other files pass only arguments")
+
+    def test_compose(self):
+        run(TOOLS / "check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
+        services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+        for host, service in zip(self.hosts[:3], services.values(), strict=True):
+            (secrets := self.dir / host / "run/secrets").mkdir(parents=True)
+            for name in service["secrets"]:
+                (secrets / name).write_text(f"{TOKEN}\n")
+            environment = {name: self.local(value, host) for name, value in service["environment"].items()}
+            arguments = shlex.split(self.local(service["command"], host).replace("${GROUP:-}", ""))
+            self.spawn(host, BINARY, *arguments, **environment)
+        self.assert_group_works(password=TOKEN)
+        run(BINARY, *service["healthcheck"]["test"][2:], "--admin", f"{host}:8001", env=environment)
+
+    def test_kubernetes(self):
+        run(TOOLS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes.yaml")
+        *_, members = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+        arguments = " ".join(members["spec"]["template"]["spec"]["containers"][0]["args"]).replace("$(GROUP)", "")
+        secrets = dict.fromkeys(["QUORATE_SECRET", "QUORATE_ADMIN_TOKEN", "QUORATE_REQUIREPASS"], TOKEN)
+        for pod, host in enumerate(self.hosts[: members["spec"]["replicas"]]):
+            line = self.local(arguments.replace("$(POD)", f"quorate-{pod}"), host)
+            self.spawn(host, BINARY, *line.split(), **secrets)
+        self.assert_group_works(password=TOKEN)
+
+    def test_debian_package_with_the_file_of_debians_redis(self):
+        package = run(DEPLOY / "debian/build.sh", BINARY, cwd=self.dir).splitlines()[0]
+        # Only root may read the installed file.
+        run("apt-get", "download", "redis-server", cwd=self.dir)
+        run("dpkg-deb", "--extract", *self.dir.glob("redis-server*.deb"), self.dir / "redis")
+        for number, host in enumerate(self.hosts[:3], 1):
+            run("dpkg-deb", "--extract", self.dir / package, root := self.dir / host)
+            files = root / "etc/quorate"
+            (files / "redis.conf").write_text((self.dir / "redis/etc/redis/redis.conf").read_text())
+            for name in ["secret", "admin-token"]:
+                (files / name).write_text(f"{TOKEN}\n")
+            settings = re.sub(r"# (?=advertise-peer|initial-members)", "", (files / "quorate.conf").read_text())
+            (files / "quorate.conf").write_text(self.local(settings.replace("peer db1", f"peer db{number}"), host))
+            unit = (root / "usr/lib/systemd/system/quorate.service").read_text()
+            self.spawn(host, *self.local(re.search(r"^ExecStart=(.*)", unit, re.M)[1], host).split())
+        self.assert_group_works(port=6379)
+
+        self.client(host, 6379).config_set("timeout", 77)
+        self.client(host, 6379).config_rewrite()
+        self.assertIn("\ntimeout 77\n", (files / "quorate.conf").read_text())
+        (self.dir / "quorate.service").write_text(self.local(unit, host))
+        self.assertNotIn("quorate.service", run("systemd-analyze", "verify", "--man=no", self.dir / "quorate.service"))
+        self.assertIn("Creating user 'quorate'", run("systemd-sysusers", "--dry-run", f"--root={root}"))
+        self.assertIn(r"initial\-members", run("zcat", root / "usr/share/man/man1/quorate-serve.1.gz"))
+        script = root / "usr/share/bash-completion/completions/quorate"
+        complete = f". {script}; COMP_WORDS=(quorate ser) COMP_CWORD=1; _quorate quorate ser quorate; echo $COMPREPLY"
+        self.assertEqual(run("bash", "-c", complete), "serve\n")
