@@ -17,7 +17,7 @@ put 755 "$binary" usr/bin/quorate
 strip --strip-debug "$root/usr/bin/quorate"
 put 644 "$source/deploy/systemd/quorate.service" usr/lib/systemd/system/quorate.service
 put 644 "$source/deploy/systemd/quorate.sysusers" usr/lib/sysusers.d/quorate.conf
-put 640 "$source/deploy/systemd/quorate.conf" etc/quorate/quorate.conf
+put 600 "$source/deploy/systemd/quorate.conf" etc/quorate/quorate.conf
 install -D -m 755 -t "$root/DEBIAN" "$source/deploy/debian/postinst" "$source/deploy/debian/prerm"
 install -D -m 644 -t "$root/usr/share/doc/quorate" "$source"/docs/*
 install -D -m 644 -t "$root/usr/share/quorate" "$source"/deploy/monitoring/*

@@ -92,7 +92,7 @@ impl Serve {
             (false, true) => Start::Form { members, rebuild: self.rebuild },
             (true, false) if self.rebuild => Start::Rebuild(join),
             (true, false) => Start::Join(join),
-            (true, true) if self.rebuild => {
+            (true, true) if self.rebuild && !has_flag("join") && !has_flag("initial-members") => {
                 bail!("--rebuild needs the group's addresses: set --initial-members or --join")
             }
             (true, true) => Start::Resume,

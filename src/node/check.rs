@@ -1,7 +1,8 @@
 //! Finds what would stop a start, without starting: `--check-config`.
 
 use std::io::ErrorKind;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use quorate_common::config::Settings;
@@ -18,6 +19,7 @@ pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
     let startable = identity.and_then(|member| member.map_or_else(|| identity::check_new(settings, start), |_| Ok(())));
     found.extend(startable.err().filter(|_| found.is_empty()).map(|error| with_causes(&error)));
     found.extend(unbindable(settings));
+    found.extend(settings.unixsocket().and_then(|(path, _)| unfit_socket(&path)));
     found.extend(quorate_frontend::server::configured_users(settings).err());
     found.extend(quorate_keyspace::check_script_memory().err().map(|failure| failure.0));
     found
@@ -38,14 +40,33 @@ fn unbindable(settings: &Settings) -> Vec<String> {
         let all_fail = failures.len() == hosts.len();
         found.extend(failures.into_iter().filter(|(_, optional)| all_fail || !optional).map(|(problem, _)| problem));
     }
+    found.extend(overlap(settings).then(|| "'bind' has addresses that overlap: list each once".to_owned()));
     found.extend(settings.bind().is_empty().then(|| ports::NO_ADDRESS.to_owned()));
     found
+}
+
+/// Whether IPv4 addresses in `bind` can be used alone, but not together.
+fn overlap(settings: &Settings) -> bool {
+    let required = settings.bind().into_iter().filter(|(_, optional)| !optional);
+    let alone = |(host, _): (String, bool)| TcpListener::bind((host, settings.client_port())).ok()?.local_addr().ok();
+    let free: Vec<_> = required.filter_map(alone).filter(SocketAddr::is_ipv4).collect();
+    free.iter().map(TcpListener::bind).collect::<Result<Vec<_>, _>>().is_err()
+}
+
+/// Why this path cannot become a Unix socket.
+fn unfit_socket(path: &Path) -> Option<String> {
+    let is_other = path.symlink_metadata().is_ok_and(|file| !file.file_type().is_socket());
+    let invalid = std::os::unix::net::SocketAddr::from_pathname(path).err().map(|_| "the path is too long");
+    let problem = invalid.or(is_other.then_some("this file exists, and is no socket"))?;
+    Some(format!("unixsocket = '{}': {problem}", path.display()))
 }
 
 /// The files and directories in the settings that this process could not write. Creates none of them.
 fn unwritable(settings: &Settings) -> Vec<String> {
     let (logfile, socket) =
         (settings.logfile().map(|path| PathBuf::from(&*path)), settings.unixsocket().map(|(path, _)| path));
+    // The member creates `dir` before its socket.
+    let socket = socket.filter(|socket| socket.parent() != Some(&settings.dir()));
     let paths = [
         ("dir", Some(settings.dir())),
         ("backup-dir", settings.backup_dir()),
@@ -75,6 +96,16 @@ fn unwritable(settings: &Settings) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn addresses_that_cannot_be_bound_are_found() {
+        let port = TcpListener::bind("127.0.0.9:0").unwrap().local_addr().unwrap().port().to_string();
+        let with =
+            |bind| Settings::of(&[("bind", bind), ("port", &port), ("peer", "127.0.0.1:1"), ("admin", "127.0.0.1:2")]);
+        assert!(overlap(&with("127.0.0.9 127.0.0.9").unwrap()) && !overlap(&with("127.0.0.9 127.0.0.10").unwrap()));
+        assert!(unfit_socket(Path::new(&"a".repeat(200))).unwrap().ends_with("too long"));
+        assert!(unfit_socket(Path::new("Cargo.toml")).unwrap().ends_with("no socket"));
+    }
 
     #[test]
     fn directories_that_cannot_be_written_are_found() {

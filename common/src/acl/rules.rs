@@ -98,8 +98,13 @@ pub fn parse_users(origin: &str, text: &[u8], vocabulary: Vocabulary<'_>) -> Res
             _ => return Err(format!("{origin}:{number} should start with user keyword followed by the username")),
         };
         let mut definition = Definition::new(vocabulary.all_channels);
-        apply_rules(&mut definition, rules, &Passwords::Any, vocabulary)
-            .map_err(|error| format!("{origin}:{number}: {error}"))?;
+        apply_rules(&mut definition, rules, &Passwords::Any, vocabulary).map_err(|error| {
+            // Such a word may be a password without its sign.
+            let words = rules.iter().filter(|rule| !b"+-~%&(".contains(&rule[0]));
+            let hide =
+                |error: String, word: &&[u8]| error.replace(&format!("'{}'", CmdError::shown(word)), "'(redacted)'");
+            format!("{origin}:{number}: {}", words.fold(error, hide))
+        })?;
         if users.insert(name.to_vec(), definition).is_some() {
             return Err(format!("{origin}: Duplicate user '{}' found on line {number}", CmdError::shown(name)));
         }
@@ -140,6 +145,7 @@ mod tests {
     fn an_error_names_its_line_and_no_password() {
         for (text, error) in [
             ("\nusr a >secret", "users.acl:2 should start with user keyword followed by the username"),
+            ("user a secret", "users.acl:1: Error in ACL SETUSER modifier '(redacted)': Syntax error"),
             ("user a\nuser a >secret", "users.acl: Duplicate user 'a' found on line 2"),
             ("user a (+get >secret", "users.acl:1: Unmatched parenthesis in acl selector starting at '(+get'."),
             (

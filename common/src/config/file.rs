@@ -74,7 +74,9 @@ pub(super) fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, FileErr
             io::Error::other("the configuration is larger than 1 MB: is this the right file?")
         }
         Ok(_) if bytes.contains(&0) => io::Error::other("this is no UTF-8 text: save it in that encoding"),
-        Ok(_) => return Ok(bytes),
+        Ok(_) if bytes.contains(&b'\n') => return Ok(bytes),
+        // If lines end with CR alone, a comment would hide the rest of the file.
+        Ok(_) => return Ok(bytes.into_iter().map(|byte| if byte == b'\r' { b'\n' } else { byte }).collect()),
     };
     Err(FileError::Read { path: path.to_owned(), why })
 }
@@ -87,10 +89,9 @@ pub(super) fn without_mark(text: &[u8]) -> &[u8] {
 /// Whether a file has the format of redis.conf. Its first setting decides, and without one, its name.
 pub(super) fn is_redis_conf(path: &Path, text: &[u8]) -> bool {
     let text = String::from_utf8_lossy(without_mark(text));
-    let has_extension = |wanted: &str| path.extension().is_some_and(|extension| extension == wanted);
     match text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#')) {
-        _ if has_extension("toml") => false,
-        None => has_extension("conf"),
+        _ if path.extension().is_some_and(|extension| extension == "toml") => false,
+        None => path.ends_with("redis.conf") || path.ends_with("valkey.conf"),
         Some(line) => {
             let is_name = |name: &str| name.split_whitespace().count() == 1;
             !line.starts_with('[') && !line.split_once('=').is_some_and(|(name, _)| is_name(name))

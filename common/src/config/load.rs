@@ -149,7 +149,9 @@ impl Settings {
     /// The valid values in the text of a file.
     pub(super) fn in_file(path: &Path, text: &[u8]) -> Result<Self, FileError> {
         let mut loader = Loader::new(None);
-        loader.add_file(path, text).map(|()| loader.settings)
+        loader.add_file(path, text)?;
+        loader.resolve_paths();
+        Ok(loader.settings)
     }
 }
 
@@ -212,8 +214,34 @@ impl Loader {
         self.settings.mark_by_flag(id as usize);
     }
 
+    /// Redis changes to `dir` before it opens the other files in its configuration.
+    fn resolve_paths(&self) {
+        if !self.is_of_redis || !self.settings.is_given(Id::Dir as usize) {
+            return;
+        }
+        for (index, given) in &self.last {
+            let is_path = self.settings.spec_at(*index).has(PATH) && *index != Id::Dir as usize;
+            if is_path && !self.settings.is_by_flag(*index) && !given.value.is_empty() && !given.value.starts_with('~')
+            {
+                let text = self.settings.dir().join(&given.value).display().to_string();
+                self.settings.store_initial(*index, Value { number: 0, text });
+            }
+        }
+    }
+
     fn finish(mut self) -> (Settings, Vec<LoadError>) {
+        let has_member = |settings: &Settings| settings.dir().join(IDENTITY_FILE).exists();
+        let dir = self.settings.text(Id::Dir);
+        if let Some((rest, home)) = dir.strip_prefix("~/").zip(std::env::home_dir())
+            && !has_member(&self.settings)
+        {
+            self.set_text(Id::Dir, &home.join(rest).display().to_string());
+        }
+        self.resolve_paths();
         for (secret, file) in SECRET_FILES {
+            if self.settings.is_by_flag(secret as usize) && !self.settings.is_by_flag(file as usize) {
+                continue;
+            }
             let path = self.settings.text(file);
             match (!path.is_empty()).then(|| read_secret(Path::new(&*path))) {
                 Some(Ok(text)) => {
@@ -223,13 +251,6 @@ impl Loader {
                 Some(Err(error)) => self.problems.push(error.into()),
                 None => {}
             }
-        }
-        let has_member = |settings: &Settings| settings.dir().join(IDENTITY_FILE).exists();
-        let dir = self.settings.text(Id::Dir);
-        if let Some((rest, home)) = dir.strip_prefix("~/").zip(std::env::home_dir())
-            && !has_member(&self.settings)
-        {
-            self.set_text(Id::Dir, &home.join(rest).display().to_string());
         }
         for (index, given) in &self.last {
             let (spec, value) = (self.settings.spec_at(*index), self.settings.value_at(*index));
@@ -270,6 +291,9 @@ impl Loader {
             ),
             _ if spec.has(PATH) && read.starts_with("~/") => {
                 "this means a directory with the name '~': write the full path".to_owned()
+            }
+            "initial-members" | "join" if read.contains('@') => {
+                "an address takes no password: set 'admin-token'".to_owned()
             }
             "initial-members" => return self.settings.doubt_about_members(),
             _ => return None,

@@ -108,6 +108,8 @@ fn a_bad_file_is_refused_with_its_cause_and_without_its_passwords() {
         ("redis.conf", "requirepass hunter2 hunter2", "one value"),
         ("redis.conf", "requirepas hunter2", "did you mean 'requirepass'"),
         ("redis.conf", "include redis.conf\ninclude redis.conf", "include each other"),
+        ("redis.conf", "port 1\nhunter2", "line 2"),
+        ("a.toml", "join = 'http://me:hunter2@a:8001'", "takes no password"),
         ("redis.conf", "include missing.conf", "missing.conf"),
         ("a.toml", "requirepass = hunter2", "line 1"),
         ("a.toml", "requirepass = \"hunter2", "line 1"),
@@ -143,4 +145,34 @@ fn a_rewrite_keeps_the_format_and_leaves_secrets_in_their_files() {
     assert_eq!(changes.map(|(name, _)| again.get(name).unwrap()), changes.map(|(_, value)| value));
     again.rewrite().unwrap();
     assert_eq!(std::fs::read_to_string(&file).unwrap(), written);
+}
+
+#[test]
+fn no_password_is_lost_or_exposed() {
+    let folder = Folder::new();
+    std::fs::create_dir(folder.0.path().join("private")).unwrap();
+    folder.write("private/a.conf", "# Lines end with CR.\rrequirepass one\r");
+    let file = folder.write("redis.conf", "include */a.conf\n");
+    std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+    let settings = folder.load(&file).unwrap();
+    assert_eq!(settings.get("requirepass").unwrap(), "one");
+    settings.apply(&settings.plan(&[(b"requirepass", b"two")]).unwrap()).unwrap();
+    assert!(settings.rewrite().unwrap_err().to_string().contains("other users could read"));
+
+    folder.write("password", "three");
+    let file = folder.write("redis.conf", "dir elsewhere\nrequirepass-file password\n");
+    assert_eq!(folder.load(&file).unwrap().get("requirepass").unwrap(), "three");
+    let flags = [("requirepass".to_owned(), "four".to_owned())];
+    assert_eq!(Settings::load(Some(&file), &flags).unwrap().get("requirepass").unwrap(), "four");
+}
+
+#[test]
+fn a_path_from_a_flag_keeps_its_meaning_in_a_rewritten_file() {
+    let folder = Folder::new();
+    let file = folder.write("redis.conf", "dir data\naclfile users\n");
+    Settings::load(Some(&file), &[("logfile".to_owned(), "log".to_owned())]).unwrap().rewrite().unwrap();
+    let log = std::path::absolute("log").unwrap();
+    assert_eq!(Settings::load(Some(&file), &[]).unwrap().get("logfile").unwrap(), log.to_str().unwrap());
+    assert!(std::fs::read_to_string(&file).unwrap().starts_with("dir data\naclfile users\n"));
+    assert_eq!(load("empty.conf", "# Nothing yet.").unwrap().get("port").unwrap(), "7001");
 }

@@ -8,7 +8,7 @@ use quorate_keyspace::glob;
 
 use super::file::{FILE_BYTES, FileError, Given, read_bounded, without_mark};
 use super::settings::specs;
-use super::spec::{PATH, WORDS};
+use super::spec::WORDS;
 use crate::resp::split_args;
 
 /// Maximum depth of `include`.
@@ -86,15 +86,6 @@ impl RedisConf {
                 conf.without_effect.push("appendfsync (without 'appendonly yes', it stays 'always')".to_owned());
             }
         }
-        // Redis changes to `dir` before it opens other files.
-        if let Some(dir) = conf.last("dir").map(PathBuf::from) {
-            let is_path = |name: &str| name != "dir" && specs().any(|spec| spec.name == name && spec.has(PATH));
-            for given in conf.settings.iter_mut().filter(|given| is_path(&given.name)) {
-                if !given.value.is_empty() && !given.value.starts_with('~') {
-                    given.value = dir.join(&given.value).display().to_string();
-                }
-            }
-        }
         conf
     }
 
@@ -122,7 +113,10 @@ impl RedisConf {
             words.into_iter().map(String::from_utf8).collect::<Result<_, _>>().map_err(|_| "it is not UTF-8")?;
         let Some((name, values)) = words.split_first() else { return Ok(()) };
         let (name, mut value) = (name.to_ascii_lowercase().replace('_', "-"), values.join(" "));
-        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') || value.starts_with("= ") {
+        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            || value.starts_with("= ")
+            || values.is_empty()
+        {
             return Err("write the name of the setting, a space, and the value".to_owned());
         }
         if let Some((_, advice)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == name) {
@@ -170,7 +164,7 @@ impl RedisConf {
         }
         let places = [Path::new(self.last("dir").unwrap_or(".")), from.parent().unwrap_or(Path::new("."))];
         let found = places.map(|place| matching(&place.join(pattern))).into_iter().find(|files| !files.is_empty());
-        let literal = || if pattern.contains(['*', '?', '[']) { Vec::new() } else { vec![PathBuf::from(pattern)] };
+        let literal = || if has_wildcard(Path::new(pattern)) { Vec::new() } else { vec![PathBuf::from(pattern)] };
         for file in found.unwrap_or_else(literal) {
             let text = read_bounded(&file, FILE_BYTES.saturating_sub(self.bytes)).map_err(|error| error.to_string())?;
             self.add_file(&file, &text, depth + 1);
@@ -179,13 +173,25 @@ impl RedisConf {
     }
 }
 
-/// The files whose names match the last part of a path, in their order.
+/// The files that match a path with wildcards, in their order.
 fn matching(pattern: &Path) -> Vec<PathBuf> {
-    let (Some(dir), Some(name)) = (pattern.parent(), pattern.file_name()) else { return Vec::new() };
-    let files = std::fs::read_dir(Path::new(".").join(dir)).into_iter().flatten().flatten();
-    let matches =
-        |file: &std::fs::DirEntry| glob::matches(name.as_encoded_bytes(), file.file_name().as_encoded_bytes());
-    let mut found: Vec<_> = files.filter(matches).map(|file| dir.join(file.file_name())).collect();
+    let (Some(parent), Some(name), true) = (pattern.parent(), pattern.file_name(), has_wildcard(pattern)) else {
+        return Vec::from_iter(Path::new(".").join(pattern).exists().then(|| pattern.to_owned()));
+    };
+    let mut found = Vec::new();
+    for dir in matching(parent) {
+        let names =
+            std::fs::read_dir(Path::new(".").join(&dir)).into_iter().flatten().flatten().map(|file| file.file_name());
+        found.extend(
+            names
+                .filter(|file| glob::matches(name.as_encoded_bytes(), file.as_encoded_bytes()))
+                .map(|file| dir.join(file)),
+        );
+    }
     found.sort();
     found
+}
+
+fn has_wildcard(path: &Path) -> bool {
+    path.to_string_lossy().contains(['*', '?', '['])
 }

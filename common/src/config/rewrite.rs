@@ -9,7 +9,7 @@ use toml_edit::{DocumentMut, Item, Value as TomlValue};
 use super::file::{self, FILE_BYTES, FileError};
 use super::redis_conf::{name_of, quoted};
 use super::settings::Settings;
-use super::spec::{FACT, Kind, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS};
+use super::spec::{FACT, Kind, PATH, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS};
 use super::table::Id;
 
 /// Why CONFIG REWRITE fails; the texts are Redis'.
@@ -41,7 +41,7 @@ impl Settings {
             text => text.unwrap_or_default(),
         };
         let written = Settings::in_file(path, &text).map_err(|_| RewriteError::Syntax)?;
-        let mut changes = Vec::new();
+        let (mut changes, is_of_redis) = (Vec::new(), file::is_redis_conf(path, &text));
         for index in 0..self.count() {
             let (spec, value) = (self.spec_at(index), self.text_at(index));
             let is_of_this_start =
@@ -50,12 +50,21 @@ impl Settings {
             if stays_out || value == written.text_at(index) {
                 continue;
             }
-            if spec.has(SENSITIVE) && !written.is_given(index) && others_may_read(path) {
+            // An included file may have stricter permissions.
+            let mut names = text.split(|byte| *byte == b'\n').filter_map(name_of);
+            let is_there =
+                if is_of_redis { names.any(|name| is_name_of(spec, &name)) } else { written.is_given(index) };
+            if spec.has(SENSITIVE) && !is_there && others_may_read(path) {
                 return Err(RewriteError::Readable(spec.name));
             }
-            changes.push((spec, value.to_string()));
+            // There, a relative path would start at `dir`.
+            let needs_root = is_of_redis && spec.has(PATH) && !value.is_empty();
+            changes.push((
+                spec,
+                if needs_root { std::path::absolute(&*value)?.display().to_string() } else { value.to_string() },
+            ));
         }
-        let text = if file::is_redis_conf(path, &text) {
+        let text = if is_of_redis {
             change_lines(&text, changes)
         } else {
             let mut document = file::parse_toml(path, &text).map_err(|_| RewriteError::Syntax)?;

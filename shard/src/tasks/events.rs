@@ -30,7 +30,7 @@ pub(super) async fn warn_if_not_contacted(group: Group, peer: String) {
 fn describe(event: &Event) -> Option<String> {
     Some(match event {
         Event::BecameLeader { term } => format!("became the leader in term {term}"),
-        Event::LostLeadership { term } => format!("ended its leadership in term {term}"),
+        Event::LostLeadership { .. } => "stopped leading".to_owned(),
         Event::LeaderIs { leader: None, .. } => "knew of no leader".to_owned(),
         Event::MemberAdded { id, member } => format!("added member {id} at {}", member.peer),
         Event::MemberPromoted { id } => format!("made member {id} a voter"),

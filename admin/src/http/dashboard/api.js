@@ -11,7 +11,8 @@
  *   slow: {at_ms: number, took_us: number, command: string, client: string}[]}} Activity
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
- * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], link: ?Link}} Overview
+ * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], knows_link: boolean,
+ *   link: ?Link}} Overview
  */
 
 const TOKEN = 'quorate-admin-token';

@@ -43,7 +43,7 @@ export function charts({ reports, now_ms }) {
     const paths = lines.map(({ id, points }) => {
       const steps = points.map(({ ms, y }, at) => {
         const pen = at > 0 && ms - points[at - 1].ms < GAP_MS ? 'L' : 'M';
-        return `${pen}${100 - (now_ms - ms) / (minutes * 600)} ${98 - (92 * y) / (peak || 1)}`;
+        return `${pen}${100 - (now_ms - ms) / (minutes * 600)} ${98 - (92 * y) / (peak || 1)}h0`;
       });
       return element('path', { class: series(id), d: steps.join('') });
     });

@@ -81,7 +81,7 @@ const ACTIONS = {
   },
   remove: (id, { group }) => {
     const left = group.members.filter((member) => member.voter && member.id !== id);
-    const isSafe = left.every((one) => survives(left, (voter) => voter === one));
+    const isSafe = left.length > 0 && left.every((one) => survives(left, (voter) => voter === one));
     return {
       question: `Remove member ${id}?`,
       consequence:

@@ -51,13 +51,13 @@ function state({ id, group, lost_majority }) {
   if (lost_majority) {
     return notice(
       'bad',
-      'No majority: writes have stopped',
-      [`Member ${id} reports ${lost_majority}.`],
+      `Member ${id} accepts no writes`,
+      [`It has ${lost_majority}. If only member ${id} is cut off, the others work without it.`],
       ['Restart the missing members, or repair the network to them. The group then continues, with all acknowledged writes.'],
       ['Only if their disks are lost for good, see ', code('quorate recover --help'), '. It can lose writes.'],
     );
   }
-  if (group.leader === null) {
+  if (!group.members.some((member) => member.id === group.leader && member.health !== 'unreachable')) {
     return notice('warn', 'No leader', [`Member ${id} is loading its data, or an election is running. Clients wait.`]);
   }
   const voters = group.members.filter(({ voter }) => voter);
@@ -97,12 +97,13 @@ function row(member, { group, reports, lost_majority }) {
     !member.voter && button('promote', 'Promote'),
     button('remove', 'Remove'),
   ];
+  const role = health === 'unreachable' && member.voter ? 'voter' : member.role;
   const snapshot = progress ? ` (snapshot: ${bytes(progress.bytes)} of ${bytes(progress.total)})` : '';
   return element(
     'tr',
     {},
     element('td', {}, element('strong', { class: series(id) }, `● ${id} `), code(member.client)),
-    cell('Role', id === group.leader ? element('strong', {}, member.role) : member.role),
+    cell('Role', role === 'leader' ? element('strong', {}, role) : role),
     cell('Health', health + snapshot, { ok: 'good', lagging: 'warn', unknown: 'quiet' }[health] ?? 'bad'),
     cell('Zone', member.zone),
     cell('Lag', lag === null ? null : `${count(lag)} ${lag === 1 ? 'entry' : 'entries'}`),
@@ -125,9 +126,16 @@ function newestFirst(entries, none) {
 
 /** @param {Overview} overview @returns {Element[]} */
 function events({ reports }) {
-  const all = reports.flatMap(({ status, activity }) =>
-    (activity?.events ?? []).map(({ at_ms, text }) => ({ at_ms, children: [`Member ${status.id} ${text}`] })),
-  );
+  /** @type {{at_ms: number, text: string, ids: number[]}[]} What several members saw at the same time stands once. */
+  const merged = [];
+  for (const { status, activity } of reports) {
+    for (const { at_ms, text } of activity?.events ?? []) {
+      const same = merged.find((seen) => seen.text === text && Math.abs(seen.at_ms - at_ms) < 1000);
+      if (!same) merged.push({ at_ms, text, ids: [status.id] });
+      else if (!same.ids.includes(status.id)) same.ids.push(status.id);
+    }
+  }
+  const all = merged.map(({ at_ms, text, ids }) => ({ at_ms, children: [`Member${ids[1] ? 's' : ''} ${ids.join(', ')} ${text}`] }));
   return newestFirst(all, 'None since the members started.');
 }
 
@@ -155,8 +163,8 @@ function backups({ reports }) {
 }
 
 /** @param {Overview} overview @returns {Element[]} */
-function link({ link, group }) {
-  if (!link) return [item('', group.leader === null ? 'Unknown without a leader.' : 'The group follows no other server.')];
+function link({ link, knows_link }) {
+  if (!link) return [item('', knows_link ? 'The group follows no other server.' : 'Unknown: no leader has answered.')];
   return [
     item('State', link.state, link.error && element('span', { class: 'bad' }, `: ${link.error}`)),
     item('Source', code(link.sources.join(', '))),
