@@ -66,7 +66,7 @@ class Packages(Case):
             (files / "redis.conf").write_text((self.dir / "redis/etc/redis/redis.conf").read_text())
             for name in ["secret", "admin-token"]:
                 (files / name).write_text(f"{TOKEN}\n")
-            settings = re.sub(r"# (?=advertise-peer|initial-members)", "", (files / "quorate.conf").read_text())
+            settings = re.sub(r"# (?=advertise-peer|initial-members|bind)", "", (files / "quorate.conf").read_text())
             (files / "quorate.conf").write_text(self.local(settings.replace("peer db1", f"peer db{number}"), host))
             unit = (root / "usr/lib/systemd/system/quorate.service").read_text()
             self.spawn(host, *self.local(re.search(r"^ExecStart=(.*)", unit, re.M)[1], host).split())
