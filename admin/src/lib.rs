@@ -10,6 +10,7 @@
 //! Every member answers every request. If only the leader can answer, the member forwards the request, over at most one
 //! hop: a member never forwards what it got from a peer.
 
+mod activity;
 pub mod api;
 pub mod backend;
 pub mod forming;

@@ -221,7 +221,7 @@ impl AdminService {
     pub(super) async fn here(&self, request: Request) -> Result<Value, ApiError> {
         match request {
             Request::Status => Ok(to_value(self.status().await)),
-            Request::Activity => Ok(self.backend.local().process().map_or(Value::Null, crate::overview::activity)),
+            Request::Activity => Ok(self.backend.local().process().map_or(Value::Null, crate::activity::activity)),
             Request::Backup => {
                 let process = self.backend.local().process().filter(|process| process.settings.backup_dir().is_some());
                 let hint = "set backup-dir and restart it, or run 'quorate backup FILE'";

@@ -117,7 +117,14 @@ pub const CRATES: &[Crate] = &[
             "quorate_shard",
             "quorate_link",
         ],
-        layers: &["api", "join link metrics skip", "backend forming leave moved waiting", "service", "health", "http"],
+        layers: &[
+            "api",
+            "activity join link metrics skip",
+            "backend forming leave moved waiting",
+            "service",
+            "health overview",
+            "http",
+        ],
     },
     Crate {
         name: "quorate",
