@@ -73,9 +73,11 @@ fn literal(random: &mut StdRng, function: &str, call: &Call) -> String {
 }
 
 /// Whether all versions of Redis turn a number of Lua into the same argument. 7.0 writes 17 digits, so that 0.1 becomes
-/// 0.10000000000000001; 7.2 and Quorate write the shortest form. Lua 5.1 can also take -0 for 0.
+/// 0.10000000000000001; 7.2 and Quorate write the shortest form. The same holds for integers beyond 2^53. Lua 5.1 can
+/// also take -0 for 0.
 fn is_portable(number: f64) -> bool {
-    number != 0.0 && (number.fract() == 0.0 || number.abs() < 1e9 && (number * 256.0).fract() == 0.0)
+    number != 0.0
+        && (number.abs() < 1e15 && number.fract() == 0.0 || number.abs() < 1e9 && (number * 256.0).fract() == 0.0)
 }
 
 fn escaped(byte: u8) -> String {
