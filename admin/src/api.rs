@@ -6,6 +6,7 @@ use quorate_link::links::{Origin, Resume};
 use quorate_link::promote::Promote;
 use quorate_link::verify::Cursor;
 use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, Member, MemberId, ReadError};
+use quorate_shard::tenants::Tenant;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
@@ -524,6 +525,77 @@ pub enum Request {
     Barrier,
     /// Look at the link, or change it.
     Link(LinkRequest),
+    /// Look at the tenants, or change them.
+    Tenant(TenantRequest),
+}
+
+/// The properties of a tenant in a request. Those that are absent stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TenantOptions {
+    /// Its quota in bytes; 0: none.
+    pub maxmemory: Option<u64>,
+    /// Its eviction policy.
+    pub maxmemory_policy: Option<String>,
+    /// Its own port; 0: none.
+    pub port: Option<u16>,
+    /// Whether that port requires TLS.
+    pub tls: Option<bool>,
+    /// Whether its users may run MIGRATE.
+    pub allow_migrate: Option<bool>,
+    /// The only password of its user `default`, who may then do everything.
+    pub password: Option<String>,
+}
+
+/// One tenant, as the answering member sees it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TenantView {
+    /// Its name.
+    pub name: String,
+    /// The id of its Raft group.
+    pub group: u64,
+    /// `ok`, `no leader`, `no password`, `loading` or `restoring`.
+    pub state: String,
+    /// The member that leads it.
+    pub leader: Option<u64>,
+    /// The members that vote in it.
+    pub voters: Vec<u64>,
+    /// Keys in all its databases.
+    pub keys: u64,
+    /// The estimated size of its data in bytes.
+    pub used_memory: u64,
+    /// Its quota in bytes.
+    pub maxmemory: Option<u64>,
+    /// Its eviction policy.
+    pub maxmemory_policy: String,
+    /// Its own port.
+    pub port: Option<u16>,
+    /// Whether that port requires TLS.
+    pub tls: bool,
+    /// Whether its users may run MIGRATE.
+    pub allow_migrate: bool,
+}
+
+/// A request about tenants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum TenantRequest {
+    /// All tenants.
+    List,
+    /// Create a tenant.
+    Create { name: String, options: TenantOptions },
+    /// Change a tenant.
+    Set { name: String, options: TenantOptions },
+    /// Delete a tenant; with `group`, only if it still has that one.
+    Delete { name: String, group: Option<u64> },
+    /// Add a tenant that `member` restores.
+    Reserve { name: String, options: TenantOptions, member: u64 },
+    /// Let clients use a tenant that is restored.
+    Activate { name: String, group: u64 },
+    /// Check that this member can open a tenant's port, which it has not done yet if `is_new`.
+    Probe { tenant: Tenant, is_new: bool },
+    /// Wait until this member has followed this version of the catalog, and serves the named tenant if it exists.
+    Follow { version: u64, name: String },
 }
 
 /// A request about the group's link.
@@ -547,6 +619,7 @@ impl Request {
     /// True if only the leader can answer it.
     pub fn needs_leader(&self) -> bool {
         !matches!(self, Self::Status | Self::Activity | Self::Backup | Self::Snapshot | Self::ResetDefaultUser)
+            && !matches!(self, Self::Tenant(TenantRequest::List))
     }
 }
 

@@ -25,7 +25,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub const PEER_SERVICE: u8 = 2;
 
 /// How long a backup waits until this member has applied the required entries.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Facts about this process outside its group.
 pub trait Local: Send + Sync + 'static {

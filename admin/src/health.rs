@@ -3,13 +3,16 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_common::metrics::text::Page;
 use quorate_raft::{GroupStatus, MemberId, Role};
 
-use crate::api::{Request, StatusView};
+use crate::api::{Request, StatusView, TenantView};
+use crate::backend::BoxFuture;
 use crate::metrics::group_metrics;
 pub use crate::metrics::power_histogram;
 use crate::service::AdminService;
+use crate::tenants::list;
 
 /// Timeout for the leader to confirm its leadership.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,7 +92,39 @@ impl AdminService {
         if is_wanted("replication") {
             checks.push(self.check_replication(&status, is_wanted("read")).await);
         }
+        if is_wanted("tenants") {
+            checks.extend(self.check_tenants(exclude).await);
+        }
         report("readyz", &checks, verbose, exclude)
+    }
+
+    /// To become ready, a member must be ready for each tenant, so that the next one can be restarted or replaced. Later, one
+    /// tenant's trouble is only a warning, because the others still need the member.
+    async fn check_tenants(&self, exclude: &[String]) -> Option<Check> {
+        let process = self.backend().local().process().filter(|process| process.tenant.is_none())?;
+        let tenants: Vec<_> = list(process).into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
+        let warning = self.had_all_tenants.load(Relaxed);
+        let check = async |tenant: &TenantView| {
+            let why = match self.tenants.get(&tenant.name).filter(|_| ["ok", "no password"].contains(&&*tenant.state)) {
+                None => tenant.state.clone(),
+                Some(_) if warning => return None,
+                Some(service) => {
+                    let Report { healthy, text } = service.boxed_readyz(exclude).await;
+                    text.lines().find_map(|line| line.strip_prefix("[-]")).filter(|_| !healthy)?.to_owned()
+                }
+            };
+            Some(format!("{}: {why}", tenant.name))
+        };
+        let failed: Vec<String> =
+            join_all(tenants.iter().map(check).collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        self.had_all_tenants.fetch_or(failed.is_empty() && self.keeps_up.load(Relaxed), Relaxed);
+        let failure =
+            failed.first().map(|first| format!("{} of {} are not ready, first {first}", failed.len(), tenants.len()));
+        (!tenants.is_empty()).then_some(Check { name: "tenants", failure, warning })
+    }
+
+    fn boxed_readyz<'a>(&'a self, exclude: &'a [String]) -> BoxFuture<'a, Report> {
+        Box::pin(self.readyz(false, exclude))
     }
 
     /// Compares this member with its group. Its own commit index says nothing: that never exceeds its own log.

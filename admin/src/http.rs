@@ -6,6 +6,7 @@
 
 mod dashboard;
 mod data;
+mod tenants;
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,7 @@ use axum::extract::{DefaultBodyLimit, Extension, Path, RawQuery, Request as Http
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, delete, get, post};
+use axum::routing::{MethodRouter, delete, get, patch, post};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
@@ -28,14 +29,15 @@ use quorate_common::acl::Attempts;
 use quorate_common::tls::{self, Tls};
 use quorate_link::state::UNIT_BYTES;
 use quorate_raft::{Pending, Throttle, Unauthenticated};
-use quorate_shard::backup::Source;
+use quorate_shard::backup::{Cut, Source};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-use crate::api::{AddMember, ApiError, LinkRequest, Request, TransferTo};
+use crate::api::{AddMember, ApiError, LinkRequest, Request, TenantRequest, TransferTo};
+use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
 
@@ -102,6 +104,11 @@ enum Route {
     Export,
     Skips,
     Skip,
+    Tenants,
+    CreateTenant,
+    SetTenant,
+    DeleteTenant,
+    RestoreTenant,
     Livez,
     Readyz,
     Metrics,
@@ -132,6 +139,11 @@ impl Route {
         Self::Export,
         Self::Skips,
         Self::Skip,
+        Self::Tenants,
+        Self::CreateTenant,
+        Self::SetTenant,
+        Self::DeleteTenant,
+        Self::RestoreTenant,
         Self::Livez,
         Self::Readyz,
         Self::Metrics,
@@ -162,6 +174,11 @@ impl Route {
             Self::Export => ("get", "/v1/export"),
             Self::Skips => ("get", "/v1/skip"),
             Self::Skip => ("post", "/v1/skip"),
+            Self::Tenants => ("get", "/v1/tenants"),
+            Self::CreateTenant => ("post", "/v1/tenants"),
+            Self::SetTenant => ("patch", "/v1/tenants/{name}"),
+            Self::DeleteTenant => ("delete", "/v1/tenants/{name}"),
+            Self::RestoreTenant => ("post", "/v1/tenants/{name}/restore"),
             Self::Livez => ("get", "/livez"),
             Self::Readyz => ("get", "/readyz"),
             Self::Metrics => ("get", "/metrics"),
@@ -169,10 +186,22 @@ impl Route {
         }
     }
 
+    /// The same route for one tenant, if it concerns one group.
+    fn path_for_tenant(self) -> Option<String> {
+        use Route::*;
+        let is_of_group = matches!(
+            self,
+            Status | Members | Leader | Snapshot | Backup | Check | Import | Export | Skips | Skip | Metrics
+        );
+        let path = self.method_and_path().1;
+        (is_of_group || path.starts_with("/v1/link"))
+            .then(|| format!("/v1/tenants/{{name}}{}", path.trim_start_matches("/v1")))
+    }
+
     fn handler(self) -> MethodRouter<App> {
         match self {
             Self::Status => get(|app| ask(app, Request::Status)),
-            Self::Overview => get(async |State(app): State<App>| answer(Ok(app.service.overview().await))),
+            Self::Overview => get(async |Extension(app): Extension<App>| answer(Ok(app.service.overview().await))),
             Self::Members => get(|app| ask(app, Request::Members)),
             Self::Add => post(add),
             Self::Promote => post(promote),
@@ -193,6 +222,11 @@ impl Route {
             Self::Export => get(data::export),
             Self::Skips => get(skips),
             Self::Skip => post(skip),
+            Self::Tenants => get(|app| ask(app, Request::Tenant(TenantRequest::List))),
+            Self::CreateTenant => post(tenants::create),
+            Self::SetTenant => patch(tenants::set),
+            Self::DeleteTenant => delete(tenants::delete),
+            Self::RestoreTenant => post(tenants::restore),
             Self::Livez => get(livez),
             Self::Readyz => get(readyz),
             Self::Metrics => get(metrics),
@@ -207,6 +241,8 @@ pub const OPENAPI: &str = include_str!("openapi.json");
 #[derive(Clone)]
 struct App {
     service: Arc<AdminService>,
+    /// The path names a tenant, and `service` is its own.
+    is_one_tenant: bool,
     config: Arc<HttpConfig>,
     authorized: Arc<Semaphore>,
     attempts: Arc<Attempts>,
@@ -216,11 +252,15 @@ struct App {
 fn router(service: Arc<AdminService>, config: HttpConfig) -> Router {
     let body_bytes = config.body_bytes;
     let authorized = Arc::new(Semaphore::new(config.connections));
-    let app = App { service, config: Arc::new(config), authorized, attempts: Arc::default() };
+    let app = App { service, is_one_tenant: false, config: Arc::new(config), authorized, attempts: Arc::default() };
     let routes = Route::ALL
         .iter()
         .fold(dashboard::routes(), |router, route| router.route(route.method_and_path().1, route.handler()));
-    routes
+    let select = || middleware::from_fn_with_state(app.clone(), tenants::select);
+    let of_tenants =
+        Route::ALL.iter().filter_map(|route| Some((route.path_for_tenant()?, route.handler().route_layer(select()))));
+    of_tenants
+        .fold(routes, |router, (path, handler)| router.route(&path, handler))
         .fallback(async || {
             refuse(ApiError::new(404, "not_found", "unknown path", "GET /openapi.json describes all paths"))
         })
@@ -233,6 +273,7 @@ fn router(service: Arc<AdminService>, config: HttpConfig) -> Router {
             ))
         })
         .layer(DefaultBodyLimit::max(body_bytes))
+        .layer(Extension(app.clone()))
         .layer(middleware::from_fn_with_state(app.clone(), guard))
         .with_state(app)
 }
@@ -364,8 +405,8 @@ async fn outlived(connection: &Connection, lifetime: Duration) {
     }
 }
 
-/// Endpoints whose duration depends on the amount of data, and the factor for their timeout.
-const LONG: [&str; 4] = ["/v1/check", "/v1/snapshot", "/v1/link/verify", "/v1/link/promote"];
+/// The ends of the paths whose duration depends on the amount of data, and the factor for their timeout.
+const LONG: [&str; 5] = ["/check", "/snapshot", "/link/verify", "/link/promote", "/restore"];
 const LONGER: u32 = 16;
 
 async fn guard(
@@ -375,7 +416,7 @@ async fn guard(
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let factor = if LONG.contains(&path) { LONGER } else { 1 };
+    let factor = if LONG.iter().any(|end| path.ends_with(end)) { LONGER } else { 1 };
     if dashboard::has(path) {
         if app.config.token.is_none() && direct_host(request.headers()).is_none() {
             return refuse(foreign_origin());
@@ -472,18 +513,18 @@ fn foreign_origin() -> ApiError {
     )
 }
 
-async fn ask(State(app): State<App>, request: Request) -> Response {
+async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
     answer(app.service.handle(request).await)
 }
 
-async fn add(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+async fn add(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
     match read_body::<AddMember>(&headers, body, None) {
         Ok(add) => answer(app.service.handle(Request::Add(add)).await),
         Err(error) => refuse(error),
     }
 }
 
-async fn transfer(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+async fn transfer(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
     match read_body(&headers, body, Some(TransferTo::default())) {
         Ok(to) => answer(app.service.handle(Request::Transfer(to)).await),
         Err(error) => refuse(error),
@@ -494,11 +535,11 @@ fn no_skips() -> ApiError {
     ApiError::new(404, "not_found", "this member keeps no records of failed units", "use another member")
 }
 
-async fn skips(State(app): State<App>) -> Response {
+async fn skips(Extension(app): Extension<App>) -> Response {
     answer(app.service.backend().skips().map(|(skips, group)| json!(skips.view(group))).ok_or_else(no_skips))
 }
 
-async fn skip(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+async fn skip(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
     let take = async {
         let (skips, group) = app.service.backend().skips().ok_or_else(no_skips)?;
         skips.take_step(group, read_body(&headers, body, None)?).await.map(|()| json!({}))
@@ -508,7 +549,7 @@ async fn skip(State(app): State<App>, headers: HeaderMap, body: Result<Bytes, By
 
 /// Streams a backup, encoded as fast as the client reads it.
 async fn backup(
-    State(app): State<App>,
+    Extension(app): Extension<App>,
     Extension(connection): Extension<Arc<Connection>>,
     RawQuery(query): RawQuery,
 ) -> Response {
@@ -522,7 +563,21 @@ async fn backup(
         },
         None => None,
     };
-    let source = match app.service.backend().backup(after).await {
+    let take = async {
+        if let Some((process, main)) = app.service.cluster().ok().filter(|_| !app.is_one_tenant) {
+            // This member must know all tenants that were created before the request.
+            main.group().capture(after, APPLY_TIMEOUT).await?;
+            if let Some(cut) = Cut::take(process).await? {
+                return Ok(cut.into_source(
+                    *main.group().cluster().as_bytes(),
+                    main.group().member_id(),
+                    process.env.wall_ms(),
+                ));
+            }
+        }
+        app.service.backend().backup(after).await
+    };
+    let source = match take.await {
         Ok(source) => source,
         Err(error) => return refuse(error.into()),
     };
@@ -550,31 +605,31 @@ async fn next_piece(mut source: Source) -> Option<(Bytes, Source)> {
     source.next().map(|piece| (piece, source))
 }
 
-async fn promote(State(app): State<App>, Path(id): Path<String>) -> Response {
+async fn promote(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {
     match read_id(&id) {
         Ok(id) => answer(app.service.handle(Request::Promote { id }).await),
         Err(error) => refuse(error),
     }
 }
 
-async fn remove(State(app): State<App>, Path(id): Path<String>) -> Response {
+async fn remove(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {
     match read_id(&id) {
         Ok(id) => answer(app.service.handle(Request::Remove { id }).await),
         Err(error) => refuse(error),
     }
 }
 
-async fn livez(State(app): State<App>, RawQuery(query): RawQuery) -> Response {
+async fn livez(Extension(app): Extension<App>, RawQuery(query): RawQuery) -> Response {
     let (verbose, exclude) = health_query(query.as_deref());
     health(app.service.livez(verbose, &exclude).await)
 }
 
-async fn readyz(State(app): State<App>, RawQuery(query): RawQuery) -> Response {
+async fn readyz(Extension(app): Extension<App>, RawQuery(query): RawQuery) -> Response {
     let (verbose, exclude) = health_query(query.as_deref());
     health(app.service.readyz(verbose, &exclude).await)
 }
 
-async fn metrics(State(app): State<App>) -> Response {
+async fn metrics(Extension(app): Extension<App>) -> Response {
     text(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", app.service.metrics().await)
 }
 

@@ -26,6 +26,7 @@ pub mod moved;
 mod overview;
 pub mod service;
 pub mod skip;
+mod tenants;
 pub mod waiting;
 
 pub use api::{AddedView, ApiError, MemberView, MembersView, StatusView};

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use quorate_common::metrics::text::Page;
+use quorate_keyspace::View;
 use quorate_raft::{GroupStatus, HistogramSnapshot, Role};
-use quorate_shard::executor::Router;
+use quorate_shard::executor::{Executor, Router};
 use quorate_shard::process::ProcessCx;
 use quorate_storage::wal::Buckets;
 
@@ -38,6 +39,7 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
         "Time since the link has applied something of its source; 0 without one.",
         age,
     );
+    tenant_metrics(page, process);
     let wal = node.wal_stats();
     bounded_histogram(page, "quorate_log_sync_seconds", "Duration of one log sync.", &wal.sync_us, 1e-6);
     bounded_histogram(page, "quorate_log_batch_bytes", "Bytes written by one log sync.", &wal.batch_bytes, 1.0);
@@ -56,6 +58,45 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
         wal.unsynced_batches as f64,
     );
     page.counter("quorate_log_sync_failures_total", "Failed log syncs.", wal.sync_failures);
+}
+
+/// Adds the main figures of each tenant, `default` included.
+fn tenant_metrics(page: &mut Page, member: &ProcessCx) {
+    type Value = fn(&ProcessCx, &Executor) -> u64;
+    let gauges: [(&str, &str, Value); 7] = [
+        ("quorate_tenant_keys", "Number of keys of a tenant.", |_, main| main.engine().with(View::keys)),
+        ("quorate_tenant_data_bytes", "Estimated size of a tenant's data.", |_, main| {
+            main.engine().with(View::footprint)
+        }),
+        ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |tenant, _| {
+            tenant.tenant.as_ref().map_or(0, |_| tenant.settings.maxmemory())
+        }),
+        ("quorate_tenant_clients", "Open connections of a tenant.", |tenant, _| tenant.metrics.clients.get()),
+        ("quorate_tenant_is_leader", "1 if this member leads a tenant.", |_, main| main.group().is_leader().into()),
+        ("quorate_tenant_has_leader", "1 if a tenant's leader is known and reachable.", |_, main| {
+            (main.group().leader().is_some() && main.group().cut_off().is_none()).into()
+        }),
+        ("quorate_tenant_term", "Current Raft term of a tenant.", |_, main| main.group().term()),
+    ];
+    let counters: [(&str, &str, Value); 3] = [
+        ("quorate_tenant_commands_total", "Executed commands of a tenant.", |tenant, _| {
+            tenant.metrics.commands.total_calls()
+        }),
+        ("quorate_tenant_error_replies_total", "Error replies to a tenant's clients.", |tenant, _| {
+            tenant.metrics.errors.get()
+        }),
+        ("quorate_tenant_evicted_keys_total", "Evicted keys of a tenant.", |tenant, _| {
+            tenant.metrics.evicted_keys.get()
+        }),
+    ];
+    let others = member.tenants.open.all();
+    let rows = |value: Value| {
+        [member].into_iter().chain(others.iter().map(|tenant| &**tenant)).filter_map(move |tenant| {
+            Some((vec![("tenant", tenant.tenant_name().to_owned())], value(tenant, tenant.router()?.main()) as f64))
+        })
+    };
+    gauges.into_iter().for_each(|(name, help, value)| page.gauges(name, help, rows(value)));
+    counters.into_iter().for_each(|(name, help, value)| page.counters(name, help, rows(value)));
 }
 
 /// Converts a histogram of the `storage` crate, whose buckets are not cumulative.

@@ -34,6 +34,7 @@ impl AdminService {
             "lost_majority": group.lost_majority().map(|lost| lost.to_string()),
             "group": group,
             "reports": reports.into_iter().flatten().collect::<Vec<_>>(),
+            "tenants": self.backend().local().process().map(crate::tenants::list),
             "knows_link": link.is_some(),
             "link": link,
         })

@@ -13,6 +13,7 @@ use quorate_keyspace::level::required_version;
 use quorate_link::Links;
 use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, Trouble};
 use quorate_shard::executor::ExecError;
+use quorate_shard::tenants::Registry;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -20,14 +21,14 @@ use crate::api::{
     AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, ProgressView, Request, StatusView,
     WantedRole, address_view,
 };
-use crate::backend::Backend;
+use crate::backend::{Backend, BoxFuture};
 
 /// How long a request waits for a known leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause before a leader is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Timeout of a membership change, which needs one or two commits.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a check, which reads all data on every member. The leader itself allows 15 minutes, and detects dead
 /// members much earlier.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15 * 60 + 30);
@@ -38,13 +39,17 @@ const LAGGING_ENTRIES: u64 = 1000;
 /// Maximum number of leaders to try, if each has just lost its leadership.
 const ATTEMPTS: usize = 3;
 
-/// The admin service of one member.
+/// The admin service of one member, for one tenant.
 pub struct AdminService {
+    /// For `default`: the services of the other tenants.
+    pub tenants: Registry<AdminService>,
     backend: Arc<dyn Backend>,
     stopping: AtomicBool,
     forming: AtomicBool,
     /// Whether the last readiness check found that this member keeps up with its group.
     pub(super) keeps_up: AtomicBool,
+    /// This member has been ready for all tenants since its start.
+    pub(super) had_all_tenants: AtomicBool,
     /// Serializes additions, so that two requests cannot add the same address.
     adding: tokio::sync::Mutex<()>,
     links: OnceLock<Arc<Links>>,
@@ -62,10 +67,12 @@ impl AdminService {
     /// Creates the service over a backend.
     pub fn new(backend: Arc<dyn Backend>) -> Arc<Self> {
         Arc::new(Self {
+            tenants: Registry::default(),
             backend,
             stopping: AtomicBool::new(false),
             forming: AtomicBool::new(false),
             keeps_up: AtomicBool::new(false),
+            had_all_tenants: AtomicBool::new(false),
             adding: tokio::sync::Mutex::new(()),
             links: OnceLock::new(),
         })
@@ -218,8 +225,14 @@ impl AdminService {
         Bytes::from(serde_json::to_vec(&answer).unwrap_or_default())
     }
 
+    /// [`AdminService::here`] for its own handlers.
+    pub(super) fn here_boxed(&self, request: Request) -> BoxFuture<'_, Result<Value, ApiError>> {
+        Box::pin(self.here(request))
+    }
+
     pub(super) async fn here(&self, request: Request) -> Result<Value, ApiError> {
         match request {
+            Request::Tenant(request) => self.answer_tenants(request).await,
             Request::Status => Ok(to_value(self.status().await)),
             Request::Activity => Ok(self.backend.local().process().map_or(Value::Null, crate::activity::activity)),
             Request::Backup => {

@@ -19,6 +19,7 @@ mod sides;
 mod slow;
 mod soak;
 mod subscribers;
+mod tenants;
 
 use options::Options;
 use report::Report;
@@ -76,9 +77,12 @@ fn main() -> anyhow::Result<()> {
     if options.wants("eviction") {
         report.eviction = eviction::measure(&options)?;
     }
-    // The soak takes as long as everything else and has no Redis side, so it runs only on request.
+    // These two take long and have no Redis side, so they run only on request.
     if options.only.iter().any(|part| part == "soak") {
         report.soak = soak::run(&options)?;
+    }
+    if options.only.iter().any(|part| part == "tenants") {
+        report.tenants = tenants::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

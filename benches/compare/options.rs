@@ -52,6 +52,12 @@ pub struct Options {
     /// Number of keys for eviction; a tenth of their values fits into maxmemory
     #[arg(long, default_value_t = 1_000_000)]
     pub cache_keys: u64,
+    /// Number of idle tenants
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    pub tenants: u32,
+    /// How long they are idle
+    #[arg(long, default_value_t = 600)]
+    pub idle_seconds: u64,
     /// quorate binary to measure
     #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     pub binary: PathBuf,
@@ -61,7 +67,7 @@ pub struct Options {
     /// Number of keys in the soak test
     #[arg(long, default_value_t = 1_500_000)]
     pub soak_keys: u64,
-    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover, soak (only if listed here)
+    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents whose name contains it; repeatable
@@ -93,6 +99,7 @@ impl Options {
             options.slow_keys = options.slow_keys.min(200_000);
             options.slow_fields = options.slow_fields.min(500_000);
             options.cache_keys = options.cache_keys.min(200_000);
+            options.idle_seconds = options.idle_seconds.min(10);
             options.soak_keys = options.soak_keys.min(100_000);
             options.soak_checkpoints = options.soak_checkpoints.min(20);
         }

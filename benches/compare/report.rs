@@ -33,6 +33,7 @@ pub struct Report {
     pub slow: Vec<slow::Row>,
     slow_keys: u64,
     pub eviction: Vec<eviction::Row>,
+    pub tenants: String,
     pub killed: Option<Gaps>,
     pub returned: Option<Gaps>,
     pub handed_over: Option<Gaps>,
@@ -56,6 +57,7 @@ impl Report {
             slow: Vec::new(),
             slow_keys: options.slow_keys,
             eviction: Vec::new(),
+            tenants: String::new(),
             killed: None,
             returned: None,
             handed_over: None,
@@ -72,6 +74,7 @@ impl Report {
         soak::table(&self.soak, &mut out);
         slow::table(&self.slow, self.slow_keys, &mut out);
         eviction::table(&self.eviction, &mut out);
+        out.push_str(&self.tenants);
         self.gaps_table(&mut out);
         out
     }

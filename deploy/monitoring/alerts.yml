@@ -8,6 +8,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} knows of no leader, so its clients cannot write"
+      - alert: QuorateTenantNoLeader
+        expr: quorate_tenant_has_leader == 0 and on (instance) quorate_raft_has_leader == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} knows of no leader of the tenant {{ $labels.tenant }}"
       - alert: QuorateMemberDown
         expr: up{job="quorate"} == 0
         for: 1m

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_common::hub::Notice;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_shard::process::node_id;
+use quorate_shard::process::{ProcessCx, node_id};
 use quorate_shard::roster::{Listed, Presence};
 
 use crate::connection::registry::{Client, Maintenance};
@@ -18,7 +18,14 @@ const TRANSFER_SECONDS: i64 = 10;
 
 /// Publishes the events of the Sentinel port. Call it once the group is open.
 pub async fn sentinel_events(sentinel: Arc<Shared>) {
-    let Some(process) = &sentinel.watched else { return };
+    if let Some(process) = sentinel.watched.clone() {
+        service_events(sentinel, process).await;
+    }
+}
+
+/// The same for one tenant.
+pub async fn service_events(sentinel: Arc<Shared>, process: Arc<ProcessCx>) {
+    let process = &process;
     let Some(group) = process.router().map(|router| router.main().group()) else { return };
     let mut known: Option<Topology> = None;
     loop {
@@ -28,7 +35,9 @@ pub async fn sentinel_events(sentinel: Arc<Shared>) {
             now.master.status.id == known.master.status.id && now.master.presence != Presence::Down
         };
         let mut events = Vec::new();
-        if !now.as_ref().zip(known.as_ref()).is_some_and(is_same) {
+        // The first look announces nothing, and need not wake a tenant.
+        let is_first = known.is_none() && process.tenant.is_some();
+        if !is_first && !now.as_ref().zip(known.as_ref()).is_some_and(is_same) {
             // Clients must not hear of a leader before it can serve them.
             now = Topology::confirmed(process).await.ok();
         }

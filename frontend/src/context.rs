@@ -9,6 +9,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::executor::Router;
 use quorate_shard::process::ProcessCx;
+use quorate_shard::tenants::Registry;
 
 use crate::connection::registry::Clients;
 use crate::pubsub::PubSub;
@@ -16,7 +17,7 @@ use crate::pubsub::PubSub;
 /// Redis' error for commands that need data while it is loading.
 pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
 
-/// State shared by all sessions of the data ports, or of the Sentinel port. Dereferences to the context of the process.
+/// State shared by all sessions of a tenant, or of the Sentinel port. Dereferences to the context of the process.
 pub struct Shared {
     process: Arc<ProcessCx>,
     /// All connections.
@@ -27,6 +28,8 @@ pub struct Shared {
     pub writing_scripts: WritingScripts,
     /// On the Sentinel port: the context of the member that it describes.
     pub watched: Option<Arc<ProcessCx>>,
+    /// For `default`: the same for the other tenants.
+    pub other_tenants: Registry<Shared>,
 }
 
 impl std::ops::Deref for Shared {
@@ -51,6 +54,7 @@ impl Shared {
             pubsub,
             writing_scripts: WritingScripts::default(),
             watched,
+            other_tenants: Registry::default(),
         })
     }
 

@@ -21,3 +21,4 @@ pub mod revocation;
 mod sentinel;
 pub mod server;
 pub mod session;
+mod tenants;

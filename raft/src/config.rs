@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use quorate_storage::checkpoint::CheckpointConfig;
+use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore};
 use quorate_storage::disk::{Disk, OsDisk};
 use quorate_storage::wal::WalConfig;
 use uuid::Uuid;
@@ -177,4 +177,24 @@ pub enum Start {
     /// Opens a group that is on the disk, or that this member has just joined. [`Member`] holds this member's current
     /// addresses. If the group knows others, the leader corrects them.
     Open(Member),
+}
+
+/// Returns the address at which a member serves the clients of a dependent group, given that for the main group.
+pub type ClientAddress = Arc<dyn Fn(MemberId, &str) -> String + Send + Sync>;
+
+/// How this member takes part in a group that depends on the main group. They share the log, the clock and the members.
+pub struct Dependent {
+    /// The first voters; the same on all members. The first one begins the group, and each of the others if those before it do
+    /// not. Empty for a group that begins with a state ([`crate::Node::seed_group`]).
+    pub founders: Vec<MemberId>,
+    /// The directory for the group's markers.
+    pub dir: PathBuf,
+    /// The group's own store, because a full checkpoint rewrites all of it.
+    pub checkpoints: CheckpointStore,
+    /// See [`NodeConfig::skips`].
+    pub skips: Option<(Arc<Skips>, Duration)>,
+    /// Receives the progress of loading.
+    pub progress: Arc<LoadProgress>,
+    /// See [`ClientAddress`].
+    pub client_address: ClientAddress,
 }

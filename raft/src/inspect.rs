@@ -12,6 +12,7 @@ use crate::codec::manifest::decode_manifest;
 use crate::codec::system::SystemCommand;
 use crate::codec::wire::{Malformed, Reader};
 pub use crate::consensus::consistency::{gap, lost, of_another_group};
+pub use crate::consensus::log_store::DELETED;
 use crate::types::{Data, LogId, Membership, Payload};
 
 /// A position in the log.
@@ -101,6 +102,7 @@ pub fn entry(bytes: Bytes) -> Result<(LogPlace, EntryKind), String> {
                 SystemCommand::AllocateMember => "allocate an id for a new member".to_owned(),
                 SystemCommand::Removed(id) => format!("member {id} was removed"),
                 SystemCommand::Check { .. } => "the members compare their data at this position".to_owned(),
+                SystemCommand::Catalog { follows, change } => format!("catalog, after version {follows}: {change:?}"),
             })
         }
         Payload::Membership(membership) => EntryKind::Membership(describe_membership(&membership)),

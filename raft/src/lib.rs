@@ -3,8 +3,8 @@
 //! It writes opaque units of work to a replicated log, and applies them in the same order on every member to a
 //! [`StateMachine`]. It knows neither commands nor RESP, and never interprets the bytes that it carries.
 //!
-//! - [`Node`] is one process: its peer port, its write-ahead log and its checkpoints. It hosts [`Group`]s. There is one
-//!   group today, but peer messages and files carry a group id.
+//! - [`Node`] is one process: its peer port, its write-ahead log and its checkpoints. It hosts [`Group`]s: a main
+//!   group, and the [`Dependent`] ones in its [`Catalog`].
 //! - [`Group`] is a handle on one Raft group: propose, read barriers, membership, status.
 //! - [`StateMachine`] is what the upper layer implements.
 //!
@@ -37,7 +37,8 @@ mod unauthenticated;
 
 pub use api::{ApplyError, BoxFuture, Change, Pieces, Restore, Service, ServiceId, StateMachine, View};
 pub use clock::GroupClock;
-pub use config::{Identity, Limits, LoadProgress, NodeConfig, RaftTimings, Restart, Start};
+pub use codec::catalog::{Catalog, CatalogChange};
+pub use config::{ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeConfig, RaftTimings, Restart, Start};
 pub use consensus::followers::{SnapshotProgress, Trouble};
 pub use error::{CallError, ChangeError, NodeError, ProposeError, ReadError};
 pub use events::{Event, Events};
@@ -46,7 +47,7 @@ pub use group::membership::Joined;
 pub use group::status::{CheckStatus, GroupStatus, MemberStatus, Role};
 pub use group::{Capture, Group};
 pub use node::{Node, Stores};
-pub use offline::{NewGroup, NodeDir, Survey, begin_group, has_begun, survey};
+pub use offline::{NewGroup, NewNode, NodeDir, Survey, Surveyor, begin_group, has_begun, survey};
 pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 #[cfg(not(madsim))]
 pub use runtime::lower_priority;

@@ -7,21 +7,29 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use quorate_storage::checkpoint::{CheckpointError, CheckpointStore};
+use futures_util::future::{BoxFuture, join_all};
+use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointStore};
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
 use crate::api::{Pieces, Service, ServiceId, StateMachine};
-use crate::config::{NodeConfig, Start};
+use crate::config::{Dependent, NodeConfig, Start};
+use crate::consensus::log_store::{Durable, LogStore};
 use crate::consensus::{Consensus, raft_config};
 use crate::error::{CallError, NodeError};
 use crate::group::Group;
 use crate::group::clocks::{self, ClockService};
 use crate::group::messages;
+use crate::group::replica::Dependency;
+use crate::group::replica::Replica;
 use crate::group::service::{GroupService, Groups};
+use crate::group::siblings::{self, Siblings};
+use crate::offline::{NewGroup, chunks_of, write_group};
 use crate::runtime::{self, Instant};
-use crate::transport::{Directory, RELAY_SERVICE, Security, Transport};
-use crate::types::{GroupId, MemberId};
+use crate::transport::{Directory, Security, Transport};
+use crate::types::{GroupId, Member, MemberId};
+
+/// A dependent group with less log than this takes no checkpoint when the node stops: a replay is faster.
+const QUICK_REPLAY_BYTES: u64 = 1 << 20;
 
 /// One process of the store; cheap to clone.
 #[derive(Clone)]
@@ -34,6 +42,7 @@ struct Inner {
     stores: Stores,
     transport: Transport,
     groups: Arc<Groups>,
+    siblings: Arc<Siblings<Replica>>,
     opened_at: Instant,
     stopped: AtomicBool,
 }
@@ -73,14 +82,17 @@ impl Node {
             if let Some((file, offset)) = recovered.cut {
                 tracing::warn!(%file, offset, "truncated an incomplete, unsynced write at the end of the log");
             }
-            let path = dir.join("checkpoint");
-            let checkpoints =
-                CheckpointStore::open(&path, checkpoint).map_err(|error| checkpoint_error(&path, &error))?;
-            Ok::<_, NodeError>(Stores { wal, checkpoints })
+            Ok::<_, NodeError>(Stores { wal, checkpoints: Self::open_checkpoints(&dir, checkpoint)? })
         })
         .await
         .map_err(storage)??;
         Self::open_with(config, stores).await
+    }
+
+    /// Opens the checkpoint store in a directory. Blocks.
+    pub fn open_checkpoints(dir: &Path, config: CheckpointConfig) -> Result<CheckpointStore, NodeError> {
+        let path = dir.join("checkpoint");
+        CheckpointStore::open(&path, config).map_err(|error| checkpoint_error(&path, &error))
     }
 
     /// Like [`Node::open`], over a log and checkpoints that the caller has opened.
@@ -100,11 +112,13 @@ impl Node {
             stores,
             transport,
             groups: Arc::default(),
+            siblings: Arc::default(),
             opened_at,
             stopped: AtomicBool::new(false),
         });
         inner.transport.serve(messages::SERVICE, Arc::new(GroupService(Arc::downgrade(&inner.groups))));
         inner.transport.serve(clocks::SERVICE, Arc::new(ClockService(inner.config.clock.clone())));
+        inner.transport.serve(siblings::SERVICE, inner.siblings.clone());
         Ok(Node { inner })
     }
 
@@ -116,24 +130,92 @@ impl Node {
         start: Start,
     ) -> BoxFuture<'_, Result<Group, NodeError>> {
         // The caller's crate compiles the body of an `async fn`. The box makes this crate compile openraft, in parallel.
-        Box::pin(self.start_group(id, machine, start))
+        Box::pin(async move {
+            let (config, checkpoints) = (&self.inner.config, self.inner.stores.checkpoints.clone());
+            let group = self.start_group(id, machine, &start, config, checkpoints, None).await?;
+            if let Start::Bootstrap(own) = start {
+                group.bootstrap(own).await?;
+            }
+            Ok(group)
+        })
     }
 
-    async fn start_group(&self, id: GroupId, machine: Arc<dyn StateMachine>, start: Start) -> Result<Group, NodeError> {
+    /// Like [`Node::open_group`], for a group in the catalog of `main`.
+    pub fn open_dependent(
+        &self,
+        id: GroupId,
+        machine: Arc<dyn StateMachine>,
+        main: Group,
+        dependent: Dependent,
+    ) -> BoxFuture<'_, Result<Group, NodeError>> {
+        Box::pin(async move {
+            let Dependent { founders, dir, checkpoints, skips, progress, client_address } = dependent;
+            let config = NodeConfig { dir, skips, progress, ..self.inner.config.clone() };
+            let (start, on) = (Start::Open(Member::default()), Dependency { main: main.replica, client_address });
+            let group = self.start_group(id, machine, &start, &config, checkpoints.clone(), Some(on)).await?;
+            group.found(founders);
+            runtime::blocking(move || checkpoints.suspend()).await.map_err(storage)?;
+            Ok(group)
+        })
+    }
+
+    async fn start_group(
+        &self,
+        id: GroupId,
+        machine: Arc<dyn StateMachine>,
+        start: &Start,
+        config: &NodeConfig,
+        checkpoints: CheckpointStore,
+        dependency: Option<Dependency>,
+    ) -> Result<Group, NodeError> {
         let node = &*self.inner;
-        if node.groups.lock().contains_key(&id) {
-            return Err(NodeError::Config(format!("group {id} is open already")));
+        if node.groups.lock().contains_key(&id) || self.is_deleted(id) {
+            return Err(NodeError::Config(format!("group {id} is open already, or was deleted")));
         }
-        let (log, checkpoints) = (node.stores.wal.group(id), node.stores.checkpoints.clone());
-        let (config, transport) = (&node.config, &node.transport);
+        let (log, transport) = (node.stores.wal.group(id), &node.transport);
         let consensus = Consensus::open(id, machine, config, log, checkpoints, transport, node.opened_at).await?;
-        let group = Group::new(consensus, config, transport.clone(), &start).await?;
+        let group = Group::new(consensus, config, transport.clone(), start, node.siblings.clone(), dependency).await?;
         node.groups.lock().insert(id, group.clone());
         group.run();
-        if let Start::Bootstrap(own) = start {
-            group.bootstrap(own).await?;
-        }
         Ok(group)
+    }
+
+    /// Gives a dependent group that has not begun anywhere a state, with this member as its only voter. Call it before the group
+    /// opens. Blocks.
+    pub fn seed_group(&self, id: GroupId, store: &CheckpointStore, state: &dyn crate::View) -> Result<(), NodeError> {
+        let new = NewGroup::dependent(self.inner.config.identity, (0, 0, 0));
+        write_group(&self.inner.stores.wal, store, id, &new, Default::default(), &state.header(), chunks_of(state))
+    }
+
+    /// Stops a dependent group that the catalog has deleted, and removes its entries from the log. Afterwards the caller may
+    /// delete its directory.
+    pub fn delete_group(&self, id: GroupId) -> BoxFuture<'_, Result<(), NodeError>> {
+        Box::pin(async move {
+            let node = &*self.inner;
+            let group = node.groups.lock().remove(&id);
+            if let Some(group) = group {
+                node.siblings.remove(id);
+                node.transport.remove_group(id);
+                group.begin_stop();
+                group.replica.was_removed();
+                let checkpoints = group.replica.consensus.machine.checkpoints();
+                group.replica.consensus.machine.mark_deleted();
+                let _ = group.replica.consensus.raft.shutdown().await;
+                drop(checkpoints.contents.lock().await);
+            }
+            LogStore::new(node.stores.wal.group(id), Durable::default()).delete().await.map_err(storage)
+        })
+    }
+
+    /// Returns whether this member has a vote or an entry of a group.
+    pub fn has_log(&self, id: GroupId) -> bool {
+        !LogStore::new(self.inner.stores.wal.group(id), Durable::default()).is_empty()
+    }
+
+    /// Returns whether this member has deleted its votes in a group. It must never open the group again, although the catalog
+    /// can list it for a moment after a restart.
+    pub fn is_deleted(&self, id: GroupId) -> bool {
+        LogStore::new(self.inner.stores.wal.group(id), Durable::default()).is_deleted()
     }
 
     /// Returns an open group.
@@ -210,10 +292,10 @@ impl Node {
     }
 
     /// Serves calls to one service from now on, on the runtime from which this is called. Replaces an earlier handler
-    /// of the same service. The numbers from 253 on are reserved.
+    /// of the same service. The numbers from 252 on are reserved.
     pub fn serve(&self, service: impl Into<ServiceId>, handler: Arc<dyn Service>) {
         let service = service.into();
-        if service.number < RELAY_SERVICE {
+        if service.number < siblings::SERVICE {
             self.inner.transport.serve(service, handler);
         }
     }
@@ -226,18 +308,21 @@ impl Node {
         }
         let deadline = Instant::now() + timeout;
         let groups: Vec<Group> = self.inner.groups.lock().values().cloned().collect();
-        for group in &groups {
-            let left = (deadline - Instant::now()) / 3;
-            if group.is_leader() && group.members().iter().filter(|(_, _, voter)| *voter).count() > 1 {
-                match tokio::time::timeout(left, group.transfer(None)).await {
-                    Ok(Ok(to)) => tracing::info!(to, "leadership transferred before shutdown"),
-                    Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership before shutdown"),
-                    Err(_) => tracing::warn!("cannot transfer leadership before shutdown: timed out"),
-                }
-            }
-            let left = (deadline - Instant::now()) / 2;
-            if group.applied_index().is_some()
-                && let Ok(Err(error)) = tokio::time::timeout(left, group.replica.consensus.checkpoint(left)).await
+        let left = timeout / 3;
+        let may_hand_over =
+            |group: &&Group| group.is_leader() && group.members().iter().filter(|(_, _, voter)| *voter).count() > 1;
+        let hand_over = async |group: &Group| match tokio::time::timeout(left, group.transfer(None)).await {
+            Ok(Ok(to)) => tracing::info!(to, "leadership transferred before shutdown"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership before shutdown"),
+            Err(_) => tracing::warn!("cannot transfer leadership before shutdown: timed out"),
+        };
+        join_all(groups.iter().filter(may_hand_over).map(hand_over).collect::<Vec<_>>()).await;
+        for Group { replica } in &groups {
+            let (consensus, left) = (&replica.consensus, (deadline - Instant::now()) / 2);
+            let unsaved = || consensus.log.bytes_after(consensus.machine.checkpoints().durable.index());
+            if consensus.machine.applied_index().is_some()
+                && (replica.dependency.is_none() || unsaved() >= QUICK_REPLAY_BYTES)
+                && let Ok(Err(error)) = tokio::time::timeout(left, consensus.checkpoint(left)).await
             {
                 tracing::warn!(%error, "cannot take a checkpoint before shutdown; no data is lost, because the log holds it");
             }

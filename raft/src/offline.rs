@@ -15,12 +15,13 @@ use quorate_storage::wal::{Inspection, RecoveredGroup, Wal, WalConfig};
 use uuid::Uuid;
 
 use crate::api::{StateMachine, View};
+use crate::codec::catalog::Catalog;
 use crate::codec::manifest::encode_manifest;
 use crate::codec::system::SystemState;
 use crate::config::{Identity, LoadProgress};
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::consistency::{gap, lost, of_another_group};
-use crate::consensus::log_store::{Durable, LogStore, read_entry};
+use crate::consensus::log_store::{DELETED, Durable, LogStore, read_entry};
 use crate::consensus::marker::Marker;
 use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
@@ -75,7 +76,19 @@ pub struct NewGroup {
     pub next_member: MemberId,
 }
 
+impl NewGroup {
+    /// A dependent group of this member.
+    pub fn dependent(identity: Identity, at: (u64, MemberId, u64)) -> Self {
+        Self { identity, member: Member::default(), at, gone: BTreeSet::new(), next_member: 0 }
+    }
+}
+
 impl Survey {
+    /// Returns the catalog after the last entry.
+    pub fn catalog(&self) -> &Catalog {
+        &self.system.catalog
+    }
+
     /// Returns the first id that no member of this group ever had.
     pub fn next_member(&self) -> MemberId {
         self.system.next_member
@@ -115,49 +128,79 @@ pub fn survey(
     group: GroupId,
     machine: Arc<dyn StateMachine>,
 ) -> Result<Option<Survey>, NodeError> {
-    let log = Inspection::read(place.disk.clone(), &place.dir.join("wal")).map_err(storage)?;
-    let damage = log.damage.first().map(|damage| format!("the log is corrupt: {damage}"));
-    let mut lost_log = wrong.or(damage);
-    let store = CheckpointStore::open(copy, place.checkpoint.clone()).map_err(storage)?;
-    let durable = Durable::default();
-    let checkpoints = Checkpoints::new(group, store, durable.clone(), Arc::default());
-    let adapter =
-        StateMachineAdapter::recover(machine.clone(), checkpoints, &LoadProgress::default(), Panics::guard_all())
-            .map_err(storage)?;
-    if let Some(words) = of_another_group(adapter.applied().system.cluster, cluster) {
-        return Err(NodeError::Damaged(words));
+    Surveyor::new(place, wrong, cluster)?.survey(&place.dir, copy, group, machine)
+}
+
+/// Reads the log of a directory once, for several of its groups.
+pub struct Surveyor {
+    place: NodeDir,
+    log: Inspection,
+    lost_log: Option<String>,
+    cluster: Uuid,
+}
+
+impl Surveyor {
+    /// See [`survey`].
+    pub fn new(place: &NodeDir, wrong: Option<String>, cluster: Uuid) -> Result<Self, NodeError> {
+        let log = Inspection::read(place.disk.clone(), &place.dir.join("wal")).map_err(storage)?;
+        let damage = log.damage.first().map(|damage| format!("the log is corrupt: {damage}"));
+        Ok(Self { place: place.clone(), log, lost_log: wrong.or(damage), cluster })
     }
-    let held = log.groups.get(&group);
-    let begun = has_begun(&place.disk, &place.dir, group);
-    lost_log = lost_log.or_else(|| lost(held.is_none_or(RecoveredGroup::is_empty), begun, durable.index()));
-    let mut committed = None;
-    if let Some(held) = held.filter(|_| lost_log.is_none()) {
-        if let Some(words) = gap(held.purged.as_ref().map(|(cut, _)| *cut), durable.index()) {
+
+    /// See [`survey`]. `dir` has the group's markers.
+    pub fn survey(
+        &self,
+        dir: &Path,
+        copy: &Path,
+        group: GroupId,
+        machine: Arc<dyn StateMachine>,
+    ) -> Result<Option<Survey>, NodeError> {
+        let (place, log, cluster, mut lost_log) = (&self.place, &self.log, self.cluster, self.lost_log.clone());
+        if log.groups.get(&group).and_then(|held| held.purged.as_ref()).is_some_and(|(upto, _)| *upto == DELETED) {
+            return Ok(None);
+        }
+        let store = CheckpointStore::open(copy, place.checkpoint.clone()).map_err(storage)?;
+        let durable = Durable::default();
+        let checkpoints = Checkpoints::new(group, store, durable.clone(), Arc::default());
+        let adapter =
+            StateMachineAdapter::recover(machine.clone(), checkpoints, &LoadProgress::default(), Panics::guard_all())
+                .map_err(storage)?;
+        if let Some(words) = of_another_group(adapter.applied().system.cluster, cluster) {
             return Err(NodeError::Damaged(words));
         }
-        let skips = Skips::read(place.disk.clone(), &place.dir, group, Arc::default()).map_err(storage)?;
-        let entries = entries_behind(&log, group, durable.index()).map(|entry| Ok(skips.amend(&*machine, entry?)));
-        adapter.replay(entries).map_err(storage)?;
-        committed = held.committed.clone().map(inspect::committed).transpose().map_err(storage)?.flatten();
+        let held = log.groups.get(&group);
+        let begun = has_begun(&place.disk, dir, group);
+        lost_log = lost_log.or_else(|| lost(held.is_none_or(RecoveredGroup::is_empty), begun, durable.index()));
+        let mut committed = None;
+        if let Some(held) = held.filter(|_| lost_log.is_none()) {
+            if let Some(words) = gap(held.purged.as_ref().map(|(cut, _)| *cut), durable.index()) {
+                return Err(NodeError::Damaged(words));
+            }
+            let skips = Skips::read(place.disk.clone(), dir, group, Arc::default()).map_err(storage)?;
+            let entries = entries_behind(log, group, durable.index()).map(|entry| Ok(skips.amend(&*machine, entry?)));
+            adapter.replay(entries).map_err(storage)?;
+            committed = held.committed.clone().map(inspect::committed).transpose().map_err(storage)?.flatten();
+        }
+        let applied = adapter.applied();
+        let Some(last) = applied.last else {
+            let without = |words| storage(format!("{words}; and there is no checkpoint"));
+            // A tenant without a checkpoint is lost with the log, but the others are not.
+            return lost_log.filter(|_| dir == place.dir).map_or(Ok(None), |words| Err(without(words)));
+        };
+        let LeaderId { term, node_id } = *last.committed_leader_id();
+        let membership = applied.membership.membership();
+        let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
+        let members = membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect();
+        Ok(Some(Survey {
+            last: (term, node_id, last.index()),
+            committed: committed.map(|place| place.index).max(durable.index()),
+            checkpoint: durable.index(),
+            lost_log,
+            members,
+            view: machine.view(),
+            system: applied.system,
+        }))
     }
-    let applied = adapter.applied();
-    let Some(last) = applied.last else {
-        let without = |words| storage(format!("{words}; and there is no checkpoint"));
-        return lost_log.map_or(Ok(None), |words| Err(without(words)));
-    };
-    let LeaderId { term, node_id } = *last.committed_leader_id();
-    let membership = applied.membership.membership();
-    let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
-    let members = membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect();
-    Ok(Some(Survey {
-        last: (term, node_id, last.index()),
-        committed: committed.map(|place| place.index).max(durable.index()),
-        checkpoint: durable.index(),
-        lost_log,
-        members,
-        view: machine.view(),
-        system: applied.system,
-    }))
 }
 
 /// Returns the entries of a group after an index, in order.
@@ -180,6 +223,67 @@ pub fn begin_group(
     header: &[u8],
     chunks: impl Iterator<Item = io::Result<(u128, Vec<u8>)>>,
 ) -> Result<(), NodeError> {
+    let node = NewNode::open(place)?;
+    write_group(&node.wal, &node.open_store(&place.dir)?, group, new, Catalog::default(), header, chunks)?;
+    node.finish()
+}
+
+/// An empty directory that gets several groups; see [`begin_group`].
+pub struct NewNode {
+    place: NodeDir,
+    wal: Wal,
+}
+
+impl NewNode {
+    /// Creates the log.
+    pub fn open(place: &NodeDir) -> Result<Self, NodeError> {
+        let (wal, _) = Wal::open(place.disk.clone(), &place.dir.join("wal"), place.wal.clone()).map_err(storage)?;
+        Ok(Self { place: place.clone(), wal })
+    }
+
+    /// Adds a group, with its checkpoint in `dir`.
+    pub fn add(
+        &self,
+        dir: &Path,
+        group: GroupId,
+        new: &NewGroup,
+        catalog: Catalog,
+        state: &dyn View,
+    ) -> Result<(), NodeError> {
+        write_group(&self.wal, &self.open_store(dir)?, group, new, catalog, &state.header(), chunks_of(state))
+    }
+
+    fn open_store(&self, dir: &Path) -> Result<CheckpointStore, NodeError> {
+        self.place.disk.create_dir_all(dir).map_err(storage)?;
+        CheckpointStore::open(&dir.join("checkpoint"), self.place.checkpoint.clone()).map_err(storage)
+    }
+
+    /// Makes everything durable.
+    pub fn finish(self) -> Result<(), NodeError> {
+        self.wal.close().map_err(storage)?;
+        self.place.disk.sync_dir(&self.place.dir).map_err(storage)
+    }
+}
+
+/// Encodes a state chunk by chunk.
+pub(crate) fn chunks_of(state: &dyn View) -> impl Iterator<Item = io::Result<(u128, Vec<u8>)>> {
+    state.chunks().map(|(id, _)| {
+        let mut bytes = Vec::new();
+        state.encode(id, &mut bytes);
+        Ok((id, bytes))
+    })
+}
+
+/// Writes the checkpoint of a new group, and an empty log that continues after it. Blocks.
+pub(crate) fn write_group(
+    wal: &Wal,
+    store: &CheckpointStore,
+    group: GroupId,
+    new: &NewGroup,
+    catalog: Catalog,
+    header: &[u8],
+    chunks: impl Iterator<Item = io::Result<(u128, Vec<u8>)>>,
+) -> Result<(), NodeError> {
     let (me, last) = (new.identity.member, log_id(new.at));
     let member = Member { incarnation: new.identity.incarnation, wants_vote: true, ..new.member.clone() };
     let membership = Membership::new(vec![BTreeSet::from([me])], std::collections::BTreeMap::from([(me, member)]))
@@ -189,9 +293,9 @@ pub fn begin_group(
         cluster: new.identity.cluster,
         next_member: new.next_member.max(me + 1),
         removed: new.gone.clone(),
+        catalog: Catalog { leaving: None, ..catalog },
     };
 
-    let store = CheckpointStore::open(&place.dir.join("checkpoint"), place.checkpoint.clone()).map_err(storage)?;
     let mut writer = store.begin(group).map_err(storage)?;
     for chunk in chunks {
         let (id, bytes) = chunk.map_err(storage)?;
@@ -199,14 +303,7 @@ pub fn begin_group(
     }
     writer.commit(&encode_manifest(&meta, &system, header)).map_err(storage)?;
 
-    let (wal, _) = Wal::open(place.disk.clone(), &place.dir.join("wal"), place.wal.clone()).map_err(storage)?;
     let log = LogStore::new(wal.group(group), Durable::default());
     // A new term, so that no entry of the new group looks older than the last one of the old group.
-    log.begin_behind(last, Vote::new(new.at.0 + 1, me)).map_err(storage)?;
-    wal.close().map_err(storage)?;
-    sync(&*place.disk, &place.dir)
-}
-
-fn sync(disk: &dyn Disk, dir: &Path) -> Result<(), NodeError> {
-    disk.sync_dir(dir).map_err(storage)
+    log.begin_behind(last, Vote::new(new.at.0 + 1, me)).map_err(storage)
 }

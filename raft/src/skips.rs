@@ -57,7 +57,7 @@ impl UnitId {
 
 thread_local! {
     /// Needs no lock and no destructor, so a signal handler may use it.
-    static ON_THIS_THREAD: Cell<Option<UnitId>> = const { Cell::new(None) };
+    static ON_THIS_THREAD: Cell<Option<(GroupId, UnitId)>> = const { Cell::new(None) };
 }
 
 /// The position of a state machine in the log. The state machine reports its units here.
@@ -66,6 +66,7 @@ pub struct Applying(Mutex<Position>);
 
 #[derive(Default)]
 struct Position {
+    group: GroupId,
     at: UnitId,
     is_running: bool,
     /// The last entry that is known to be applied.
@@ -77,7 +78,7 @@ impl Applying {
     pub fn begin_unit(&self, unit: usize) {
         let mut position = self.0.lock();
         (position.at.unit, position.is_running) = (unit, true);
-        ON_THIS_THREAD.set(Some(position.at));
+        ON_THIS_THREAD.set(Some((position.group, position.at)));
     }
 
     /// Reports the end of the current entry. Call it before anybody can see the entry's effects: it blocks while a
@@ -102,8 +103,8 @@ impl Applying {
         position.is_running.then_some(position.at)
     }
 
-    /// Returns and forgets the unit that this thread applies. It neither locks nor allocates.
-    pub fn take_from_thread() -> Option<UnitId> {
+    /// Returns and forgets the unit that this thread applies, with its group. It neither locks nor allocates.
+    pub fn take_from_thread() -> Option<(GroupId, UnitId)> {
         ON_THIS_THREAD.take()
     }
 }
@@ -166,6 +167,7 @@ impl Skips {
     /// If the decisions are unreadable. Without them, this member could apply a unit that the others skip.
     pub fn read(disk: Arc<dyn Disk>, dir: &Path, group: GroupId, applying: Arc<Applying>) -> io::Result<Self> {
         let [failures, decisions] = ["stuck", "skipped"].map(|kind| dir.join(format!("group-{group}.{kind}")));
+        applying.0.lock().group = group;
         let (mut held, mut skipped) = (None, Vec::new());
         for line in read_lines(&*disk, &decisions)? {
             match line.split_once(' ').and_then(|(step, unit)| Some((step, UnitId::parse(unit)?))) {

@@ -177,7 +177,9 @@ impl Engine {
         self.metrics.note_evictable(has_evictable_keys);
         if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
             self.metrics.overhead.set(if has_policy { self.metrics.fixed_overhead.get() } else { 0 });
-            quorate_common::metrics::allocator::count_finely(has_policy);
+            if !self.metrics.is_of_tenant() {
+                quorate_common::metrics::allocator::count_finely(has_policy);
+            }
             self.reconfigured.notify();
         }
     }
@@ -335,6 +337,17 @@ impl Engine {
         Duration::from_nanos(steps.saturating_mul(self.env.step_ns()))
     }
 
+    /// Frees the data of a group that was deleted and has stopped.
+    pub fn discard(self: &Arc<Self>) {
+        let engine = self.clone();
+        // A long entry may still hold the lock.
+        tokio::spawn(quorate_raft::blocking(move || {
+            let empty = Keyspace::new(engine.with(keyspace_view::View::databases), [0, 0]);
+            freeing::free(std::mem::replace(&mut *engine.keyspace.write(), empty));
+            engine.metrics.note_data(0);
+        }));
+    }
+
     /// See [`Keyspace::damage`].
     pub fn damage(&self, db: u16, key: &[u8]) -> bool {
         self.keyspace.write().damage(db, key)
@@ -392,6 +405,11 @@ impl Engine {
             self.metrics.messages_lost.add(hub.announce(&events.collect::<Vec<_>>(), 0) as u64);
         }
     }
+}
+
+/// A view of the keyspace as the state of a group.
+pub fn state_of(view: keyspace_view::View) -> Arc<dyn View> {
+    Arc::new(KeyspaceView(FreedInBackground::new(view), None))
 }
 
 /// The argument of [`Engine::note_data`].

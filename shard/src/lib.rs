@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`engine`] | the keyspace as the group's state machine |
 //! | [`executor`] | routing of commands to the leader and back |
-//! | [`process`] | what exists once per process, and the registry of groups |
+//! | [`process`] | what each tenant has in a process, and the registry of its groups |
+//! | [`tenants`] | the records of tenants |
 //! | [`roster`] | zones, priorities and planned stops of the members |
 //! | [`tasks`] | periodic tasks of a group |
 //! | [`users`] | changes of the users |
@@ -23,6 +24,7 @@ pub mod process;
 pub mod roster;
 mod shard;
 pub mod tasks;
+pub mod tenants;
 pub mod users;
 
 pub use shard::{Shard, ShardConfig};

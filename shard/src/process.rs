@@ -1,6 +1,8 @@
-//! The context of a process: what exists once, whatever the number of groups.
+//! The context of a tenant in a process. That of `default` also stands for the member, and lists the others.
 //!
 //! It has one state. It is *loading* until its groups are open and formed, and *ready* from then on.
+
+mod tenancy;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,9 +21,14 @@ use quorate_raft::{GroupClock, GroupStatus, LoadProgress, Member};
 
 use crate::executor::{LongReads, Router};
 use crate::roster::{Listed, Roster};
+pub use tenancy::{OtherTenants, Seed, Tenancy};
 
 /// See the module's documentation.
 pub struct ProcessCx {
+    /// `None` for `default`.
+    pub tenant: Option<Tenancy>,
+    /// Empty except for `default`.
+    pub tenants: OtherTenants,
     /// Settings.
     pub settings: Settings,
     /// Wall clock and randomness.
@@ -62,7 +69,17 @@ impl ProcessCx {
         stop: Arc<Stop>,
         commands: Vec<String>,
     ) -> Arc<Self> {
-        let metrics = Arc::new(Metrics::new(commands));
+        Arc::new(Self::with_metrics(settings, env, tls, stop, Metrics::new(commands)))
+    }
+
+    fn with_metrics(
+        settings: Settings,
+        env: Arc<dyn Env>,
+        tls: Option<Arc<dyn Tls>>,
+        stop: Arc<Stop>,
+        metrics: Metrics,
+    ) -> Self {
+        let metrics = Arc::new(metrics);
         metrics.note_start();
         metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
         let (limits, wall) = (metrics.clone(), env.clone());
@@ -73,7 +90,9 @@ impl ProcessCx {
             limits.memory_limit.set(settings.maxmemory());
             limits.latency.configure(settings.latency_monitor_threshold_ms());
         });
-        Arc::new(Self {
+        Self {
+            tenant: None,
+            tenants: OtherTenants::default(),
             facts: Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env))),
             users: Arc::new(Users::new(settings.clone())),
             configured_policy: settings.text(Id::MaxmemoryPolicy),
@@ -90,17 +109,18 @@ impl ProcessCx {
             metrics,
             tls,
             stop,
-        })
+        }
     }
 
     /// A context for the Sentinel port, with its own password, channels and statistics. It never gets a group, so its clients
     /// cannot reach any data.
     pub fn without_data(&self, commands: Vec<String>) -> Arc<Self> {
-        let mut process =
-            Self::new(self.settings.clone(), self.env.clone(), self.tls.clone(), Arc::default(), commands);
-        Arc::get_mut(&mut process).expect("it is new").users =
-            Arc::new(Users::with_password(self.settings.clone(), Id::SentinelRequirepass));
-        process
+        let (settings, metrics) = (self.settings.clone(), Metrics::new(commands));
+        let users = Arc::new(Users::with_password(settings.clone(), Id::SentinelRequirepass));
+        Arc::new(Self {
+            users,
+            ..Self::with_metrics(settings, self.env.clone(), self.tls.clone(), Arc::default(), metrics)
+        })
     }
 
     /// The members in a status of the main group, with their profiles.
@@ -108,12 +128,13 @@ impl ProcessCx {
         self.router().map_or_else(Vec::new, |router| self.roster.list(router.main(), status))
     }
 
-    /// Warnings about settings of this member that have no effect, because the group existed before them.
+    /// Warnings about settings of this member that have no effect, because the group existed before them, and about
+    /// tenants that it cannot open.
     pub fn unapplied_settings(&self) -> Vec<String> {
         let Some(view) = self.router().map(|router| router.main().engine().current()).filter(View::is_created) else {
             return Vec::new();
         };
-        let (mut warnings, policy) = (Vec::new(), &self.configured_policy);
+        let (mut warnings, policy) = (self.tenants.problems(), &self.configured_policy);
         if **policy != *"noeviction" && view.settings().policy().is_none() {
             warnings.push(format!(
                 "the group evicts no keys, although this member's configuration has maxmemory-policy {policy}: to start \

@@ -17,6 +17,8 @@ use crate::executor::Executor;
 
 /// Health depends on how long a member has been silent, so it can change without a notification.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The same for the group of a tenant, which is notified of changes of the health.
+const TENANT_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// From this feature level on, every member sends its profile.
 const ALL_SEND: Level = 4;
 
@@ -38,6 +40,8 @@ pub struct Profile {
     pub catching_up: bool,
     /// See [`Group::transfers`].
     pub transfers: u64,
+    /// Its `tenant-port-offset`.
+    pub tenant_port_offset: i32,
 }
 
 /// That of a member that has sent none, for example because it runs an earlier version.
@@ -51,6 +55,7 @@ impl Default for Profile {
             stopping: false,
             catching_up: false,
             transfers: 0,
+            tenant_port_offset: 0,
         }
     }
 }
@@ -116,15 +121,21 @@ impl Roster {
         self.changed.notify();
     }
 
+    /// The `tenant-port-offset` of another member, as far as it is known.
+    pub(crate) fn tenant_port_offset(&self, id: MemberId) -> i32 {
+        self.others.lock().get(&id).map_or(0, |(_, profile)| profile.tenant_port_offset)
+    }
+
     /// Resolves when the result of [`Roster::list`] may differ from that at the time of this call.
     pub fn next_change(&self, group: &Group) -> impl Future<Output = ()> {
         let (profiles, leadership) = (self.changed.next(), group.leadership().next());
+        let pause = if group.is_dependent() { TENANT_LOOK_EVERY } else { LOOK_EVERY };
         async move {
             tokio::select! {
                 biased;
                 () = profiles => {}
                 () = leadership => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(pause) => {}
             }
         }
     }
@@ -160,6 +171,7 @@ impl Roster {
             stopping: self.is_stopping.load(SeqCst),
             catching_up: status.receiving_snapshot,
             transfers: group.transfers(),
+            tenant_port_offset: self.settings.tenant_port_offset(),
         }
     }
 

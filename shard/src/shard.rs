@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_common::config::Id;
 use quorate_keyspace::{Keyspace, Level};
-use quorate_raft::{Applying, GroupId, Node, NodeError, Spawner, Start, StateMachine};
+use quorate_raft::{Applying, Dependent, Group, GroupId, Node, NodeError, Spawner, Start, StateMachine};
 use quorate_storage::changes::Store;
 
 use crate::engine::Engine;
@@ -19,6 +19,8 @@ pub struct ShardConfig {
     pub id: GroupId,
     /// Whether this member creates the group, and its addresses.
     pub start: Start,
+    /// For a tenant other than `default`: the main group, and how to open this one.
+    pub dependent: Option<(Group, Dependent)>,
     /// The highest feature level that this member supports.
     pub known_level: Level,
     /// Records the unit that is being applied, for the watchdog.
@@ -45,7 +47,7 @@ impl Shard {
         config: ShardConfig,
         machine: impl FnOnce(Arc<Engine>) -> Arc<dyn StateMachine>,
     ) -> Result<Self, NodeError> {
-        let ShardConfig { id, start, known_level, applying, consensus, runner, changes } = config;
+        let ShardConfig { id, start, dependent, known_level, applying, consensus, runner, changes } = config;
         let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
         let engine = Engine::new(keyspace, process.env.clone(), process.metrics.clone());
         let engine = Arc::new(engine.sharing(process.clock.clone(), applying).with_users(process.users.clone()));
@@ -55,7 +57,13 @@ impl Shard {
         let (Start::Bootstrap(me) | Start::Open(me)) = &start;
         let (incarnation, creates) = (me.incarnation.as_u128(), matches!(start, Start::Bootstrap(_)));
         let (host, machine) = (node.clone(), machine(engine.clone()));
-        let group = Task::on(&consensus, async move { host.open_group(id, machine, start).await }).opened().await??;
+        let open = async move {
+            match dependent {
+                Some((main, dependent)) => host.open_dependent(id, machine, main, dependent).await,
+                None => host.open_group(id, machine, start).await,
+            }
+        };
+        let group = Task::on(&consensus, open).opened().await??;
         // Not before, because clients have received the effects of the replayed entries before the restart.
         engine.report_to(process.hub.clone(), incarnation);
 
@@ -89,6 +97,11 @@ impl Shard {
     /// Waits at most for `timeout` until the calls of blocked clients are cancelled, and ends the periodic tasks. Call it after
     /// the clients have disconnected, and before the node stops.
     pub async fn close(self, timeout: Duration) {
+        self.until_calls_end(timeout).await;
+    }
+
+    /// The wait of [`Shard::close`].
+    pub async fn until_calls_end(&self, timeout: Duration) {
         // Otherwise the group would pop elements for disconnected clients.
         let _ = tokio::time::timeout(timeout, self.executor.engine().calls().finished()).await;
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_common::acl::{DEFAULT, UserList};
 use quorate_common::config::ReadMode;
-use quorate_keyspace::acl::Definition;
+use quorate_keyspace::acl::{Definition, Digest, Passwords};
 use quorate_keyspace::entry::encode_users_unit;
 use quorate_keyspace::{Admission, UserChange, level};
 use tokio::time::{Instant, sleep, timeout};
@@ -75,7 +75,20 @@ impl Executor {
     /// # Errors
     /// If the change could not be written to the log.
     pub async fn reset_default_user(&self) -> Result<(), ExecError> {
-        let definition = Definition::of_default();
+        self.replace_default_user(Definition::of_default()).await
+    }
+
+    /// Lets `default` do everything again, with only this password.
+    ///
+    /// # Errors
+    /// If the change could not be written to the log.
+    pub async fn reset_default_user_to(&self, password: Digest) -> Result<(), ExecError> {
+        let mut definition = Definition::of_default();
+        definition.passwords = Passwords::Listed(vec![password]);
+        self.replace_default_user(definition).await
+    }
+
+    async fn replace_default_user(&self, definition: Definition) -> Result<(), ExecError> {
         let users = vec![(DEFAULT.as_bytes(), Some(&definition))];
         self.change_users(&Admission::MEMBER, NewUsers { follows: None, replaces: false, users }).await
     }
@@ -88,6 +101,14 @@ impl ProcessCx {
     /// If no leader confirms that in time.
     pub async fn catch_up_with_users(&self, executor: &Executor) -> Result<(), ExecError> {
         self.confirm_users(executor, self.settings.read_mode() != ReadMode::Quorum).await
+    }
+
+    /// Whether this member is sure of the users, for a client that has waited. In a tenant, nobody else may have asked.
+    pub async fn has_current_users(&self) -> bool {
+        if let Some(router) = self.router().filter(|_| self.tenant.is_some() && self.users.is_outdated()) {
+            let _ = self.catch_up_with_users(router.main()).await;
+        }
+        !self.users.is_outdated()
     }
 
     async fn confirm_users(&self, executor: &Executor, by_lease: bool) -> Result<(), ExecError> {
@@ -103,13 +124,16 @@ impl ProcessCx {
     }
 }
 
-/// Unless the users were never changed, confirms regularly that this member has the latest ones.
+/// Unless the users were never changed, confirms regularly that this member has the latest ones. That would keep the
+/// group of a tenant awake, so there each command asks when it needs to, and only listeners rely on this.
 pub(crate) async fn confirm_users(process: Arc<ProcessCx>, executor: Arc<Executor>) {
     let limit = process.settings.staleness_limit();
     loop {
         process.users.changed.until(|| process.users.needs_confirmations()).await;
         // An attempt that takes longer would confirm nothing.
-        let _ = timeout(limit / 2, process.confirm_users(&executor, true)).await;
+        if process.tenant.is_none() || process.hub.has_listeners() {
+            let _ = timeout(limit / 2, process.confirm_users(&executor, true)).await;
+        }
         sleep(limit / CONFIRMATIONS).await;
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use quorate_admin::api::MembersView;
 use quorate_shard::backup::{self, Existing, Facts, FileError, Saved};
-use quorate_storage::backup::Reader;
+use quorate_storage::backup::{BackupError, Reader};
 use serde_json::json;
 
 use super::Target;
@@ -16,7 +16,8 @@ use super::table::bytes;
 
 /// Back up a running group to a file, or verify a backup
 ///
-/// The backup holds every write that was acknowledged before the command started. It comes from a follower if one is
+/// The backup holds all tenants at one instant, or with --tenant only one, and every write that was acknowledged before
+/// the command started. It comes from a follower if one is
 /// healthy. The command verifies the backup by loading it, and only then gives the file its final name. An interrupted
 /// command leaves FILE.*.part, which you can delete. Protect backups like the data itself: they also contain the secret
 /// hash seed of the group.
@@ -118,7 +119,8 @@ fn to_standard_output(input: impl Read) -> Result<(), Problem> {
     }
     let copy = || {
         let mut reader = Reader::open(BufReader::with_capacity(1 << 20, Tee(input, io::stdout().lock())))?;
-        std::iter::from_fn(|| reader.next_chunk().transpose()).try_for_each(|chunk| chunk.map(drop))
+        while reader.next_chunk()?.is_some() || reader.next_file()? {}
+        Ok::<(), BackupError>(())
     };
     copy().map_err(|error| {
         refused("broken_off", format!("the backup is incomplete: {error}"), "discard the output, and try again")
@@ -188,5 +190,8 @@ fn show(facts: &Facts, json: bool, words: &str) {
     println!("  position  log entry {index}, term {term}");
     println!("  taken     {}", backup::utc(facts.taken_ms));
     println!("  data      {} keys in {filled} of {} databases", facts.keys, databases.len());
+    for (name, keys) in &facts.tenants {
+        println!("  tenant    {}: {keys} keys", name.escape_debug());
+    }
     println!("  file      {} bytes, sha-256 {} (without its end frame)", facts.bytes, facts.sha256);
 }

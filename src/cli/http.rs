@@ -8,13 +8,14 @@ use clap::Args;
 use quorate_admin::api::ApiError;
 use quorate_common::config::{FileError, read_secret};
 use quorate_common::tls::Authorities;
+use quorate_shard::tenants::check_name;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use ureq::Agent;
 use ureq::http::Response;
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector, TcpConnector};
+use ureq::{Agent, RequestBuilder, SendBody};
 
 use super::https::Https;
 
@@ -23,9 +24,10 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of requests whose duration depends on the amount of data.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(17 * 60);
 const CONNECT: Duration = Duration::from_secs(3);
+const JSON: &str = "application/json";
 const ANSWER_BYTES: u64 = 64 << 20;
 
-/// How this program and a member authenticate each other.
+/// How this program and a member authenticate each other, and which tenant the requests concern.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct Access {
     /// Bearer token for admin HTTP
@@ -37,6 +39,14 @@ pub(super) struct Access {
     /// Certificate authority of the members, for https:// (PEM)
     #[arg(long, value_name = "FILE", env = "QUORATE_CACERT", global = true)]
     pub(super) cacert: Option<PathBuf>,
+    /// Work on this tenant instead of 'default' or the whole cluster
+    #[arg(long, value_name = "NAME", global = true, value_parser = parse_tenant)]
+    pub(super) tenant: Option<String>,
+}
+
+/// Parses the name of a tenant, which is then safe in a URL.
+pub(super) fn parse_tenant(text: &str) -> Result<String, String> {
+    check_name(text).map(|()| text.to_owned())
 }
 
 /// Why a request failed.
@@ -86,6 +96,7 @@ pub(super) fn refused(code: &str, message: String, hint: &str) -> Problem {
 pub(super) struct Client {
     base: String,
     token: Option<String>,
+    tenant: Option<String>,
     agent: Agent,
 }
 
@@ -145,7 +156,7 @@ impl Client {
             }
             None => config.into(),
         };
-        Ok(Client { base, token, agent })
+        Ok(Client { base, token, tenant: access.tenant.clone(), agent })
     }
 
     /// The URL of another member of the same group, which has this admin address.
@@ -160,11 +171,7 @@ impl Client {
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Value, Problem> {
-        let mut request = self.agent.get(format!("{}{path}", self.base));
-        if let Some(token) = self.bearer() {
-            request = request.header("authorization", token);
-        }
-        self.read(request.call())
+        self.read(self.request(Agent::get, path).call())
     }
 
     /// The body of a response that is no JSON, as a stream.
@@ -174,11 +181,7 @@ impl Client {
 
     /// The same with its headers.
     pub(super) fn open(&self, path: &str) -> Result<Response<ureq::Body>, Problem> {
-        let mut request = self.agent.get(format!("{}{path}", self.base));
-        if let Some(token) = self.bearer() {
-            request = request.header("authorization", token);
-        }
-        match request.call() {
+        match self.request(Agent::get, path).call() {
             Ok(answer) if answer.status().is_success() => Ok(answer),
             answer => match self.read(answer) {
                 Err(problem) => Err(problem),
@@ -190,29 +193,42 @@ impl Client {
     }
 
     pub(super) fn delete(&self, path: &str) -> Result<Value, Problem> {
-        let mut request = self.agent.delete(format!("{}{path}", self.base));
-        if let Some(token) = self.bearer() {
-            request = request.header("authorization", token);
-        }
-        self.read(request.call())
+        self.read(self.request(Agent::delete, path).call())
     }
 
     pub(super) fn post(&self, path: &str, body: &impl Serialize) -> Result<Value, Problem> {
-        let body = serde_json::to_vec(body)
-            .map_err(|error| Problem::UnexpectedResponse { url: self.base.clone(), why: error.to_string() })?;
-        self.post_bytes(path, "application/json", &body)
+        self.post_bytes(path, JSON, &self.encode(body)?)
+    }
+
+    pub(super) fn patch(&self, path: &str, body: &impl Serialize) -> Result<Value, Problem> {
+        self.read(self.request(Agent::patch, path).content_type(JSON).send(&self.encode(body)?))
     }
 
     pub(super) fn post_bytes(&self, path: &str, kind: &str, body: &[u8]) -> Result<Value, Problem> {
-        let mut request = self.agent.post(format!("{}{path}", self.base)).header("content-type", kind);
-        if let Some(token) = self.bearer() {
-            request = request.header("authorization", token);
-        }
-        self.read(request.send(body))
+        self.read(self.request(Agent::post, path).content_type(kind).send(body))
     }
 
-    fn bearer(&self) -> Option<String> {
-        self.token.as_ref().map(|token| format!("Bearer {token}"))
+    /// Posts a body of any size. The member can refuse the request before it is sent.
+    pub(super) fn upload(&self, path: &str, body: &mut dyn Read) -> Result<Value, Problem> {
+        let request = self.request(Agent::post, path).content_type("application/octet-stream");
+        self.read(request.header("expect", "100-continue").send(SendBody::from_reader(body)))
+    }
+
+    fn encode(&self, body: &impl Serialize) -> Result<Vec<u8>, Problem> {
+        serde_json::to_vec(body)
+            .map_err(|error| Problem::UnexpectedResponse { url: self.base.clone(), why: error.to_string() })
+    }
+
+    fn request<B>(&self, method: fn(&Agent, String) -> RequestBuilder<B>, path: &str) -> RequestBuilder<B> {
+        let url = match self.tenant.as_ref().zip(path.strip_prefix("/v1/")) {
+            Some((tenant, rest)) => format!("{}/v1/tenants/{tenant}/{rest}", self.base),
+            None => format!("{}{path}", self.base),
+        };
+        let request = method(&self.agent, url);
+        match &self.token {
+            Some(token) => request.header("authorization", format!("Bearer {token}")),
+            None => request,
+        }
     }
 
     fn read(&self, answer: Result<Response<ureq::Body>, ureq::Error>) -> Result<Value, Problem> {
@@ -237,6 +253,10 @@ impl Client {
             return serde_json::from_slice(&body).map_err(|error| unexpected(error.to_string()));
         }
         match serde_json::from_slice::<ApiError>(&body) {
+            Ok(error) if self.tenant.is_some() && matches!(&*error.code, "not_found" | "method_not_allowed") => {
+                let hint = "nothing was changed: omit --tenant, or upgrade all members";
+                Err(refused("not_found", "this member has no such command for a single tenant".to_owned(), hint))
+            }
             Ok(error) => Err(Problem::Refused(error)),
             Err(_) => Err(unexpected(format!("status {status}"))),
         }

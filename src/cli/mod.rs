@@ -25,6 +25,7 @@ mod serve;
 mod skip;
 mod status;
 mod table;
+mod tenant;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -47,6 +48,7 @@ enum Command {
     Dev(dev::Dev),
     Status(status::Status),
     Member(member::MemberCommand),
+    Tenant(tenant::TenantCommand),
     Leader(admin::LeaderCommand),
     Snapshot(admin::Snapshot),
     Check(admin::Check),
@@ -101,6 +103,7 @@ pub fn main() -> ExitCode {
         Command::Dev(dev) => report(dev.run()),
         Command::Status(status) => status.run().unwrap_or_else(|problem| answer(&status.target, Err(problem))),
         Command::Member(member) => answer(&member.target, member.run()),
+        Command::Tenant(tenant) => answer(&tenant.target, tenant.run()),
         Command::Leader(leader) => answer(&leader.target, leader.run()),
         Command::Snapshot(snapshot) => answer(&snapshot.target, snapshot.run()),
         Command::Check(check) => answer(&check.target, check.run()),

@@ -71,6 +71,10 @@ impl Restore {
             return Ok(());
         }
         println!("Created a new group in {} with {} keys.\n", self.dir.display(), facts.keys);
+        let age = if self.changes.is_some() { ", without later changes" } else { "" };
+        for (name, keys) in &facts.tenants {
+            println!("  tenant  {}: {keys} keys{age}", name.escape_debug());
+        }
         print!("{}", next_steps(&made, &self.dir));
         Ok(())
     }
@@ -143,6 +147,10 @@ fn words(report: &Report, dir: &Path) -> String {
     let checkpoint = report.checkpoint.map_or("none".to_owned(), |index| format!("up to entry {index}"));
     let _ = writeln!(out, "  committed   {committed}\n  checkpoint  {checkpoint}");
     let _ = writeln!(out, "  data        {} keys", report.keys);
+    for (name, keys) in &report.tenants {
+        let keys = keys.map_or("LOST: this member has none of its data".to_owned(), |keys| format!("{keys} keys"));
+        let _ = writeln!(out, "  tenant      {name}: {keys}");
+    }
     if let Some(words) = &report.damaged {
         let _ = writeln!(out, "  DAMAGED     {words}");
     }
@@ -173,6 +181,9 @@ fn words(report: &Report, dir: &Path) -> String {
         "  - Whether another surviving directory is more up to date. Run this command for each, and recover the\n    \
          one with the highest term, then with the highest entry (here: term {term}, entry {last})."
     );
+    if !report.tenants.is_empty() {
+        out.push_str("  - The same for each tenant, whose log is its own: another directory may have more of it.\n");
+    }
     out.push_str(
         "  - Whether a majority of the old group is still running. If it is, do not recover: both groups would\n    \
          accept writes, and their data would diverge.\n",

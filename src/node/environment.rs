@@ -3,6 +3,7 @@
 //! The simulator provides its own implementation. A member must not depend on which one it runs in.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +13,11 @@ use quorate_common::env::Env;
 use quorate_common::metrics::Metrics;
 use quorate_common::tls::Tls;
 use quorate_keyspace::{LEVEL, Level};
-use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Skips, Spawner, StateMachine};
+use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Skips, Spawner, StateMachine, blocking};
 use quorate_shard::engine::Engine;
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
+use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore};
 use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -38,6 +40,26 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     fn open(&self, config: NodeConfig) -> BoxFuture<Result<Node, NodeError>> {
         Box::pin(Node::open(config))
     }
+    /// Opens the checkpoints in the directory of a tenant.
+    fn open_checkpoints(
+        &self,
+        dir: PathBuf,
+        config: CheckpointConfig,
+    ) -> BoxFuture<Result<CheckpointStore, NodeError>> {
+        Box::pin(async move {
+            let opened = blocking(move || Node::open_checkpoints(&dir, config)).await;
+            opened.map_err(|error| NodeError::Storage(error.to_string()))?
+        })
+    }
+    /// Deletes the directory of a tenant, if it exists.
+    fn remove_dir(&self, dir: PathBuf) -> BoxFuture<io::Result<()>> {
+        Box::pin(async move {
+            match blocking(move || std::fs::remove_dir_all(dir)).await? {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed,
+            }
+        })
+    }
     /// The state machine for committed entries: the engine, or a wrapper that checks it.
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
         engine
@@ -56,8 +78,8 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>);
     /// Takes backups according to the settings.
     fn start_backups(&self, _group: Group, _settings: Settings, _env: Arc<dyn Env>, _metrics: Arc<Metrics>) {}
-    /// The same, and copies the change log to them.
-    fn start_backups_with_changes(&self, executor: &Executor, process: &ProcessCx) {
+    /// The same for all tenants, with the change log of `default`.
+    fn start_cluster_backups(&self, executor: &Executor, process: &Arc<ProcessCx>) {
         self.start_backups(
             executor.group().clone(),
             process.settings.clone(),
@@ -67,6 +89,8 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     }
     /// Called when the member is up.
     fn up(&self, _node: &Node, _group: &Group) {}
+    /// Called when another tenant than `default` is open.
+    fn tenant_up(&self, _tenant: &Arc<ProcessCx>) {}
 }
 
 /// A real process.
@@ -113,10 +137,8 @@ impl MemberEnvironment for Process {
         super::watchdog::start(skips, timeout)
     }
 
-    fn start_backups_with_changes(&self, executor: &Executor, process: &ProcessCx) {
-        let (group, changes) = (executor.group().clone(), executor.engine().changes().clone());
-        let (settings, env, metrics) = (process.settings.clone(), process.env.clone(), process.metrics.clone());
-        quorate_shard::backup::schedule::start_with_changes(group, changes, settings, env, metrics);
+    fn start_cluster_backups(&self, _executor: &Executor, process: &Arc<ProcessCx>) {
+        quorate_shard::backup::schedule::start_for_cluster(process);
     }
 
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {

@@ -3,22 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::identity::CHANGES;
 use anyhow::Context;
-use quorate_admin::api::Request;
-use quorate_admin::backend::PEER_SERVICE;
+use futures_util::future::join_all;
 use quorate_admin::join::Access;
-use quorate_admin::service::PeerService;
 use quorate_admin::waiting::{self, Waiting};
 use quorate_admin::{AdminService, LiveBackend, forming, moved};
 use quorate_common::config::{Appendfsync, Id, Settings, TlsMode};
+use quorate_common::errors::with_causes;
 use quorate_common::stop::{Stop, StopRequest};
+use quorate_frontend::announce;
 use quorate_frontend::server::{Forwarded, catalog};
 use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
-use quorate_frontend::{announce, revocation};
 use quorate_keyspace::View;
-use quorate_link::{Links, follow};
 use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips};
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
@@ -33,16 +30,10 @@ use quorate_storage::wal::{SyncPolicy, WalConfig};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::environment::MemberEnvironment;
-use super::identity::{self, MemberIdentity};
+use super::identity::{self, CHANGES, MemberIdentity};
 use super::ports::Ports;
-use super::{FIRST_GROUP, Start, users};
-
-/// A unit that runs for this many times `write-timeout` counts as hanging.
-const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
-/// Interval for sampling rates and memory.
-const TICK: Duration = Duration::from_millis(100);
-/// How often to check whether a panic requires a comparison of the members.
-const COMPARE_EVERY: Duration = Duration::from_secs(1);
+use super::tenants::{OpenTenant, Tenants};
+use super::{FIRST_GROUP, Start, services, users};
 
 /// A member from the moment its ports are bound.
 struct Member {
@@ -56,8 +47,17 @@ struct Member {
 /// A member that has loaded its data.
 pub(super) struct Running {
     member: Member,
+    loaded: Loaded,
+}
+
+/// The groups of a member, and what serves them.
+struct Loaded {
     shard: Shard,
     admin: Arc<AdminService>,
+    tenants: Tenants,
+    /// False while a tenant or its port could not be opened.
+    has_all_tenants: bool,
+    _tasks: Vec<Task<()>>,
 }
 
 /// Starts a member. `None` means that it was asked to stop before it had joined or loaded its data.
@@ -82,7 +82,7 @@ pub(super) async fn bring_up(
         started = member.start(start, environment) => started,
     };
     match started {
-        Ok((shard, admin)) => Ok(Some(Running { member, shard, admin })),
+        Ok(loaded) => Ok(Some(Running { member, loaded })),
         Err(error) => {
             member.ports.release().await;
             Err(error)
@@ -91,11 +91,7 @@ pub(super) async fn bring_up(
 }
 
 impl Member {
-    async fn start(
-        &mut self,
-        start: Start,
-        environment: &dyn MemberEnvironment,
-    ) -> anyhow::Result<(Shard, Arc<AdminService>)> {
+    async fn start(&mut self, start: Start, environment: &dyn MemberEnvironment) -> anyhow::Result<Loaded> {
         // A member that creates the group is ready within moments, so let its first clients wait. All others may take
         // long, so reply with -LOADING.
         if start != Start::Bootstrap {
@@ -122,8 +118,17 @@ impl Member {
         if !found.begins_group() && (!found.has_run_before() || !shard.executor().engine().with(View::is_created)) {
             self.process.users.doubt();
         }
-        self.serve(&admin, environment);
         let (node, group) = (shard.executor().node(), shard.executor().group());
+        let (process, sessions, sentinel) = (self.process.clone(), self.sessions.clone(), self.ports.sentinel.clone());
+        let mut tenants = Tenants::new(process, sessions, admin.clone(), shard.executor().clone(), sentinel);
+        let has_all_tenants = match tenants.follow_catalog(environment).await {
+            Ok(is_complete) => is_complete,
+            Err(error) => {
+                node.kill().await;
+                return Err(error);
+            }
+        };
+        let tasks = self.serve(&admin, shard.executor(), environment);
         if is_forming {
             tokio::spawn(until_formed(self.process.clone(), admin.clone(), group.clone(), initial_members));
         } else {
@@ -145,7 +150,7 @@ impl Member {
             dir = %self.dir.path().display(),
             "ready"
         );
-        Ok((shard, admin))
+        Ok(Loaded { shard, admin, tenants, has_all_tenants, _tasks: tasks })
     }
 
     /// Reads the member's identity, or gets one. Also returns the number of initial members.
@@ -178,11 +183,12 @@ impl Member {
         skips: Arc<Skips>,
         environment: &dyn MemberEnvironment,
     ) -> anyhow::Result<Shard> {
-        let hang_timeout = self.process.settings.write_timeout() * HANG_AFTER_WRITE_TIMEOUTS;
+        let hang_timeout = services::hang_timeout(&self.process.settings);
         environment.watch(&skips, hang_timeout).context("cannot start a thread")?;
         let config = ShardConfig {
             id: FIRST_GROUP,
             start: found.start(self.process.addresses()),
+            dependent: None,
             known_level: environment.known_level(),
             applying: skips.applying().clone(),
             consensus: environment.consensus(),
@@ -223,42 +229,50 @@ impl Member {
         }
     }
 
-    /// Starts the services and tasks that the process has once, for all groups.
-    fn serve(&self, admin: &Arc<AdminService>, environment: &dyn MemberEnvironment) {
+    /// Starts the services and tasks of `default`, and those that the process has once.
+    fn serve(
+        &self,
+        admin: &Arc<AdminService>,
+        main: &Arc<Executor>,
+        environment: &dyn MemberEnvironment,
+    ) -> Vec<Task<()>> {
         let process = &self.process;
-        self.sessions.pubsub.serve_peers();
-        for executor in process.router().iter().flat_map(|router| router.all()) {
-            let group = executor.group();
-            executor.node().serve(group.service(PEER_SERVICE), Arc::new(PeerService(admin.clone())));
-            environment.start_backups_with_changes(executor, process);
-            let links = Links::new(process.clone(), executor.clone());
-            admin.serve_links(links.clone());
-            tokio::spawn(follow::run(links));
-            if executor.engine().with(View::keys) == 0 {
-                self.mention_redis_files(&*environment.disk());
-                // More accurate than the value from before the log and the checkpoint were opened.
-                process.metrics.note_start();
-            }
+        let tasks = services::start(process, &self.sessions, admin, main);
+        environment.start_cluster_backups(main, process);
+        if main.engine().with(View::keys) == 0 && main.group().catalog().records.is_empty() {
+            self.mention_redis_files(&*environment.disk());
+            // More accurate than the value from before the log and the checkpoint were opened.
+            process.metrics.note_start();
         }
-        tokio::spawn(process.hub.clone().run());
-        tokio::spawn(announce::transfers(self.sessions.clone()));
         if let Some(sentinel) = &self.ports.sentinel {
             tokio::spawn(announce::sentinel_events(sentinel.clone()));
         }
-        tokio::spawn(revocation::follow_users(self.sessions.clone()));
         tokio::spawn(users::mark_later(process.clone(), &self.dir));
-        if process.router().is_some_and(|router| router.main().engine().with(View::revision) > 1) {
+        if main.engine().with(View::revision) > 1 {
             process.unapplied_settings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
-        tokio::spawn(sample_metrics(self.sessions.clone()));
-        tokio::spawn(compare_after_panics(process.clone(), admin.clone()));
+        tokio::spawn(services::sample_metrics(self.sessions.clone()));
+        tasks
     }
 }
 
 impl Running {
-    /// Waits until the group has failed on this member, and returns the reason.
-    pub(super) async fn failed(&self) -> String {
-        self.shard.executor().group().failed().await
+    /// Follows the catalog until this member is asked to stop. The error is the reason why one of its groups has failed.
+    pub(super) async fn until_stopped(&mut self, environment: &dyn MemberEnvironment) -> Result<(), String> {
+        let Loaded { tenants, has_all_tenants, .. } = &mut self.loaded;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.member.process.stop.requested() => return Ok(()),
+                changed = tenants.next_change(*has_all_tenants) => changed?,
+            }
+            // A restored tenant takes long to open.
+            tokio::select! {
+                biased;
+                () = self.member.process.stop.requested() => return Ok(()),
+                followed = tenants.follow_catalog(environment) => *has_all_tenants = followed.map_err(|error| with_causes(&error))?,
+            }
+        }
     }
 
     /// Stops in order: leave the lists that clients get, hand over leadership, let clients move, close their connections
@@ -267,58 +281,69 @@ impl Running {
     /// Clients have `shutdown-timeout` to move. The later steps share the same time again, and their limits add up to less,
     /// so that some is left for the checkpoint.
     pub(super) async fn bring_down(self, request: StopRequest) {
-        let Self { member, shard, admin } = self;
+        let Self { member, loaded: Loaded { shard, admin, mut tenants, _tasks, .. } } = self;
         let (limit, began) = (member.process.settings.shutdown_timeout(), Instant::now());
         let left = || (limit * 2).saturating_sub(began.elapsed());
         let (node, group) = (shard.executor().node().clone(), shard.executor().group());
+        let others = tenants.open.values().map(|tenant| (tenant.sessions.clone(), tenant.shard.executor().clone()));
+        let all: Vec<_> = [(member.sessions.clone(), shard.executor().clone())].into_iter().chain(others).collect();
+        let all_closed = || join_all(all.iter().map(|(sessions, _)| sessions.clients.all_closed()));
         admin.set_stopping();
-        member.process.roster.set_stopping();
+        all.iter().for_each(|(sessions, _)| sessions.roster.set_stopping());
         if !request.now {
-            member.hand_over(shard.executor()).await;
-            let is_stuck = group.is_leader();
-            member.let_clients_move(group, limit.saturating_sub(began.elapsed())).await;
-            if !is_stuck {
-                // It may have been elected meanwhile.
-                let _ = timeout(limit / 8, member.hand_over(shard.executor())).await;
+            join_all(all.iter().map(|(sessions, executor)| hand_over(sessions, executor))).await;
+            let moved: Vec<_> = all.iter().filter(|(_, executor)| !executor.group().is_leader()).collect();
+            let time = limit.saturating_sub(began.elapsed());
+            for (sessions, executor) in &all {
+                announce::moving(sessions, &sessions.members(&executor.group().status().await), time);
             }
+            member.let_clients_move(group, all_closed(), time).await;
+            // It may have been elected meanwhile.
+            let again = moved.into_iter().map(|(sessions, executor)| hand_over(sessions, executor));
+            let _ = timeout(limit / 8, join_all(again)).await;
         }
         member.ports.close_to_clients();
-        member.ports.clients().for_each(Clients::dismiss);
+        tenants.open.values_mut().for_each(OpenTenant::close_port);
+        let clients =
+            || all.iter().map(|(sessions, _)| sessions).chain(&member.ports.sentinel).map(|sessions| &sessions.clients);
+        clients().for_each(Clients::dismiss);
         if !request.now {
-            let _ = timeout(limit / 4, member.sessions.clients.all_closed()).await;
+            let _ = timeout(limit / 4, all_closed()).await;
         }
-        member.ports.kill_clients();
-        let _ = timeout(limit / 16, member.sessions.clients.all_closed()).await;
-        shard.close(left().min(limit / 4)).await;
+        clients().flat_map(Clients::list).for_each(|client| client.kill());
+        let _ = timeout(limit / 16, all_closed()).await;
+        let time = left().min(limit / 4);
+        let others = tenants.open.values().map(|tenant| tenant.shard.until_calls_end(time));
+        tokio::join!(shard.close(time), join_all(others));
+        drop(tenants);
         member.ports.close_admin();
         node.shutdown(left()).await;
         tracing::info!("stopped");
     }
 }
 
-impl Member {
-    /// Transfers leadership, if this member leads and has a successor.
-    async fn hand_over(&self, executor: &Executor) {
-        let group = executor.group();
-        if !group.is_leader() || group.members().iter().filter(|(_, _, votes)| *votes).count() < 2 {
-            return;
-        }
-        let preferred = self.process.roster.successor(executor, &group.status().await).map(|member| member.status.id);
-        let transferred = match group.transfer(preferred).await {
-            Err(_) if preferred.is_some() && group.is_leader() => group.transfer(None).await,
-            transferred => transferred,
-        };
-        match transferred {
-            Ok(to) => tracing::info!(to, "leadership transferred"),
-            Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
-        }
+/// Transfers the leadership of a tenant, if this member leads it and has a successor.
+async fn hand_over(process: &ProcessCx, executor: &Executor) {
+    let (group, tenant) = (executor.group(), process.tenant.as_ref().map(|tenant| &tenant.name));
+    if !group.is_leader() || group.members().iter().filter(|(_, _, votes)| *votes).count() < 2 {
+        return;
     }
+    let preferred = process.roster.successor(executor, &group.status().await).map(|member| member.status.id);
+    let transferred = match group.transfer(preferred).await {
+        Err(_) if preferred.is_some() && group.is_leader() => group.transfer(None).await,
+        transferred => transferred,
+    };
+    match transferred {
+        Ok(to) => tracing::info!(to, tenant, "leadership transferred"),
+        Err(error) => tracing::warn!(%error, tenant, "cannot transfer leadership"),
+    }
+}
 
+impl Member {
     /// Serves clients until they have left, at most for `time`, and only while another member could serve them. New
     /// connections are still accepted, because a load balancer needs time to notice that `/readyz` fails.
-    async fn let_clients_move(&self, group: &Group, time: Duration) {
+    async fn let_clients_move(&self, group: &Group, all_closed: impl Future, time: Duration) {
         let process = &self.process;
-        announce::moving(&self.sessions, &process.members(&group.status().await), time);
         let nowhere_to_go = async {
             loop {
                 let changed = process.roster.next_change(group);
@@ -330,7 +355,7 @@ impl Member {
         };
         tokio::select! {
             biased;
-            () = self.sessions.clients.all_closed() => {}
+            _ = all_closed => {}
             () = process.stop.hurried() => {}
             () = nowhere_to_go => {}
             () = sleep(time) => {}
@@ -348,29 +373,6 @@ async fn until_formed(process: Arc<ProcessCx>, admin: Arc<AdminService>, group: 
     }
     process.set_ready();
     admin.set_forming(false);
-}
-
-async fn sample_metrics(sessions: Arc<Shared>) {
-    loop {
-        sessions.metrics.tick(sessions.env.wall_ms());
-        sessions.evict_clients();
-        sleep(TICK).await;
-    }
-}
-
-/// Compares the members soon after a command has panicked: a member with a different result must stop.
-async fn compare_after_panics(process: Arc<ProcessCx>, admin: Arc<AdminService>) {
-    let mut seen = 0;
-    loop {
-        sleep(COMPARE_EVERY).await;
-        let panics = process.metrics.panics.get();
-        if panics > seen {
-            match admin.handle(Request::Check).await {
-                Ok(_) => seen = panics,
-                Err(error) => tracing::info!(%error, "cannot compare the members' data yet, retrying"),
-            }
-        }
-    }
 }
 
 fn node_config(process: &ProcessCx, found: &MemberIdentity, environment: &dyn MemberEnvironment) -> NodeConfig {

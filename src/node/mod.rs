@@ -1,7 +1,8 @@
 //! Assembles a member: data directory, group, sessions and admin service, and controls its start and stop.
 //!
 //! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces a
-//! damaged one, and `offline` works on a directory without a running member.
+//! damaged one, and `offline` works on a directory without a running member. `tenants` opens and deletes the tenants in the
+//! catalog, and `services` has the tasks of each.
 
 #[cfg(not(madsim))]
 pub mod check;
@@ -15,6 +16,8 @@ mod process;
 mod rebuild;
 #[cfg(not(madsim))]
 mod restart;
+mod services;
+mod tenants;
 #[cfg(not(madsim))]
 mod threads;
 #[cfg(not(madsim))]
@@ -36,11 +39,12 @@ pub use environment::MemberEnvironment;
 #[cfg(not(madsim))]
 pub use environment::Process;
 #[cfg(not(madsim))]
+#[cfg(not(madsim))]
 use threads::Threads;
 
 /// Maximum rebuild attempts per start. A second one helps if the first member that was asked had outdated information.
 const REBUILDS: u32 = 3;
-/// The id of the group that a member begins with, and the only one of a node until there is sharding.
+/// The id of the main group, which holds the tenant `default` and the catalog.
 pub(crate) const FIRST_GROUP: GroupId = 1;
 
 /// How a member starts.
@@ -143,19 +147,22 @@ pub async fn serve(
             rebuilt = rebuild::rebuild(&settings, environment, admin_port, urls, &why) => rebuilt?,
         }
     };
-    let Some(running) = up else {
+    let Some(mut running) = up else {
         tracing::info!("stopped before the data was loaded");
         return Ok(());
     };
-    let failed = tokio::select! {
-        biased;
-        () = stop.requested() => None,
-        reason = running.failed() => Some(reason),
-    };
-    if let Some(reason) = failed {
+    if let Err(reason) = running.until_stopped(environment).await {
         // Acknowledge and save nothing more: neither disk nor state can be trusted.
         return Err(rebuild::advise_stopped(&reason));
     }
     running.bring_down(stop.take()).await;
     Ok(())
+}
+
+/// The folder with a directory for each tenant other than `default`.
+const TENANTS: &str = "tenants";
+
+/// The directory with a tenant's checkpoint, markers and change log.
+pub(crate) fn tenant_dir(dir: &std::path::Path, group: quorate_raft::GroupId) -> std::path::PathBuf {
+    dir.join(TENANTS).join(group.to_string())
 }

@@ -5,21 +5,23 @@
 //! then do its parts replace the old ones. An interruption before the rename changes nothing; after it, the next call
 //! finishes the work. The old content is kept.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use bytes::Bytes;
 use quorate_common::env::SystemEnv;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
 use quorate_keyspace::{Keyspace, Restore, View};
-use quorate_raft::{Member, NewGroup, NodeDir, Survey, begin_group, survey};
+use quorate_raft::{Catalog, CatalogChange, GroupId, Member, NewGroup, NewNode, NodeDir, Survey, Surveyor};
 use quorate_shard::backup::{self, Facts};
-use quorate_shard::engine::{self, Engine};
+use quorate_shard::engine::{self, Engine, state_of};
+use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
 use quorate_storage::backup::Reader;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::{Disk as _, OsDisk};
@@ -29,12 +31,12 @@ use serde::Serialize;
 
 use super::identity::{self, CHANGES, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
-use super::{FIRST_GROUP, users};
+use super::{FIRST_GROUP, TENANTS, tenant_dir, users};
 
 const IDENTITY: &str = "IDENTITY";
 const CHECKPOINT: &str = "checkpoint";
 /// The parts of a member's directory, in the order in which they are moved. The identity comes last.
-const PARTS: [&str; 3] = [LOG_DIR, CHECKPOINT, IDENTITY];
+const PARTS: [&str; 4] = [LOG_DIR, CHECKPOINT, TENANTS, IDENTITY];
 
 /// Marker that keeps a member with damaged data from starting. `recover` may still use its data.
 const DAMAGED: &str = "group-1.damaged";
@@ -75,6 +77,15 @@ pub struct Report {
     pub damaged: Option<String>,
     /// Members of the group: id, peer address, and whether it votes.
     pub members: Vec<(u64, String, bool)>,
+    /// The other tenants, with their numbers of keys; `None` if this member has no data of one, which is then lost.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenants: BTreeMap<String, Option<u64>>,
+}
+
+/// The data of all tenants in a directory.
+struct Found {
+    main: Survey,
+    tenants: Vec<(GroupId, Tenant, Option<Survey>)>,
 }
 
 fn place(dir: &Path) -> NodeDir {
@@ -127,12 +138,21 @@ pub fn restore_with(
         gone: BTreeSet::new(),
         next_member: 2,
     };
-    let chunks = view.chunks().map(|(id, _)| {
-        let mut bytes = Vec::new();
-        view.encode(id, &mut bytes);
-        Ok((id, bytes))
-    });
-    let part = begin(dir, &new, &view.header(), chunks)?;
+    let part = begin(dir, |node, part| {
+        let (mut catalog, identity) = (Catalog::default(), found.identity());
+        if !facts.tenants.is_empty() {
+            let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
+            backup::load_each(file, File::open(file)?, is_wanted, |tenant, head, view| {
+                let (id, new) =
+                    (catalog.next_id(), NewGroup::dependent(identity, (head.term, head.leader, head.index)));
+                let state = state_of(backup::changes::without_link(view)?);
+                node.add(&tenant_dir(part, id), id, &new, Catalog::default(), &*state)?;
+                catalog.apply(&CatalogChange::Create(without_founders(tenant.context("a tenant has no name")?)));
+                Ok::<(), anyhow::Error>(())
+            })?;
+        }
+        Ok(node.add(part, FIRST_GROUP, &new, catalog, &*state_of(view))?)
+    })?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
     if Restore::new(&head.state)?.has_users() {
@@ -157,8 +177,8 @@ pub fn examine(dir: &Path) -> anyhow::Result<Report> {
 /// As [`examine`].
 pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     let (lock, old) = member_of(dir)?;
-    let survey = look(&lock, &old)?;
-    let report = report(dir, &old, &survey);
+    let all = look(&lock, &old)?;
+    let (report, survey) = (report(dir, &old, &all), &all.main);
     let found = identity::of_new_group(old.member);
     let others = survey.members.iter().map(|(id, ..)| *id).filter(|id| *id != old.member);
     let own = survey.members.iter().find(|(id, ..)| *id == old.member);
@@ -169,16 +189,31 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
         gone: others.chain(survey.removed().iter().copied()).filter(|id| *id != old.member).collect(),
         next_member: survey.next_member(),
     };
-    let view = &survey.view;
-    let chunks = view.chunks().map(|(id, _)| {
-        let mut bytes = Vec::new();
-        view.encode(id, &mut bytes);
-        Ok((id, bytes))
-    });
-    let part = begin(dir, &new, &view.header(), chunks)?;
+    let part = begin(dir, |node, part| {
+        let mut catalog = survey.catalog().clone();
+        if dir.join(TENANTS).exists() {
+            // So that the old one is set aside, even if no tenant is left.
+            OsDisk.create_dir_all(&part.join(TENANTS))?;
+        }
+        for (id, tenant, survey) in &all.tenants {
+            let Some(survey) = survey else {
+                catalog.apply(&CatalogChange::Delete(*id));
+                continue;
+            };
+            let new = NewGroup::dependent(found.identity(), survey.last);
+            node.add(&tenant_dir(part, *id), *id, &new, Catalog::default(), &*survey.view)?;
+            catalog.apply(&CatalogChange::Update(*id, without_founders(tenant)));
+        }
+        Ok(node.add(part, FIRST_GROUP, &new, catalog, &*survey.view)?)
+    })?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
     Ok((CreatedGroup { group, member, index: report.last_index, kept }, report))
+}
+
+/// The record of a tenant whose group begins with a state.
+fn without_founders(tenant: &Tenant) -> Bytes {
+    Tenant { founders: Vec::new(), ..tenant.clone() }.encode()
 }
 
 /// Finishes a recovery that was interrupted after its new group was complete. `None` if there was none.
@@ -218,7 +253,14 @@ pub fn log_problem(dir: &DataDir) -> anyhow::Result<Option<String>> {
 }
 
 fn damage_noted(dir: &Path) -> Option<String> {
-    fs::read_to_string(dir.join(DAMAGED)).ok().map(|words| words.trim().to_owned())
+    let of_tenants = tenant_groups(dir).into_iter().map(|id| tenant_dir(dir, id).join(format!("group-{id}.damaged")));
+    let words = [dir.join(DAMAGED)].into_iter().chain(of_tenants).find_map(|path| fs::read_to_string(path).ok());
+    words.map(|words| words.trim().to_owned())
+}
+
+/// The groups that have a tenant's directory.
+pub(crate) fn tenant_groups(dir: &Path) -> BTreeSet<GroupId> {
+    OsDisk.list(&dir.join(TENANTS)).unwrap_or_default().iter().filter_map(|name| name.parse().ok()).collect()
 }
 
 fn member_of(dir: &Path) -> anyhow::Result<(DataDir, MemberIdentity)> {
@@ -231,24 +273,30 @@ fn member_of(dir: &Path) -> anyhow::Result<(DataDir, MemberIdentity)> {
 }
 
 /// Reads all data without changing it.
-fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Survey> {
-    let metrics = Arc::new(Metrics::new(catalog().names()));
-    let engine = Arc::new(Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics));
-    let (wrong, path) = (log_problem(dir)?, dir.path());
-    let part = new_part(path)?;
-    let copy = part.join(CHECKPOINT);
-    let copied = copy_store(&path.join(CHECKPOINT), &copy)
-        .with_context(|| format!("cannot copy the checkpoint to {}", copy.display()));
-    let found = copied.and_then(|()| {
-        survey(&place(path), &copy, wrong, member.cluster, FIRST_GROUP, engine).with_context(|| {
-            format!(
-                "the data in {} cannot be recovered; nothing was changed. Try the directory of another member",
-                path.display()
-            )
-        })
+fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
+    let (metrics, path) = (Arc::new(Metrics::new(catalog().names())), dir.path());
+    let unusable = |data: &Path| {
+        let data = data.display();
+        format!("the data in {data} cannot be recovered; nothing was changed. Try the directory of another member")
+    };
+    let log = Surveyor::new(&place(path), log_problem(dir)?, member.cluster).with_context(|| unusable(path))?;
+    let survey = |data: &Path, group: GroupId| {
+        let engine = Arc::new(Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics.clone()));
+        let part = new_part(path)?;
+        let copy = part.join(CHECKPOINT);
+        let copied = copy_store(&data.join(CHECKPOINT), &copy)
+            .with_context(|| format!("cannot copy the checkpoint to {}", copy.display()));
+        let found = copied.and_then(|()| log.survey(data, &copy, group, engine).with_context(|| unusable(data)));
+        fs::remove_dir_all(&part).with_context(|| format!("cannot delete {}", part.display()))?;
+        found
+    };
+    let empty = || format!("{} belongs to a member that never received data from its group", path.display());
+    let main = survey(path, FIRST_GROUP)?.with_context(empty)?;
+    let tenants = Tenant::all(main.catalog()).into_iter().map(|(id, tenant)| {
+        let found = if tenant.restoring_on.is_none() { survey(&tenant_dir(path, id), id)? } else { None };
+        Ok((id, tenant, found))
     });
-    fs::remove_dir_all(&part).with_context(|| format!("cannot delete {}", part.display()))?;
-    found?.with_context(|| format!("{} belongs to a member that never received data from its group", path.display()))
+    Ok(Found { tenants: tenants.collect::<anyhow::Result<_>>()?, main })
 }
 
 /// Copies a store, because opening it would change it.
@@ -270,7 +318,8 @@ fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn report(dir: &Path, found: &MemberIdentity, survey: &Survey) -> Report {
+fn report(dir: &Path, found: &MemberIdentity, all: &Found) -> Report {
+    let (survey, keys) = (&all.main, |survey: &Survey| engine::keys_by_database(&*survey.view).iter().sum());
     let (last_term, _, last_index) = survey.last;
     Report {
         group: found.cluster.to_string(),
@@ -281,7 +330,8 @@ fn report(dir: &Path, found: &MemberIdentity, survey: &Survey) -> Report {
         checkpoint: survey.checkpoint,
         lost_log: survey.lost_log.clone(),
         damaged: damage_noted(dir),
-        keys: engine::keys_by_database(&*survey.view).iter().sum(),
+        keys: keys(survey),
+        tenants: all.tenants.iter().map(|(_, tenant, found)| (tenant.name.clone(), found.as_ref().map(keys))).collect(),
         members: survey.members.iter().map(|(id, member, votes)| (*id, member.peer.clone(), *votes)).collect(),
     }
 }
@@ -297,14 +347,12 @@ fn new_part(dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Writes the new group next to the existing data.
-fn begin(
-    dir: &Path,
-    new: &NewGroup,
-    header: &[u8],
-    chunks: impl Iterator<Item = io::Result<(u128, Vec<u8>)>>,
-) -> anyhow::Result<PathBuf> {
+fn begin(dir: &Path, write: impl FnOnce(&NewNode, &Path) -> anyhow::Result<()>) -> anyhow::Result<PathBuf> {
     let part = new_part(dir)?;
-    let begun = begin_group(&place(&part), FIRST_GROUP, new, header, chunks);
+    let begun = NewNode::open(&place(&part)).map_err(anyhow::Error::from).and_then(|node| {
+        write(&node, &part)?;
+        Ok(node.finish()?)
+    });
     if begun.is_err() {
         // Probably the disk is full: remove the useless part.
         let _ = fs::remove_dir_all(&part);

@@ -7,7 +7,6 @@ use anyhow::{Context, bail};
 use quorate_admin::AdminService;
 use quorate_common::config::Settings;
 use quorate_frontend::server::sentinel_of;
-use quorate_frontend::session::registry::Clients;
 use quorate_frontend::session::{self, Listener, Shared};
 use quorate_shard::process::ProcessCx;
 use tokio::net::TcpListener;
@@ -90,16 +89,6 @@ impl Ports {
         self.listeners.iter().for_each(Listener::stop);
     }
 
-    /// The connections of each kind of port.
-    pub(super) fn clients(&self) -> impl Iterator<Item = &Clients> {
-        self.sentinel.iter().chain([&self.shared]).map(|shared| &shared.clients)
-    }
-
-    /// Closes all connections at once.
-    pub(super) fn kill_clients(&self) {
-        self.clients().flat_map(Clients::list).for_each(|client| client.kill());
-    }
-
     pub(super) fn close_admin(&self) {
         self.admin_stop.notify_one();
     }
@@ -107,7 +96,8 @@ impl Ports {
     /// Closes all ports and connections, because this start has failed and the next one needs the ports.
     pub(super) async fn release(&self) {
         self.close_to_clients();
-        self.kill_clients();
+        let clients = self.sentinel.iter().chain([&self.shared]).flat_map(|shared| shared.clients.list());
+        clients.for_each(|client| client.kill());
         self.close_admin();
         tokio::time::sleep(RELEASE_DELAY).await;
     }
@@ -140,6 +130,19 @@ async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, K
         (true, None) => bail!(NO_ADDRESS),
         (false, _) => Ok(ports),
     }
+}
+
+/// Binds one port on each address of `bind`.
+pub(super) async fn bind_each(settings: &Settings, port: u16) -> anyhow::Result<Vec<TcpListener>> {
+    let mut bound = Vec::new();
+    for (host, optional) in settings.bind() {
+        let address = address(&host, port);
+        match listen(&address).await {
+            Err(error) if optional && error.kind() != std::io::ErrorKind::AddrInUse => {}
+            listener => bound.push(listener.with_context(|| format!("cannot listen on {address}"))?),
+        }
+    }
+    Ok(bound)
 }
 
 pub(super) async fn bind_admin(settings: &Settings) -> anyhow::Result<TcpListener> {

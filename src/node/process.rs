@@ -30,6 +30,11 @@ pub(super) fn allow_clients(settings: &Settings) {
     });
 }
 
+/// Raises the limit of open files as far as possible, because each tenant has files, a port and `maxclients` of its own.
+pub(super) fn allow_tenants() {
+    let _ = allow(1 << 20);
+}
+
 /// Makes room for this many clients. The error is the number that is possible.
 fn allow(clients: u64) -> Result<(), u64> {
     let (wanted, limit) = (clients.saturating_add(RESERVED), getrlimit(Resource::Nofile));

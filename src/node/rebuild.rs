@@ -24,13 +24,14 @@ use quorate_storage::disk::{Disk, OsDisk};
 use quorate_storage::identity::{DataDir, IdentityError};
 use tokio::net::TcpListener;
 
-use super::MemberEnvironment;
 use super::identity::{self, LOG_DIR};
+use super::{MemberEnvironment, TENANTS};
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
-const PARTS: [&str; 8] = [
+const PARTS: [&str; 9] = [
     LOG_DIR,
+    TENANTS,
     "checkpoint",
     "group-1.begun",
     "group-1.damaged",

@@ -6,6 +6,9 @@
 //! head    kind 1: codec version 1 of [`Head`]
 //! piece   kind 2: chunk u128, 1 if it is the chunk's last piece or 0, bytes; at most 256 KiB of them
 //! end     kind 3: codec version 1 of [`End`]; its digest is the SHA-256 of the file up to this frame
+//!
+//! bundle  8 bytes "QUORBAK3", an index frame, and a file for each of several groups
+//! index   kind 4: the number of files u32, and the caller's bytes
 //! ```
 //!
 //! All numbers are little endian. Chunks come in ascending order, each in consecutive pieces. A reader holds at most
@@ -22,6 +25,7 @@ use sha2::{Digest, Sha256};
 use crate::codec;
 
 const MAGIC: &[u8; 8] = b"QUORBAK2";
+const BUNDLE_MAGIC: &[u8; 8] = b"QUORBAK3";
 const VERSION: u8 = 1;
 const FRAME_HEAD_BYTES: usize = 9;
 const PIECE_HEAD_BYTES: usize = 17;
@@ -32,6 +36,7 @@ const MAX_BODY_BYTES: usize = 64 << 20;
 const HEAD: u8 = 1;
 const PIECE: u8 = 2;
 const END: u8 = 3;
+const INDEX: u8 = 4;
 
 /// Metadata at the start of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +85,7 @@ pub enum BackupError {
     Foreign,
     /// The backup has another format version.
     #[error(
-        "the backup has format version {0}, but this version of quorate supports only version 2: use the version that \
+        "the backup has format version {0}, but this version of quorate supports only version 2 or 3: use the version that \
          wrote it"
     )]
     Version(char),
@@ -95,6 +100,14 @@ pub enum BackupError {
         /// The problem.
         what: String,
     },
+}
+
+/// Returns the start of a bundle. Exactly `files` backups must follow.
+#[must_use]
+pub fn begin_bundle(files: u32, index: &[u8]) -> Vec<u8> {
+    let (mut encoder, mut out) = (Encoder { sha: Sha256::new(), chunks: 0, bytes: 0 }, BUNDLE_MAGIC.to_vec());
+    encoder.frame(INDEX, &[&files.to_le_bytes(), index].concat(), &mut out);
+    out
 }
 
 /// Encodes a backup frame by frame.
@@ -164,7 +177,7 @@ fn crc(kind: u8, length: u32, body: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// Reads a backup from start to end and verifies every byte.
+/// Reads a backup from start to end and verifies every byte. In a bundle, [`Reader::next_file`] leads to each further one.
 #[derive(Debug)]
 pub struct Reader<R> {
     input: R,
@@ -175,6 +188,8 @@ pub struct Reader<R> {
     bytes: u64,
     last: Option<u128>,
     end: Option<End>,
+    index: Option<Vec<u8>>,
+    files_left: u32,
 }
 
 impl<R: Read> Reader<R> {
@@ -184,21 +199,55 @@ impl<R: Read> Reader<R> {
     /// If the input is no backup, or its head is damaged.
     pub fn open(input: R) -> Result<Self, BackupError> {
         let (sha, head) = (Sha256::new(), Head::default());
-        let mut reader = Self { input, at: 0, sha, head, chunks: 0, bytes: 0, last: None, end: None };
+        let (index, files_left) = (None, 0);
+        let mut reader =
+            Self { input, at: 0, sha, head, chunks: 0, bytes: 0, last: None, end: None, index, files_left };
         let mut magic = [0; MAGIC.len()];
         match reader.fill(&mut magic) {
-            Ok(()) if magic == *MAGIC => {}
+            Ok(()) if magic == *MAGIC => reader.read_head()?,
+            Ok(()) if magic == *BUNDLE_MAGIC => {
+                let (kind, body) = reader.frame()?;
+                let index = body.split_first_chunk().filter(|(files, _)| kind == INDEX && **files != [0; 4]);
+                let (files, index) = index.ok_or_else(|| reader.damaged("missing index"))?;
+                (reader.files_left, reader.index) = (u32::from_le_bytes(*files), Some(index.to_vec()));
+                reader.next_file()?;
+            }
             Ok(()) if magic[..7] == MAGIC[..7] => return Err(BackupError::Version(char::from(magic[7]))),
             Ok(()) | Err(BackupError::Cut(_)) => return Err(BackupError::Foreign),
             Err(error) => return Err(error),
         }
-        reader.sha.update(magic);
-        let (kind, body) = reader.frame()?;
-        if kind != HEAD {
-            return Err(reader.damaged("missing header"));
-        }
-        reader.head = reader.decoded(&body)?;
         Ok(reader)
+    }
+
+    /// Continues with the next backup of a bundle, once [`Reader::next_chunk`] has returned `None`. Returns false if there is
+    /// none.
+    ///
+    /// # Errors
+    /// If its head is damaged.
+    pub fn next_file(&mut self) -> Result<bool, BackupError> {
+        let Some(left) = self.files_left.checked_sub(1) else { return Ok(false) };
+        let mut magic = [0; MAGIC.len()];
+        self.fill(&mut magic)?;
+        if magic != *MAGIC {
+            return Err(self.damaged("missing start of a file"));
+        }
+        (self.files_left, self.chunks, self.bytes, self.last, self.end) = (left, 0, 0, None, None);
+        self.read_head().map(|()| true)
+    }
+
+    fn read_head(&mut self) -> Result<(), BackupError> {
+        self.sha = Sha256::new_with_prefix(MAGIC);
+        let (kind, body) = self.frame()?;
+        if kind != HEAD {
+            return Err(self.damaged("missing header"));
+        }
+        self.head = self.decoded(&body)?;
+        Ok(())
+    }
+
+    /// The caller's bytes of a bundle; `None` for the backup of one group.
+    pub fn index(&self) -> Option<&[u8]> {
+        self.index.as_deref()
     }
 
     /// The backup's metadata.
@@ -261,7 +310,7 @@ impl<R: Read> Reader<R> {
             return Err(self.damaged("wrong number of chunks"));
         }
         let mut more = [0];
-        if !matches!(self.fill(&mut more), Err(BackupError::Cut(_))) {
+        if self.files_left == 0 && !matches!(self.fill(&mut more), Err(BackupError::Cut(_))) {
             return Err(self.damaged("data after the end frame"));
         }
         self.end = Some(end);

@@ -73,6 +73,12 @@ pub enum Mutant {
     LinkPositionIgnored,
     /// A group that follows a source removes expired keys itself.
     FollowerExpires,
+    /// A leader that sleeps answers reads from its lease.
+    LeaseWhileAsleep,
+    /// A group without writes never purges its entries, so that the shared log grows.
+    IdleGroupsKeepLog,
+    /// A backup of several tenants does not check that their writes were paused.
+    BackupTrustsPause,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

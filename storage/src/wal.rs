@@ -585,6 +585,16 @@ impl GroupLog {
         self.with(|group| Some(group.bytes)).unwrap_or(0)
     }
 
+    /// Size of the segments that cannot be reused as long as this group keeps its first entry. 0 if it is the only group.
+    #[must_use]
+    pub fn pinned_bytes(&self) -> u64 {
+        let shared = &self.handle.shared;
+        let state = shared.state.lock();
+        let first = state.groups.get(&self.group).and_then(|group| group.slots().next()).map_or(0, |slot| slot.segment);
+        let last = state.segments.last_key_value().map_or(0, |(last, _)| *last);
+        if first == 0 || state.groups.len() == 1 { 0 } else { last.saturating_sub(first) * shared.config.segment_bytes }
+    }
+
     /// Total size of this group's entries after an index, or of all entries if `None`.
     #[must_use]
     pub fn bytes_after(&self, index: Option<u64>) -> u64 {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use golden::Files;
-use quorate_storage::backup::{Encoder, Head, Reader};
+use quorate_storage::backup::{BackupError, Encoder, Head, Reader, begin_bundle};
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointStore, MemRows, Rows};
 use quorate_storage::disk::Disk;
 use quorate_storage::identity::{DataDir, Identity};
@@ -21,6 +21,7 @@ const IDENTITY_V1: &str = include_str!("../../tests/formats/identity-v1.hex");
 const CHECKPOINT_V2: &str = include_str!("../../tests/formats/checkpoint-v2.hex");
 const CHECKPOINT_V2_LONG: &str = include_str!("../../tests/formats/checkpoint-v2-long.hex");
 const BACKUP_V2: &str = include_str!("../../tests/formats/backup-v2.hex");
+const BACKUP_V3: &str = include_str!("../../tests/formats/backup-v3.hex");
 const EPOCH_V1: &str = include_str!("../../tests/formats/epoch-v1.hex");
 
 fn open(disk: &MemDisk) -> (Wal, WalDriver, std::collections::BTreeMap<u64, RecoveredGroup>) {
@@ -217,6 +218,26 @@ fn a_backup_of_version_2() {
     assert_eq!(reader.end(), Some(&end));
 }
 
+#[test]
+fn a_bundle_of_backups() {
+    let one = golden::parse(BACKUP_V2).remove(0).1;
+    let start = begin_bundle(2, b"index");
+    golden::check("the start of a bundle", BACKUP_V3, &[("start".to_owned(), start.clone())]);
+    let read = |bytes: &[u8]| {
+        let (mut reader, mut files) = (Reader::open(bytes)?, 0);
+        assert_eq!(reader.index(), Some(&b"index"[..]));
+        while files == 0 || reader.next_file()? {
+            while reader.next_chunk()?.is_some() {}
+            files += 1;
+        }
+        Ok::<_, BackupError>(files)
+    };
+    let whole = [&start[..], &one, &one].concat();
+    assert_eq!(read(&whole).unwrap(), 2);
+    assert!((0..whole.len()).all(|length| read(&whole[..length]).is_err()));
+    assert!(read(&[whole, one].concat()).is_err());
+}
+
 /// An error about a version names the version found, the supported one, and what to do.
 fn assert_refused(error: &str, found: u32, known: u32) {
     for part in
@@ -325,7 +346,7 @@ fn an_identity_and_an_epoch_of_another_version_are_refused_and_left_alone() {
 
 #[test]
 fn a_backup_of_another_version_is_refused() {
-    for version in [b'1', b'3'] {
+    for version in [b'1', b'4'] {
         let mut bytes = golden::parse(BACKUP_V2).remove(0).1;
         bytes[7] = version;
         let error = Reader::open(&bytes[..]).map(drop).unwrap_err();

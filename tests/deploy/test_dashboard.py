@@ -3,6 +3,7 @@
 import os
 import shutil
 
+import redis
 from playwright.sync_api import expect, sync_playwright
 
 from common import BINARY, TIMEOUT, TOKEN, Case, run
@@ -113,3 +114,44 @@ class Dashboard(Case):
         page.goto(f"http://{self.hosts[1]}:8001/livez")
         with page.expect_console_message(lambda line: "frame-ancestors" in line.text):
             page.set_content(f"<iframe src='http://{here}:8001/'></iframe>")
+
+    def submit(self, button, fields, verb, outcome):
+        self.page.get_by_role("button", name=button).click()
+        dialog = self.page.get_by_role("dialog")
+        for label, value in fields.items():
+            field = dialog.get_by_label(label, exact=True)
+            field.set_input_files(value) if label == "Backup" else field.fill(value)
+        dialog.get_by_role("button", name=verb).click()
+        expect(self.page.locator("#outcome")).to_contain_text(outcome)
+        self.shoot(f"tenant-{verb}")
+        said = self.page.locator("#outcome").inner_text()
+        self.page.keyboard.press("Escape")
+        return said
+
+    def test_tenants(self):
+        here = self.hosts[0]
+        for host in self.hosts[:3]:
+            self.serve(host, "--election-timeout-ms", "2000")
+        self.healthy()
+        page = self.open(here)
+        shop, copy = (page.locator("#tenants tr").filter(has_text=name) for name in ("shop", "copy"))
+
+        self.submit("New tenant", {"Name": "<b>"}, "Create", "lower-case letters")
+        said = self.submit("New tenant", {"Name": "shop", "Quota in MB": "8"}, "Create", "only this once")
+        client = redis.Redis(here, 7001, username="shop.default", password=said.split()[-1])
+        self.addCleanup(client.close)
+        client.set("cart", "full")
+        expect(shop.locator("[data-label=Keys]")).to_have_text("1")
+        self.submit("Change: tenant shop", {"Quota in MB": "16"}, "Change", "Changed")
+        expect(shop.locator("[data-label=Quota]")).to_have_text("16 MB")
+
+        backup = self.dir / "all.backup"
+        run(BINARY, "backup", "--admin", f"{here}:8001", backup)
+        fields = {"Name": "copy", "Backup": backup, "Name in the backup": "shop"}
+        self.submit("Restore a tenant", fields, "Restore", "password of the backup")
+        expect(copy.locator("[data-label=Keys]")).to_have_text("1")
+        self.shoot("tenants")
+        self.submit("Delete: tenant shop", {"To confirm, type its name": "copy"}, "Delete", "does not match")
+        self.submit("Delete: tenant shop", {"To confirm, type its name": "shop"}, "Delete", "was deleted")
+        expect(shop).to_have_count(0)
+        self.assertEqual(self.errors, [])

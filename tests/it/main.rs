@@ -51,6 +51,7 @@ mod snapshots;
 mod stale_reads;
 mod steering;
 mod supervisor;
+mod tenants;
 mod tls;
 mod tracking;
 mod users;

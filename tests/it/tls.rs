@@ -597,3 +597,29 @@ fn a_certificate_can_name_its_user() {
     ok(&mut plain, "CONFIG SET requirepass sesame");
     assert!([&ann, &unknown].iter().all(|own| who(own).error() == Some("NOAUTH Authentication required.")));
 }
+
+#[test]
+fn a_certificate_logs_in_only_to_its_tenant() {
+    let dir = tempfile::tempdir().unwrap();
+    let ours = Authority::new(dir.path(), "ours");
+    let (mut cluster, shared) = secure_member(&ours.certificate("server"), &ours);
+    let own = SocketAddr::from(([127, 0, 0, 1], cluster.ports.next_port()));
+    let member = &cluster.members[0];
+    crate::tenants::create(member, &format!("shop --port {} --tls", own.port()));
+    crate::tenants::create(member, "blog");
+    let mut plain = member.conn();
+    ok(&mut plain, "CONFIG SET tls-auth-clients-user CN");
+    for login in ["ACL WHOAMI", "AUTH shop.default shop", "AUTH blog.default blog"] {
+        plain.cmd(login).unwrap();
+        ok(&mut plain, "ACL SETUSER ann on >secret +@all");
+    }
+    let tenant_of = |addr, name: &str| {
+        let mut conn = Secure::open(addr, &ours.file, Some(&ours.sign(name, named(name)))).unwrap();
+        let info =
+            conn.cmd("INFO all").unwrap().as_text().filter(|_| conn.cmd("ACL WHOAMI").unwrap() == Value::bulk("ann"));
+        info.map(|info| info.lines().find_map(|line| line.strip_prefix("raft_tenant:")).unwrap_or("default").to_owned())
+    };
+    let names = ["shop.ann", "blog.ann", "ann"];
+    assert_eq!(names.map(|name| tenant_of(shared, name).unwrap()), ["shop", "blog", "default"]);
+    assert_eq!(names.map(|name| tenant_of(own, name)), [Some("shop".to_owned()), None, None]);
+}

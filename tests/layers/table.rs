@@ -77,7 +77,16 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_shard",
         root: "shard/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
-        layers: &["changes", "engine", "executor", "backup export roster", "process", "users", "tasks", "shard"],
+        layers: &[
+            "changes tenants",
+            "engine",
+            "executor",
+            "export roster",
+            "process",
+            "backup users",
+            "tasks",
+            "shard",
+        ],
     },
     Crate {
         name: "quorate_frontend",
@@ -87,7 +96,7 @@ pub const CRATES: &[Crate] = &[
             "connection migrate pubsub",
             "context",
             "dispatch revocation",
-            "sentinel",
+            "sentinel tenants",
             "announce server",
             "session",
         ],
@@ -121,7 +130,7 @@ pub const CRATES: &[Crate] = &[
             "api",
             "activity join link metrics skip",
             "backend forming leave moved waiting",
-            "service",
+            "service tenants",
             "health overview",
             "http",
         ],
@@ -144,7 +153,7 @@ pub const CRATES: &[Crate] = &[
     Crate {
         name: "quorate_simulator",
         root: "sim/src/lib.rs",
-        crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate"],
+        crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_shard", "quorate"],
         layers: &["plan record", "invariants", "world", "faults workloads", "scenarios", "run", "cli"],
     },
     Crate {
@@ -160,7 +169,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "load options subscribers",
             "sides",
-            "checkpoint eviction failover memory restart rounds slow soak",
+            "checkpoint eviction failover memory restart rounds slow soak tenants",
             "plot sentinel",
             "report",
         ],

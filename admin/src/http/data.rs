@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::{BytesRejection, QueryRejection};
-use axum::extract::{DefaultBodyLimit, Extension, Query, State};
+use axum::extract::{DefaultBodyLimit, Extension, Query};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
@@ -25,7 +25,7 @@ const LINK_BODY_BYTES: usize = 1 << 20;
 pub(super) fn with_body<T: DeserializeOwned + Default + Send + 'static>(
     request: fn(T) -> LinkRequest,
 ) -> MethodRouter<App> {
-    let handler = move |State(app): State<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>| async move {
+    let handler = move |Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>| async move {
         match read_body(&headers, body, Some(T::default())) {
             Ok(body) => answer(app.service.handle(Request::Link(request(body))).await),
             Err(error) => refuse(error),
@@ -34,7 +34,7 @@ pub(super) fn with_body<T: DeserializeOwned + Default + Send + 'static>(
     post(handler).layer(DefaultBodyLimit::max(LINK_BODY_BYTES))
 }
 
-fn read_query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, ApiError> {
+pub(super) fn read_query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, ApiError> {
     query
         .map(|query| query.0)
         .map_err(|error| ApiError::bad_request(error.body_text(), "GET /openapi.json describes the parameters"))
@@ -48,7 +48,7 @@ pub(super) struct ImportQuery {
 }
 
 pub(super) async fn import(
-    State(app): State<App>,
+    Extension(app): Extension<App>,
     query: Result<Query<ImportQuery>, QueryRejection>,
     body: Result<Bytes, BytesRejection>,
 ) -> Response {
@@ -70,7 +70,7 @@ pub(super) struct ExportQuery {
 }
 
 pub(super) async fn export(
-    State(app): State<App>,
+    Extension(app): Extension<App>,
     Extension(connection): Extension<Arc<Connection>>,
     query: Result<Query<ExportQuery>, QueryRejection>,
 ) -> Response {

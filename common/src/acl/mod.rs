@@ -58,8 +58,8 @@ pub struct Users {
     all: RwLock<BTreeMap<Bytes, Arc<User>>>,
     member: User,
     settings: Settings,
-    /// The setting with the password.
-    password: Id,
+    /// The setting with the password. Without one, no password works until the group stores one.
+    password: Option<Id>,
     version: AtomicU64,
     is_unknown: AtomicBool,
     is_doubted: AtomicBool,
@@ -83,6 +83,15 @@ impl Users {
 
     /// The user `default`, with the password in this setting.
     pub fn with_password(settings: Settings, password: Id) -> Self {
+        Self::governed_by(settings, Some(password))
+    }
+
+    /// The users of a tenant, who have only the passwords that its group stores.
+    pub fn of_tenant(settings: Settings) -> Self {
+        Self::governed_by(settings, None)
+    }
+
+    fn governed_by(settings: Settings, password: Option<Id>) -> Self {
         let default = Arc::new(User::new(DEFAULT));
         Self {
             all: RwLock::new([(Bytes::from(DEFAULT), default.clone())].into()),
@@ -219,9 +228,10 @@ impl Users {
 
     /// The passwords of a definition on this member.
     pub fn passwords(&self, definition: &Definition) -> Passwords {
-        match (&definition.passwords, self.settings.text(self.password)) {
-            (Passwords::Configured, password) if password.is_empty() => Passwords::Any,
-            (Passwords::Configured, password) => Passwords::Listed(vec![digest(password.as_bytes())]),
+        match (&definition.passwords, self.password.map(|id| self.settings.text(id))) {
+            (Passwords::Configured, None) => Passwords::Listed(Vec::new()),
+            (Passwords::Configured, Some(password)) if password.is_empty() => Passwords::Any,
+            (Passwords::Configured, Some(password)) => Passwords::Listed(vec![digest(password.as_bytes())]),
             (passwords, _) => passwords.clone(),
         }
     }

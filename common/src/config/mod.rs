@@ -21,11 +21,13 @@ mod settings;
 mod shapes;
 mod spec;
 mod table;
+mod tenant;
 mod typed;
 
 pub use change::{Change, SetError};
 pub use file::FileError;
 pub use load::{LoadError, read_secret};
+pub use numbers::parse_size;
 pub use rewrite::{RewriteError, write_whole};
 pub use settings::{InvalidCombination, Settings, specs};
 pub use shapes::BufferLimit;

@@ -24,6 +24,11 @@ pub(super) fn bytes(text: &str) -> Option<i64> {
     digits.parse::<i64>().ok()?.checked_mul(scale)
 }
 
+/// Parses a size as settings write it, such as `8gb`.
+pub fn parse_size(text: &str) -> Option<u64> {
+    u64::try_from(bytes(text)?).ok()
+}
+
 /// `250`, `250ms`, `5s`, `2m`, `1h`.
 pub(super) fn millis(text: &str) -> Option<i64> {
     let unit_at = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());

@@ -55,6 +55,8 @@ settings! {
         "HOST:PORT at which other members reach this member, if it differs from 'peer'";
     AdvertiseAdmin "advertise-admin", Kind::Shaped(shapes::address), "", PINNED,
         "HOST:PORT at which this member's admin HTTP is reached, if it differs from 'admin'";
+    TenantPortOffset "tenant-port-offset", Kind::Int(-65535, 65535), "0", PINNED,
+        "Number that this member adds to the port of each tenant, so that several members can share a machine";
     Unixsocket "unixsocket", Kind::Text, "", FIXED | PATH, "Path of a Unix socket for clients [default: none]";
     Unixsocketperm "unixsocketperm", Kind::Octal(0o777), "0", FIXED,
         "Permissions of the Unix socket, in octal; 0: only for the member's user";

@@ -228,6 +228,11 @@ impl Settings {
         }
     }
 
+    /// `tenant-port-offset`.
+    pub fn tenant_port_offset(&self) -> i32 {
+        self.number(Id::TenantPortOffset) as i32
+    }
+
     /// `sentinel-port`; 0: none.
     pub fn sentinel_port(&self) -> u16 {
         self.natural(Id::SentinelPort) as u16

@@ -438,6 +438,11 @@ impl Hub {
         self.with_caches(|caches, post| caches.flush_client(client, post));
     }
 
+    /// Whether a client subscribes, monitors or caches.
+    pub fn has_listeners(&self) -> bool {
+        self.totals() != [0; 3] || self.is_monitored() || self.has_caches()
+    }
+
     /// Whether any client uses CLIENT TRACKING.
     pub fn has_caches(&self) -> bool {
         !self.caches.lock().is_empty()

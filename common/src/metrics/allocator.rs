@@ -7,6 +7,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
@@ -124,9 +125,34 @@ pub fn count_finely(is_wanted: bool) {
 /// MEMORY PURGE signals this to the task that makes all threads call [`collect`].
 pub static PURGE_REQUESTS: Notify = Notify::const_new();
 
-// Safety: this is the signature in `mimalloc.h`, and any thread may call the function at any time.
+// Safety: these are the signatures in `mimalloc.h`, and any thread may call the functions at any time. They ignore an
+// unknown option.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
+    safe fn mi_option_get(option: c_int) -> c_long;
+    safe fn mi_option_set(option: c_int, value: c_long);
+}
+
+/// `mi_option_purge_delay`
+const PURGE_DELAY: c_int = 15;
+
+/// While this exists, freed pages return to the system at once. Large new allocations then get fresh pages, which take no
+/// memory until they are used. Only one may exist at a time.
+pub struct EagerPurge(c_long);
+
+impl EagerPurge {
+    /// Begins to purge.
+    pub fn begin() -> Self {
+        let before = Self(mi_option_get(PURGE_DELAY));
+        mi_option_set(PURGE_DELAY, 0);
+        before
+    }
+}
+
+impl Drop for EagerPurge {
+    fn drop(&mut self) {
+        mi_option_set(PURGE_DELAY, self.0);
+    }
 }
 
 /// Makes the calling thread take back the blocks that other threads have freed; no other thread can do that. With
@@ -138,6 +164,16 @@ pub fn collect(purge: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_eager_purge_changes_the_delay_for_a_while() {
+        // Its neighbours have other defaults.
+        assert_eq!(mi_option_get(PURGE_DELAY), 10);
+        let purge = EagerPurge::begin();
+        assert_eq!(mi_option_get(PURGE_DELAY), 0);
+        drop(purge);
+        assert_eq!(mi_option_get(PURGE_DELAY), 10);
+    }
 
     #[test]
     fn sizes_are_rounded_to_the_classes_of_mimalloc() {

@@ -10,6 +10,8 @@
 //! With an eviction policy, the member's overhead is left out as well. What an empty member needs would take a large part
 //! of a small cache. And each eviction adds an entry to the log, which would cause the next. The count then also follows the
 //! size of the data, and is corrected only when the allocator's differs noticeably: buffers that come and go evict no keys.
+//!
+//! The quota of a tenant applies to the estimated size of its data alone. The member's limit applies to all tenants together.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
@@ -53,8 +55,10 @@ impl Drop for Hold {
 /// The state behind the decision.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
-    /// The estimated size of the data.
+    /// The estimated size of the data; for a member, with that of all tenants.
     data: AtomicU64,
+    /// The part of it that is not another tenant's.
+    own_data: AtomicU64,
     /// Allocated bytes minus `data`, at the last sample without a [`Hold`].
     rest: AtomicI64,
     /// `data` at that sample.
@@ -84,8 +88,8 @@ struct History {
 impl Metrics {
     /// The allocated bytes, without those that are known to take no memory.
     pub fn all_allocated_bytes(&self) -> u64 {
-        if cfg!(madsim) {
-            // Simulated members share one allocator.
+        if cfg!(madsim) || self.is_of_tenant() {
+            // Tenants share one allocator, and so do simulated members.
             return self.accounting.data.load(SeqCst) + self.overhead.get();
         }
         allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
@@ -144,7 +148,10 @@ impl Metrics {
 
     /// Records the estimated size of the data. Invariant: what was removed is freed by now, or has a [`Hold`].
     pub fn note_data(&self, bytes: u64) {
-        self.accounting.data.store(bytes, SeqCst);
+        let change = bytes.wrapping_sub(self.accounting.own_data.swap(bytes, SeqCst));
+        for metrics in [Some(self), self.member.as_deref()].into_iter().flatten() {
+            metrics.accounting.data.fetch_add(change, SeqCst);
+        }
     }
 
     /// Records that the process has no data yet.
@@ -168,7 +175,7 @@ impl Metrics {
 
     /// The part of `allocated` bytes that counts towards `maxmemory`.
     pub fn counted_memory(&self, allocated: u64) -> u64 {
-        if HOLDS.load(SeqCst) == 0 {
+        if HOLDS.load(SeqCst) == 0 || self.is_of_tenant() {
             return allocated;
         }
         let Accounting { data, rest, sampled_data, .. } = &self.accounting;
@@ -186,7 +193,7 @@ impl Metrics {
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
         }
-        is_used_up
+        is_used_up || self.member.as_ref().is_some_and(|member| member.is_memory_used_up())
     }
 
     /// A warning for operators, if this member is at or near `maxmemory`.

@@ -1,6 +1,6 @@
 //! The statistics of this member, for INFO, SLOWLOG, LATENCY and the Prometheus page.
 //!
-//! Each process has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated process
+//! Each tenant has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated process
 //! can run many members. Recording never waits for a reader.
 
 pub mod allocator;
@@ -16,6 +16,7 @@ pub mod slowlog;
 pub mod text;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_keyspace::ScriptCalls;
@@ -125,6 +126,8 @@ pub struct Metrics {
     /// Highest allocated memory at any tick, in bytes.
     pub memory_peak: Gauge,
 
+    /// For a tenant other than `default`: the statistics of that one, which cover the memory of the whole process.
+    member: Option<Arc<Metrics>>,
     accounting: memory::Accounting,
     ops: Sampler,
     net_in_rate: Sampler,
@@ -185,12 +188,24 @@ impl Metrics {
             overhead: Gauge::new(),
             fixed_overhead: Gauge::new(),
             memory_peak: Gauge::new(),
+            member: None,
             accounting: memory::Accounting::default(),
             ops: Sampler::default(),
             net_in_rate: Sampler::default(),
             net_out_rate: Sampler::default(),
             error_kinds: Mutex::default(),
         }
+    }
+
+    /// New statistics for another tenant of this member. Its memory is the estimated size of its data.
+    #[must_use]
+    pub fn for_tenant(self: &Arc<Self>) -> Self {
+        Self { member: Some(self.clone()), ..Self::new(self.names.clone()) }
+    }
+
+    /// Whether these come from [`Metrics::for_tenant`].
+    pub fn is_of_tenant(&self) -> bool {
+        self.member.is_some()
     }
 
     /// The name of a command by its index.

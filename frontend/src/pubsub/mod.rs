@@ -177,6 +177,12 @@ impl PubSub {
     }
 }
 
+impl Drop for PubSub {
+    fn drop(&mut self) {
+        self.outboxes.lock().values().for_each(|outbox| outbox.close());
+    }
+}
+
 /// Returns how many of the messages fit into one call: at least one, or an error if the first is too large.
 fn fitting(messages: &[Message], limit: usize) -> Result<usize, TooLarge> {
     let mut bytes = 0;

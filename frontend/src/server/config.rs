@@ -42,6 +42,15 @@ pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
 /// Sets all pairs or none. Group settings go through the log.
 async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdError> {
     let failed = |error: SetError| CmdError::new(error.to_string());
+    for (name, value) in
+        pairs.iter().map(|(name, value)| (String::from_utf8_lossy(name), String::from_utf8_lossy(value)))
+    {
+        if let Some(problem) =
+            cx.tenant.as_ref().and_then(|tenant| tenant.member.settings.refusal_for_tenant(&name, &value))
+        {
+            return Err(failed(SetError::Failed { name: name.into_owned(), problem }));
+        }
+    }
     let change = cx.settings.plan(pairs).map_err(failed)?;
     let level = if change.replicated().is_empty() { 0 } else { cx.executor()?.engine().level() };
     for (name, text) in change.replicated() {
@@ -84,7 +93,8 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
 }
 
 fn get(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let found = cx.settings.matching(args.rest());
+    let mut found = cx.settings.matching(args.rest());
+    found.retain(|(name, _)| cx.tenant.is_none() || cx.settings.tenant_may_read(name));
     out.map(found.len());
     for (name, value) in found {
         out.bulk(name.as_bytes());

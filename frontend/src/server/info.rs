@@ -129,6 +129,7 @@ fn server(facts: &Facts<'_>, out: &mut String) {
         "availability_zone" => facts.cx.settings.zone().unwrap_or_default(),
     );
     let bind: String = setting(facts, "bind").split_whitespace().map(|host| format!("bind={host},")).collect();
+    let bind = if facts.cx.tenant.is_none() { &bind } else { "" };
     let _ = write!(out, "listener0:name=tcp,{bind}port={}\r\n", server.port);
 }
 
@@ -430,6 +431,7 @@ fn raft(facts: &Facts<'_>, out: &mut String) {
     let level = facts.cx.keyspace().level();
     fields!(out,
         "raft_group" => facts.cx.facts().group,
+        "raft_tenant" => facts.cx.tenant_name(),
         "raft_feature_level" => level,
         "raft_member" => group.id,
         "raft_role" => group.role.as_str(),

@@ -75,7 +75,7 @@ fn changes<'a>(
         }
         let records = log.read(series, cursor).await.map_err(|_| TRIMMED)?;
         // The user may have changed while the command waited. The next call is checked again.
-        let count = if user() == permitted && !cx.users.is_outdated() { count } else { 0 };
+        let count = if cx.has_current_users().await && user() == permitted { count } else { 0 };
         out.array(records.len().min(count));
         for record in records.iter().take(count) {
             out.array(3);

@@ -1,6 +1,9 @@
 //! The commands of the Sentinel port, apart from those about the connection.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
@@ -31,13 +34,41 @@ fn member<'a>(cx: &'a ServerCx<'_>) -> Result<&'a ProcessCx, CmdError> {
     cx.watched.as_deref().ok_or(LOADING)
 }
 
+/// The services: `default`, and each other tenant that has a port.
+fn services(cx: &ServerCx<'_>) -> impl Iterator<Item = Arc<ProcessCx>> {
+    let others = cx.watched.iter().flat_map(|member| member.tenants.open.all());
+    cx.watched.clone().into_iter().chain(others.filter(has_port))
+}
+
+fn has_port(process: &Arc<ProcessCx>) -> bool {
+    process.tenant.as_ref().is_some_and(|tenant| tenant.record().port != 0)
+}
+
+/// Clients ask for all services when they connect, so the leader of a tenant that has one is not woken to confirm it.
+async fn listed(process: Arc<ProcessCx>) -> Result<Fields, CmdError> {
+    let known = match process.ready().filter(|_| process.tenant.is_some()) {
+        Some(router) => Topology::of(&process, router.main().group().status().await),
+        None => None,
+    };
+    let topology = match known.filter(|known| known.master.serves() && known.status.cut_off.is_none()) {
+        Some(known) => known,
+        None if process.tenant.is_some() => return Err(NO_MASTER),
+        None => Topology::confirmed(&process).await?,
+    };
+    Ok(master(&process, &topology))
+}
+
 fn sentinel<'a>(
     cx: &'a ServerCx<'_>,
     args: &'a [&'a [u8]],
     out: &'a mut ReplyBuf,
 ) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        let (process, own_name) = (member(cx)?, cx.settings.sentinel_master_name());
+        let name = args.get(2).and_then(|name| std::str::from_utf8(name).ok());
+        let tenant =
+            name.zip(cx.watched.as_ref()).and_then(|(name, member)| member.tenants.open.get(name)).filter(has_port);
+        let process = tenant.as_deref().map_or_else(|| member(cx), Ok)?;
+        let own_name = process.settings.sentinel_master_name();
         let sub = String::from_utf8_lossy(args[1]).to_ascii_lowercase();
         let named = async |name: &[u8]| match name == own_name.as_bytes() {
             true => Topology::confirmed(process).await,
@@ -54,7 +85,13 @@ fn sentinel<'a>(
                 out.bulk(host.as_bytes());
                 out.bulk_int(i64::from(port));
             }
-            ("masters" | "primaries", []) => write_all(vec![master(process, &named(own_name.as_bytes()).await?)], out),
+            ("masters" | "primaries", []) => {
+                let mut all = join_all(services(cx).map(listed).collect::<Vec<_>>()).await;
+                if all.iter().all(Result::is_err) {
+                    return all.swap_remove(0).map(drop);
+                }
+                write_all(all.into_iter().flatten().collect(), out);
+            }
             ("master" | "primary", [name]) => write(&master(process, &named(name).await?), out),
             ("replicas" | "slaves", [name]) => {
                 let topology = named(name).await?;
@@ -177,19 +214,23 @@ fn write_all(instances: Vec<Fields>, out: &mut ReplyBuf) {
 /// Never waits for a leader, because monitors use it.
 fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        let (process, name) = (member(cx)?, cx.settings.sentinel_master_name());
-        let topology = match process.ready() {
-            Some(router) => Topology::of(process, router.main().group().status().await),
-            None => None,
-        };
-        let master = topology.filter(|topology| topology.status.cut_off.is_none()).map_or_else(
-            || "status=sdown,address=:0,slaves=0,sentinels=1".to_owned(),
-            |topology| {
-                let (replicas, sentinels) = (topology.replicas().count(), topology.sentinels().count() + 1);
-                let address = &topology.master.status.member.client;
-                format!("status=ok,address={address},slaves={replicas},sentinels={sentinels}")
-            },
-        );
+        let (process, mut masters, mut count) = (member(cx)?, String::new(), 0);
+        for service in services(cx).collect::<Vec<_>>() {
+            let topology = match service.ready() {
+                Some(router) => Topology::of(&service, router.main().group().status().await),
+                None => None,
+            };
+            let master = topology.filter(|topology| topology.status.cut_off.is_none()).map_or_else(
+                || "status=sdown,address=:0,slaves=0,sentinels=1".to_owned(),
+                |topology| {
+                    let (replicas, sentinels) = (topology.replicas().count(), topology.sentinels().count() + 1);
+                    let address = &topology.master.status.member.client;
+                    format!("status=ok,address={address},slaves={replicas},sentinels={sentinels}")
+                },
+            );
+            masters += &format!("master{count}:name={},{master}\r\n", service.settings.sentinel_master_name());
+            count += 1;
+        }
         let facts = process.facts();
         let server = format!(
             "redis_version:{REDIS_VERSION}\r\nquorate_version:{}\r\nredis_mode:sentinel\r\nprocess_id:{}\r\nrun_id:{}\r\n\
@@ -203,7 +244,7 @@ fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
         let sections = [
             ("Server", server),
             ("Clients", format!("connected_clients:{}\r\n", cx.clients.count())),
-            ("Sentinel", format!("sentinel_masters:1\r\nsentinel_tilt:0\r\nmaster0:name={name},{master}\r\n")),
+            ("Sentinel", format!("sentinel_masters:{count}\r\nsentinel_tilt:0\r\n{masters}")),
         ];
         let is_named = |name: &str| args[1..].iter().any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
         let all = args.len() == 1 || ["all", "default", "everything"].into_iter().any(is_named);
@@ -217,8 +258,9 @@ fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
 fn role(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.array(2);
     out.bulk(b"sentinel");
-    out.array(1);
-    out.bulk(cx.settings.sentinel_master_name().as_bytes());
+    let names: Vec<_> = services(cx).map(|service| service.settings.sentinel_master_name()).collect();
+    out.array(names.len());
+    names.iter().for_each(|name| out.bulk(name.as_bytes()));
     Ok(())
 }
 
@@ -236,6 +278,6 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
     row("info", -1, "Returns the state of this Sentinel.", ServerHandler::Later(Place::Here, info)),
     row("ping", -1, "Returns PONG, or the argument if there is one.", ServerHandler::Session(SessionOp::Ping)),
     row("publish", 3, "Fails: only the member publishes here.", ServerHandler::Now(Place::Here, publish)),
-    row("role", 1, "Returns the name of the service.", ServerHandler::Now(Place::Here, role)),
+    row("role", 1, "Returns the names of the services.", ServerHandler::Now(Place::Here, role)),
     row("sentinel", -2, "Describes the leader and the other members.", ServerHandler::Later(Place::Here, sentinel)),
 ];

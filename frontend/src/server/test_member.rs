@@ -69,6 +69,7 @@ impl TestMember {
         (config.wal.segment_bytes, config.clock) = (1 << 20, process.clock.clone());
         let node = Node::open(config).await.unwrap();
         let config = ShardConfig {
+            dependent: None,
             id: 1,
             start: Start::Bootstrap(Member { incarnation: cluster, ..member(1, true).member }),
             known_level: LEVEL,

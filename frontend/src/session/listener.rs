@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::connection::registry::Client;
 use crate::context::Shared;
+use crate::tenants::{Named, resolve_certificate};
 
 /// Redis' error for a connection over `maxclients`.
 const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
@@ -96,25 +97,20 @@ enum Incoming {
 }
 
 fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: SocketAddr) {
-    shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    shared.metrics.connections.inc();
-    if shared.clients.count() as u64 >= shared.settings.maxclients() && !shared.clients.close_unauthenticated() {
-        count_rejected(shared);
+    let Some(mut open) = Open::new(shared, peer, local) else {
         // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes.
         if let Incoming::Ready(mut stream) = incoming {
             tokio::spawn(async move { refuse(&mut stream, TOO_MANY).await });
         }
         return;
-    }
-    let client = shared.clients.open(peer, local);
-    shared.metrics.clients.inc();
+    };
+    let client = open.client.clone();
     // A TLS handshake takes time, too. Until it ends, the connection must be able to make room for others.
     if matches!(incoming, Incoming::Handshake(..)) || shared.users.initial().is_none() {
         shared.clients.expect_authentication(&client, shared.settings.authentication_timeout());
     }
     let shared = shared.clone();
     tokio::spawn(async move {
-        let _open = Open { shared: shared.clone(), client: client.clone() };
         let (mut stream, names) = match incoming {
             Incoming::Ready(stream) => (stream, Vec::new()),
             Incoming::Handshake(stream, tls) => tokio::select! {
@@ -126,7 +122,7 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
                 },
             },
         };
-        if shared.users.is_unknown() {
+        if shared.users.is_unknown() || shared.tenant.is_some() && !shared.is_loaded() {
             refuse(&mut stream, NO_USERS_YET).await;
             return linger(&mut stream).await;
         }
@@ -139,9 +135,35 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
             return;
         }
         // Certificates name no user of the Sentinel port, which has a password of its own.
-        let mut named = names.iter().filter(|_| shared.watched.is_none()).filter_map(|name| shared.users.get(name));
-        client.set_login(named.find_map(|user| shared.login(user, Proof::Certificate)));
-        super::serve(shared, stream, client).await;
+        let mut login = None;
+        for name in names.iter().filter(|_| shared.watched.is_none()) {
+            match resolve_certificate(&shared, name) {
+                Some(Named::User(tenant, user)) => {
+                    login = tenant
+                        .users
+                        .get(user)
+                        .and_then(|user| tenant.login(user, Proof::Certificate))
+                        .zip(Some(tenant));
+                }
+                // The client must not continue in another tenant.
+                Some(Named::Loading) => {
+                    refuse(&mut stream, NO_USERS_YET).await;
+                    return linger(&mut stream).await;
+                }
+                None => {}
+            }
+            if login.is_some() {
+                break;
+            }
+        }
+        if let Some((login, tenant)) = login {
+            if !Arc::ptr_eq(&tenant, &shared) {
+                let Some(moved) = Open::new(&tenant, peer, local) else { return refuse(&mut stream, TOO_MANY).await };
+                open = moved;
+            }
+            open.client.set_login(Some(login));
+        }
+        super::serve(shared, stream, open).await;
     });
 }
 
@@ -168,10 +190,24 @@ pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
     let _ = tokio::time::timeout(CLOSING, async { while let Ok(1..) = stream.read(&mut ignored).await {} }).await;
 }
 
-/// Removes the connection from the registry when its task ends for any reason.
-struct Open {
-    shared: Arc<Shared>,
-    client: Arc<Client>,
+/// A connection in the registry of a tenant. It is removed when its task ends for any reason.
+pub(super) struct Open {
+    pub(super) shared: Arc<Shared>,
+    pub(super) client: Arc<Client>,
+}
+
+impl Open {
+    /// Returns `None` if the tenant has `maxclients` connections.
+    pub(super) fn new(shared: &Arc<Shared>, peer: SocketAddr, local: SocketAddr) -> Option<Self> {
+        shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        shared.metrics.connections.inc();
+        if shared.clients.count() as u64 >= shared.settings.maxclients() && !shared.clients.close_unauthenticated() {
+            count_rejected(shared);
+            return None;
+        }
+        shared.metrics.clients.inc();
+        Some(Self { shared: shared.clone(), client: shared.clients.open(peer, local) })
+    }
 }
 
 impl Drop for Open {

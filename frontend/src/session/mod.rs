@@ -54,9 +54,11 @@ use crate::connection::state::{ReplyMode, State};
 pub use crate::context::{LOADING, Shared, WritingScripts};
 use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, ServerCx, SessionOp, admit, slices};
 use crate::server::catalog_of;
+use crate::tenants;
 use blocking::may_block;
 use gate::is_of_http;
 use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
+use listener::Open;
 use socket::{READ_BYTES, Socket};
 use subscribe::{ends_subscriptions, is_confirmed};
 
@@ -80,7 +82,11 @@ const READ_COMMANDS: usize = 128;
 const KEEP_OUTPUT_BYTES: usize = 64 << 10;
 
 struct Session<S> {
+    /// The tenant of the port to which the client has connected.
+    port: Arc<Shared>,
+    /// Its present tenant.
     shared: Arc<Shared>,
+    _registered: Option<Open>,
     socket: Socket<S>,
     client: Arc<Client>,
     state: State,
@@ -92,12 +98,9 @@ struct Session<S> {
 }
 
 /// Serves a connection until either side closes it.
-pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(
-    shared: Arc<Shared>,
-    stream: S,
-    client: Arc<Client>,
-) {
-    let mut session = Session::new(shared, stream, client);
+async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(port: Arc<Shared>, stream: S, open: Open) {
+    let mut session = Session::new(open.shared.clone(), stream, open.client.clone());
+    (session.port, session._registered) = (port, Some(open));
     // A socket error ends only this connection.
     let _ = session.run().await;
     Box::pin(session.close()).await;
@@ -108,7 +111,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let (state, login) = (State::new(None), client.login().or_else(|| shared.default_login()));
         let out = ReplyBuf::new(state.proto);
         let socket = Socket::new(stream, shared.clone(), client.clone());
-        let mut session = Self { shared, socket, client, state, out, unread: [0; 2], unanswered: 0 };
+        let mut session = Self {
+            port: shared.clone(),
+            shared,
+            _registered: None,
+            socket,
+            client,
+            state,
+            out,
+            unread: [0; 2],
+            unanswered: 0,
+        };
         session.log_in(login);
         session
     }
@@ -371,6 +384,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
         };
         if let Some(error) = self.unfit_for_subscriber(entry).or_else(|| self.unfit_for_key(resolved)) {
+            return self.refuse(request, &error, Some(entry));
+        }
+        if let Some(error) = tenants::refusal(&self.shared, entry) {
             return self.refuse(request, &error, Some(entry));
         }
         if self.state.monitor && entry.class != Class::Server {

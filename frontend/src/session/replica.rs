@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     async fn send_to_replica(&mut self, bytes: &[u8]) -> io::Result<()> {
         for piece in bytes.chunks(PIECE_BYTES) {
-            if self.client.must_leave() || self.shared.users.is_outdated() || !self.may_replicate() {
+            if self.client.must_leave() || !self.shared.has_current_users().await || !self.may_replicate() {
                 return Err(io::Error::other("the member stops, or the user has changed"));
             }
             self.out.raw(piece);

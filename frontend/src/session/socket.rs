@@ -92,6 +92,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
         Self { stream: BufferedStream { inner: stream, input, largest_input: 0 }, shared, client, seen: 0 }
     }
 
+    /// Continues as a client of another tenant.
+    pub(super) fn move_to(&mut self, shared: Arc<Shared>, client: Arc<Client>) {
+        (self.shared, self.client, self.seen) = (shared, client, 0);
+    }
+
     /// Waits for data and reads it into at least `room` bytes. Returns false if the client has closed the connection.
     pub(super) async fn read(&mut self, room: usize) -> Result<bool> {
         poll_fn(|cx| self.stream.poll_read(&self.shared, room, cx)).await

@@ -1,5 +1,7 @@
 //! The user of a session: authentication, and what happens when the users change.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_common::acl::{DEFAULT, Denied, Login, Proof, digest};
 use quorate_common::config::ReadMode;
@@ -12,9 +14,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Session;
-use crate::context::LOADING;
+use super::listener::Open;
+use crate::connection::state::State;
+use crate::context::{LOADING, Shared};
 use crate::dispatch::{Call, Class, Entry, SessionOp, check, slices};
 use crate::revocation::is_revoked;
+use crate::tenants::{Named, resolve};
 
 const WRONG_PASSWORD: CmdError = CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
 
@@ -22,6 +27,16 @@ const TOO_MANY_ATTEMPTS: CmdError = CmdError::fixed(
     "ERR Too many failed authentication attempts from this address; the password was not checked. Try again in a few \
      seconds",
 );
+
+const IN_TRANSACTION: CmdError = CmdError::fixed("ERR AUTH cannot select another tenant inside a transaction");
+
+fn has_users(shared: &Shared) -> bool {
+    shared.ready().is_some_and(|groups| groups.level() >= level::USERS)
+}
+
+async fn catch_up(shared: &Shared) -> Result<(), CmdError> {
+    Ok(shared.catch_up_with_users(shared.router().ok_or(LOADING)?.main()).await?)
+}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Continues as the user of a login. `None`: the client has to authenticate.
@@ -77,7 +92,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let shows_users = entry.has(flag::ADMIN)
             && (entry.full_name.starts_with("acl|") && entry.meta.name != "log"
                 || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass")));
-        if !(is_outdated || (reads_keys || shows_users) && self.state.user.is_some() && self.has_users()) {
+        // A tenant confirms its users regularly only while it has listeners, and the last confirmation may be about to expire.
+        let listens = self.shared.tenant.is_some()
+            && (matches!(entry.session_op(), Some(SessionOp::Subscribe(_) | SessionOp::Monitor))
+                || entry.full_name == "client|tracking");
+        if !(is_outdated || (reads_keys || shows_users || listens) && self.state.user.is_some() && self.has_users()) {
             return Ok(());
         }
         // Boxed, to keep the future of every session small.
@@ -97,12 +116,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Whether the group supports users.
     fn has_users(&self) -> bool {
-        self.shared.ready().is_some_and(|groups| groups.level() >= level::USERS)
+        has_users(&self.shared)
     }
 
     async fn catch_up(&mut self) -> Result<(), CmdError> {
-        let group = self.shared.router().ok_or(LOADING)?.main();
-        Ok(self.shared.catch_up_with_users(group).await?)
+        catch_up(&self.shared).await
     }
 
     /// Handles the error of a unit. Returns `Ok` if the users have changed, and this member has got the new ones: then its
@@ -131,16 +149,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let Some(user) = &self.state.user else { return };
         let args = slices(call.request);
         if let Err(denial) = check(&user.stored(), call, &args) {
-            self.log(denial.reason(), denial.object(&call.entry.full_name, &args), user.raw_name(), running);
+            self.log(
+                &self.shared,
+                denial.reason(),
+                denial.object(&call.entry.full_name, &args),
+                user.raw_name(),
+                running,
+            );
         }
     }
 
-    fn log(&self, reason: &'static str, object: &[u8], user: &[u8], running: &'static str) {
+    fn log(&self, shared: &Shared, reason: &'static str, object: &[u8], user: &[u8], running: &'static str) {
         self.show_state(Some(running), self.unread[0]);
         let in_multi = self.state.multi.is_some() || self.state.in_exec || running == "exec";
         let denied = Denied { reason, context: if in_multi { "multi" } else { "toplevel" }, object, user };
-        let shared = &self.shared;
-        shared.users.denials.add(denied, self.client.line(Instant::now()), shared.env.wall_ms(), &shared.metrics);
+        // The name and the state of a connection belong to its present tenant.
+        let is_own = std::ptr::eq(shared, &*self.shared);
+        let client = if is_own {
+            self.client.line(Instant::now())
+        } else {
+            format!("addr={} laddr={}", self.client.addr, self.client.local)
+        };
+        shared.users.denials.add(denied, client, shared.env.wall_ms(), &shared.metrics);
     }
 
     /// Checks user name and password for AUTH or HELLO. Logs failures and returns the error.
@@ -150,11 +180,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         name: &[u8],
         password: &[u8],
     ) -> Result<(), CmdError> {
-        let (shared, client) = (self.shared.clone(), self.client.clone());
-        let users = &shared.users;
+        let Named::User(shared, name) = resolve(&self.port, name) else { return Err(LOADING) };
+        let (users, client, stays) = (&shared.users, self.client.clone(), Arc::ptr_eq(&shared, &self.shared));
+        if !stays && self.state.in_exec {
+            return Err(IN_TRANSACTION);
+        }
+        if !stays && users.is_outdated() {
+            Box::pin(catch_up(&shared)).await?;
+        }
         let guess = [name, b" ", password].concat();
         // Do not throttle if there is no password to guess, or if the client may do everything already.
-        let attempt = match self.state.user.as_ref().is_some_and(|user| user.is_unrestricted()) {
+        let attempt = match stays && self.state.user.as_ref().is_some_and(|user| user.is_unrestricted()) {
             false => tokio::select! {
                 biased;
                 attempt = users.attempts.begin(client.addr.ip(), &guess) => {
@@ -168,25 +204,49 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let may_be_outdated = users.version() > 0 || users.authenticate(name, password).is_none();
         let limit = shared.settings.election_timeout().0;
         let is_confirmed =
-            may_be_outdated && self.has_users() && timeout(limit, Box::pin(self.catch_up())).await == Ok(Ok(()));
+            may_be_outdated && has_users(&shared) && timeout(limit, Box::pin(catch_up(&shared))).await == Ok(Ok(()));
         let login = users.get(name).and_then(|user| shared.login(user, Proof::Password(digest(password))));
-        let Some(mut login) = login else {
+        let is_protected = !stays && shared.settings.protected_mode() && users.initial().is_some();
+        let Some(mut login) = login.filter(|_| !is_protected || client.addr.ip().to_canonical().is_loopback()) else {
             if let Some(attempt) = attempt {
                 attempt.failed();
             }
-            self.log("auth", &call.request[0], name, &call.entry.full_name);
+            self.log(&shared, "auth", &call.request[0], name, &call.entry.full_name);
             return Err(WRONG_PASSWORD);
         };
         if let Some(attempt) = attempt {
             attempt.succeeded();
         }
         login.unconfirmed_at_ms.take_if(|_| is_confirmed);
+        if !stays {
+            Box::pin(self.move_to(&shared)).await?;
+        }
         self.log_in(Some(login));
+        Ok(())
+    }
+
+    /// Continues as a new client of another tenant. Only the protocol, the reply mode and the client's names stay.
+    async fn move_to(&mut self, tenant: &Arc<Shared>) -> Result<(), CmdError> {
+        let open = Open::new(tenant, self.client.addr, self.client.local);
+        let open = open.ok_or(CmdError::fixed("ERR max number of clients reached"))?;
+        self.state.end_tracking(&self.shared.hub, &self.client).await;
+        let old = self.client.view();
+        open.client.update(|view| {
+            (view.name, view.lib_name, view.lib_ver) = (old.name, old.lib_name, old.lib_ver);
+        });
+        self.state = State { proto: self.state.proto, reply: self.state.reply, ..State::new(None) };
+        (self.shared, self.client) = (tenant.clone(), open.client.clone());
+        self.socket.move_to(tenant.clone(), open.client.clone());
+        self._registered = Some(open);
         Ok(())
     }
 
     pub(super) async fn auth(&mut self, call: &Call<'_>, args: &[Bytes]) -> Result<(), CmdError> {
         match args {
+            [password] if !Arc::ptr_eq(&self.port, &self.shared) => {
+                let name = format!("{}.{DEFAULT}", self.shared.tenant_name());
+                self.check_password(call, name.as_bytes(), password).await?;
+            }
             [password] => {
                 if !self.shared.users.has_password() && self.has_users() {
                     // Another member may have set one a moment ago.

@@ -71,3 +71,6 @@ pub const EVICTION: Level = 4;
 
 /// From this level on, a group can have a link and a change log, and payloads have the versions of Redis 8.8 and Valkey 9.
 pub const LINKS: Level = 4;
+
+/// From this level on, a group can have a catalog of tenants.
+pub const TENANTS: Level = 4;

@@ -11,6 +11,7 @@ use golden::Files;
 use openraft::entry::RaftEntry;
 use uuid::Uuid;
 
+use crate::codec::catalog::CatalogChange;
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::manifest::{decode_manifest, encode_manifest};
 use crate::codec::snapshot;
@@ -20,6 +21,7 @@ use crate::transport::frame::{self, Kind};
 use crate::types::{Data, Entry, LeaderId, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Vote};
 
 const RAFT_V1: &str = include_str!("../../../tests/formats/raft-v1.hex");
+const CATALOG_V1: &str = include_str!("../../../tests/formats/catalog-v1.hex");
 const SNAPSHOT_V2: &str = include_str!("../../../tests/formats/snapshot-v2.hex");
 
 fn log_id(index: u64) -> LogId {
@@ -42,7 +44,12 @@ fn stored() -> StoredMembership {
 }
 
 fn system() -> SystemState {
-    SystemState { cluster: Uuid::from_u128(0xabcd), next_member: 5, removed: BTreeSet::from([3, 4]) }
+    SystemState {
+        cluster: Uuid::from_u128(0xabcd),
+        next_member: 5,
+        removed: BTreeSet::from([3, 4]),
+        ..SystemState::default()
+    }
 }
 
 fn entries() -> Vec<(&'static str, Entry)> {
@@ -97,6 +104,28 @@ fn data_of_version_one_is_read_and_written_unchanged() {
     assert_eq!((found_meta, found_system, &header[..]), (meta(), system(), &b"header of a view"[..]));
 }
 
+#[test]
+fn the_catalog_is_read_and_written_unchanged() {
+    let (record, mut system, mut files) = (Bytes::from_static(b"record"), system(), Files::new());
+    let changes = [
+        ("create", CatalogChange::Create(Bytes::new())),
+        ("update", CatalogChange::Update(2, record)),
+        ("delete", CatalogChange::Delete(7)),
+        ("leaving", CatalogChange::Leaving(Some(2))),
+    ];
+    for (name, change) in changes {
+        let follows = system.catalog.version;
+        system.catalog.apply(&change);
+        let command = SystemCommand::Catalog { follows, change };
+        assert_eq!(SystemCommand::decode(command.encode()).unwrap(), command);
+        files.push((name.to_owned(), command.encode().to_vec()));
+    }
+    let manifest = encode_manifest(&meta(), &system, b"header");
+    files.push(("manifest".to_owned(), manifest.to_vec()));
+    golden::check("the catalog", CATALOG_V1, &files);
+    assert_eq!(decode_manifest(manifest).unwrap().1, system);
+}
+
 fn snapshot_files() -> Files {
     let frame = |kind, body: &dyn Fn(&mut BytesMut)| frame::encode(kind, 1, 42, |out| body(out)).to_vec();
     let begin = |out: &mut BytesMut| {
@@ -135,7 +164,7 @@ fn the_snapshot_protocol_is_unchanged() {
 fn data_of_another_version_is_refused() {
     let of_version = |bytes: Bytes, version: u8| Bytes::from([&[version], &bytes[1..]].concat());
     let meta = SnapshotMeta { last_log_id: Some(log_id(9)), last_membership: stored() };
-    for version in [0, 2] {
+    for version in [0, 3] {
         let (_, entry) = entries().remove(1);
         let entry = of_version(encode_entry(&entry), version);
         let errors = [
@@ -146,7 +175,7 @@ fn data_of_another_version_is_refused() {
         ];
         for error in errors {
             let error = error.to_string();
-            assert!(error.contains(&format!("version {version},")) && error.contains("only version 1:"), "{error}");
+            assert!(error.contains(&format!("version {version},")) && error.contains("only version "), "{error}");
             assert!(error.contains("run the version that wrote it"), "{error}");
         }
     }

@@ -1,5 +1,6 @@
 //! Entries, memberships, checkpoints and messages between peers as bytes. `docs/formats.md` describes the formats.
 
+pub(crate) mod catalog;
 pub(crate) mod entry;
 #[cfg(test)]
 mod format_tests;

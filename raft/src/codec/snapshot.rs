@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::codec::catalog::Catalog;
 use crate::codec::system::SystemState;
 use crate::codec::wire::{Malformed, Reader, put_bool, put_bytes, put_maybe_log_id, put_stored_membership, put_vote};
 use crate::types::{LogId, StoredMembership, Vote};
@@ -36,12 +37,13 @@ pub(crate) fn put_begin(
     put_stored_membership(out, membership);
     system.put(out);
     put_bytes(out, header);
+    system.catalog.put_last(out);
 }
 
 impl Begin {
     pub(crate) fn read(message: Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader(message.clone());
-        let begin = Self {
+        let mut begin = Self {
             vote: reader.vote()?,
             last_log_id: reader.maybe_log_id()?,
             membership: reader.stored_membership()?,
@@ -49,7 +51,7 @@ impl Begin {
             header: reader.bytes()?,
             message,
         };
-        reader.end()?;
+        begin.system.catalog = Catalog::read_last(&mut reader)?;
         Ok(begin)
     }
 }

@@ -1,4 +1,4 @@
-//! This crate's own replicated state: the group's UUID and the allocated member ids.
+//! This crate's own replicated state: the group's UUID, the allocated member ids, and the catalog.
 //!
 //! Entries of the log change it, and checkpoints and snapshots hold it, like the state machine's data.
 //!
@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
+use crate::codec::catalog::{Catalog, CatalogChange};
 use crate::codec::wire::{Malformed, Reader};
 use crate::types::MemberId;
 
@@ -23,11 +24,13 @@ pub(crate) struct SystemState {
     pub(crate) next_member: MemberId,
     /// Removed members. If they connect, they learn why they are refused.
     pub(crate) removed: BTreeSet<MemberId>,
+    /// Not part of [`SystemState::put`]: it comes last in a manifest and in a snapshot's first message.
+    pub(crate) catalog: Catalog,
 }
 
 impl Default for SystemState {
     fn default() -> Self {
-        Self { cluster: Uuid::nil(), next_member: 1, removed: BTreeSet::new() }
+        Self { cluster: Uuid::nil(), next_member: 1, removed: BTreeSet::new(), catalog: Catalog::default() }
     }
 }
 
@@ -45,6 +48,8 @@ pub(crate) enum SystemCommand {
         /// A caller waits, so the members compute without pauses.
         hurry: bool,
     },
+    /// Changes the catalog if it has the version `follows`. The answer is empty if it had.
+    Catalog { follows: u64, change: CatalogChange },
 }
 
 impl SystemCommand {
@@ -66,6 +71,11 @@ impl SystemCommand {
                 out.put_u8(4);
                 out.put_u8(u8::from(*hurry));
             }
+            SystemCommand::Catalog { follows, change } => {
+                out.put_u8(5);
+                out.put_u64(*follows);
+                change.put(&mut out);
+            }
         }
         out.freeze()
     }
@@ -78,6 +88,7 @@ impl SystemCommand {
             2 => SystemCommand::AllocateMember,
             3 => SystemCommand::Removed(reader.u64()?),
             4 => SystemCommand::Check { hurry: reader.bool()? },
+            5 => SystemCommand::Catalog { follows: reader.u64()?, change: CatalogChange::read(&mut reader)? },
             _ => return Err(Malformed::Bytes("system command")),
         };
         reader.end()?;
@@ -107,6 +118,13 @@ impl SystemState {
                 Bytes::new()
             }
             SystemCommand::Check { .. } => Bytes::new(),
+            SystemCommand::Catalog { follows, .. } if *follows != self.catalog.version => {
+                Bytes::from_static(b"outdated")
+            }
+            SystemCommand::Catalog { change, .. } => {
+                self.catalog.apply(change);
+                Bytes::new()
+            }
         }
     }
 
@@ -131,7 +149,7 @@ impl SystemState {
         let next_member = reader.u64()?;
         let n = reader.count(8)?;
         let removed = (0..n).map(|_| reader.u64()).collect::<Result<_, _>>()?;
-        Ok(Self { cluster, next_member, removed })
+        Ok(Self { cluster, next_member, removed, catalog: Catalog::default() })
     }
 }
 
@@ -162,6 +180,8 @@ mod tests {
             SystemCommand::AllocateMember,
             SystemCommand::Removed(7),
             SystemCommand::Check { hurry: true },
+            SystemCommand::Catalog { follows: 3, change: CatalogChange::Update(2, Bytes::from_static(b"shop")) },
+            SystemCommand::Catalog { follows: 4, change: CatalogChange::Leaving(None) },
         ] {
             assert_eq!(SystemCommand::decode(command.encode()).unwrap(), command);
         }

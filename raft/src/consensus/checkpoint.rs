@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_storage::checkpoint::{CheckpointError, CheckpointStore, Writer};
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
 use crate::api::{Change, View};
 use crate::codec::manifest::encode_manifest;
@@ -25,6 +25,7 @@ use crate::consensus::pace::{self, Pace, Progress};
 use crate::counters::Counters;
 use crate::events::Event;
 use crate::runtime::{self, Background, Instant};
+use crate::signal::Signal;
 use crate::types::{GroupId, LogId, SnapshotMeta, StoredMembership};
 
 /// Removing a row counts as writing this many bytes.
@@ -86,7 +87,11 @@ pub(crate) struct Checkpoints {
     hurry: AtomicBool,
     /// A snapshot is being installed, or waits for that.
     pub(crate) installing: AtomicBool,
+    /// Limits how many groups write a snapshot at the same time.
+    pub(crate) install_turn: OnceLock<Arc<Semaphore>>,
     written: Notify,
+    /// Signals the end of a checkpoint, whatever its outcome.
+    pub(crate) ended: Signal,
     pub(crate) counters: Arc<Counters>,
 }
 
@@ -101,7 +106,9 @@ impl Checkpoints {
             limits: OnceLock::new(),
             hurry: AtomicBool::new(false),
             installing: AtomicBool::new(false),
+            install_turn: OnceLock::new(),
             written: Notify::new(),
+            ended: Signal::default(),
             counters,
         }
     }
@@ -439,6 +446,7 @@ impl Builder {
         };
         checkpoints.counters.checkpoint_since.store(0, Relaxed);
         checkpoints.hurry.store(false, SeqCst);
+        checkpoints.ended.notify();
         match outcome {
             Some(Ok(Outcome::Written)) => {
                 checkpoints.counters.checkpointed(start.elapsed());

@@ -72,6 +72,8 @@ pub(crate) struct Lease {
     revoked: AtomicU64,
     #[cfg(madsim)]
     seen_last: AtomicU64,
+    #[cfg(madsim)]
+    is_frozen: std::sync::atomic::AtomicBool,
 }
 
 impl Lease {
@@ -79,7 +81,7 @@ impl Lease {
     pub(crate) fn holds(&self) -> bool {
         let until = self.until.load(SeqCst);
         #[cfg(madsim)]
-        if mutants::on(Mutant::StaleLeaseCheck) {
+        if mutants::on(Mutant::StaleLeaseCheck) || self.is_frozen.load(SeqCst) {
             return until != 0;
         }
         until != 0 && Instant::now().as_nanos() < until
@@ -93,6 +95,12 @@ impl Lease {
         }
         self.revoked.store(term + 1, SeqCst);
         self.until.store(0, SeqCst);
+    }
+
+    /// A deliberate fault of the simulator: the lease does not run out.
+    #[cfg(madsim)]
+    pub(crate) fn freeze(&self, is_frozen: bool) {
+        self.is_frozen.store(is_frozen, SeqCst);
     }
 
     /// Ends the lease now.

@@ -24,10 +24,12 @@ use crate::api::StateMachine;
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::skips::Skips;
-use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
+use crate::types::{Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
 /// Maximum bytes of entries in one message to a follower, and in one step of applying.
 const READ_BYTES: u64 = 1 << 20;
+/// The log of a deleted group is purged up to this index.
+pub const DELETED: u64 = u64::MAX - 1;
 
 /// The last index in a durable checkpoint. The log and the state machine share it. Holds the index plus one; zero means
 /// none.
@@ -101,9 +103,27 @@ impl LogStore {
         self.log.vote().is_none() && self.log.last_index().is_none() && self.log.purged().is_none()
     }
 
+    /// Removes all entries for good, and waits until that is durable.
+    pub(crate) async fn delete(&self) -> io::Result<()> {
+        if self.is_empty() || self.is_deleted() {
+            return Ok(());
+        }
+        let (done, durable) = wait();
+        self.log.purge(DELETED, log_id_bytes(&LogId::new(LeaderId { term: 0, node_id: 0 }, DELETED)), done);
+        durable.await
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.log.purged().is_some_and(|(upto, _)| upto == DELETED)
+    }
+
     pub(crate) fn entries(&self, from: u64, to: u64, limit: u64) -> io::Result<Vec<Entry>> {
-        let entries =
-            self.log.read_limited(from..to, limit)?.into_iter().map(|(index, bytes)| read_entry(index, bytes));
+        let found = self.log.read_limited(from..to, limit)?;
+        // openraft's task that applies entries outlives its shutdown.
+        if found.is_empty() && self.is_deleted() {
+            return Err(io::Error::other("the group was deleted"));
+        }
+        let entries = found.into_iter().map(|(index, bytes)| read_entry(index, bytes));
         let amend = |entry| match &self.skips {
             Some((skips, machine)) => skips.amend(&**machine, entry),
             None => entry,

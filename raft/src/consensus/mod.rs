@@ -4,6 +4,7 @@
 //! and sends it through `network`, and `state_machine` applies it once a majority has it. `lease` and `barrier` decide
 //! whether a read is current. `requests` answers the other members.
 
+pub(crate) mod activity;
 pub(crate) mod barrier;
 pub(crate) mod catch_up;
 pub(crate) mod checkpoint;
@@ -39,6 +40,7 @@ use quorate_storage::wal::GroupLog;
 use crate::api::StateMachine;
 use crate::codec::manifest::decode_manifest;
 use crate::config::{NodeConfig, RaftTimings};
+use crate::consensus::activity::Activity;
 use crate::consensus::barrier::Barrier;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::checkpoint::Checkpoints;
@@ -70,6 +72,7 @@ pub(crate) struct Consensus {
     pub(crate) log: GroupLog,
     pub(crate) proposer: Proposer,
     pub(crate) barrier: Barrier,
+    pub(crate) activity: Arc<Activity>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) last_contact: LastContact,
     pub(crate) followers: Arc<Followers>,
@@ -146,7 +149,9 @@ impl Consensus {
         let barrier_timeout = (timings.election_max * 4).max(Duration::from_secs(2));
         let snapshots =
             SnapshotReceiver::new(group, raft.clone(), machine.clone(), log.clone(), store, counters.clone());
+        let activity = Arc::new(Activity::default());
         let requests = Requests {
+            activity: activity.clone(),
             raft: raft.clone(),
             log: log.clone(),
             votes_from,
@@ -159,6 +164,7 @@ impl Consensus {
             me,
             proposer: Proposer::start(raft.clone(), machine, limits, counters.clone()),
             barrier: Barrier::start(raft.clone(), me, last_contact.clone(), barrier_timeout),
+            activity,
             raft,
             machine: adapter,
             log,

@@ -42,14 +42,15 @@ pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,
     unit_limit: usize,
     backlog: Arc<Backlog>,
-    /// Closed while transferring leadership. Waiting units stay in the queue.
+    /// Closed during a transfer of leadership, a pause or sleep. Waiting units stay in the queue.
     gate: Arc<Gate>,
 }
 
 /// Holds entries back while it is closed, and counts those in flight.
 #[derive(Default)]
 pub(crate) struct Gate {
-    closed: AtomicBool,
+    /// The number of [`ClosedGate`]s.
+    closed: AtomicU64,
     opened: Notify,
     in_flight: AtomicU64,
     became_empty: Notify,
@@ -58,14 +59,20 @@ pub(crate) struct Gate {
     on_abandon: Notify,
 }
 
-impl Gate {
-    pub(crate) fn close(&self) {
-        self.closed.store(true, SeqCst);
-    }
+/// Keeps new proposals in the queue until it is dropped.
+pub(crate) struct ClosedGate(Arc<Gate>);
 
-    pub(crate) fn open(&self) {
-        self.closed.store(false, SeqCst);
-        self.opened.notify_waiters();
+impl Drop for ClosedGate {
+    fn drop(&mut self) {
+        self.0.closed.fetch_sub(1, SeqCst);
+        self.0.opened.notify_waiters();
+    }
+}
+
+impl Gate {
+    pub(crate) fn close(self: &Arc<Self>) -> ClosedGate {
+        self.closed.fetch_add(1, SeqCst);
+        ClosedGate(self.clone())
     }
 
     async fn wait_open(&self) {
@@ -73,7 +80,7 @@ impl Gate {
             let opened = self.opened.notified();
             tokio::pin!(opened);
             opened.as_mut().enable();
-            if !self.closed.load(SeqCst) {
+            if self.closed.load(SeqCst) == 0 {
                 return;
             }
             opened.await;
@@ -141,7 +148,7 @@ impl Proposer {
         self.backlog.waiting_units.load(SeqCst).try_into().unwrap_or(0)
     }
 
-    pub(crate) fn gate(&self) -> &Gate {
+    pub(crate) fn gate(&self) -> &Arc<Gate> {
         &self.gate
     }
 

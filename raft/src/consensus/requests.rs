@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use crate::api::BoxFuture;
 use crate::codec::rpc::{Append, AppendAnswer, put_append_answer, put_vote_response};
 use crate::codec::snapshot::Begin;
+use crate::consensus::activity::Activity;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::state_machine::RaftHandle;
@@ -19,6 +20,7 @@ use crate::transport::{Answers, Election, Frame, RequestHandler, code};
 pub(crate) struct Requests {
     pub(crate) raft: RaftHandle,
     pub(crate) log: GroupLog,
+    pub(crate) activity: Arc<Activity>,
     /// This member does not vote before: a lease that it granted before its restart may still run.
     pub(crate) votes_from: Instant,
     pub(crate) catch_up: Arc<CatchUp>,
@@ -56,6 +58,7 @@ impl Requests {
 
 impl RequestHandler for Requests {
     fn append_arrived(&self, request: &Append) {
+        self.activity.hear(request.vote.leader_id().term);
         self.catch_up.leader_committed(&request.vote, request.leader_commit.as_ref());
     }
 
@@ -104,7 +107,13 @@ impl RequestHandler for Requests {
                 answers.fail(code::GUARD, "this member has just started and does not vote yet");
                 return;
             }
+            // The sender lacks a heartbeat.
+            self.activity.request();
             let outcome = match request {
+                Election::PreVote(_) if self.activity.has_leader() => {
+                    answers.fail(code::GUARD, "the leader is alive");
+                    return;
+                }
                 Election::PreVote(request) => {
                     let request = self.successor.without_mark(request).await;
                     self.raft.pre_vote(request).await.map(Some).map_err(|error| error.to_string())

@@ -73,12 +73,15 @@ struct Shared {
     health: OnceLock<Arc<Health>>,
     /// Reject an entry that does not follow the one before it. Off only for openraft's test suite, which leaves gaps.
     strict: AtomicBool,
+    is_deleted: AtomicBool,
     /// Counts changes of the system state and of the membership.
     version: AtomicU64,
     /// The last entry of the state machine that was handed to it. Reads may see its effects before it counts as applied.
     begun: AtomicU64,
     /// Signals a change of the last applied entry.
     advanced: Signal,
+    /// Signals a change of the system state.
+    system_changed: Signal,
     digests: Arc<Digests>,
     panics: Panics,
     skips: OnceLock<Arc<Skips>>,
@@ -185,9 +188,11 @@ impl StateMachineAdapter {
             replay: OnceLock::new(),
             health: OnceLock::new(),
             strict: AtomicBool::new(true),
+            is_deleted: AtomicBool::new(false),
             version: AtomicU64::new(1),
             begun: AtomicU64::new(0),
             advanced: Signal::default(),
+            system_changed: Signal::default(),
             digests: Arc::default(),
             panics,
             skips: OnceLock::new(),
@@ -254,6 +259,10 @@ impl StateMachineAdapter {
         self.shared.version.load(SeqCst)
     }
 
+    pub(crate) fn system_changed(&self) -> &Signal {
+        &self.shared.system_changed
+    }
+
     pub(crate) fn checkpoints(&self) -> &Checkpoints {
         &self.shared.checkpoints
     }
@@ -277,6 +286,10 @@ impl StateMachineAdapter {
     ) -> io::Result<tokio::sync::OwnedMutexGuard<Contents>> {
         let checkpoints = &self.shared.checkpoints;
         let may_wait = || self.shared.health.get().is_some_and(|health| !health.is_stopping());
+        let _turn = match checkpoints.install_turn.get() {
+            Some(turns) => turns.acquire().await.ok(),
+            None => None,
+        };
         loop {
             let contents = checkpoints.contents.clone().lock_owned().await;
             let job = Job::new(checkpoints.clone(), view.clone(), contents, applied, true);
@@ -303,6 +316,12 @@ impl StateMachineAdapter {
         runtime::blocking(move || machine.apply_at_once(&payload, log_id, want_replies)).await?
     }
 
+    /// Applies no more entries, and ends a checkpoint that is being written and all later ones.
+    pub(crate) fn mark_deleted(&self) {
+        self.shared.is_deleted.store(true, SeqCst);
+        self.shared.checkpoints.installing.store(true, SeqCst);
+    }
+
     /// Applies an entry on this thread, however long it takes.
     fn apply_at_once(&self, payload: &Payload, log_id: LogId, want_replies: bool) -> io::Result<Replies> {
         let Shared { machine, panics, .. } = &*self.shared;
@@ -325,6 +344,9 @@ impl StateMachineAdapter {
         apply: impl FnOnce(&Bytes) -> Option<Result<Vec<Bytes>, ApplyError>>,
     ) -> io::Result<Option<Replies>> {
         let shared = &*self.shared;
+        if shared.is_deleted.load(SeqCst) {
+            return Err(io::Error::other("the group was deleted"));
+        }
         let before = shared.applied.lock().last.as_ref().map(LogId::index);
         if shared.strict.load(SeqCst) && before.is_some_and(|before| log_id.index() != before + 1) {
             return Err(corrupt(format!("entry {} comes after entry {before:?}", log_id.index())));
@@ -359,6 +381,7 @@ impl StateMachineAdapter {
                 }
                 let answer = shared.applied.lock().system.apply(&command);
                 shared.version.fetch_add(1, SeqCst);
+                shared.system_changed.notify();
                 vec![answer]
             }
             Payload::Membership(membership) => {
@@ -445,6 +468,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let shared = &*self.shared;
         shared.digests.reset();
         shared.version.fetch_add(1, SeqCst);
+        shared.system_changed.notify();
+        shared.advanced.notify();
         if let (Some(bytes), Some(last)) = (snapshot.received_bytes, &meta.last_log_id) {
             shared.checkpoints.counters.snapshot_installed(last.index(), bytes);
         }

@@ -68,12 +68,14 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
     if every.is_zero() {
         return;
     }
-    let mut last = Instant::now();
+    // Groups that open together take turns.
+    let Some(turn) = group.upgrade().map(|replica| (replica.id.wrapping_sub(1) * 97 % 256) as u32) else { return };
+    let mut last = Instant::now() + every / 256 * turn;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(replica) = group.upgrade().filter(|replica| !replica.is_stopping()) else { return };
         let rest = replica.consensus.machine.digest_work() * REST;
-        if last.elapsed() < every.max(rest) || !replica.consensus.raft.is_leader() {
+        if Instant::now() < last + every.max(rest) || !replica.consensus.raft.is_leader() {
             continue;
         }
         // Differences are logged and counted in there, and the members that differ stop.

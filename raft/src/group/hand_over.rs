@@ -44,6 +44,7 @@ impl Replica {
         if to == Some(self.me.member) {
             return Ok(self.me.member);
         }
+        self.wake();
         let (term, target) = (metrics.current_term, self.choose_successor(to, &metrics).await?);
         tracing::debug!(group = self.id, to = target, term, "transferring leadership");
         let _announced = Announced::new(self);
@@ -54,7 +55,7 @@ impl Replica {
         caught_up.ok_or_else(late)?;
 
         // Entries in flight get their answer here. New ones wait at the gate, and go to the new leader.
-        let _gate = ClosedGate::new(self);
+        let _gate = self.consensus.proposer.gate().close();
         let most = self.timings.election_max;
         #[cfg(madsim)]
         let most = if mutants::on(Mutant::SuccessorNotProbed) { CATCH_UP_TIMEOUT } else { most };
@@ -166,21 +167,5 @@ impl<'a> Announced<'a> {
 impl Drop for Announced<'_> {
     fn drop(&mut self) {
         self.count();
-    }
-}
-
-/// Keeps new proposals in the queue until it is dropped.
-struct ClosedGate<'a>(&'a Replica);
-
-impl<'a> ClosedGate<'a> {
-    fn new(replica: &'a Replica) -> Self {
-        replica.consensus.proposer.gate().close();
-        Self(replica)
-    }
-}
-
-impl Drop for ClosedGate<'_> {
-    fn drop(&mut self) {
-        self.0.consensus.proposer.gate().open();
     }
 }

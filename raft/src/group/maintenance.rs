@@ -1,7 +1,7 @@
 //! Periodic maintenance: every member takes checkpoints and purges the log before them. A leader also completes interrupted
 //! membership changes, promotes learners, and transfers leadership when it should not keep it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -9,8 +9,12 @@ use std::time::Duration;
 
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 
+use super::dependents::Adjustment;
 use super::replica::{CAUGHT_UP, LeaderInfo, Replica};
+use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
 use crate::error::ChangeError;
 use crate::runtime::{self, Instant};
@@ -31,6 +35,8 @@ const SNAPSHOT_LOG_BYTES: u64 = 1 << 30;
 const FULL_FOR: Duration = Duration::from_secs(1);
 /// Minimum time between two attempts to get room.
 const SEEK_ROOM_EVERY: Duration = Duration::from_secs(5);
+/// Maximum time for which the checkpoint of a dependent group keeps others from starting theirs.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance {
     replica: Arc<Replica>,
@@ -69,6 +75,12 @@ enum MaintenanceTask {
     SetAddresses(MemberId, Member),
     /// Report this member's addresses to the leader.
     ReportAddresses(MemberId),
+    /// Add a learner to a dependent group.
+    Add(MemberId),
+    /// Remove a member from a dependent group.
+    Remove(MemberId),
+    /// Clear the catalog's mark of a removal that has ended. Holds the catalog's version.
+    ClearLeaving(u64),
 }
 
 impl Maintenance {
@@ -138,6 +150,16 @@ impl Maintenance {
         self.full_since.is_some_and(|since| since.elapsed() >= FULL_FOR)
     }
 
+    /// Whether old entries of this group keep the log from reusing the space that other groups have freed.
+    fn pins_log(&self) -> bool {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::IdleGroupsKeepLog) {
+            return false;
+        }
+        let Replica { consensus, limits, .. } = &*self.replica;
+        consensus.log.pinned_bytes() > 2 * (limits.checkpoint_log_bytes + limits.keep_log_bytes)
+    }
+
     /// Starts a checkpoint when the log has grown, after some time, or when the disk is full.
     fn checkpoint(&mut self, metrics: &Metrics) {
         let Replica { consensus, limits, .. } = &*self.replica;
@@ -147,19 +169,28 @@ impl Maintenance {
         let is_lost = checkpoints.store.is_damaged();
         let is_needed = applied > checkpoints.durable.index() || is_lost;
         let is_large = consensus.log.bytes() > limits.checkpoint_log_bytes + limits.keep_log_bytes;
-        let is_urgent = (is_large || is_lost) && elapsed >= CHECKPOINT_PAUSE;
+        let is_urgent = (is_large || is_lost || self.pins_log()) && elapsed >= CHECKPOINT_PAUSE;
         // The log that a checkpoint makes obsolete may be just the room that is missing.
         let gives_room = self.is_full() && elapsed >= SEEK_ROOM_EVERY;
         if !is_needed || !(is_urgent || gives_room || elapsed >= limits.checkpoint_interval) {
             return;
         }
-        if gives_room || is_lost {
+        let is_dependent = self.replica.dependency.is_some();
+        if gives_room || is_lost || is_dependent && self.pins_log() && !is_large {
             checkpoints.hurry();
         }
-        let raft = consensus.raft.clone();
+        if is_dependent && checkpoints.counters.checkpoint_since.load(SeqCst) != 0 {
+            return;
+        }
+        let turn = is_dependent.then(|| self.replica.siblings.checkpoint_turns.clone().try_acquire_owned());
+        let Ok(turn) = turn.transpose() else { return };
+        let replica = self.replica.clone();
         tokio::spawn(async move {
+            let ended = replica.consensus.machine.checkpoints().ended.next();
             // openraft ignores this while it writes another checkpoint.
-            let _ = raft.trigger().snapshot().await;
+            if replica.consensus.raft.trigger().snapshot().await.is_ok() && turn.is_some() {
+                let _ = tokio::time::timeout(TURN_TIMEOUT, ended).await;
+            }
         });
         self.last_checkpoint = Instant::now();
     }
@@ -177,11 +208,13 @@ impl Maintenance {
         let average = (consensus.log.bytes() / entries).max(1);
         let (keep_bytes, keep_needed) =
             if self.is_full() { (0, 0) } else { (limits.keep_log_bytes, SNAPSHOT_LOG_BYTES) };
+        let pins_log = self.pins_log();
+        let keep_bytes = if pins_log { 0 } else { keep_bytes };
         let all_but = |bytes: u64| durable.min(last.saturating_sub(bytes / average));
         let upto = all_but(keep_bytes);
         let upto = consensus.followers.purgeable(upto).max(all_but(keep_needed)).min(upto);
         // Not for a few entries: each purge writes a record to the log.
-        if upto <= first || (upto - first) * average < keep_bytes / 4 {
+        if upto < first + u64::from(!pins_log) || (upto - first) * average < keep_bytes / 4 {
             return;
         }
         let raft = consensus.raft.clone();
@@ -215,6 +248,9 @@ impl Maintenance {
         let replica = &self.replica;
         let me = replica.me.member;
         let membership = metrics.membership_config.membership();
+        if !leader.is_self && replica.dependency.is_some() {
+            return None;
+        }
         if !leader.is_self {
             let has_moved = !membership.get_node(&me)?.has_same_addresses(&replica.own);
             let (leader, _) = leader.leader.as_ref().filter(|(id, _)| *id != me)?;
@@ -236,11 +272,22 @@ impl Maintenance {
         if !membership.voter_ids().any(|id| id == me) {
             return Some(MaintenanceTask::HandOver);
         }
-        if !membership.get_node(&me)?.has_same_addresses(&replica.own) {
+        if replica.dependency.is_none() && !membership.get_node(&me)?.has_same_addresses(&replica.own) {
             return Some(MaintenanceTask::SetAddresses(me, replica.own.clone()));
         }
         if self.is_full() && self.last_room_search.elapsed() >= SEEK_ROOM_EVERY {
             return Some(MaintenanceTask::SeekRoom);
+        }
+        if let Some(on) = &replica.dependency {
+            return replica.next_adjustment(on, metrics).map(|adjustment| match adjustment {
+                Adjustment::Add(id) => MaintenanceTask::Add(id),
+                Adjustment::Promote(id) => MaintenanceTask::Promote(id),
+                Adjustment::Remove(id) if id == me => MaintenanceTask::HandOver,
+                Adjustment::Remove(id) => MaintenanceTask::Remove(id),
+            });
+        }
+        if applied.system.catalog.leaving.is_some() {
+            return Some(MaintenanceTask::ClearLeaving(applied.system.catalog.version));
         }
         let last = metrics.last_log_index.unwrap_or(0);
         let candidate = membership.learner_ids().find(|id| {
@@ -266,7 +313,18 @@ impl Replica {
             // Another change runs. The next round tries again.
             (_, Err(_)) => return false,
         };
+        self.wake();
         let outcome = match &task {
+            MaintenanceTask::Add(id) => {
+                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, Member::default())])), true).await
+            }
+            MaintenanceTask::Remove(id)
+                if self.consensus.metrics().membership_config.voter_ids().any(|voter| voter == *id) =>
+            {
+                self.change(ChangeMembers::RemoveVoters(BTreeSet::from([*id])), false).await
+            }
+            MaintenanceTask::Remove(id) => self.change(ChangeMembers::RemoveNodes(BTreeSet::from([*id])), false).await,
+            MaintenanceTask::ClearLeaving(version) => self.change_catalog(*version, CatalogChange::Leaving(None)).await,
             MaintenanceTask::CreateGroup => {
                 let found = SystemCommand::Create { cluster: self.me.cluster, first: self.me.member };
                 let _ = self.consensus.raft.client_write(Data::System(found.encode())).await;

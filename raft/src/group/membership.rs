@@ -161,7 +161,7 @@ impl Replica {
     }
 
     /// Writes a command to this crate's replicated state and returns its answer.
-    async fn system(&self, command: SystemCommand) -> Result<Bytes, ChangeError> {
+    pub(super) async fn system(&self, command: SystemCommand) -> Result<Bytes, ChangeError> {
         self.write_system(command).await.map(|(answer, _)| answer)
     }
 
@@ -173,6 +173,7 @@ impl Replica {
     async fn write_system(&self, command: SystemCommand) -> Result<(Bytes, u64), ChangeError> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
+            self.wake();
             let write = self.consensus.raft.client_write(Data::System(command.encode()));
             let error = match tokio::time::timeout(deadline - Instant::now(), write).await {
                 Ok(Ok(response)) => {
@@ -194,6 +195,7 @@ impl Replica {
     pub(crate) async fn change(&self, changes: Changes, retain: bool) -> Result<(), ChangeError> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
+            self.wake();
             let before = *self.consensus.metrics().membership_config.log_id();
             let left = deadline - Instant::now();
             let attempt = self.consensus.raft.change_membership(changes.clone(), retain);
@@ -267,6 +269,7 @@ impl Replica {
         }
         let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
         if !voters.contains(&id) {
+            self.remove_from_dependents(id).await?;
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await?;
             return self.record_removal(id).await;
         }
@@ -284,6 +287,7 @@ impl Replica {
             }
             return asked;
         }
+        self.remove_from_dependents(id).await?;
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await?;
         self.record_removal(id).await
     }
@@ -333,7 +337,7 @@ impl Replica {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let body = request.encode(self.id);
-            let answer = self.transport.call(leader, SERVICE, body, TIMEOUT).await;
+            let answer = self.transport.call(leader, SERVICE, body, TIMEOUT * 2).await;
             let again = match answer {
                 Ok(answer) => match answer.first() {
                     Some(&outcome::DONE) => return Ok(()),

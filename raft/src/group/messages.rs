@@ -29,6 +29,12 @@ pub(crate) enum Request {
     Verdict(u64, Digest),
     /// Asks whether a member's disk has room to lead.
     Room,
+    /// Asks a member to pause the writes of all its groups. It answers with the id and the last index of those that it leads.
+    Pause,
+    /// Ends that pause.
+    Resume,
+    /// Asks the leader to confirm that the group does not have a member.
+    Lacks(MemberId),
 }
 
 impl Request {
@@ -54,6 +60,12 @@ impl Request {
                 out.put_slice(digest);
             }
             Request::Room => out.put_u8(5),
+            Request::Pause => out.put_u8(6),
+            Request::Resume => out.put_u8(7),
+            Request::Lacks(id) => {
+                out.put_u8(8);
+                out.put_u64(*id);
+            }
         }
         out.freeze()
     }
@@ -67,6 +79,9 @@ impl Request {
             3 => Request::Digest(reader.u64().ok()?),
             4 => Request::Verdict(reader.u64().ok()?, reader.rest()[..].try_into().ok()?),
             5 => Request::Room,
+            6 => Request::Pause,
+            7 => Request::Resume,
+            8 => Request::Lacks(reader.u64().ok()?),
             _ => return None,
         };
         Some((group, request))

@@ -4,17 +4,24 @@
 //! `replica` holds the state of one member. `watch` follows openraft's metrics and runs the periodic `maintenance`;
 //! `membership`, `hand_over` and `step_down` change who belongs and who leads; `comparison` finds members whose data
 //! differs; `clocks` keeps group time. Members ask each other through `messages` and `service`.
+//!
+//! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on `siblings`.
 
 pub(crate) mod clocks;
 pub(crate) mod comparison;
 mod cut_off;
+mod dependents;
+mod exchange;
 mod hand_over;
 mod maintenance;
 mod majority;
 pub(crate) mod membership;
 pub(crate) mod messages;
-mod replica;
+mod pause;
+pub(crate) mod replica;
 pub(crate) mod service;
+pub(crate) mod siblings;
+mod sleep;
 pub(crate) mod start;
 pub(crate) mod status;
 mod step_down;
@@ -74,6 +81,11 @@ impl Group {
         self.replica.me.member
     }
 
+    /// Returns this member's incarnation.
+    pub fn incarnation(&self) -> Uuid {
+        self.replica.me.incarnation
+    }
+
     /// Returns the UUID of the group.
     pub fn cluster(&self) -> Uuid {
         self.replica.me.cluster
@@ -98,6 +110,7 @@ impl Group {
     }
 
     async fn hand_in(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
+        self.replica.wake();
         match self.replica.consensus.proposer.propose(unit).await {
             Err(ProposeError::NotLeader { leader: None }) => {
                 Err(ProposeError::NotLeader { leader: self.replica.other_leader() })
@@ -149,6 +162,7 @@ impl Group {
     /// Waits until a majority has confirmed that this member leads, and until this member has applied everything that
     /// was committed before the call. Reads that run afterwards are linearizable.
     pub async fn read_index(&self) -> Result<(), ReadError> {
+        self.replica.wake();
         self.replica.consensus.barrier.wait().await.map_err(|error| match error {
             ReadError::NotLeader { leader: None } => ReadError::NotLeader { leader: self.replica.other_leader() },
             error => error,
@@ -172,6 +186,11 @@ impl Group {
     /// Returns whether this member believes that it leads. A hint.
     pub fn is_leader(&self) -> bool {
         self.replica.consensus.raft.is_leader()
+    }
+
+    /// Returns the latest term that this member knows.
+    pub fn term(&self) -> u64 {
+        self.replica.leader.lock().term
     }
 
     /// Returns the term in which this member leads, as far as it knows. The same term before and after an operation
@@ -245,8 +264,10 @@ impl Group {
     pub fn members(&self) -> Vec<(MemberId, Member, bool)> {
         let membership = self.replica.consensus.metrics().membership_config;
         let voters: Vec<_> = membership.voter_ids().collect();
-        let mut members: Vec<_> =
-            membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect();
+        let mut members: Vec<_> = membership
+            .nodes()
+            .map(|(id, member)| (*id, self.replica.describe(*id, member), voters.contains(id)))
+            .collect();
         members.sort_by_key(|(id, ..)| *id);
         members
     }

@@ -1,6 +1,7 @@
 //! This member's replica of a group: its consensus, and the state for maintenance.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::cut_off::CutOff;
+use super::siblings::Siblings;
 use crate::clock::Clocks;
-use crate::config::{Identity, Limits, RaftTimings};
+use crate::config::{ClientAddress, Identity, Limits, RaftTimings};
 use crate::consensus::Consensus;
 use crate::error::ChangeError;
 use crate::events::Event;
@@ -29,7 +31,18 @@ pub(crate) struct LeaderInfo {
     pub(crate) term: u64,
 }
 
+/// What a dependent group has in addition.
+pub(crate) struct Dependency {
+    pub(crate) main: Arc<Replica>,
+    pub(crate) client_address: ClientAddress,
+}
+
 pub(crate) struct Replica {
+    /// `None` for the main group.
+    pub(crate) dependency: Option<Dependency>,
+    pub(crate) siblings: Arc<Siblings<Replica>>,
+    /// Ends the pauses of all groups; see `pause.rs`.
+    pub(crate) resumed: Signal,
     pub(crate) id: GroupId,
     pub(crate) me: Identity,
     /// This member's current addresses. The group may still know older ones.
@@ -88,6 +101,9 @@ impl Replica {
     /// Returns the voters that have answered lately, including this member.
     pub(crate) fn answering(&self, metrics: &Metrics) -> BTreeSet<MemberId> {
         let answers = |id: &MemberId| {
+            if self.dependency.is_some() {
+                return *id == self.me.member || self.siblings.is_alive(*id);
+            }
             let last = metrics.heartbeat.as_ref().and_then(|all| all.get(id).cloned().flatten());
             *id == self.me.member || last.is_some_and(|at| at.elapsed() < self.max_silence())
         };
@@ -96,6 +112,9 @@ impl Replica {
 
     /// Hands the members' addresses and identities to the transport.
     pub(crate) fn publish_members(&self, effective: &Membership, committed: &Membership) {
+        if self.dependency.is_some() {
+            return;
+        }
         // Both memberships count: an uncommitted change may be undone, and the members that it concerns take part in
         // that.
         let members = committed.nodes().chain(effective.nodes()).map(|(id, m)| (*id, m.clone())).collect();

@@ -50,6 +50,13 @@ async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
                 DigestAt::Missing => encode(outcome::REJECTED, b""),
             };
         }
+        Request::Lacks(id) if replica.confirms_absence(id).await => Ok(()),
+        Request::Lacks(_) => Err(ChangeError::Busy),
+        Request::Pause => return replica.pause_here().await,
+        Request::Resume => {
+            replica.resumed.notify();
+            Ok(())
+        }
         Request::Verdict(index, right) => {
             replica.accept_verdict(index, right).await;
             Ok(())

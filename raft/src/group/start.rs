@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::cut_off::CutOff;
-use super::replica::{LeaderInfo, Replica};
+use super::replica::{Dependency, LeaderInfo, Replica};
+use super::siblings::Siblings;
 use super::{Group, clocks, comparison, watch};
 use crate::clock::Clocks;
 use crate::config::{NodeConfig, Start};
@@ -25,9 +26,14 @@ impl Group {
         config: &NodeConfig,
         transport: Transport,
         start: &Start,
+        siblings: Arc<Siblings<Replica>>,
+        dependency: Option<Dependency>,
     ) -> Result<Self, NodeError> {
         let (Start::Bootstrap(own) | Start::Open(own)) = start;
         let replica = Replica {
+            dependency,
+            siblings,
+            resumed: crate::signal::Signal::default(),
             id: consensus.group,
             me: config.identity,
             own: own.clone(),
@@ -56,21 +62,30 @@ impl Group {
         let me = config.identity.member;
         let is_new = matches!(start, Start::Bootstrap(_)) && effective.voter_ids().next().is_none();
         let voters: BTreeSet<MemberId> = effective.voter_ids().chain(is_new.then_some(me)).collect();
-        replica.clocks.agree(me, &voters);
+        if replica.dependency.is_none() {
+            replica.clocks.agree(me, &voters);
+        }
         Ok(Self { replica: Arc::new(replica) })
     }
 
     /// Starts the background tasks and lets peers in.
     pub(crate) fn run(&self) {
         let (replica, weak) = (&self.replica, Arc::downgrade(&self.replica));
-        let refused = weak.clone();
-        replica.transport.on_refused(Box::new(move |by, refusal, reason| {
-            if let Some(replica) = refused.upgrade() {
-                replica.was_refused(by, refusal, reason);
-            }
-        }));
+        if let Some(on) = &replica.dependency {
+            let _ = replica.consensus.machine.checkpoints().install_turn.set(replica.siblings.install_turn.clone());
+            replica.siblings.add(replica, &on.main);
+        } else {
+            let refused = weak.clone();
+            replica.transport.on_refused(Box::new(move |by, refusal, reason| {
+                if let Some(replica) = refused.upgrade() {
+                    replica.was_refused(by, refusal, reason);
+                }
+            }));
+        }
         tokio::spawn(watch::watch(replica.clone()));
-        tokio::spawn(clocks::watch(weak.clone()));
+        if replica.dependency.is_none() {
+            tokio::spawn(clocks::watch(weak.clone()));
+        }
         tokio::spawn(comparison::watch(weak, replica.limits.check_interval));
         replica.transport.add_group(replica.id, replica.consensus.requests.clone());
         tokio::spawn(stand_for_election(replica.clone()));
@@ -91,6 +106,11 @@ impl Group {
         let mut on_disk = raft.watch_log_progress();
         let has_entry = on_disk.wait_until(|to| to.as_ref().is_some_and(|to| to.last_log_id.is_some()));
         has_entry.await.map(drop).map_err(|e| NodeError::Raft(format!("the first log entry could not be written: {e}")))
+    }
+
+    /// Begins a dependent group with these voters, unless it has begun already.
+    pub(crate) fn found(&self, founders: Vec<MemberId>) {
+        tokio::spawn(self.replica.clone().found(founders));
     }
 
     /// Begins an orderly stop: no more lease reads, and no failure is reported from here on.

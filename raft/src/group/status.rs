@@ -256,7 +256,8 @@ impl Replica {
         let snapshots = consensus.followers.snapshots();
         let skews = self.clocks.skews_ms();
         let no_room = !consensus.log.has_room() || counters.is_short_of_room();
-        let members: BTreeMap<MemberId, Member> = membership.nodes().map(|(id, m)| (*id, m.clone())).collect();
+        let members: BTreeMap<MemberId, Member> =
+            membership.nodes().map(|(id, m)| (*id, self.describe(*id, m))).collect();
         let members = members
             .into_iter()
             .map(|(id, member)| {
@@ -275,6 +276,8 @@ impl Replica {
                     .and_then(|h| h.get(&id).cloned().flatten().map(|at| at.elapsed()));
                 let healthy = if mine {
                     Some(role != Role::Stopped)
+                } else if self.dependency.is_some() {
+                    Some(self.siblings.is_alive(id))
                 } else if leads {
                     // Before the first answer to a new leader, any other message shows that the member is alive.
                     let is_active = || self.transport.was_active_within(id, self.max_silence());

@@ -10,6 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::maintenance::Maintenance;
 use super::replica::{LeaderInfo, Replica};
+use super::sleep::Sleep;
 use super::step_down::QuorumWatch;
 use crate::consensus::lease::LeaseFacts;
 use crate::error::plain;
@@ -23,11 +24,14 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 const STEADY_POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Maximum time between them.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The same for a dependent group that needs no lease.
+const ASLEEP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Watch {
     replica: Arc<Replica>,
     leader: LeaderInfo,
     quorum: QuorumWatch,
+    sleep: Sleep,
     maintenance: Maintenance,
     state: ServerState,
     /// The state machine's version when the members were last published.
@@ -43,6 +47,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
     let mut watch = Watch {
         leader: LeaderInfo::default(),
         quorum: QuorumWatch::new(),
+        sleep: Sleep::new(),
         maintenance: Maintenance::new(replica.clone()),
         state: ServerState::default(),
         version: 0,
@@ -55,7 +60,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
     let steady = STEADY_POLL_INTERVAL.min(replica.timings.heartbeat / 3);
     loop {
         let seen = metrics.borrow_watched().clone();
-        watch.look(&seen);
+        let next_look = watch.look(&seen);
         if replica.is_stopping() || seen.running_state.is_err() {
             return;
         }
@@ -64,7 +69,11 @@ pub(super) async fn watch(replica: Arc<Replica>) {
             biased;
             () = replica.stop.notified() => return,
             changed = metrics.changed() => changed.is_ok(),
-            () = tokio::time::sleep(MAX_POLL_INTERVAL) => true,
+            () = replica.consensus.activity.look.notified(), if replica.dependency.is_some() => {
+                watch.maintenance.run_soon();
+                continue;
+            }
+            () = tokio::time::sleep(next_look) => true,
         };
         if !changed {
             replica.consensus.health.fail("the consensus task ended unexpectedly".into());
@@ -77,6 +86,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
             tokio::select! {
                 biased;
                 _ = roles.changed() => changed_at = Instant::now(),
+                () = replica.consensus.activity.look.notified(), if replica.dependency.is_some() => watch.maintenance.run_soon(),
                 () = tokio::time::sleep(rest) => {}
             }
         }
@@ -84,19 +94,27 @@ pub(super) async fn watch(replica: Arc<Replica>) {
 }
 
 impl Watch {
-    fn look(&mut self, metrics: &Metrics) {
+    /// Returns the maximum time until the next look.
+    fn look(&mut self, metrics: &Metrics) -> Duration {
         let replica = self.replica.clone();
         if let Err(fatal) = &metrics.running_state {
             replica.consensus.health.fail(plain(fatal));
-            return;
+            return MAX_POLL_INTERVAL;
         }
         let me = replica.me.member;
         let facts = LeaseFacts::of(me, metrics, &replica.consensus.last_contact);
         replica.consensus.lease.update(me, &facts, replica.timings.election_max);
-        self.quorum.check(&replica, &facts, metrics.current_leader.filter(|leader| *leader != me));
+        if replica.dependency.is_none() {
+            self.quorum.check(&replica, &facts, metrics.current_leader.filter(|leader| *leader != me));
+        }
         self.follow_leader(metrics);
         self.follow_members(metrics);
         self.maintenance.run_if_due(metrics, &self.leader);
+        if replica.has_lost_main() {
+            replica.was_removed();
+        }
+        let is_awake = replica.dependency.is_none() || self.sleep.check(&replica, metrics, &facts);
+        if is_awake { MAX_POLL_INTERVAL } else { ASLEEP_POLL_INTERVAL }
     }
 
     /// Reports a new leader or term. The process logs the events itself; the log lines here are for debugging.
@@ -110,7 +128,8 @@ impl Watch {
             self.state = metrics.state;
         }
         let membership = &metrics.membership_config;
-        let leader = metrics.current_leader.map(|id| (id, membership.get_node(&id).cloned().unwrap_or_default()));
+        let describe = |id| replica.describe(id, membership.get_node(&id).unwrap_or(&Member::default()));
+        let leader = metrics.current_leader.map(|id| (id, describe(id)));
         let is_self = metrics.state == ServerState::Leader && metrics.current_leader == Some(me);
         let now = LeaderInfo { leader, is_self, term: metrics.current_term };
         if self.leader == now {
@@ -171,7 +190,9 @@ impl Watch {
         self.version = version;
         self.emit_changes(&members, &voters);
         let me = replica.me.member;
+        // A dependent group takes a member back whose removal from the main group has failed.
         let is_gone = self.was_member
+            && replica.dependency.is_none()
             && !members.contains_key(&me)
             && metrics.committed_membership_config.get_node(&me).is_none();
         self.was_member |= members.contains_key(&me);
@@ -193,7 +214,7 @@ impl Watch {
         }
         let counters = &self.replica.consensus.counters;
         for (id, member) in members.iter().filter(|(id, _)| !self.members.contains_key(id)) {
-            counters.emit(Event::MemberAdded { id: *id, member: member.clone() });
+            counters.emit(Event::MemberAdded { id: *id, member: self.replica.describe(*id, member) });
         }
         for id in voters.difference(&self.voters).filter(|id| self.members.contains_key(id)) {
             counters.emit(Event::MemberPromoted { id: *id });

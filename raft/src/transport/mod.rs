@@ -42,7 +42,6 @@ pub(crate) use self::handler::{Answers, Election, RequestHandler};
 pub(crate) use self::handshake::Refusal;
 pub(crate) use self::lanes::Lane;
 use self::peer::Peer;
-pub(crate) use self::relay::SERVICE as RELAY_SERVICE;
 pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
 use crate::api::{Pieces, Service, ServiceId};
@@ -145,6 +144,12 @@ impl Transport {
         self.shared.groups.lock().insert(group, handler);
     }
 
+    /// Ends [`Self::add_group`], and the services of that group.
+    pub(crate) fn remove_group(&self, group: GroupId) {
+        self.shared.groups.lock().remove(&group);
+        self.shared.services.lock().retain(|service, _| service.group != group);
+    }
+
     pub(crate) fn serve(&self, service: impl Into<ServiceId>, handler: Arc<dyn Service>) {
         self.shared.services.lock().insert(service.into(), (Spawner::current(), handler));
     }
@@ -159,7 +164,10 @@ impl Transport {
         } else {
             dial::peer_in(&self.shared, &mut peers, id)
         };
-        peer.set_address(&member.peer);
+        // Dependent groups store no addresses.
+        if !member.peer.is_empty() {
+            peer.set_address(&member.peer);
+        }
         peer.want(true);
         peer
     }

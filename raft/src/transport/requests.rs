@@ -17,13 +17,13 @@ use super::shared::Shared;
 use crate::api::ServiceId;
 use crate::codec::rpc::{Append, read_append, read_transfer, read_vote_request};
 use crate::codec::snapshot::{self, Begin};
-use crate::types::MemberId;
+use crate::types::{GroupId, MemberId};
 
 /// Maximum number of append requests that wait in one stream. The sender stays well below it.
 const STREAM_DEPTH: usize = 64;
-/// Maximum number of append streams, and of snapshots, that one connection may have open.
-const OPEN_STREAMS: usize = 256;
-/// Maximum number of calls of one peer that run, or have an answer that has not left yet.
+/// Maximum number of append streams, and of snapshots, that one connection may have open. Each group needs a few.
+const OPEN_STREAMS: usize = 16_384;
+/// Maximum number of calls of one peer to one group that run, or have an answer that has not left yet.
 const CALLS: usize = 1024;
 
 /// The requests that a peer has open on one connection.
@@ -33,14 +33,14 @@ pub(super) struct Requests {
     lanes: Lanes,
     streams: BTreeMap<u64, mpsc::Sender<Append>>,
     snapshots: BTreeMap<u64, mpsc::Sender<Frame>>,
-    calls: Arc<Semaphore>,
+    calls: BTreeMap<GroupId, Arc<Semaphore>>,
     /// Limits the parts of answers that wait to leave.
     room: Arc<Semaphore>,
 }
 
 impl Requests {
     pub(super) fn new(from: MemberId, shared: Arc<Shared>, lanes: Lanes) -> Self {
-        let calls = Arc::new(Semaphore::new(CALLS));
+        let calls = BTreeMap::new();
         let room = Arc::new(Semaphore::new(parts::WAITING));
         Self { from, shared, lanes, streams: BTreeMap::new(), snapshots: BTreeMap::new(), calls, room }
     }
@@ -140,7 +140,7 @@ impl Requests {
         }
     }
 
-    fn call(&self, mut frame: Frame) -> Result<(), String> {
+    fn call(&mut self, mut frame: Frame) -> Result<(), String> {
         if frame.body.is_empty() {
             return Err("a call that names no service".into());
         }
@@ -149,7 +149,8 @@ impl Requests {
             self.answers(&frame).fail(code::NO_SERVICE, "this member doesn't offer the service");
             return Ok(());
         };
-        let Ok(permit) = self.calls.clone().try_acquire_owned() else {
+        let calls = self.calls.entry(frame.group).or_insert_with(|| Arc::new(Semaphore::new(CALLS)));
+        let Ok(permit) = calls.clone().try_acquire_owned() else {
             self.answers(&frame).fail(code::BUSY, "too many calls are in progress");
             return Ok(());
         };

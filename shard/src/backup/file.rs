@@ -1,6 +1,7 @@
 //! Backup files. A backup is saved under a temporary name, verified while it is written, and loaded by a separate
 //! process. Only then does it get its final name.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -12,7 +13,9 @@ use quorate_storage::backup::{BackupError, Head, Reader};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The metadata of a verified backup.
+use crate::tenants::{DEFAULT_TENANT, Tenant};
+
+/// The metadata of a verified backup. With several tenants, all but `bytes` and `tenants` describes `default`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
     /// The program that wrote it.
@@ -35,6 +38,9 @@ pub struct Facts {
     pub bytes: u64,
     /// SHA-256 of everything except the end frame, in hex.
     pub sha256: String,
+    /// The other tenants, with their numbers of keys.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenants: BTreeMap<String, u64>,
 }
 
 /// Why a backup could not be saved or read.
@@ -86,29 +92,85 @@ fn io_error<'p>(what: &'static str, path: &'p Path) -> impl FnOnce(io::Error) ->
     move |source| FileError::Io { what, path: path.to_owned(), source }
 }
 
-/// Reads and verifies a whole backup, and loads its state as a restored member would. Needs memory for the whole state.
+/// Reads and verifies a whole backup, and loads its states as a restored member would. Needs memory for the largest one.
 pub fn verify(path: &Path) -> Result<Facts, FileError> {
-    load(path).map(|(_, facts)| facts)
+    load_each(path, File::open(path).map_err(io_error("open", path))?, |_| true, |_, _, _| Ok(()))
 }
 
-/// The same, and returns the state.
+/// Like [`verify`], but loads only the first state, and returns it.
 ///
 /// # Errors
 /// As [`verify`].
 pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
-    let file = File::open(path).map_err(io_error("open", path))?;
+    let (file, mut first) = (File::open(path).map_err(io_error("open", path))?, None);
+    let facts = load_each(
+        path,
+        file,
+        |name| name.is_none_or(|name| name == DEFAULT_TENANT),
+        |_, _, view| {
+            first = Some(view);
+            Ok::<(), FileError>(())
+        },
+    )?;
+    Ok((first.expect("every backup has a first state"), facts))
+}
+
+/// Verifies a backup, and passes each state that is wanted to `take`, with its tenant unless that is the first. `is_wanted` gets
+/// the name of each tenant, or `None` if the backup has only one.
+///
+/// # Errors
+/// As [`verify`], and those of `take`.
+pub fn load_each<E: From<FileError>>(
+    path: &Path,
+    input: impl Read,
+    mut is_wanted: impl FnMut(Option<&str>) -> bool,
+    mut take: impl FnMut(Option<&Tenant>, &Head, quorate_keyspace::View) -> Result<(), E>,
+) -> Result<Facts, E> {
     let broken = |source| FileError::Backup { path: path.to_owned(), source };
     let unloadable = |why: String| FileError::Unloadable { path: path.to_owned(), why };
-    let mut reader = Reader::open(BufReader::with_capacity(1 << 20, file)).map_err(broken)?;
-    let mut restore = Restore::new(&reader.head().state).map_err(|error| unloadable(error.to_string()))?;
-    while let Some((chunk, bytes)) = reader.next_chunk().map_err(broken)? {
-        restore.add(chunk, &bytes).map_err(|error| unloadable(error.to_string()))?;
+    let reader = Reader::open(BufReader::with_capacity(1 << 20, input)).map_err(broken)?;
+    read_files(
+        reader,
+        |source| broken(source).into(),
+        |reader, tenant| {
+            let name = reader.index().map(|_| tenant.map_or(DEFAULT_TENANT, |tenant| &tenant.name));
+            if !is_wanted(name) {
+                while reader.next_chunk().map_err(broken)?.is_some() {}
+                return Ok(());
+            }
+            let mut restore = Restore::new(&reader.head().state).map_err(|error| unloadable(error.to_string()))?;
+            while let Some((chunk, bytes)) = reader.next_chunk().map_err(broken)? {
+                restore.add(chunk, &bytes).map_err(|error| unloadable(error.to_string()))?;
+            }
+            let view = restore.finish().map_err(|error| unloadable(error.to_string()))?;
+            if view.keys_by_database().ne(reader.head().databases.iter().copied()) {
+                return Err(unloadable("the number of keys does not match the header".to_owned()).into());
+            }
+            take(tenant, reader.head(), view)
+        },
+    )
+}
+
+/// Lets `read` read each file of a bundle to its end.
+fn read_files<R: Read, E>(
+    mut reader: Reader<R>,
+    broken: impl Fn(BackupError) -> E,
+    mut read: impl FnMut(&mut Reader<R>, Option<&Tenant>) -> Result<(), E>,
+) -> Result<Facts, E> {
+    let wrong_index = |at| broken(BackupError::Damaged { at, what: "the list of tenants does not match".to_owned() });
+    let tenants: Vec<Tenant> = serde_json::from_slice(reader.index().unwrap_or(b"[]")).map_err(|_| wrong_index(0))?;
+    read(&mut reader, None)?;
+    let (mut all, mut tenants) = (facts(&reader), tenants.iter());
+    loop {
+        match (reader.next_file().map_err(&broken)?, tenants.next()) {
+            (false, None) => return Ok(Facts { bytes: reader.position(), ..all }),
+            (true, Some(tenant)) => {
+                read(&mut reader, Some(tenant))?;
+                all.tenants.insert(tenant.name.clone(), facts(&reader).keys);
+            }
+            _ => return Err(wrong_index(reader.position())),
+        }
     }
-    let view = restore.finish().map_err(|error| unloadable(error.to_string()))?;
-    if view.keys_by_database().ne(reader.head().databases.iter().copied()) {
-        return Err(unloadable("the number of keys does not match the header".to_owned()));
-    }
-    Ok((view, facts(&reader)))
 }
 
 /// The metadata of a backup that has been read to its end.
@@ -126,6 +188,7 @@ pub fn facts<R: Read>(reader: &Reader<R>) -> Facts {
         databases,
         bytes: reader.position(),
         sha256: digest.iter().map(|byte| format!("{byte:02x}")).collect(),
+        tenants: BTreeMap::new(),
     }
 }
 
@@ -277,13 +340,18 @@ pub fn save(path: &Path, input: impl Read, mut progress: impl FnMut(u64, u64, u6
 }
 
 fn read_through(input: impl Read, progress: &mut impl FnMut(u64, u64, u64)) -> Result<Facts, BackupError> {
-    let mut reader = Reader::open(input)?;
-    let mut chunks = 0;
-    while reader.next_chunk()?.is_some() {
-        chunks += 1;
-        progress(chunks, reader.head().chunks, reader.position());
-    }
-    Ok(facts(&reader))
+    read_files(
+        Reader::open(input)?,
+        |error| error,
+        |reader, _| {
+            let mut chunks = 0;
+            while reader.next_chunk()?.is_some() {
+                chunks += 1;
+                progress(chunks, reader.head().chunks, reader.position());
+            }
+            Ok(())
+        },
+    )
 }
 
 /// Removes the file on drop, unless the value is forgotten.

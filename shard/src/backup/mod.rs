@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `source` | encodes a view into a backup stream, as fast as the receiver reads it |
+//! | `cluster` | takes views of all tenants at one instant |
 //! | `schedule` | periodic backups by the member itself |
 //! | `archive`, `changes` | the change log beside these backups, and recovery to a point in time |
 //! | `file` | writes, reads, verifies and loads backup files |
@@ -12,10 +13,12 @@
 #[cfg(not(madsim))]
 mod archive;
 pub mod changes;
+mod cluster;
 mod file;
 #[cfg(not(madsim))]
 pub mod schedule;
 mod source;
 
-pub use file::{Existing, Facts, FileError, Saved, facts, load, run_at_low_priority, save, utc, verify};
+pub use cluster::Cut;
+pub use file::{Existing, Facts, FileError, Saved, facts, load, load_each, run_at_low_priority, save, utc, verify};
 pub use source::Source;

@@ -19,8 +19,9 @@ use quorate_common::metrics::Metrics;
 use quorate_raft::Group;
 
 use super::archive::archive;
-use super::{Existing, Facts, Source, save, utc};
+use super::{Cut, Existing, Facts, Source, save, utc};
 use crate::changes::ChangeLog;
+use crate::process::ProcessCx;
 
 /// Polling interval for a due backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,13 +35,20 @@ const SPREAD: Duration = Duration::from_secs(600);
 
 /// Takes backups according to the settings for the rest of the process.
 pub fn start(group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {
-    start_with_changes(group, Arc::default(), settings, env, metrics);
+    run(group, Arc::default(), None, settings, env, metrics);
 }
 
-/// The same, and keeps the changes since the oldest backup beside them.
-pub fn start_with_changes(
+/// The same for all tenants of a member. Keeps the changes of `default` since the oldest backup beside them.
+pub fn start_for_cluster(process: &Arc<ProcessCx>) {
+    let Some(main) = process.router().map(|router| router.main()) else { return };
+    let (settings, env, metrics) = (process.settings.clone(), process.env.clone(), process.metrics.clone());
+    run(main.group().clone(), main.engine().changes().clone(), Some(process.clone()), settings, env, metrics);
+}
+
+fn run(
     group: Group,
     changes: Arc<ChangeLog>,
+    process: Option<Arc<ProcessCx>>,
     settings: Settings,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
@@ -64,7 +72,7 @@ pub fn start_with_changes(
             }
             rhythm.begin(begun, interval);
             metrics.backups.begun();
-            match take(&group, &names, &settings, &*env).await {
+            match take(&group, process.as_deref(), &names, &settings, &*env).await {
                 Ok((path, facts)) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
                     tracing::info!(file = %path.display(), facts.keys, facts.bytes, facts.index, took_ms,
@@ -187,14 +195,22 @@ fn remove(path: &Path) {
 
 async fn take(
     group: &Group,
+    process: Option<&ProcessCx>,
     names: &BackupFiles,
     settings: &Settings,
     env: &dyn Env,
 ) -> anyhow::Result<(PathBuf, Facts)> {
-    let state = group.capture(None, TIMEOUT).await?;
+    let cut = match process {
+        Some(process) => Cut::take(process).await?,
+        None => None,
+    };
+    let cut = match cut {
+        Some(cut) => cut,
+        None => Cut { main: group.capture(None, TIMEOUT).await?, tenants: Vec::new() },
+    };
     let (taken_ms, keep) = (env.wall_ms(), settings.backup_keep());
-    let path = names.path(taken_ms, state.index);
-    let source = Source::new(*group.cluster().as_bytes(), group.member_id(), taken_ms, state);
+    let path = names.path(taken_ms, cut.main.index);
+    let source = cut.into_source(*group.cluster().as_bytes(), group.member_id(), taken_ms);
     let (job_names, job_path) = (names.clone(), path.clone());
     let facts = tokio::task::spawn_blocking(move || write(&job_names, &job_path, source, keep)).await??;
     Ok((path, facts))

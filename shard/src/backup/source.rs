@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_raft::{Capture, View};
-use quorate_storage::backup::{Encoder, Head, PIECE_BYTES};
+use quorate_storage::backup::{Encoder, Head, PIECE_BYTES, begin_bundle};
 
 use crate::engine;
+use crate::tenants::Tenant;
 
 /// An iterator over the encoded backup. It holds the remaining chunks of the view, plus one block and one encoded
 /// chunk.
@@ -17,6 +18,9 @@ pub struct Source {
     view: Arc<dyn View>,
     chunks: std::vec::IntoIter<u128>,
     chunk: Vec<u8>,
+    /// The start of a bundle, and its further backups.
+    bundle: Option<Bytes>,
+    others: std::vec::IntoIter<Source>,
 }
 
 impl Source {
@@ -36,11 +40,27 @@ impl Source {
             chunks: chunks.len() as u64,
             state: view.header(),
         };
-        Self { head: Some(head), encoder: None, view, chunks: chunks.into_iter(), chunk: Vec::new() }
+        Self {
+            head: Some(head),
+            encoder: None,
+            view,
+            chunks: chunks.into_iter(),
+            chunk: Vec::new(),
+            bundle: None,
+            others: Default::default(),
+        }
     }
-}
 
-impl Source {
+    /// Bundles this backup of `default` with those of the other tenants.
+    pub(super) fn followed_by(self, others: Vec<(Tenant, Self)>) -> Self {
+        if others.is_empty() {
+            return self;
+        }
+        let (tenants, others): (Vec<Tenant>, Vec<Self>) = others.into_iter().unzip();
+        let bundle = begin_bundle(1 + others.len() as u32, &serde_json::to_vec(&tenants).unwrap_or_default());
+        Self { bundle: Some(bundle.into()), others: others.into_iter(), ..self }
+    }
+
     /// Converts the iterator to a reader of the same bytes.
     pub fn into_read(self) -> impl Read {
         SourceReader { source: self, piece: Bytes::new() }
@@ -67,6 +87,13 @@ impl Iterator for Source {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
+        if let Some(bundle) = self.bundle.take() {
+            return Some(bundle);
+        }
+        if self.head.is_none() && self.encoder.is_none() {
+            let next = self.others.next()?;
+            *self = Self { others: std::mem::take(&mut self.others), ..next };
+        }
         let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
         if let Some(head) = self.head.take() {
             self.encoder = Some(Encoder::begin(&head, &mut out));

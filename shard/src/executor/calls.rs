@@ -224,8 +224,9 @@ impl Executor {
             if let Some(own) = owners.iter().find(|owner| calls.owner() == Some(owner.id) && owner.is_suspended) {
                 self.resume_own(own.epoch).await;
             }
-            // The first write should not have to open the epoch. A single member needs none.
-            let writes = || self.engine.level() >= SCRIPTS && self.group.members().len() > 1;
+            // The first write should not have to open the epoch. A single member needs none, and a tenant may be idle.
+            let writes =
+                || self.engine.level() >= SCRIPTS && !self.group.is_dependent() && self.group.members().len() > 1;
             if calls.epoch().is_none() && (writes() || owners.iter().any(|owner| calls.owner() == Some(owner.id))) {
                 // If it fails, the next sweep tries again.
                 let _ = self.open_epoch(None).await;

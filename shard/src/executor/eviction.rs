@@ -78,6 +78,9 @@ impl Executor {
 
     /// Updates [`Metrics::overhead`]. Its fixed part is the least that this member has needed besides data, log and tables.
     pub fn note_overhead(&self) {
+        if self.metrics.is_of_tenant() {
+            return;
+        }
         let (log, metrics) = (self.node.wal_stats(), &self.metrics);
         let (data, tables) = self.engine.with(|keyspace| (keyspace.footprint(), keyspace.table_bytes()));
         let changing = log.cache_bytes + log.index_bytes + tables;

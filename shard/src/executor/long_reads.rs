@@ -112,7 +112,7 @@ impl Executor {
     }
 }
 
-/// The threads and the reply memory for long reads. All groups of a process share them.
+/// The threads and the reply memory for long reads. All tenants of a process share the memory.
 pub struct LongReads {
     #[cfg(not(madsim))]
     threads: BackgroundThreads,
@@ -133,6 +133,14 @@ impl Default for LongReads {
 }
 
 impl LongReads {
+    /// The same memory with other threads, so that the reads of one tenant do not wait for those of another.
+    #[must_use]
+    pub fn for_tenant(&self) -> Self {
+        let mut reads = Self::default();
+        reads.memory.clone_from(&self.memory);
+        reads
+    }
+
     /// How many replies were refused for lack of memory (`reply-memory-limit`).
     pub fn refused_replies(&self) -> u64 {
         self.memory.refused()

@@ -14,7 +14,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn warn_if_not_contacted(group: Group, peer: String) {
     loop {
         tokio::time::sleep(CALL_TIMEOUT).await;
-        if !group.members().is_empty() {
+        if !group.members().is_empty() || group.is_dependent() {
             return;
         }
         tracing::warn!(

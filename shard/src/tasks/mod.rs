@@ -11,12 +11,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_keyspace::settings::Settings as GroupSettings;
-use quorate_keyspace::{Admission, View, encode_create_unit, encode_setting_unit};
+use quorate_keyspace::{Admission, View, encode_create_unit, encode_level_unit, encode_setting_unit};
 use quorate_raft::{NodeError, Spawner};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tracing::Instrument;
 
-use crate::executor::{ExecError, Executor, ServerCommandRunner, Unit};
+use crate::executor::{ExecError, Executor, Router, ServerCommandRunner, Unit};
 use crate::process::ProcessCx;
 use crate::users::{self, NewUsers};
 
@@ -30,9 +31,9 @@ const LEVEL_EVERY: Duration = Duration::from_secs(1);
 pub struct Task<T>(JoinHandle<T>);
 
 impl<T: Send + 'static> Task<T> {
-    /// Starts a task on a runtime.
+    /// Starts a task on a runtime. Its log lines name the tenant that those of the caller name.
     pub fn on(runtime: &Spawner, work: impl Future<Output = T> + Send + 'static) -> Self {
-        Self(runtime.spawn(work))
+        Self(runtime.spawn(work.in_current_span()))
     }
 
     /// Waits for the result of a task that opens a part of consensus.
@@ -55,7 +56,8 @@ pub(crate) async fn start(
     creates: bool,
 ) -> Vec<Task<()>> {
     // It ends with the group, so that it still logs the last checkpoint.
-    tokio::spawn(events::log_events(executor.group().events(), process.metrics.clone(), process.env.clone()));
+    let events = events::log_events(executor.group().events(), process.metrics.clone(), process.env.clone());
+    tokio::spawn(events.in_current_span());
     if creates {
         // Before the first client is served, so that initial settings cannot overwrite a client's.
         init_keyspace(process, executor).await;
@@ -69,7 +71,7 @@ pub(crate) async fn start(
     }
     vec![
         Task::on(&runtime, events::warn_if_not_contacted(executor.group().clone(), process.settings.advertise_peer())),
-        Task::on(&runtime, raise_level(group())),
+        Task::on(&runtime, raise_level(process.clone(), group())),
         Task::on(&runtime, expire_keys(process.clone(), group())),
         Task::on(&runtime, async move { evicting.evict_keys(|| runner.evict_clients()).await }),
         Task::on(&runtime, executor.engine().changes().clone().write_to_disk()),
@@ -122,7 +124,7 @@ async fn create_keyspace(process: &ProcessCx, executor: &Executor) -> Result<(),
     let seed = [process.env.random() | 1, process.env.random()];
     executor.write(Unit::of_member(encode_create_unit(process.settings.databases(), seed))).await?;
     // A single-member group starts with the newest level.
-    executor.raise_level().await?;
+    next_level(process, executor).await?;
     let level = executor.engine().level();
     for (name, text) in settings.into_iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
         let value = process.settings.replicated_number(name, &text);
@@ -134,11 +136,21 @@ async fn create_keyspace(process: &ProcessCx, executor: &Executor) -> Result<(),
     Ok(())
 }
 
+/// A tenant takes the level of `default`, which all members support, even if some do not run now.
+async fn next_level(process: &ProcessCx, executor: &Executor) -> Result<(), ExecError> {
+    let Some(tenant) = &process.tenant else { return executor.raise_level().await };
+    let level = tenant.member.router().map_or(0, Router::level);
+    if level > executor.engine().level() && executor.engine().with(View::is_created) {
+        executor.write(Unit::of_member(encode_level_unit(level))).await?;
+    }
+    Ok(())
+}
+
 /// Returns when the group has reached the level that this member supports.
-async fn raise_level(executor: Arc<Executor>) {
+async fn raise_level(process: Arc<ProcessCx>, executor: Arc<Executor>) {
     while executor.engine().level() < executor.engine().known_level() {
         if executor.group().is_leader()
-            && let Err(error) = executor.raise_level().await
+            && let Err(error) = next_level(&process, &executor).await
         {
             tracing::info!(%error, "cannot raise the feature level yet, retrying");
         }

@@ -561,6 +561,15 @@ pub const ROWS: &[MutantSpec] = &[
     },
     scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
     scripted(Mutant::Inside(Inside::FollowerExpires), "a group that follows a source expires keys itself", follow),
+    scripted(Mutant::Inside(Inside::LeaseWhileAsleep), "the lease of a sleeping leader does not run out", |plan| {
+        play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
+    }),
+    scripted(Mutant::Inside(Inside::IdleGroupsKeepLog), "an idle group keeps the shared log from shrinking", |plan| {
+        play(plan, "an_idle_tenant_does_not_keep_the_log_from_shrinking");
+    }),
+    scripted(Mutant::Inside(Inside::BackupTrustsPause), "a backup trusts that all writes have paused", |plan| {
+        play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
+    }),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

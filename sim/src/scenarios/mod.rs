@@ -17,6 +17,7 @@ mod panics;
 mod partitions;
 mod reads;
 mod script;
+mod tenants;
 mod upgrades;
 
 use std::future::Future;
@@ -137,6 +138,13 @@ pub const ALL: &[Scenario] = &[
         plan.tuning.keep_log_bytes = 1 << 30;
         plan.faults.retain(|fault| *fault != Fault::DiskTrouble);
     }),
+    scenario!(tenants::tenants_keep_their_writes_under_random_faults, |plan| {
+        with_random_faults(plan);
+        plan.use_no_extras();
+    }),
+    scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
+    scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
+        64 << 10),
 ];
 
 /// The row of [`ALL`] with this name.

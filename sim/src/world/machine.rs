@@ -2,18 +2,22 @@
 //!
 //! A power cut loses unsynced data; the end of a process alone loses nothing.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use madsim::runtime::Handle;
 use madsim::task::NodeId;
 use parking_lot::Mutex;
+use quorate::executor::Executor;
 use quorate::node::{Stop, StopRequest};
 use quorate_keyspace::LEVEL;
 use quorate_raft::{Group, Node};
+use quorate_shard::process::ProcessCx;
+use quorate_shard::tenants::Tenant;
 use quorate_storage::checkpoint::MemRows;
 use quorate_storage::disk::Disk;
 use quorate_storage::memdisk::MemDisk;
@@ -62,6 +66,10 @@ pub struct Machine {
     pub context: Arc<Context>,
     pub disk: Mutex<MemDisk>,
     pub rows: Mutex<MemRows>,
+    /// The checkpoints of the other tenants, by their directories.
+    pub tenant_rows: Mutex<BTreeMap<PathBuf, MemRows>>,
+    /// The tenants that the current process has opened.
+    pub tenants: Mutex<BTreeMap<String, Weak<ProcessCx>>>,
     pub wal: Mutex<Option<Wal>>,
     pub live: Mutex<Option<RunningMember>>,
     pub power: Mutex<Power>,
@@ -100,6 +108,8 @@ impl Machine {
             context,
             disk: Mutex::new(MemDisk::new()),
             rows: Mutex::new(MemRows::new()),
+            tenant_rows: Mutex::default(),
+            tenants: Mutex::default(),
             wal: Mutex::new(None),
             live: Mutex::new(None),
             power: Mutex::new(Power::Off),
@@ -159,6 +169,7 @@ impl Machine {
     pub fn forget_process(&self) {
         *self.live.lock() = None;
         *self.wal.lock() = None;
+        self.tenants.lock().clear();
     }
 
     pub fn member_id(&self) -> Option<u64> {
@@ -167,6 +178,11 @@ impl Machine {
 
     pub fn group(&self) -> Option<Group> {
         self.live.lock().as_ref().map(|live| live.group.clone())
+    }
+
+    /// A tenant other than `default`, if it is open.
+    pub fn tenant(&self, name: &str) -> Option<Arc<Executor>> {
+        Some(self.tenants.lock().get(name)?.upgrade()?.router()?.main().clone())
     }
 
     pub fn leads(&self) -> bool {
@@ -255,6 +271,7 @@ impl Machine {
             let before = (disk.fingerprint(), rows.fingerprint());
             *disk = disk.crash(seed);
             *rows = rows.crash(seed.rotate_left(17));
+            self.tenant_rows.lock().values_mut().for_each(|rows| *rows = rows.crash(madsim::rand::random()));
             self.context.cover(coverage::POWER_CUTS);
             if before != (disk.fingerprint(), rows.fingerprint()) {
                 self.context.cover(coverage::LOSSES);
@@ -262,6 +279,7 @@ impl Machine {
         } else {
             *disk = disk.restart();
             rows.restart();
+            self.tenant_rows.lock().values().for_each(MemRows::restart);
         }
     }
 
@@ -315,6 +333,7 @@ impl Machine {
         self.flipped.store(false, Relaxed);
         *self.disk.lock() = MemDisk::new();
         *self.rows.lock() = MemRows::new();
+        self.tenant_rows.lock().clear();
     }
 
     /// Bytes used on its disk.
@@ -336,10 +355,17 @@ impl Machine {
     /// True if the machine has committed its role: voter, or intended learner. Until then the old voters may still be
     /// needed, and one of them may lose its disk next.
     pub async fn is_settled(&self) -> bool {
-        let Some(group) = self.group() else { return false };
-        let status = group.status().await;
-        let content = |voter: bool| voter || self.learner.load(Relaxed);
-        !status.membership_changing && status.members.iter().any(|m| m.id == status.id && content(m.voter))
+        let Some(main) = self.group() else { return false };
+        let tenants = Tenant::all(&main.catalog()).into_values().map(|tenant| self.tenant(&tenant.name));
+        for group in tenants.map(|tenant| Some(tenant?.group().clone())).chain([Some(main)]) {
+            let Some(group) = group else { return false };
+            let status = group.status().await;
+            let content = |voter: bool| voter || self.learner.load(Relaxed);
+            if status.membership_changing || !status.members.iter().any(|m| m.id == status.id && content(m.voter)) {
+                return false;
+            }
+        }
+        true
     }
 
     /// True if the error with which the process ended requires an empty disk and a new id.

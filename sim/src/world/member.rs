@@ -3,6 +3,9 @@
 //!
 //! It only implements what `quorate::node::MemberEnvironment` asks for, and reimplements nothing of the server.
 
+use std::future::ready;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -14,7 +17,8 @@ use quorate::env::Env;
 use quorate::node::MemberEnvironment;
 use quorate_keyspace::Level;
 use quorate_raft::{BoxFuture, Group, Limits, Node, NodeConfig, NodeError, Restart, StateMachine, Stores};
-use quorate_storage::checkpoint::{CheckpointStore, Rows};
+use quorate_shard::process::ProcessCx;
+use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore, Rows};
 use quorate_storage::disk::Disk;
 use quorate_storage::wal::{Wal, WalConfig, WalDriver};
 use tokio::net::TcpListener;
@@ -88,6 +92,26 @@ impl MemberEnvironment for SimWorld {
             let checkpoints = CheckpointStore::over(rows);
             Node::open_with(config, Stores { wal, checkpoints }).await
         })
+    }
+
+    fn open_checkpoints(
+        &self,
+        dir: PathBuf,
+        _config: CheckpointConfig,
+    ) -> BoxFuture<Result<CheckpointStore, NodeError>> {
+        let rows = self.0.tenant_rows.lock().entry(dir).or_default().clone();
+        Box::pin(ready(Ok(CheckpointStore::over(Arc::new(rows)))))
+    }
+
+    fn remove_dir(&self, dir: PathBuf) -> BoxFuture<io::Result<()>> {
+        let disk = self.disk();
+        self.0.tenant_rows.lock().remove(&dir);
+        Box::pin(ready(disk.list(&dir).unwrap_or_default().iter().try_for_each(|name| disk.remove(&dir.join(name)))))
+    }
+
+    fn tenant_up(&self, tenant: &Arc<ProcessCx>) {
+        self.0.record(Kind::Process, format!("opened the tenant {}", tenant.tenant_name()));
+        self.0.tenants.lock().insert(tenant.tenant_name().to_owned(), Arc::downgrade(tenant));
     }
 
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {

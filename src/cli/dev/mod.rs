@@ -166,6 +166,9 @@ impl Group {
             if !is_given("--zone") && !is_given("--availability-zone") {
                 arguments.extend(["--zone", ["c", "a", "b"][usize::from(slot.number % 3)]].map(str::to_owned));
             }
+            if !is_given("--tenant-port-offset") {
+                arguments.push(format!("--tenant-port-offset={}", 1000 * u32::from(slot.number - 1)));
+            }
             if let Some(port) = slot.free_sentinel_port().filter(|_| !is_given("--sentinel-port")) {
                 arguments.extend(["--sentinel-port".to_owned(), port.to_string()]);
                 if self.options.tls {

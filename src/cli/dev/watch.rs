@@ -29,7 +29,7 @@ pub(super) struct Observation {
 
 /// Polls a member until the receiver is gone.
 pub(super) fn member(number: u16, url: &str, cacert: Option<PathBuf>, to: Sender<Message>) -> anyhow::Result<()> {
-    let access = Access { token: std::env::var("QUORATE_ADMIN_TOKEN").ok(), token_file: None, cacert };
+    let access = Access { token: std::env::var("QUORATE_ADMIN_TOKEN").ok(), cacert, ..Access::default() };
     let client = Client::new(url, &access, TIMEOUT)?;
     let look = move || {
         for count in 0_u32.. {

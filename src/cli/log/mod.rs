@@ -16,7 +16,7 @@ use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::{DataDir, IdentityError};
 use quorate_storage::wal::{Inspection, RecoveredGroup};
 
-use crate::node::FIRST_GROUP;
+use crate::node::{FIRST_GROUP, tenant_dir};
 
 /// Exit code: damage was found.
 const DAMAGED: u8 = 1;
@@ -85,8 +85,23 @@ fn read_log(dir: &DataDir) -> anyhow::Result<Inspection> {
     Ok(Inspection::read(dir.disk().clone(), &dir.path().join(LOG_DIR))?)
 }
 
-/// Returns why the log must have lost entries although it is empty and intact.
-fn lost(dir: &DataDir, log: &Inspection, held: Option<u64>) -> Option<String> {
-    let empty = log.damage.is_empty() && log.groups.get(&FIRST_GROUP).is_none_or(RecoveredGroup::is_empty);
-    raft::lost(empty, quorate_raft::has_begun(dir.disk(), dir.path(), FIRST_GROUP), held)
+/// The directory with the checkpoint and the markers of a group.
+fn dir_of(dir: &DataDir, group: u64) -> PathBuf {
+    if group == FIRST_GROUP { dir.path().to_owned() } else { tenant_dir(dir.path(), group) }
+}
+
+/// The index up to which the log of a group is purged.
+fn purged(log: &Inspection, group: u64) -> Option<u64> {
+    log.groups.get(&group)?.purged.as_ref().map(|(upto, _)| *upto)
+}
+
+/// The groups in the log, without those of deleted tenants.
+fn live_groups(log: &Inspection) -> impl Iterator<Item = u64> {
+    log.groups.keys().copied().filter(|group| purged(log, *group) != Some(raft::DELETED))
+}
+
+/// Returns why the log of a group must have lost entries although it is empty and intact.
+fn lost(dir: &DataDir, log: &Inspection, group: u64, held: Option<u64>) -> Option<String> {
+    let empty = log.damage.is_empty() && log.groups.get(&group).is_none_or(RecoveredGroup::is_empty);
+    raft::lost(empty, quorate_raft::has_begun(dir.disk(), &dir_of(dir, group), group), held)
 }

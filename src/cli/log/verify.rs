@@ -1,5 +1,6 @@
 //! `quorate log verify`: whether a stopped member's directory is intact, and what is lost if it is not.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Context;
@@ -13,7 +14,7 @@ use quorate_storage::wal::{Inspection, LostEntries};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{From, dump, lost, open, read_log};
+use super::{From, dir_of, dump, live_groups, lost, open, purged, read_log};
 use crate::cli::table::bytes;
 use crate::node::{FIRST_GROUP, offline};
 
@@ -58,10 +59,14 @@ impl Verify {
         report.damage.extend(offline::problems(&dir)?);
         let log = read_log(&dir)?;
         report.take_log(&log);
-        let store = dir.path().join(CHECKPOINT_DIR);
-        let checkpoint = report.take_checkpoint(&store, read_checkpoint(&store))?;
-        report.same_group(identity.map(|identity| identity.group_uuid), checkpoint.as_ref());
-        report.compare(&dir, &log, checkpoint.as_ref());
+        let has_files = offline::tenant_groups(dir.path()).into_iter().filter(|id| !log.groups.contains_key(id));
+        for group in live_groups(&log).chain(has_files).chain([FIRST_GROUP]).collect::<BTreeSet<_>>() {
+            let store = dir_of(&dir, group).join(CHECKPOINT_DIR);
+            let checkpoint = report.take_checkpoint(group, &store, read_checkpoint(group, &store))?;
+            report.same_group(identity.as_ref().map(|identity| identity.group_uuid), checkpoint.as_ref());
+            report.compare(&dir, &log, group, checkpoint.as_ref());
+        }
+        report.advise();
         self.tell(&report);
         Ok(report.damage.is_empty())
     }
@@ -88,7 +93,7 @@ impl Verify {
 impl Report {
     fn take_log(&mut self, log: &Inspection) {
         self.lines.push(format!("Log: {} segments, {} batches, {}", log.segments, log.batches, bytes(log.bytes)));
-        for (id, group) in &log.groups {
+        for (id, group) in log.groups.iter().filter(|(id, _)| purged(log, **id) != Some(raft::DELETED)) {
             let entries = group.entries.map_or("no entries".to_owned(), |(first, last)| format!("{first} to {last}"));
             let purged = group.purged.as_ref().map_or(String::new(), |(upto, _)| format!(", purged up to {upto}"));
             self.lines.push(format!("  group {id}: entries {entries}{purged}"));
@@ -119,18 +124,20 @@ impl Report {
 
     fn take_checkpoint(
         &mut self,
+        group: u64,
         store: &Path,
         found: Result<Option<Checkpoint>, CheckpointError>,
     ) -> anyhow::Result<Option<Checkpoint>> {
+        let title = if group == FIRST_GROUP { "Checkpoint".to_owned() } else { format!("Checkpoint of group {group}") };
         match found {
-            Ok(None) => self.lines.push("Checkpoint: none yet".to_owned()),
+            Ok(None) => self.lines.push(format!("{title}: none yet")),
             Ok(Some(Checkpoint { state: Err(problem), .. })) if problem.is_of_other_version() => {
                 return Err(problem).context(store.display().to_string());
             }
             Ok(Some(Checkpoint { state: Err(problem), .. })) => self.lost_checkpoint(store, &problem),
             Ok(Some(checkpoint)) => {
                 self.lines.push(format!(
-                    "Checkpoint: epoch {}, up to entry {}, {} chunks, {}, digest correct",
+                    "{title}: epoch {}, up to entry {}, {} chunks, {}, digest correct",
                     checkpoint.epoch,
                     checkpoint.facts.last.map_or(0, |last| last.index),
                     checkpoint.chunks,
@@ -156,12 +163,15 @@ impl Report {
         self.damage.extend(raft::of_another_group(checkpoint.facts.cluster, mine));
     }
 
-    /// Checks that the log continues the checkpoint without a gap, and adds advice if anything is wrong.
-    fn compare(&mut self, dir: &DataDir, log: &Inspection, checkpoint: Option<&Checkpoint>) {
-        let purged = log.groups.get(&FIRST_GROUP).and_then(|group| group.purged.as_ref()).map(|(upto, _)| *upto);
+    /// Checks that the log continues the checkpoint without a gap.
+    fn compare(&mut self, dir: &DataDir, log: &Inspection, group: u64, checkpoint: Option<&Checkpoint>) {
         let held = checkpoint.and_then(|checkpoint| checkpoint.facts.last).map(|last| last.index);
-        self.damage.extend(raft::gap(purged, held));
-        self.damage.extend(lost(dir, log, held));
+        let found = raft::gap(purged(log, group), held).into_iter().chain(lost(dir, log, group, held));
+        let prefix = if group == FIRST_GROUP { String::new() } else { format!("group {group}: ") };
+        self.damage.extend(found.map(|words| format!("{prefix}{words}")));
+    }
+
+    fn advise(&mut self) {
         if !self.damage.is_empty() {
             self.cost.push(
                 "this member must not run under its id again, because it may have lost a vote or acknowledged entries. \
@@ -188,13 +198,13 @@ fn cost(group: u64, lost: &LostEntries) -> String {
     }
 }
 
-fn read_checkpoint(path: &Path) -> Result<Option<Checkpoint>, CheckpointError> {
+fn read_checkpoint(group: u64, path: &Path) -> Result<Option<Checkpoint>, CheckpointError> {
     if !path.join("db").exists() {
         return Ok(None);
     }
     let store = CheckpointStore::open(path, CheckpointConfig::default())?;
-    let Some(loaded) = store.load(FIRST_GROUP)? else { return Ok(None) };
-    let corrupt = |what| CheckpointError::Corrupt { group: FIRST_GROUP, what };
+    let Some(loaded) = store.load(group)? else { return Ok(None) };
+    let corrupt = |what| CheckpointError::Corrupt { group, what };
     let facts = raft::checkpoint(loaded.manifest.clone()).map_err(corrupt)?;
     let (epoch, chunks, bytes) = (loaded.epoch, loaded.chunk_count, loaded.bytes);
     let mut restore = Restore::new(&facts.state);

@@ -11,8 +11,11 @@
  *   slow: {at_ms: number, took_us: number, command: string, client: string}[]}} Activity
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
+ * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
+ *   used_memory: number, maxmemory: ?number}} Tenant
+ * @typedef {{question: string, consequence: string, verb: string, fields?: Element[], run: () => Promise<string>}} Action
  * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], knows_link: boolean,
- *   link: ?Link}} Overview
+ *   link: ?Link, tenants: ?Tenant[]}} Overview
  */
 
 const TOKEN = 'quorate-admin-token';
@@ -46,10 +49,10 @@ export function forgetToken() {
  * @returns {Promise<Response>}
  */
 export async function request(method, path, { body, signal } = {}) {
-  const headers = new Headers({ 'Content-Type': 'application/json' });
+  const headers = new Headers({ 'Content-Type': body instanceof Blob ? 'application/octet-stream' : 'application/json' });
   const token = sessionStorage.getItem(TOKEN);
   if (token !== null) headers.set('Authorization', `Bearer ${token}`);
-  const response = await fetch(path, { method, headers, signal, body: body && JSON.stringify(body) });
+  const response = await fetch(path, { method, headers, signal, body: body instanceof Blob ? body : JSON.stringify(body) });
   if (response.ok) return response;
   const error = await response.json().catch(() => ({ message: `HTTP status ${response.status}`, hint: 'try again' }));
   throw new Refusal(response.status, `${error.message}; ${error.hint}`);

@@ -32,6 +32,11 @@ export function update(parent, wanted) {
   while (parent.childNodes.length > wanted.length) parent.lastChild?.remove();
 }
 
+/** @param {string} label @param {Child} value @param {string} tone @returns {Element} */
+export function cell(label, value, tone = '') {
+  return element('td', { 'data-label': label, class: tone }, value ?? '–');
+}
+
 /** @param {number} value @returns {string} */
 export function count(value) {
   return value.toLocaleString('en', { maximumSignificantDigits: 3 });

@@ -2,10 +2,11 @@
 
 import { Refusal, forgetToken, rememberToken, request } from './api.js';
 import { byId, element, time } from './dom.js';
+import { TENANT_ACTIONS, createTenant, restoreTenant } from './tenants.js';
 import { show, survives } from './views.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
-/** @typedef {{question: string, consequence: string, verb: string, run: () => Promise<string>}} Action */
+/** @typedef {import('./api.js').Action} Action */
 
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 4000;
@@ -106,10 +107,11 @@ const ACTIONS = {
 };
 
 /** @param {Action} action */
-function confirm({ question, consequence, verb, run }) {
+function confirm({ question, consequence, verb, fields = [], run }) {
   const [outcome, yes, no] = ['outcome', 'confirm', 'cancel'].map(byId);
   byId('question').textContent = question;
   byId('consequence').textContent = consequence;
+  byId('fields').replaceChildren(...fields);
   Object.assign(outcome, { textContent: '', className: '' });
   Object.assign(yes, { textContent: verb, hidden: false });
   no.textContent = 'Cancel';
@@ -123,9 +125,12 @@ function confirm({ question, consequence, verb, run }) {
       (error) => ({ textContent: error instanceof Refusal ? error.message : lost, className: 'bad' }),
     );
     // The dialog may ask another question by now.
-    if (yes.onclick === asked) Object.assign(outcome, result);
+    if (yes.onclick !== asked) return;
+    Object.assign(outcome, result);
+    yes.hidden = result.className === 'good' || fields.length === 0;
   };
   dialog.showModal();
+  byId('fields').querySelector('input')?.focus();
 }
 
 byId('cancel').onclick = () => dialog.close();
@@ -133,6 +138,13 @@ byId('backup').onclick = () => latest && confirm(ACTIONS.backup(latest.id, lates
 byId('members').onclick = ({ target }) => {
   const { action, id } = /** @type {HTMLElement} */ (target).dataset;
   if (action && latest) confirm(ACTIONS[action](Number(id), latest));
+};
+byId('create').onclick = () => confirm(createTenant());
+byId('restore').onclick = () => confirm(restoreTenant());
+byId('tenants').onclick = ({ target }) => {
+  const { action, name } = /** @type {HTMLElement} */ (target).dataset;
+  const tenant = latest?.tenants?.find((one) => one.name === name);
+  if (action && tenant) confirm(TENANT_ACTIONS[action](tenant));
 };
 byId('login').onsubmit = (event) => {
   event.preventDefault();

@@ -1,7 +1,8 @@
 // Turns an overview into the parts of the page.
 
 import { charts, series } from './charts.js';
-import { byId, bytes, count, duration, element, time, update } from './dom.js';
+import { byId, bytes, cell, count, duration, element, time, update } from './dom.js';
+import { tenantRow } from './tenants.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Member} Member */
@@ -17,6 +18,7 @@ export function show(overview) {
     about: [document.createTextNode(`${about} · clients: ${clients} · seen from member ${id}`)],
     state: [state(overview), ...warnings(overview)],
     members: group.members.map((member) => row(member, overview)),
+    tenants: (overview.tenants ?? []).map(tenantRow),
     charts: charts(overview),
     events: events(overview),
     slow: slowCommands(overview),
@@ -86,8 +88,6 @@ function warnings({ reports }) {
 /** @param {Member} member @param {Overview} overview @returns {Element} */
 function row(member, { group, reports, lost_majority }) {
   const { id, health, progress, lag, clock_skew_ms } = member;
-  /** @param {string} label @param {Child} value @param {string} tone @returns {Element} */
-  const cell = (label, value, tone = '') => element('td', { 'data-label': label, class: tone }, value ?? '–');
   /** @param {string} action @param {string} label @returns {Element} */
   const button = (action, label) =>
     element('button', { 'data-action': action, 'data-id': `${id}`, 'aria-label': `${label}: member ${id}` }, label);

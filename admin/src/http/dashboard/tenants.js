@@ -1,0 +1,122 @@
+// The rows of the tenants, and the dialogs that change them.
+
+import { Refusal, request } from './api.js';
+import { bytes, cell, element } from './dom.js';
+
+/** @typedef {import('./api.js').Action} Action */
+/** @typedef {import('./api.js').Tenant} Tenant */
+
+const MB = 2 ** 20;
+
+/** @param {Tenant} tenant @returns {Element} */
+export function tenantRow({ name, state, leader, port, tls, keys, used_memory, maxmemory }) {
+  /** @param {string} action @param {string} label @returns {Element} */
+  const button = (action, label) =>
+    element('button', { 'data-action': action, 'data-name': name, 'aria-label': `${label}: tenant ${name}` }, label);
+  const buttons = name === 'default' ? [] : [button('set', 'Change'), button('delete', 'Delete')];
+  return element(
+    'tr',
+    {},
+    element('td', {}, element('strong', {}, name)),
+    cell('State', state, { ok: 'good', 'no leader': 'bad' }[state] ?? 'warn'),
+    cell('Leader', leader?.toString()),
+    cell('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : null),
+    cell('Keys', keys.toLocaleString('en')),
+    cell('Data', bytes(used_memory)),
+    cell('Quota', maxmemory ? bytes(maxmemory) : null),
+    element('td', {}, element('div', { class: 'buttons' }, ...buttons)),
+  );
+}
+
+/** @param {string} label @param {Partial<HTMLInputElement>} properties @returns {{row: Element, input: HTMLInputElement}} */
+function field(label, properties = {}) {
+  const input = Object.assign(document.createElement('input'), { autocomplete: 'off' }, properties);
+  return { row: element('label', {}, label, input), input };
+}
+
+/** @param {HTMLInputElement} input @returns {number} 0 if it is empty */
+function number({ value }) {
+  if (!/^\s*(\d+(\.\d+)?)?\s*$/.test(value)) throw new Refusal(400, `"${value}" is no number; nothing was changed`);
+  return Number(value);
+}
+
+/** @param {Partial<Tenant>} tenant @returns {{rows: Element[], read: () => object}} the fields for what an operator sets */
+function limits({ maxmemory, port, tls = false, allow_migrate = false }) {
+  const quota = field('Quota in MB', { value: maxmemory ? `${maxmemory / MB}` : '', placeholder: 'none' });
+  const own = field('Port', { value: `${port ?? ''}`, placeholder: 'none' });
+  const secure = field('TLS on that port', { type: 'checkbox', checked: tls });
+  const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
+  return {
+    rows: [quota, own, secure, migrate].map(({ row }) => row),
+    read: () => ({
+      maxmemory: Math.round(number(quota.input) * MB),
+      port: number(own.input),
+      tls: secure.input.checked,
+      allow_migrate: migrate.input.checked,
+    }),
+  };
+}
+
+/** @param {Promise<Response>} response @returns {Promise<string>} */
+async function welcome(response) {
+  const { tenant, password } = await (await response).json();
+  const login = `Clients log in as ${tenant.name}.default`;
+  return password ? `${login}. Its password is shown only this once: ${password}` : `${login}, with the password of the backup.`;
+}
+
+/** @returns {Action} */
+export function createTenant() {
+  const [name, { rows, read }] = [field('Name'), limits({})];
+  return {
+    question: 'Create a tenant?',
+    consequence: 'It is a complete Redis with its own data, users and channels, and gets a generated password.',
+    verb: 'Create',
+    fields: [name.row, ...rows],
+    run: async () => welcome(request('POST', 'v1/tenants', { body: { name: name.input.value.trim(), ...read() } })),
+  };
+}
+
+/** @returns {Action} */
+export function restoreTenant() {
+  const [name, file] = [field('Name'), field('Backup', { type: 'file' })];
+  const from = field('Name in the backup', { placeholder: 'the same' });
+  return {
+    question: 'Restore a tenant?',
+    consequence: 'A new tenant gets the data, users and settings of one tenant in a backup.',
+    verb: 'Restore',
+    fields: [name.row, file.row, from.row],
+    run: async () => {
+      const [body, target] = [file.input.files?.[0], encodeURIComponent(name.input.value.trim())];
+      if (!body || !target) throw new Refusal(400, 'Choose a name and a backup.');
+      const source = encodeURIComponent(from.input.value.trim()) || target;
+      return welcome(request('POST', `v1/tenants/${target}/restore?from=${source}`, { body }));
+    },
+  };
+}
+
+/** @type {Record<string, (tenant: Tenant) => Action>} */
+export const TENANT_ACTIONS = {
+  set: (tenant) => {
+    const { rows, read } = limits(tenant);
+    return {
+      question: `Change ${tenant.name}?`,
+      consequence: 'Above its quota, a tenant evicts keys or refuses writes, as its policy says.',
+      verb: 'Change',
+      fields: rows,
+      run: async () => request('PATCH', `v1/tenants/${tenant.name}`, { body: read() }).then(() => 'Changed.'),
+    };
+  },
+  delete: ({ name, keys }) => {
+    const typed = field('To confirm, type its name');
+    return {
+      question: `Delete ${name}?`,
+      consequence: `This destroys its ${keys.toLocaleString('en')} keys on all members, and disconnects its clients.`,
+      verb: 'Delete',
+      fields: [typed.row],
+      run: async () => {
+        if (typed.input.value.trim() !== name) throw new Refusal(400, 'The name does not match; nothing was changed.');
+        return request('DELETE', `v1/tenants/${name}?confirm=${name}`).then(() => `${name} was deleted.`);
+      },
+    };
+  },
+};

@@ -1,0 +1,242 @@
+//! The routes below `/v1/tenants`.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream, Bytes};
+use axum::extract::rejection::{BytesRejection, QueryRejection};
+use axum::extract::{Extension, Path, Query, Request as HttpRequest, State};
+use axum::http::HeaderMap;
+use axum::middleware::Next;
+use axum::response::Response;
+use futures_util::StreamExt;
+use quorate_common::metrics::Metrics;
+use quorate_keyspace::View;
+use quorate_keyspace::acl::{DEFAULT, Passwords};
+use quorate_shard::backup::{changes::without_link, load_each};
+use quorate_shard::executor::Executor;
+use quorate_shard::tenants::{DEFAULT_TENANT, check_name};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::data::read_query;
+use super::{App, Connection, answer, read_body, refuse};
+use crate::api::{ApiError, Request, TenantOptions, TenantRequest};
+use crate::service::AdminService;
+use crate::tenants::{generate_password, no_such_tenant};
+
+/// How long a restore waits for the next bytes of the backup.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often it tries again to finish, while the cluster has no leader or is busy.
+const ACTIVATIONS: u32 = 30;
+/// How often it checks whether the other members have the data.
+const COPIED_EVERY: Duration = Duration::from_millis(50);
+
+/// Lets a route of one group concern the tenant in its path.
+pub(super) async fn select(
+    State(app): State<App>,
+    Path(name): Path<String>,
+    mut request: HttpRequest,
+    next: Next,
+) -> Response {
+    let service = match app.service.tenants.get(&name) {
+        Some(service) => service,
+        None if name == DEFAULT_TENANT => app.service.clone(),
+        None if app.service.backend().local().process().is_some_and(|process| process.may_have_tenant(&name)) => {
+            return refuse(ApiError::new(503, "loading", "this member has not loaded the tenant yet", "try again"));
+        }
+        None => return refuse(no_such_tenant(&name)),
+    };
+    request.extensions_mut().insert(App { service, is_one_tenant: true, ..app });
+    next.run(request).await
+}
+
+pub(super) async fn create(
+    Extension(app): Extension<App>,
+    headers: HeaderMap,
+    body: Result<Bytes, BytesRejection>,
+) -> Response {
+    let create = async {
+        let mut body: serde_json::Map<String, Value> = read_body(&headers, body, None)?;
+        let invalid = |why: String| {
+            ApiError::bad_request(format!("invalid request body: {why}"), "GET /openapi.json describes the body")
+        };
+        let Some(Value::String(name)) = body.remove("name") else { return Err(invalid("it has no name".to_owned())) };
+        let options = serde_json::from_value(body.into()).map_err(|error| invalid(error.to_string()))?;
+        change(&app, TenantRequest::Create { name, options }).await
+    };
+    answer(create.await)
+}
+
+pub(super) async fn set(
+    Extension(app): Extension<App>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+    body: Result<Bytes, BytesRejection>,
+) -> Response {
+    answer(async { change(&app, TenantRequest::Set { name, options: read_body(&headers, body, None)? }).await }.await)
+}
+
+#[derive(Deserialize)]
+pub(super) struct DeleteQuery {
+    confirm: Option<String>,
+}
+
+pub(super) async fn delete(
+    Extension(app): Extension<App>,
+    Path(name): Path<String>,
+    query: Result<Query<DeleteQuery>, QueryRejection>,
+) -> Response {
+    let delete = async {
+        if read_query(query)?.confirm.as_ref() != Some(&name) {
+            let hint = "nothing was changed: repeat the tenant's name as ?confirm=NAME";
+            return Err(ApiError::bad_request(
+                "deleting a tenant destroys all its data, so it needs a confirmation",
+                hint,
+            ));
+        }
+        change(&app, TenantRequest::Delete { name, group: None }).await
+    };
+    answer(delete.await)
+}
+
+/// In a task of its own: a change must not end half done when its client disconnects.
+async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
+    let service = app.service.clone();
+    detached(async move { service.handle(Request::Tenant(request)).await }).await
+}
+
+async fn detached(work: impl Future<Output = Result<Value, ApiError>> + Send + 'static) -> Result<Value, ApiError> {
+    tokio::spawn(work).await.map_err(|_| ApiError::unknown_outcome("the request was interrupted"))?
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RestoreQuery {
+    from: Option<String>,
+    maxmemory: Option<u64>,
+    port: Option<u16>,
+    tls: Option<bool>,
+    allow_migrate: Option<bool>,
+}
+
+/// A request's body for a thread that may block.
+struct Upload {
+    pieces: BodyDataStream,
+    piece: Bytes,
+    runtime: tokio::runtime::Handle,
+    connection: Arc<Connection>,
+    metrics: Arc<Metrics>,
+}
+
+impl Read for Upload {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            if self.metrics.is_memory_used_up() {
+                return Err(io::Error::other("this member has reached its maxmemory"));
+            }
+            let next = self.runtime.block_on(async { tokio::time::timeout(READ_TIMEOUT, self.pieces.next()).await })?;
+            let Some(piece) = next else { return Ok(0) };
+            self.piece = piece.map_err(io::Error::other)?;
+            self.connection.pieces.fetch_add(1, Relaxed);
+        }
+        let taken = self.piece.split_to(buffer.len().min(self.piece.len()));
+        buffer[..taken.len()].copy_from_slice(&taken);
+        Ok(taken.len())
+    }
+}
+
+/// Creates a tenant from the backup in the body. The catalog changes only after all of it has been loaded.
+pub(super) async fn restore(
+    Extension(app): Extension<App>,
+    Extension(connection): Extension<Arc<Connection>>,
+    Path(name): Path<String>,
+    query: Result<Query<RestoreQuery>, QueryRejection>,
+    body: Body,
+) -> Response {
+    let restore = async {
+        let RestoreQuery { from, maxmemory, port, tls, allow_migrate } = read_query(query)?;
+        check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
+        let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.0.metrics.clone());
+        let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };
+        let wanted = from.unwrap_or_else(|| name.clone());
+        let loaded =
+            tokio::task::spawn_blocking(move || load(upload, &wanted)).await.map_err(|error| error.to_string());
+        let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
+        let (view, quota) = loaded.and_then(|loaded| loaded).map_err(bad)?;
+        let options =
+            TenantOptions { maxmemory: maxmemory.or(quota), port, tls, allow_migrate, ..TenantOptions::default() };
+        let service = app.service.clone();
+        detached(async move { service.restore_tenant(name, options, view).await }).await
+    };
+    answer(restore.await)
+}
+
+/// Returns the state and the quota of one tenant. The backup of a single tenant does not know its name.
+fn load(upload: Upload, wanted: &str) -> Result<(View, Option<u64>), String> {
+    let (mut found, mut names) = (None, Vec::new());
+    let is_wanted = |name: Option<&str>| {
+        names.extend(name.map(str::to_owned));
+        name.is_none_or(|name| name == wanted)
+    };
+    load_each("the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
+        found = Some((view, tenant.map(|tenant| tenant.maxmemory)));
+        Ok::<(), quorate_shard::backup::FileError>(())
+    })
+    .map_err(|error| error.to_string())?;
+    let missing =
+        || format!("the backup has no tenant {wanted:.80?}; choose one with --from: {:.2000}", names.join(", "));
+    let (view, quota) = found.ok_or_else(missing)?;
+    Ok((without_link(view).map_err(|error| error.to_string())?, quota))
+}
+
+impl AdminService {
+    async fn restore_tenant(&self, name: String, options: TenantOptions, view: View) -> Result<Value, ApiError> {
+        let (process, main) = self.cluster()?;
+        let default = view.users().by_name.get(DEFAULT.as_bytes());
+        let needs_password = default.is_none_or(|user| user.definition.passwords == Passwords::Configured);
+        let busy = || ApiError::new(409, "busy", format!("{name} is being restored already"), "nothing was changed");
+        let mut seed = process.tenants.offer_seed(&name, view).ok_or_else(busy)?;
+        let reserve = TenantRequest::Reserve { name: name.clone(), options, member: main.group().member_id() };
+        let group = self.handle(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
+        let password = needs_password.then(|| generate_password(process));
+        let filled = async {
+            let failed = |why: String| ApiError::new(500, "not_restored", why, "the new tenant was deleted again");
+            let executor = seed.planted().await.map_err(failed)?;
+            while !has_all_voters(main, &executor) {
+                if executor.group().is_removed() {
+                    return Err(no_such_tenant(&name));
+                }
+                tokio::time::sleep(COPIED_EVERY).await;
+            }
+            self.configure(&name, &TenantOptions { password: password.clone(), ..TenantOptions::default() }).await
+        };
+        if let Err(error) = filled.await {
+            let _ = self.handle(Request::Tenant(TenantRequest::Delete { name, group: Some(group) })).await;
+            return Err(error);
+        }
+        let (activate, mut attempts) = (Request::Tenant(TenantRequest::Activate { group, name }), 0);
+        // This can be repeated, and giving up would waste the whole copy.
+        let mut done = loop {
+            match self.handle(activate.clone()).await {
+                Err(error) if error.status != 404 && attempts < ACTIVATIONS => attempts += 1,
+                done => break done?,
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        };
+        done["password"] = json!(password);
+        Ok(done)
+    }
+}
+
+/// Whether a majority of the cluster's voters votes in a tenant's group, and so does each one that runs.
+fn has_all_voters(main: &Executor, tenant: &Executor) -> bool {
+    let voters = |of: &Executor| -> Vec<u64> {
+        of.group().members().into_iter().filter(|(.., votes)| *votes).map(|(id, ..)| id).collect()
+    };
+    let (wanted, found) = (voters(main), voters(tenant));
+    found.len() > wanted.len() / 2
+        && wanted.iter().all(|id| found.contains(id) || main.group().connected_run(*id).is_none())
+}

@@ -1,0 +1,364 @@
+//! Creates, changes, lists and deletes tenants. The leader of `default` changes the catalog, and each member then opens or
+//! closes its replica (`src/node/tenants.rs`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_common::acl::digest;
+use quorate_common::config::Settings;
+use quorate_keyspace::eviction::POLICIES;
+use quorate_keyspace::{View, encode_setting_unit, level};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
+use quorate_shard::executor::{ExecError, Executor, Unit};
+use quorate_shard::process::ProcessCx;
+use quorate_shard::tenants::{DEFAULT_TENANT, MAX_TENANTS, Tenant, check_name};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::api::{ApiError, Request, TenantOptions, TenantRequest, TenantView};
+use crate::service::AdminService;
+
+/// How long the leader waits for a new tenant's first entries.
+const START_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long it waits for another member to follow a change. One that takes longer follows later.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum length of a password.
+const PASSWORD_BYTES: usize = 4096;
+
+fn refused(status: u16, code: &str, message: String) -> ApiError {
+    ApiError::new(status, code, message, "nothing was changed")
+}
+
+/// The error for a name that no tenant has.
+pub(crate) fn no_such_tenant(name: &str) -> ApiError {
+    let hint = "nothing was changed: 'quorate tenant list' shows the tenants";
+    ApiError::new(404, "no_such_tenant", format!("there is no tenant {name:.80?}"), hint)
+}
+
+fn find(catalog: &Catalog, name: &str) -> Result<(GroupId, Tenant), ApiError> {
+    if name == DEFAULT_TENANT {
+        let hint = "nothing was changed: the settings of the members configure it";
+        return Err(ApiError::new(409, "refused", "the tenant 'default' cannot be changed or deleted here", hint));
+    }
+    Tenant::all(catalog).into_iter().find(|(_, tenant)| tenant.name == name).ok_or_else(|| no_such_tenant(name))
+}
+
+/// Returns the record with the options, unless one of them is invalid.
+fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
+    let invalid = |why: String| Err(refused(400, "bad_request", why));
+    if options.maxmemory_policy.as_ref().is_some_and(|policy| !POLICIES.contains(&policy.as_str())) {
+        return invalid(format!("the eviction policy must be one of {}", POLICIES.join(", ")));
+    }
+    if options.password.as_ref().is_some_and(|password| !(1..=PASSWORD_BYTES).contains(&password.len())) {
+        return invalid(format!("the password must have 1 to {PASSWORD_BYTES} bytes"));
+    }
+    if options.maxmemory.is_some_and(|bytes| i64::try_from(bytes).is_err()) {
+        return invalid("maxmemory is too large".to_owned());
+    }
+    Ok(Tenant {
+        maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
+        port: options.port.unwrap_or(tenant.port),
+        tls: options.tls.unwrap_or(tenant.tls),
+        allow_migrate: options.allow_migrate.unwrap_or(tenant.allow_migrate),
+        ..tenant
+    })
+}
+
+/// Checks that this member could open a tenant's port. `is_new`: the tenant does not have that port yet.
+async fn probe(settings: &Settings, tenant: &Tenant, is_new: bool) -> Result<(), String> {
+    if tenant.tls && settings.tls_cert_file().is_none() {
+        return Err("it has no 'tls-cert-file'".to_owned());
+    }
+    let port =
+        tenant.port_with(settings.tenant_port_offset()).ok_or("its 'tenant-port-offset' leads to no valid port")?;
+    for (host, is_optional) in settings.bind().into_iter().filter(|_| is_new) {
+        match tokio::net::TcpListener::bind((host.as_str(), port)).await {
+            Err(error) if !is_optional || error.kind() == std::io::ErrorKind::AddrInUse => {
+                return Err(format!("it cannot listen on port {port} of {host}: {error}"));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
+    let executor =
+        open.and_then(|open| open.router()).map(|router| router.main()).filter(|main| main.group().id() == id);
+    let leader = executor.and_then(|executor| executor.group().leader()).map(|(id, _)| id);
+    let state = match () {
+        () if tenant.restoring_on.is_some() => "restoring",
+        // Its creation was interrupted, unless it is still running.
+        () if leader.is_some()
+            && executor.is_some()
+            && open.is_some_and(|open| open.tenant.is_some() && open.users.version() == 0) =>
+        {
+            "no password"
+        }
+        () if executor.is_none() || open.is_none_or(|open| open.ready().is_none()) => "loading",
+        () if leader.is_none() => "no leader",
+        () => "ok",
+    };
+    let members = executor.map(|executor| executor.group().members()).unwrap_or_default();
+    TenantView {
+        group: id,
+        state: state.to_owned(),
+        leader,
+        voters: members.iter().filter(|(.., votes)| *votes).map(|(id, ..)| *id).collect(),
+        keys: executor.map_or(0, |executor| executor.engine().with(View::keys)),
+        used_memory: executor.map_or(0, |executor| executor.engine().with(View::footprint)),
+        maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
+        maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
+        port: Some(tenant.port).filter(|port| *port != 0),
+        tls: tenant.tls,
+        allow_migrate: tenant.allow_migrate,
+        name: tenant.name,
+    }
+}
+
+/// All tenants as a member sees them, `default` first.
+pub(crate) fn list(process: &ProcessCx) -> Vec<TenantView> {
+    let Some(main) = process.router().map(|router| router.main().group()) else { return Vec::new() };
+    let mut tenants: Vec<_> = Tenant::all(&main.catalog()).into_iter().collect();
+    tenants.sort_by(|a, b| a.1.name.cmp(&b.1.name));
+    let default = Tenant { name: DEFAULT_TENANT.to_owned(), allow_migrate: true, ..Tenant::default() };
+    let others = tenants.into_iter().map(|(id, tenant)| {
+        let open = process.tenants.open.get(&tenant.name);
+        view(id, tenant, open.as_deref())
+    });
+    [view(main.id(), default, Some(process))].into_iter().chain(others).collect()
+}
+
+impl AdminService {
+    pub(crate) fn cluster(&self) -> Result<(&ProcessCx, &Executor), ApiError> {
+        let local = self.backend().local();
+        let loading = || ApiError::new(503, "loading", "this member is still loading its data", "try again");
+        local.process().zip(local.main()).ok_or_else(loading)
+    }
+
+    /// Answers a request on this member.
+    pub(crate) async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
+        let (process, main) = self.cluster()?;
+        match request {
+            TenantRequest::List => Ok(json!({ "tenants": list(process) })),
+            TenantRequest::Probe { tenant, is_new } => {
+                let failed = |why| format!("member {} cannot open the tenant's port: {why}", main.group().member_id());
+                let hint = "nothing was changed: choose another port; members on one machine need different values of \
+                            'tenant-port-offset'";
+                let probed = probe(&process.settings, &tenant, is_new).await;
+                probed.map(|()| Value::Null).map_err(|why| ApiError::new(409, "bad_port", failed(why), hint))
+            }
+            TenantRequest::Follow { version, name } => {
+                let _ = timeout(FOLLOW_TIMEOUT, process.tenants.until_followed(version, &name)).await;
+                Ok(Value::Null)
+            }
+            TenantRequest::Create { name, options } => {
+                self.add_tenant(&name, &options, None).await?;
+                let generated = options.password.is_none().then(|| generate_password(process));
+                let options = TenantOptions { password: options.password.or(generated.clone()), ..options };
+                self.configure(&name, &options).await?;
+                self.report(&name, generated).await
+            }
+            TenantRequest::Reserve { name, options, member } => {
+                Ok(json!({ "group": self.add_tenant(&name, &options, Some(member)).await? }))
+            }
+            TenantRequest::Activate { group, name } => {
+                self.change_catalog(|catalog, _| match find(catalog, &name)? {
+                    (id, tenant) if id == group => {
+                        Ok(CatalogChange::Update(id, Tenant { restoring_on: None, ..tenant }.encode()))
+                    }
+                    _ => Err(no_such_tenant(&name)),
+                })
+                .await?;
+                self.report(&name, None).await
+            }
+            TenantRequest::Set { name, options } => {
+                main.group().read_index().await?;
+                let (_, before) = find(&main.group().catalog(), &name)?;
+                let wanted = amend(before.clone(), &options)?;
+                if (wanted.port, wanted.tls) != (before.port, before.tls) {
+                    self.check_port(&wanted, wanted.port != before.port).await?;
+                }
+                self.change_catalog(|catalog, _| {
+                    let (id, tenant) = find(catalog, &name)?;
+                    let tenant = amend(tenant, &options)?;
+                    check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
+                })
+                .await?;
+                self.configure(&name, &options).await?;
+                self.report(&name, None).await
+            }
+            TenantRequest::Delete { name, group } => {
+                self.change_catalog(|catalog, _| match find(catalog, &name)? {
+                    (id, _) if group.is_none_or(|group| group == id) => Ok(CatalogChange::Delete(id)),
+                    _ => Err(no_such_tenant(&name)),
+                })
+                .await?;
+                tracing::warn!(tenant = name, "tenant deleted on request");
+                self.until_members_follow(&name).await?;
+                Ok(json!({ "deleted": name }))
+            }
+        }
+    }
+
+    /// Computes a change from the latest catalog and the voters, and commits it. Returns the catalog before it. No member is
+    /// added or removed meanwhile.
+    async fn change_catalog(
+        &self,
+        change: impl FnOnce(&Catalog, Vec<MemberId>) -> Result<CatalogChange, ApiError>,
+    ) -> Result<Catalog, ApiError> {
+        let group = self.cluster()?.1.group();
+        group.read_index().await?;
+        let _kept = group.keep_members().await?;
+        let catalog = group.catalog();
+        let voters = group.members().into_iter().filter(|(.., votes)| *votes).map(|(id, ..)| id).collect();
+        match group.change_catalog(catalog.version, change(&catalog, voters)?).await {
+            Err(ChangeError::Unknown(why)) => {
+                Err(ApiError::new(504, "unknown_outcome", why, "the change may have taken effect: list the tenants"))
+            }
+            changed => Ok(changed.map(|()| catalog)?),
+        }
+    }
+
+    /// Adds a tenant to the catalog, and returns its group.
+    async fn add_tenant(
+        &self,
+        name: &str,
+        options: &TenantOptions,
+        restoring_on: Option<MemberId>,
+    ) -> Result<GroupId, ApiError> {
+        let (process, main) = self.cluster()?;
+        let check = |catalog: &Catalog, tenant: &Tenant| {
+            let is_reserved = name == DEFAULT_TENANT || *process.settings.sentinel_master_name() == *name;
+            if is_reserved || find(catalog, name).is_ok() {
+                return Err(refused(409, "tenant_exists", format!("the name {name} is in use")));
+            }
+            if catalog.records.len() >= MAX_TENANTS {
+                return Err(refused(
+                    409,
+                    "too_many_tenants",
+                    format!("a cluster can have at most {MAX_TENANTS} tenants"),
+                ));
+            }
+            check_unique_port(catalog, tenant)
+        };
+        check_name(name).map_err(|why| refused(400, "bad_request", why))?;
+        let tenant = amend(Tenant { name: name.to_owned(), restoring_on, ..Tenant::default() }, options)?;
+        main.group().read_index().await?;
+        if main.engine().level() < level::TENANTS {
+            let hint = "nothing was changed: upgrade all members, and check that all of them run";
+            return Err(ApiError::new(409, "too_old", "not all members run a version that supports tenants", hint));
+        }
+        check(&main.group().catalog(), &tenant)?;
+        self.check_port(&tenant, true).await?;
+        let before = self.change_catalog(|catalog, mut founders| {
+            check(catalog, &tenant)?;
+            if let Some(learner) = restoring_on.filter(|id| !founders.contains(id)) {
+                return Err(refused(
+                    409,
+                    "refused",
+                    format!("member {learner} is a learner: send the backup to a voter"),
+                ));
+            }
+            // The first founder becomes the leader, so they take turns.
+            let turn = catalog.created as usize % founders.len().max(1);
+            founders.rotate_left(turn);
+            let group = main.group();
+            founders.sort_by_key(|id| *id != group.member_id() && group.connected_run(*id).is_none());
+            founders.retain(|_| restoring_on.is_none());
+            Ok(CatalogChange::Create(Tenant { founders, ..tenant.clone() }.encode()))
+        });
+        let group = before.await?.next_id();
+        tracing::info!(tenant = name, group, "tenant created on request");
+        Ok(group)
+    }
+
+    /// Asks each member that responds.
+    async fn ask_members(&self, request: TenantRequest) -> Result<Vec<Result<Value, ApiError>>, ApiError> {
+        let (group, request) = (self.cluster()?.1.group(), Request::Tenant(request));
+        let ids = group.members().into_iter().map(|(id, ..)| id);
+        let ids: Vec<_> = ids.filter(|id| *id == group.member_id() || group.connected_run(*id).is_some()).collect();
+        let ask = |id: MemberId| -> crate::backend::BoxFuture<'_, Result<Value, ApiError>> {
+            match id == group.member_id() {
+                true => self.here_boxed(request.clone()),
+                false => Box::pin(self.ask(id, &request, FOLLOW_TIMEOUT * 2)),
+            }
+        };
+        Ok(join_all(ids.into_iter().map(ask).collect::<Vec<_>>()).await)
+    }
+
+    async fn check_port(&self, tenant: &Tenant, is_new: bool) -> Result<(), ApiError> {
+        if tenant.port == 0 {
+            return Ok(());
+        }
+        let group = self.cluster()?.1.group();
+        check_unique_port(&group.catalog(), tenant)?;
+        let answers = self.ask_members(TenantRequest::Probe { tenant: tenant.clone(), is_new }).await?;
+        answers.into_iter().filter_map(Result::err).find(|error| error.code == "bad_port").map_or(Ok(()), Err)
+    }
+
+    /// Waits until clients of all members see the catalog's latest change.
+    async fn until_members_follow(&self, name: &str) -> Result<(), ApiError> {
+        let version = self.cluster()?.1.group().catalog().version;
+        self.ask_members(TenantRequest::Follow { version, name: name.to_owned() }).await.map(drop)
+    }
+
+    /// Writes the options that belong to the tenant's own log.
+    pub(crate) async fn configure(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
+        if options.password.is_none() && options.maxmemory_policy.is_none() {
+            return Ok(());
+        }
+        let (process, main) = self.cluster()?;
+        let failed = |why: String| {
+            let message =
+                format!("the catalog has the tenant {name}, but its password or policy may not be set: {why}");
+            let hint =
+                format!("when it has a leader, run 'quorate tenant set {name}' with these options; or delete it");
+            ApiError::new(504, "unknown_outcome", message, hint)
+        };
+        let started = async {
+            process.tenants.until_followed(main.group().catalog().version, "").await;
+            let tenant = process.tenants.open.get(name)?;
+            let executor: Arc<Executor> = tenant.router()?.main().clone();
+            executor.engine().progress().until(|| executor.engine().level() >= level::TENANTS).await;
+            Some((tenant, executor))
+        };
+        let started = timeout(START_TIMEOUT, started).await.ok().flatten();
+        let (tenant, executor) = started.ok_or_else(|| failed("its group has not started".to_owned()))?;
+        let write = async {
+            if let Some(policy) = &options.maxmemory_policy {
+                let value = tenant.settings.replicated_number("maxmemory-policy", policy).unwrap_or_default();
+                executor.write(Unit::of_member(encode_setting_unit("maxmemory-policy", value))).await?;
+                executor.until_applied(executor.acknowledged()).await;
+            }
+            if let Some(password) = &options.password {
+                executor.reset_default_user_to(digest(password.as_bytes())).await?;
+            }
+            Ok::<(), ExecError>(())
+        };
+        write.await.map_err(|error| failed(error.to_string()))
+    }
+
+    async fn report(&self, name: &str, password: Option<String>) -> Result<Value, ApiError> {
+        self.until_members_follow(name).await?;
+        let (process, main) = self.cluster()?;
+        let (id, tenant) = find(&main.group().catalog(), name)?;
+        Ok(json!({ "tenant": view(id, tenant, process.tenants.open.get(name).as_deref()), "password": password }))
+    }
+}
+
+/// 192 random bits.
+pub(crate) fn generate_password(process: &ProcessCx) -> String {
+    (0..3).map(|_| format!("{:016x}", process.env.random())).collect()
+}
+
+fn check_unique_port(catalog: &Catalog, tenant: &Tenant) -> Result<(), ApiError> {
+    let has_port = |other: &Tenant| tenant.port != 0 && other.port == tenant.port && other.name != tenant.name;
+    match Tenant::all(catalog).into_values().find(has_port) {
+        Some(other) => {
+            Err(refused(409, "bad_port", format!("the tenant {} has port {} already", other.name, tenant.port)))
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,90 @@
+//! The settings of a tenant on one member: some are its own, and the others follow those of the member.
+
+use super::settings::Settings;
+use super::spec::{INERT, REPLICATED};
+use super::table::Id;
+
+/// Settings of a member that each tenant has for itself. They start with the member's values.
+const OWN: [Id; 9] = [
+    Id::AclPubsubDefault,
+    Id::AcllogMaxLen,
+    Id::LatencyMonitorThreshold,
+    Id::LatencyTracking,
+    Id::LatencyTrackingInfoPercentiles,
+    Id::NotifyKeyspaceEvents,
+    Id::SlowlogLogSlowerThan,
+    Id::SlowlogMaxLen,
+    Id::Timeout,
+];
+/// Settings whose values for a tenant are never the member's.
+const ASSIGNED: [Id; 9] = [
+    Id::AdvertiseClient,
+    Id::Aclfile,
+    Id::BackupDir,
+    Id::Dir,
+    Id::Maxmemory,
+    Id::Port,
+    Id::Requirepass,
+    Id::SentinelMasterName,
+    Id::User,
+];
+/// Settings that a tenant may only read, because client libraries do.
+const READABLE: [Id; 7] =
+    [Id::Appendfsync, Id::Appendonly, Id::ClusterEnabled, Id::Databases, Id::Maxclients, Id::Maxmemory, Id::Port];
+/// Group settings that protect the member. A tenant starts with the member's values, and cannot exceed them.
+const CAPPED: [Id; 3] = [Id::IdempotencyMemoryLimit, Id::ScriptWorkLimit, Id::WriteMemoryLimit];
+
+fn is_among(ids: &[Id], index: usize) -> bool {
+    ids.iter().any(|id| *id as usize == index)
+}
+
+impl Settings {
+    /// The initial settings of a tenant of this member. The caller [assigns](Settings::assign) its directory, quota and port.
+    #[must_use]
+    pub fn for_tenant(&self) -> Self {
+        let tenant = Self::default();
+        OWN.iter().chain(&CAPPED).for_each(|id| tenant.store(*id as usize, self.value_at(*id as usize)));
+        tenant.inherit(self);
+        tenant
+    }
+
+    /// Copies the member's values of all settings that are not a tenant's own.
+    pub fn inherit(&self, member: &Self) {
+        for index in (0..self.count()).filter(|index| !self.is_tenants_own(*index) && !is_among(&ASSIGNED, *index)) {
+            let value = member.value_at(index);
+            if value != self.value_at(index) {
+                self.store(index, value);
+                self.hooks_of(index).iter().for_each(|hook| drop(hook(self)));
+            }
+        }
+    }
+
+    /// Sets a value that CONFIG SET could not. Ignores an invalid one.
+    pub fn assign(&self, id: Id, text: &str) {
+        if let Ok(value) = self.spec_at(id as usize).read(text, text) {
+            self.store(id as usize, value);
+            self.hooks_of(id as usize).iter().for_each(|hook| drop(hook(self)));
+        }
+    }
+
+    fn is_tenants_own(&self, index: usize) -> bool {
+        self.spec_at(index).has(REPLICATED | INERT) || is_among(&OWN, index) || index == Id::Requirepass as usize
+    }
+
+    /// Whether the users of a tenant may read a setting.
+    pub fn tenant_may_read(&self, name: &str) -> bool {
+        self.index(name).is_some_and(|index| self.is_tenants_own(index) || is_among(&READABLE, index))
+    }
+
+    /// Why the users of a tenant of this member may not set a value, if that is so. Accepts unknown names and invalid values,
+    /// which [`Settings::plan`] reports.
+    pub fn refusal_for_tenant(&self, name: &str, value: &str) -> Option<String> {
+        let index = self.index(name)?;
+        if !self.is_tenants_own(index) {
+            return Some("only the operator of the cluster can change this setting".to_owned());
+        }
+        let limit = self.value_at(index).number;
+        (is_among(&CAPPED, index) && self.replicated_number(name, value)? > limit)
+            .then(|| format!("the cluster allows at most {limit}"))
+    }
+}

@@ -1,0 +1,58 @@
+//! How a client selects a tenant, and what the users of a tenant may not do.
+
+use std::sync::Arc;
+
+use quorate_keyspace::error::CmdError;
+
+use crate::context::Shared;
+use crate::dispatch::Entry;
+
+/// Commands that control the member, or use its files.
+const OF_OPERATORS: [&str; 6] = ["acl|load", "acl|save", "config|rewrite", "debug", "memory|purge", "shutdown"];
+
+/// What a user name refers to.
+pub(crate) enum Named<'a> {
+    /// A user of a tenant. It need not exist.
+    User(Arc<Shared>, &'a [u8]),
+    /// A user of a tenant that this member has not opened yet.
+    Loading,
+}
+
+/// Finds the tenant of a user name that a client of `port` has given. `shop.alice` names a user of the tenant `shop`, unless the
+/// port's tenant has a user with exactly that name. The port of a tenant leads to no other one.
+pub(crate) fn resolve<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Named<'a> {
+    let here = Named::User(port.clone(), name);
+    let Some((tenant, user)) = split(name).filter(|_| port.users.get(name).is_none()) else { return here };
+    match (&port.tenant, port.other_tenants.get(tenant)) {
+        (Some(own), _) if own.name == tenant => Named::User(port.clone(), user),
+        (None, Some(other)) if other.is_loaded() => Named::User(other, user),
+        (None, _) if port.watched.is_none() && port.may_have_tenant(tenant) => Named::Loading,
+        _ => here,
+    }
+}
+
+/// The same for a name in a certificate. All tenants trust the same authority, so it must always include the tenant.
+pub(crate) fn resolve_certificate<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Option<Named<'a>> {
+    let Some(own) = &port.tenant else { return Some(resolve(port, name)) };
+    let (_, user) = split(name).filter(|(tenant, _)| *tenant == own.name && own.member.users.get(name).is_none())?;
+    Some(Named::User(port.clone(), user))
+}
+
+fn split(name: &[u8]) -> Option<(&str, &[u8])> {
+    let (tenant, user) = name.split_at(memchr::memchr(b'.', name)?);
+    Some((std::str::from_utf8(tenant).ok()?, &user[1..]))
+}
+
+/// Why no user of this tenant may run a command.
+pub(crate) fn refusal(shared: &Shared, entry: &Entry) -> Option<CmdError> {
+    let (tenant, name) = (shared.tenant.as_ref()?, entry.full_name.as_str());
+    if name == "migrate" && !tenant.record().allow_migrate {
+        return Some(CmdError::new(format!(
+            "NOPERM This tenant may not use MIGRATE; an operator can allow it with 'quorate tenant set {} --allow-migrate yes'",
+            tenant.name
+        )));
+    }
+    OF_OPERATORS
+        .contains(&name)
+        .then(|| CmdError::new(format!("NOPERM Only users of the tenant 'default' may run the '{name}' command")))
+}

@@ -1,0 +1,109 @@
+//! What the groups of a node share: which members are alive, and which groups each of them leads.
+//!
+//! One exchange between each pair of members stands for the heartbeats of all dependent groups. So their number causes no
+//! traffic, and a busy member loses no leadership because a heartbeat is late. Only availability depends on this, never
+//! safety: leases still need the heartbeats of their own group.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::api::{BoxFuture, Pieces, Service};
+use crate::types::{GroupId, MemberId};
+
+/// The service that returns the groups that a member leads. A request has the version of the list that its sender knows. The
+/// answer has the current version and, if that is another one, the id and the term of each group.
+pub(crate) const SERVICE: u8 = 252;
+
+/// Maximum number of dependent groups that write a checkpoint at the same time. Each open store takes tens of megabytes.
+const CHECKPOINTS: usize = 2;
+
+/// Groups, with the terms in which a member leads them.
+#[derive(Clone, Default)]
+pub(super) struct Leads {
+    pub(super) version: u64,
+    pub(super) terms: BTreeMap<GroupId, u64>,
+}
+
+/// Another member.
+#[derive(Default)]
+pub(super) struct Peer {
+    /// Rounds in a row in which nothing has arrived. Counting them instead of time excuses a pause of this process.
+    pub(super) silent_rounds: u32,
+    pub(super) is_dead: bool,
+    /// The run of its process, to which `leads` belongs.
+    pub(super) run: Option<u128>,
+    pub(super) leads: Leads,
+    pub(super) is_asked: bool,
+}
+
+/// See the module's documentation. `G` is this member's part of a group.
+pub(crate) struct Siblings<G> {
+    /// The open dependent groups.
+    pub(super) groups: Mutex<BTreeMap<GroupId, Weak<G>>>,
+    own: Mutex<Leads>,
+    pub(super) peers: Mutex<BTreeMap<MemberId, Peer>>,
+    pub(super) is_running: AtomicBool,
+    pub(crate) checkpoint_turns: Arc<Semaphore>,
+    /// Held while a dependent group writes a snapshot that it has received.
+    pub(crate) install_turn: Arc<Semaphore>,
+}
+
+impl<G> Default for Siblings<G> {
+    fn default() -> Self {
+        Self {
+            groups: Mutex::default(),
+            own: Mutex::default(),
+            peers: Mutex::default(),
+            is_running: AtomicBool::new(false),
+            checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINTS)),
+            install_turn: Arc::new(Semaphore::new(1)),
+        }
+    }
+}
+
+impl<G> Siblings<G> {
+    pub(crate) fn remove(&self, id: GroupId) {
+        self.groups.lock().remove(&id);
+        self.set_leading(id, None);
+    }
+
+    pub(crate) fn get(&self, id: GroupId) -> Option<Arc<G>> {
+        self.groups.lock().get(&id)?.upgrade()
+    }
+
+    /// Records the term in which this member leads a group.
+    pub(crate) fn set_leading(&self, id: GroupId, term: Option<u64>) {
+        let mut own = self.own.lock();
+        let before = match term {
+            Some(term) => own.terms.insert(id, term),
+            None => own.terms.remove(&id),
+        };
+        own.version += u64::from(before != term);
+    }
+
+    /// Whether the process of another member responds.
+    pub(crate) fn is_alive(&self, id: MemberId) -> bool {
+        self.peers.lock().get(&id).is_some_and(|peer| peer.run.is_some() && !peer.is_dead)
+    }
+
+    /// Whether a member is alive, and says that it leads a group in this term.
+    pub(crate) fn confirms(&self, id: MemberId, group: GroupId, term: u64) -> bool {
+        self.peers.lock().get(&id).is_some_and(|peer| !peer.is_dead && peer.leads.terms.get(&group) == Some(&term))
+    }
+}
+
+impl<G: Send + Sync + 'static> Service for Siblings<G> {
+    fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
+        let (own, mut out) = (self.own.lock(), BytesMut::new());
+        out.put_u64(own.version);
+        if body != own.version.to_be_bytes()[..] {
+            own.terms.iter().flat_map(|(group, term)| [*group, *term]).for_each(|number| out.put_u64(number));
+        }
+        Box::pin(std::future::ready(vec![out.freeze()]))
+    }
+}

@@ -1,0 +1,106 @@
+//! Tenants: named databases, each with a Raft group of its own. The catalog of the tenant `default` lists the others.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use quorate_raft::{Catalog, GroupId, MemberId};
+use serde::{Deserialize, Serialize};
+
+/// The name of the tenant that every cluster has.
+pub const DEFAULT_TENANT: &str = "default";
+/// Maximum number of other tenants.
+pub const MAX_TENANTS: usize = 1000;
+/// Maximum length of a tenant's name.
+const NAME_BYTES: usize = 63;
+
+/// A tenant's record in the catalog and in backups. JSON; unknown fields are ignored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tenant {
+    /// Its name.
+    pub name: String,
+    /// Its quota in bytes; 0: none.
+    pub maxmemory: u64,
+    /// Its own port, before a member adds its `tenant-port-offset`; 0: none.
+    pub port: u16,
+    /// Whether that port requires TLS.
+    pub tls: bool,
+    /// Whether its users may run MIGRATE, which connects to any address.
+    pub allow_migrate: bool,
+    /// See [`quorate_raft::Dependent::founders`].
+    pub founders: Vec<MemberId>,
+    /// The member that restores it from a backup. Clients cannot use the tenant meanwhile.
+    pub restoring_on: Option<MemberId>,
+}
+
+impl Tenant {
+    /// The record.
+    pub fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+
+    /// Reads a record. An invalid one yields a tenant without a name, which nobody can reach, and whose data stays.
+    pub fn decode(record: &[u8]) -> Self {
+        serde_json::from_slice(record).unwrap_or_default()
+    }
+
+    /// All tenants of a catalog, by their groups.
+    pub fn all(catalog: &Catalog) -> BTreeMap<GroupId, Self> {
+        catalog.records.iter().map(|(id, record)| (*id, Self::decode(record))).collect()
+    }
+
+    /// The port on a member with this `tenant-port-offset`.
+    pub fn port_with(&self, offset: i32) -> Option<u16> {
+        u16::try_from(i32::from(self.port) + offset).ok().filter(|port| self.port != 0 && *port != 0)
+    }
+}
+
+/// Checks the name of a new tenant. It has no dot, because that separates it from the user in `AUTH shop.alice`.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
+    if name.len() > NAME_BYTES
+        || !name.bytes().all(is_valid)
+        || !name.starts_with(|first: char| first.is_ascii_alphanumeric())
+    {
+        return Err(format!(
+            "a tenant's name has 1 to {NAME_BYTES} lower-case letters, digits, '-' and '_', and starts with a letter or a digit"
+        ));
+    }
+    Ok(())
+}
+
+/// One layer's part of each tenant that is open on this member. The node owns the parts.
+pub struct Registry<T>(RwLock<BTreeMap<String, Weak<T>>>);
+
+impl<T> Default for Registry<T> {
+    fn default() -> Self {
+        Self(RwLock::default())
+    }
+}
+
+impl<T> Registry<T> {
+    /// Adds a tenant.
+    pub fn insert(&self, name: &str, part: &Arc<T>) {
+        self.0.write().insert(name.to_owned(), Arc::downgrade(part));
+    }
+
+    /// Removes a tenant.
+    pub fn remove(&self, name: &str) {
+        self.0.write().remove(name);
+    }
+
+    /// Finds a tenant.
+    pub fn get(&self, name: &str) -> Option<Arc<T>> {
+        self.0.read().get(name)?.upgrade()
+    }
+
+    /// All tenants, in the order of their names.
+    pub fn all(&self) -> Vec<Arc<T>> {
+        self.0.read().values().filter_map(Weak::upgrade).collect()
+    }
+}

@@ -1,0 +1,232 @@
+//! `quorate tenant`: creates, lists, changes, deletes and restores tenants.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+use clap::builder::BoolishValueParser;
+use clap::{Args, Subcommand};
+use quorate_admin::api::{TenantOptions, TenantView};
+use quorate_common::config::{parse_size, read_secret};
+use serde_json::{Value, json};
+
+use super::Target;
+use super::http::{self, Client, Problem, parse_tenant, refused};
+use super::progress::Line;
+use super::table::{bytes, table};
+
+/// Create, list, change, delete and restore tenants
+///
+/// A tenant is a complete Redis with a Raft group of its own. Clients reach it on its port, or on any client port with
+/// 'AUTH NAME.USER PASSWORD'. Most other commands work on one tenant if you pass --tenant NAME.
+#[derive(Debug, Args)]
+pub(super) struct TenantCommand {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the tenants with their leaders and sizes
+    List,
+    /// Create a tenant
+    ///
+    /// Without --password-file, the command generates a password and prints it once.
+    Create(Change),
+    /// Change a tenant; options that you omit stay as they are
+    Set(Change),
+    /// Delete a tenant and all its data
+    Delete {
+        /// Name of the tenant
+        #[arg(value_parser = parse_tenant)]
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Create a tenant from a backup
+    ///
+    /// It gets the data, users and settings of the backup. The tenant must not exist: delete it first, or choose another
+    /// name.
+    Restore {
+        /// Name of the new tenant
+        #[arg(value_parser = parse_tenant)]
+        name: String,
+        /// Backup of one tenant or of a cluster; with -, standard input
+        file: PathBuf,
+        /// The tenant to take from the backup of a cluster [default: NAME]
+        #[arg(long, value_name = "NAME", value_parser = parse_tenant)]
+        from: Option<String>,
+        #[command(flatten)]
+        limits: Limits,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Change {
+    /// Name of the tenant
+    #[arg(value_parser = parse_tenant)]
+    name: String,
+    #[command(flatten)]
+    limits: Limits,
+    /// What happens at the quota, as in Redis; its users can also set this
+    #[arg(long, value_name = "POLICY")]
+    maxmemory_policy: Option<String>,
+    /// File with the password of its user 'default', who may then do everything
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+}
+
+/// What only the operator can change.
+#[derive(Debug, Args)]
+struct Limits {
+    /// Quota for its data, such as 8gb; 0 means none
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    maxmemory: Option<u64>,
+    /// A port of its own on each member; 0 means none
+    #[arg(long)]
+    port: Option<u16>,
+    /// Require TLS on that port
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    tls: Option<bool>,
+    /// Let its users run MIGRATE, which connects to any address
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    allow_migrate: Option<bool>,
+}
+
+fn size(text: &str) -> Result<u64, &'static str> {
+    parse_size(text).ok_or("expected a number of bytes, such as 512mb or 8gb")
+}
+
+impl Limits {
+    fn options(&self) -> TenantOptions {
+        let Self { maxmemory, port, tls, allow_migrate } = *self;
+        TenantOptions { maxmemory, port, tls, allow_migrate, ..TenantOptions::default() }
+    }
+}
+
+impl Change {
+    fn options(&self) -> Result<TenantOptions, Problem> {
+        let password = self.password_file.as_deref().map(read_secret).transpose();
+        let password =
+            password.map_err(|error| refused("bad_password_file", error.to_string(), "nothing was changed"))?;
+        Ok(TenantOptions { password, maxmemory_policy: self.maxmemory_policy.clone(), ..self.limits.options() })
+    }
+}
+
+impl TenantCommand {
+    pub(super) fn run(&self) -> Result<(), Problem> {
+        let client = self.target.client()?;
+        let (answer, done) = match &self.action {
+            Action::List => (client.get("/v1/tenants")?, String::new()),
+            Action::Create(change) => {
+                let mut body = json!(change.options()?);
+                body["name"] = json!(change.name);
+                (client.post("/v1/tenants", &body)?, format!("Created the tenant {}.\n\n", change.name))
+            }
+            Action::Set(change) => {
+                let options = change.options()?;
+                if options == TenantOptions::default() {
+                    let hint = "nothing was changed: 'quorate tenant set --help' lists the options";
+                    return Err(refused("bad_request", "there is nothing to set".to_owned(), hint));
+                }
+                let name = &change.name;
+                (client.patch(&format!("/v1/tenants/{name}"), &options)?, format!("Changed the tenant {name}.\n\n"))
+            }
+            Action::Delete { name, yes } => {
+                if !yes {
+                    confirm(&client, name)?;
+                }
+                (client.delete(&format!("/v1/tenants/{name}?confirm={name}"))?, format!("Deleted the tenant {name}.\n"))
+            }
+            Action::Restore { name, file, from, limits } => {
+                let answer = self.restore(name, file, from.as_deref().unwrap_or(name), limits)?;
+                (answer, format!("Restored the tenant {name}.\n\n"))
+            }
+        };
+        if self.target.json {
+            http::print_json(&answer);
+            return Ok(());
+        }
+        print!("{done}");
+        if let Some(tenants) = answer.get("tenants").cloned().or_else(|| Some(json!([answer.get("tenant")?]))) {
+            print!("{}", tenants_table(&http::view::<Vec<TenantView>>(&client, tenants)?));
+        }
+        if let (Some(password), Some(name)) = (answer["password"].as_str(), answer["tenant"]["name"].as_str()) {
+            println!("\nIts password is shown only this once:\n\n  {password}\n");
+            println!("Clients log in as the user {name}.default, or as default on the tenant's own port.");
+        }
+        Ok(())
+    }
+
+    fn restore(&self, name: &str, file: &Path, from: &str, limits: &Limits) -> Result<Value, Problem> {
+        let unreadable =
+            |error| refused("file", format!("cannot read {}: {error}", file.display()), "nothing was changed");
+        let input: Box<dyn Read> = match file == "-" {
+            true => Box::new(io::stdin().lock()),
+            false => Box::new(File::open(file).map_err(unreadable)?),
+        };
+        let options = json!(limits.options());
+        let given = options.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+        let query: String = given.map(|(option, value)| format!("&{option}={value}")).collect();
+        let mut upload = Upload { input, sent: 0, line: Line::new() };
+        let path = format!("/v1/tenants/{name}/restore?from={from}{query}");
+        let answer = self.target.client_for_long_requests()?.upload(&path, &mut upload);
+        upload.line.end("");
+        answer
+    }
+}
+
+/// Shows how much has been read.
+struct Upload {
+    input: Box<dyn Read>,
+    sent: u64,
+    line: Line,
+}
+
+impl Read for Upload {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(buffer)?;
+        self.sent += read as u64;
+        let rest = if read == 0 { "; the members copy the data" } else { "" };
+        self.line.show(&format!("sent {} of the backup{rest}", bytes(self.sent)));
+        Ok(read)
+    }
+}
+
+/// Lets the operator type the name.
+fn confirm(client: &Client, name: &str) -> Result<(), Problem> {
+    let tenants: Vec<TenantView> = http::view(client, client.get("/v1/tenants")?["tenants"].take())?;
+    // The member explains why there is nothing to delete.
+    let Some(tenant) = tenants.iter().skip(1).find(|tenant| tenant.name == name) else { return Ok(()) };
+    let mut typed = String::new();
+    if io::stdin().is_terminal() {
+        eprint!("This deletes {name} with its {} keys on all members. To confirm, type its name: ", tenant.keys);
+        let _ = io::stdin().read_line(&mut typed);
+    }
+    if typed.trim() == name {
+        return Ok(());
+    }
+    let message = format!("deleting {name} destroys its {} keys, and was not confirmed", tenant.keys);
+    Err(refused("not_confirmed", message, "nothing was changed: type the name when asked, or pass --yes"))
+}
+
+fn tenants_table(tenants: &[TenantView]) -> String {
+    let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    let row = |tenant: &TenantView| {
+        vec![
+            tenant.name.clone(),
+            tenant.state.clone(),
+            or_none(tenant.leader.map(|id| id.to_string())),
+            or_none(tenant.port.map(|port| format!("{port}{}", if tenant.tls { " (TLS)" } else { "" }))),
+            tenant.keys.to_string(),
+            bytes(tenant.used_memory),
+            or_none(tenant.maxmemory.map(bytes)),
+            tenant.maxmemory_policy.clone(),
+        ]
+    };
+    let rows: Vec<_> = tenants.iter().map(row).collect();
+    table(&["name", "state", "leader", "port", "keys", "data", "quota", "eviction"], &rows)
+}
