@@ -165,8 +165,8 @@ async fn requests_from_web_pages_are_rejected() {
             "{origin}"
         );
     }
-    for path in ["/v1/status", "/"] {
-        let names = "host: evil.example\r\norigin: http://evil.example";
+    let (host, both) = ("host: evil.example", "host: evil.example\r\norigin: http://evil.example");
+    for (path, names) in [("/v1/status", host), ("/v1/status", both), ("/", host), ("/", both)] {
         let rebound = format!("GET {path} HTTP/1.1\r\n{names}\r\nconnection: close\r\n\r\n");
         assert!(raw(addr, rebound.as_bytes()).await.starts_with("HTTP/1.1 403"), "{path}");
     }

@@ -150,6 +150,8 @@ pub struct Skips {
     failed_index: AtomicU64,
     /// The members according to the log, if this member has paused at its start.
     members: Mutex<Vec<(MemberId, Member)>>,
+    /// What follows the index in the command that the log suggests.
+    flags: String,
 }
 
 fn read_lines(disk: &dyn Disk, path: &Path) -> io::Result<Vec<String>> {
@@ -182,7 +184,24 @@ impl Skips {
         let failed = last.map(|last| (*last, units.iter().filter(|unit| *unit == last).count()));
         let failed_index = AtomicU64::new(failed.map_or(u64::MAX, |(unit, _)| unit.index));
         let (failed, members) = (Mutex::new(failed), Mutex::default());
-        Ok(Self { disk, failures, decisions, applying, held, skipped, failed, failed_index, members })
+        Ok(Self {
+            disk,
+            failures,
+            decisions,
+            applying,
+            held,
+            skipped,
+            failed,
+            failed_index,
+            members,
+            flags: String::new(),
+        })
+    }
+
+    /// Names the group's tenant in the log's advice.
+    #[must_use]
+    pub fn of_tenant(self, name: &str) -> Self {
+        Self { flags: format!(" --tenant {name}"), ..self }
     }
 
     /// The file to which a crashing process appends the [`UnitId`], as one line.
@@ -209,11 +228,11 @@ impl Skips {
         if let Err(error) = write_file_atomically(&*self.disk, &self.failures, lines.as_bytes()) {
             tracing::error!(%error, "cannot record on disk that an entry hangs");
         }
-        let UnitId { index, unit, .. } = unit;
+        let (UnitId { index, unit, .. }, flags) = (unit, &self.flags);
         let advice = if count < STUCK_AFTER {
             "If it does not end, kill this member and start it again".to_owned()
         } else {
-            format!("To skip it, kill this member, start it again, and run 'quorate skip {index}'")
+            format!("To skip it, kill this member, start it again, and run 'quorate skip {index}{flags}'")
         };
         tracing::error!(
             "unit {unit} of log entry {index} has been running for {time:?}, and blocks all writes. {advice}"
@@ -271,14 +290,14 @@ impl Skips {
             self.applying.0.lock().applied = checkpoint;
             self.after_entry(index);
         }
-        let (held, failed) = (self.status().held, *self.failed.lock());
+        let (held, failed, flags) = (self.status().held, *self.failed.lock(), &self.flags);
         let stuck = failed.filter(|(_, count)| *count >= STUCK_AFTER);
         if held.is_some() || stuck.is_some() {
             *self.members.lock() = members()?;
         }
         if let Some(UnitId { index, .. }) = held {
             tracing::warn!(
-                "this member stays outside of its group until 'quorate skip {index}' completes. If that command was \
+                "this member stays outside of its group until 'quorate skip {index}{flags}' completes. If that command was \
                  interrupted, run it again, or run it with --cancel"
             );
             std::future::pending::<()>().await;
@@ -286,7 +305,7 @@ impl Skips {
         if let Some((UnitId { index, unit, .. }, count)) = stuck {
             tracing::error!(
                 "this member has crashed or hung {count} times in unit {unit} of log entry {index}, and tries again in \
-                 {pause:?}. If no member can apply this entry, run 'quorate skip {index}': the group then treats this \
+                 {pause:?}. If no member can apply this entry, run 'quorate skip {index}{flags}': the group then treats this \
                  unit as failed, and keeps all other writes. Please report this bug"
             );
             tokio::time::sleep(pause).await;

@@ -67,7 +67,7 @@ impl Serve {
             let log = logging::check(&settings).err().map(|error| format!("{error:#}"));
             refuse(check::problems(&settings, &start).into_iter().chain(tls).chain(log).collect())?;
             let mut out = std::io::stdout().lock();
-            for warning in settings.warnings() {
+            for warning in settings.warnings().into_iter().chain(check::missing_origin(&settings, &start)) {
                 let _ = writeln!(out, "warning: {warning}");
             }
             let _ = writeln!(out, "The configuration is valid.");

@@ -16,13 +16,20 @@ use super::{Start, identity, ports};
 pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
     let mut found = unwritable(settings);
     let identity = identity::find(&OsDisk, settings);
-    let startable = identity.and_then(|member| member.map_or_else(|| identity::check_new(settings, start), |_| Ok(())));
+    let check_new = || if *start == Start::Resume { Ok(()) } else { identity::check_new(settings, start) };
+    let startable = identity.and_then(|member| member.map_or_else(check_new, |_| Ok(())));
     found.extend(startable.err().filter(|_| found.is_empty()).map(|error| with_causes(&error)));
     found.extend(unbindable(settings));
     found.extend(settings.unixsocket().and_then(|(path, _)| unfit_socket(&path)));
     found.extend(quorate_frontend::server::configured_users(settings).err());
     found.extend(quorate_keyspace::check_script_memory().err().map(|failure| failure.0));
     found
+}
+
+/// Why an empty directory would get no member. Only a warning: scripts check a file without the flags of the first start.
+pub fn missing_origin(settings: &Settings, start: &Start) -> Option<String> {
+    let is_new = *start == Start::Resume && matches!(identity::find(&OsDisk, settings), Ok(None));
+    identity::check_new(settings, start).err().filter(|_| is_new).map(|error| error.to_string())
 }
 
 /// The addresses on which this process could not listen.

@@ -233,7 +233,7 @@ impl Tenants {
         let process = self.process.for_tenant(id, record.clone());
         process.settings.assign(Id::Dir, &dir.to_string_lossy());
         let sessions = Shared::new(process.clone());
-        let skips = Arc::new(Skips::read(environment.disk(), &dir, id, Arc::default())?);
+        let skips = Arc::new(Skips::read(environment.disk(), &dir, id, Arc::default())?.of_tenant(&record.name));
         let hang_timeout = services::hang_timeout(&process.settings);
         environment.watch(&skips, hang_timeout).context("cannot start a thread")?;
         let backend =

@@ -30,3 +30,11 @@ fn a_unix_socket_serves_clients_also_after_a_kill() {
     member.wait_ready();
     assert!(member.stop().success() && !socket.exists());
 }
+
+#[test]
+fn a_configuration_is_valid_before_its_first_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = crate::backup::quorate(&["serve", "--check-config", "--dir", dir.path().to_str().unwrap()]);
+    let said = crate::backup::said(&output);
+    assert!(output.status.success() && said.starts_with("warning:") && said.contains("--bootstrap"), "{said}");
+}

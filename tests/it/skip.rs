@@ -5,6 +5,7 @@ use std::process::{Command, Output, Stdio};
 use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 
 use crate::BINARY;
+use crate::tenants::{create, log_in};
 
 /// Restarts members that have died, as a supervisor does, until `check` returns something.
 fn supervise<T>(cluster: &mut Cluster, what: &str, mut check: impl FnMut(&Cluster) -> Option<T>) -> T {
@@ -105,4 +106,26 @@ fn a_member_gets_past_an_entry_that_hangs() {
     let (done, said) = skip(&mut cluster, 0, &[&index]);
     assert!(done, "{said}");
     expect_value(&mut cluster.members[0], "before");
+}
+
+#[test]
+fn a_member_gets_past_an_entry_of_a_tenant_that_hangs() {
+    let options = ClusterOptions::new(BINARY).members(1).args("--script-work-limit 100000 --write-timeout 400ms");
+    let mut cluster = Cluster::start(options);
+    let member = &mut cluster.members[0];
+    create(member, "shop");
+    let mut conn = log_in(member, "shop");
+    conn.send(&["EVAL", "redis.call('set', 'k', 'v') while true do end", "0"]).unwrap();
+    wait_until("the log reports the hang", || member.output().contains("blocks all writes").then_some(()));
+    member.kill();
+    member.start();
+    let words = wait_until("the log suggests the command", || suggested(member));
+    member.kill();
+    member.start();
+    wait_until("the member pauses", || member.output().contains("crashed or hung 2 times").then_some(()));
+    let view = member.ask("/v1/tenants/shop/skip").unwrap().json();
+    assert_eq!(view["members"][0]["admin"], member.admin.to_string(), "the command asks all members");
+    let (done, said) = skip(&mut cluster, 0, &words.split(' ').collect::<Vec<_>>());
+    assert!(done, "{said}");
+    assert_eq!(log_in(&cluster.members[0], "shop").cmd("INCR k").unwrap(), Value::Int(1));
 }

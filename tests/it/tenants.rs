@@ -50,7 +50,7 @@ fn log_in_with(member: &Member, name: &str, password: &str) -> Conn {
     conn
 }
 
-fn log_in(member: &Member, name: &str) -> Conn {
+pub fn log_in(member: &Member, name: &str) -> Conn {
     log_in_with(member, name, name)
 }
 
@@ -397,4 +397,27 @@ fn the_limit_of_a_member_covers_tenants_while_data_is_held() {
     let used: u64 = member.conn().info("memory", "used_memory").parse().unwrap();
     ok(&mut member.conn(), &format!("CONFIG SET maxmemory {}", used + (5 << 20)));
     assert!(fill(20..80).is_some_and(|reply| reply.error().is_some_and(|error| error.starts_with("OOM"))));
+}
+
+#[test]
+fn a_tenant_has_a_link_of_its_own() {
+    let cluster = one_member("");
+    let member = &cluster.members[0];
+    ["source", "copy", "file"].iter().for_each(|name| create(member, name));
+    let [mut source, mut copy, mut file] = ["source", "copy", "file"].map(|name| log_in(member, name));
+    ["CONFIG SET change-log yes", "SET k 1"].iter().for_each(|line| ok(&mut source, line));
+    run(member, &format!("follow start redis://source.default:source@{} --tenant copy", member.client));
+    for value in ["2", "3"] {
+        ok(&mut source, &format!("SET k {value}"));
+        wait_until("the copy has it", || (copy.cmd("GET k").unwrap() == Value::bulk(value)).then_some(()));
+    }
+    fails(&mut copy, "SET k 4", "READONLY");
+    ok(&mut member.conn(), "SET k default");
+    run(member, "follow promote --tenant copy");
+    ok(&mut copy, "SET k 4");
+
+    let rdb = cluster.root().join("copy.rdb").display().to_string();
+    run(member, &format!("export {rdb} --tenant copy"));
+    run(member, &format!("import {rdb} --tenant file"));
+    has(&mut file, "k", "4");
 }

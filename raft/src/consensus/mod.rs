@@ -62,7 +62,7 @@ use crate::counters::Counters;
 use crate::error::{ChangeError, NodeError, plain};
 use crate::runtime::{self, Instant};
 use crate::transport::Transport;
-use crate::types::{GroupId, MemberId, Metrics};
+use crate::types::{GroupId, Member, MemberId, Metrics};
 
 pub(crate) struct Consensus {
     pub(crate) group: GroupId,
@@ -102,7 +102,7 @@ impl Consensus {
         let checkpoints = Checkpoints::new(group, store.clone(), durable.clone(), counters.clone());
         let skips = config.skips.as_ref().map(|(skips, _)| skips.clone());
         let log_store = LogStore::new(log.clone(), durable.clone()).skipping(skips.clone(), machine.clone());
-        pause_for_skips(group, config, &store, &log_store).await?;
+        pause_for_skips(group, config, &store, &log_store, transport).await?;
         let adapter = recover(machine.clone(), checkpoints, config).await?;
         skips.into_iter().for_each(|skips| adapter.report_to(skips));
         let begun = Marker::begun(config.disk.clone(), &config.dir, group);
@@ -244,6 +244,7 @@ async fn pause_for_skips(
     config: &NodeConfig,
     store: &CheckpointStore,
     log: &LogStore,
+    transport: &Transport,
 ) -> Result<(), NodeError> {
     let Some((skips, pause)) = &config.skips else { return Ok(()) };
     // Loading the checkpoint reports why it is unreadable.
@@ -252,7 +253,10 @@ async fn pause_for_skips(
     let checkpoint = meta.as_ref().and_then(|meta| Some(meta.last_log_id?.index()));
     let members = || {
         let last = log.last_membership()?.or_else(|| Some(meta?.last_membership.membership().clone()));
-        Ok(last.iter().flat_map(|membership| membership.nodes()).map(|(id, member)| (*id, member.clone())).collect())
+        // A dependent group stores no addresses.
+        let known =
+            |id: &MemberId, listed: &Member| transport.directory().member(*id).unwrap_or_else(|| listed.clone());
+        Ok(last.iter().flat_map(|membership| membership.nodes()).map(|(id, listed)| (*id, known(id, listed))).collect())
     };
     skips.pause_start(checkpoint, *pause, members).await.map_err(|error| NodeError::Storage(error.to_string()))
 }
