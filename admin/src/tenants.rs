@@ -137,6 +137,13 @@ impl AdminService {
         local.process().zip(local.main()).ok_or_else(loading)
     }
 
+    /// Call this before a request goes to the leader too, because an older one would not understand it.
+    pub(crate) fn supports_tenants(&self) -> Result<(), ApiError> {
+        let hint = "nothing was changed: upgrade all members, and check that all of them run";
+        let too_old = || ApiError::new(409, "too_old", "not all members run a version that supports tenants", hint);
+        (self.cluster()?.1.engine().level() >= level::TENANTS).then_some(()).ok_or_else(too_old)
+    }
+
     /// Answers a request on this member.
     pub(crate) async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
         let (process, main) = self.cluster()?;
@@ -246,10 +253,7 @@ impl AdminService {
         check_name(name).map_err(|why| refused(400, "bad_request", why))?;
         let tenant = amend(Tenant { name: name.to_owned(), restoring_on, ..Tenant::default() }, options)?;
         main.group().read_index().await?;
-        if main.engine().level() < level::TENANTS {
-            let hint = "nothing was changed: upgrade all members, and check that all of them run";
-            return Err(ApiError::new(409, "too_old", "not all members run a version that supports tenants", hint));
-        }
+        self.supports_tenants()?;
         check(&main.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
         let before = self.change_catalog(|catalog, mut founders| {

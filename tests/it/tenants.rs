@@ -247,6 +247,7 @@ fn tenants_follow_the_members_and_survive_their_deaths() {
     let _ = cluster.leader();
     run(&cluster.members[0], "tenant delete c --yes");
     assert!(client.cmd("GET k").is_err());
+    assert!(!cluster.members[0].output().contains("stop it"), "only the tenant is gone");
     create(&cluster.members[0], "c");
     ok(&mut log_in(&cluster.members[0], "c"), "SET k c NX");
     cluster.members[2].start();

@@ -104,6 +104,7 @@ pub(super) async fn delete(
 
 /// In a task of its own: a change must not end half done when its client disconnects.
 async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
+    app.service.supports_tenants()?;
     let service = app.service.clone();
     detached(async move { service.handle(Request::Tenant(request)).await }).await
 }
@@ -158,6 +159,7 @@ pub(super) async fn restore(
 ) -> Response {
     let restore = async {
         let RestoreQuery { from, maxmemory, port, tls, allow_migrate } = read_query(query)?;
+        app.service.supports_tenants()?;
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
         let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.0.metrics.clone());
         let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };

@@ -65,6 +65,8 @@ pub(super) async fn log_events(mut events: Events, metrics: Arc<Metrics>, env: A
                 metrics.checkpoint_writes.set(writes);
                 tracing::info!(index, "checkpoint");
             }
+            // The tenant was deleted, or `default` reports the removal.
+            Event::Removed if metrics.is_of_tenant() => {}
             Event::Removed => tracing::warn!(
                 "this member was removed from its group and receives no more data: stop it. To join again, start it \
                  with an empty data directory and --join"
