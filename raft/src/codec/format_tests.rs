@@ -164,19 +164,25 @@ fn the_snapshot_protocol_is_unchanged() {
 fn data_of_another_version_is_refused() {
     let of_version = |bytes: Bytes, version: u8| Bytes::from([&[version], &bytes[1..]].concat());
     let meta = SnapshotMeta { last_log_id: Some(log_id(9)), last_membership: stored() };
-    for version in [0, 3] {
+    let is_refused = |error: String, version: u8, known: u8| {
+        assert!(
+            error.contains(&format!("version {version},")) && error.contains(&format!("only version {known}:")),
+            "{error}"
+        );
+        assert!(error.contains("run the version that wrote it"), "{error}");
+    };
+    for version in [0, 2] {
         let (_, entry) = entries().remove(1);
         let entry = of_version(encode_entry(&entry), version);
         let errors = [
             decode_entry(entry.clone()).map(drop).unwrap_err(),
             decode_log_id(&entry).map(drop).unwrap_err(),
             SystemCommand::decode(of_version(SystemCommand::AllocateMember.encode(), version)).map(drop).unwrap_err(),
-            decode_manifest(of_version(encode_manifest(&meta, &system(), b"header"), version)).map(drop).unwrap_err(),
         ];
-        for error in errors {
-            let error = error.to_string();
-            assert!(error.contains(&format!("version {version},")) && error.contains("only version "), "{error}");
-            assert!(error.contains("run the version that wrote it"), "{error}");
-        }
+        errors.into_iter().for_each(|error| is_refused(error.to_string(), version, 1));
+    }
+    for version in [0, 3] {
+        let manifest = of_version(encode_manifest(&meta, &system(), b"header"), version);
+        is_refused(decode_manifest(manifest).map(drop).unwrap_err().to_string(), version, 2);
     }
 }
