@@ -43,6 +43,6 @@ pub async fn find_members(group: Group, uuid: String, peer: String, urls: Vec<St
 
 fn is_connected(group: &Group) -> bool {
     let reaches = |id: u64| id == group.member_id() || group.connected_run(id).is_some();
-    let voters: Vec<bool> = group.members().iter().filter(|(.., votes)| *votes).map(|(id, ..)| reaches(*id)).collect();
+    let voters: Vec<bool> = group.voters().into_iter().map(reaches).collect();
     group.leader().is_some_and(|(id, _)| reaches(id)) && 2 * voters.iter().filter(|is| **is).count() > voters.len()
 }

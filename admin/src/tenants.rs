@@ -90,22 +90,18 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
     let state = match () {
         () if tenant.restoring_on.is_some() => "restoring",
         // Its creation was interrupted, unless it is still running.
-        () if leader.is_some()
-            && executor.is_some()
-            && open.is_some_and(|open| open.tenant.is_some() && open.users.version() == 0) =>
-        {
+        () if leader.is_some() && open.is_some_and(|open| open.tenant.is_some() && open.users.version() == 0) => {
             "no password"
         }
         () if executor.is_none() || open.is_none_or(|open| open.ready().is_none()) => "loading",
         () if leader.is_none() => "no leader",
         () => "ok",
     };
-    let members = executor.map(|executor| executor.group().members()).unwrap_or_default();
     TenantView {
         group: id,
         state: state.to_owned(),
         leader,
-        voters: members.iter().filter(|(.., votes)| *votes).map(|(id, ..)| *id).collect(),
+        voters: executor.map(|executor| executor.group().voters()).unwrap_or_default(),
         keys: executor.map_or(0, |executor| executor.engine().with(View::keys)),
         used_memory: executor.map_or(0, |executor| executor.engine().with(View::footprint)),
         maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
@@ -219,8 +215,7 @@ impl AdminService {
         group.read_index().await?;
         let _kept = group.keep_members().await?;
         let catalog = group.catalog();
-        let voters = group.members().into_iter().filter(|(.., votes)| *votes).map(|(id, ..)| id).collect();
-        match group.change_catalog(catalog.version, change(&catalog, voters)?).await {
+        match group.change_catalog(catalog.version, change(&catalog, group.voters())?).await {
             Err(ChangeError::Unknown(why)) => {
                 Err(ApiError::new(504, "unknown_outcome", why, "the change may have taken effect: list the tenants"))
             }

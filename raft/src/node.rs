@@ -212,8 +212,7 @@ impl Node {
         !LogStore::new(self.inner.stores.wal.group(id), Durable::default()).is_empty()
     }
 
-    /// Returns whether this member has deleted its votes in a group. It must never open the group again, although the catalog
-    /// can list it for a moment after a restart.
+    /// Returns whether this member has deleted its votes in a group. It must never open the group again.
     pub fn is_deleted(&self, id: GroupId) -> bool {
         LogStore::new(self.inner.stores.wal.group(id), Durable::default()).is_deleted()
     }
@@ -309,8 +308,7 @@ impl Node {
         let deadline = Instant::now() + timeout;
         let groups: Vec<Group> = self.inner.groups.lock().values().cloned().collect();
         let left = timeout / 3;
-        let may_hand_over =
-            |group: &&Group| group.is_leader() && group.members().iter().filter(|(_, _, voter)| *voter).count() > 1;
+        let may_hand_over = |group: &&Group| group.is_leader() && group.voters().len() > 1;
         let hand_over = async |group: &Group| match tokio::time::timeout(left, group.transfer(None)).await {
             Ok(Ok(to)) => tracing::info!(to, "leadership transferred before shutdown"),
             Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership before shutdown"),

@@ -325,7 +325,7 @@ impl Running {
 /// Transfers the leadership of a tenant, if this member leads it and has a successor.
 async fn hand_over(process: &ProcessCx, executor: &Executor) {
     let (group, tenant) = (executor.group(), process.tenant.as_ref().map(|tenant| &tenant.name));
-    if !group.is_leader() || group.members().iter().filter(|(_, _, votes)| *votes).count() < 2 {
+    if !group.is_leader() || group.voters().len() < 2 {
         return;
     }
     let preferred = process.roster.successor(executor, &group.status().await).map(|member| member.status.id);

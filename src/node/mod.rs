@@ -39,7 +39,6 @@ pub use environment::MemberEnvironment;
 #[cfg(not(madsim))]
 pub use environment::Process;
 #[cfg(not(madsim))]
-#[cfg(not(madsim))]
 use threads::Threads;
 
 /// Maximum rebuild attempts per start. A second one helps if the first member that was asked had outdated information.

@@ -235,10 +235,7 @@ impl AdminService {
 
 /// Whether a majority of the cluster's voters votes in a tenant's group, and so does each one that runs.
 fn has_all_voters(main: &Executor, tenant: &Executor) -> bool {
-    let voters = |of: &Executor| -> Vec<u64> {
-        of.group().members().into_iter().filter(|(.., votes)| *votes).map(|(id, ..)| id).collect()
-    };
-    let (wanted, found) = (voters(main), voters(tenant));
+    let (wanted, found) = (main.group().voters(), tenant.group().voters());
     found.len() > wanted.len() / 2
         && wanted.iter().all(|id| found.contains(id) || main.group().connected_run(*id).is_none())
 }

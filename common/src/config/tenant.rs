@@ -1,7 +1,7 @@
 //! The settings of a tenant on one member: some are its own, and the others follow those of the member.
 
 use super::settings::Settings;
-use super::spec::{INERT, REPLICATED};
+use super::spec::{INERT, REPLICATED, Value};
 use super::table::Id;
 
 /// Settings of a member that each tenant has for itself. They start with the member's values.
@@ -53,8 +53,7 @@ impl Settings {
         for index in (0..self.count()).filter(|index| !self.is_tenants_own(*index) && !is_among(&ASSIGNED, *index)) {
             let value = member.value_at(index);
             if value != self.value_at(index) {
-                self.store(index, value);
-                self.hooks_of(index).iter().for_each(|hook| drop(hook(self)));
+                self.store_and_notify(index, value);
             }
         }
     }
@@ -62,9 +61,13 @@ impl Settings {
     /// Sets a value that CONFIG SET could not. Ignores an invalid one.
     pub fn assign(&self, id: Id, text: &str) {
         if let Ok(value) = self.spec_at(id as usize).read(text, text) {
-            self.store(id as usize, value);
-            self.hooks_of(id as usize).iter().for_each(|hook| drop(hook(self)));
+            self.store_and_notify(id as usize, value);
         }
+    }
+
+    fn store_and_notify(&self, index: usize, value: Value) {
+        self.store(index, value);
+        self.hooks_of(index).iter().for_each(|hook| drop(hook(self)));
     }
 
     fn is_tenants_own(&self, index: usize) -> bool {

@@ -272,6 +272,11 @@ impl Group {
         members
     }
 
+    /// Returns the ids of those [`Group::members`] that vote.
+    pub fn voters(&self) -> Vec<MemberId> {
+        self.members().into_iter().filter(|(.., votes)| *votes).map(|(id, ..)| id).collect()
+    }
+
     /// Returns the index of the last entry that this member has applied.
     pub fn applied_index(&self) -> Option<u64> {
         self.replica.consensus.machine.applied_index()

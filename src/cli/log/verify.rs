@@ -93,15 +93,16 @@ impl Verify {
 impl Report {
     fn take_log(&mut self, log: &Inspection) {
         self.lines.push(format!("Log: {} segments, {} batches, {}", log.segments, log.batches, bytes(log.bytes)));
-        for (id, group) in log.groups.iter().filter(|(id, _)| purged(log, **id) != Some(raft::DELETED)) {
+        for id in live_groups(log) {
+            let group = &log.groups[&id];
             let entries = group.entries.map_or("no entries".to_owned(), |(first, last)| format!("{first} to {last}"));
             let purged = group.purged.as_ref().map_or(String::new(), |(upto, _)| format!(", purged up to {upto}"));
             self.lines.push(format!("  group {id}: entries {entries}{purged}"));
             if let Err(problem) = group.vote.clone().map(raft::vote).transpose() {
                 self.damage.push(format!("the vote of group {id}: {problem}"));
             }
-            for index in log.entries(*id) {
-                if let Err(problem) = dump::check(log, *id, index) {
+            for index in log.entries(id) {
+                if let Err(problem) = dump::check(log, id, index) {
                     self.damage.push(format!("entry {index} of group {id}: {problem}"));
                 }
             }
