@@ -144,7 +144,7 @@ pub struct StatusView {
     pub id: u64,
     /// The group's UUID.
     pub group: String,
-    /// `leader`, `follower`, `learner`, `candidate` or `stopped`.
+    /// `leader`, `follower`, `learner`, `candidate` or `stopped`; `proxy` for a tenant of which it has no replica.
     pub role: String,
     /// The leader's id, if known.
     pub leader: Option<u64>,
@@ -527,6 +527,78 @@ pub enum Request {
     Link(LinkRequest),
     /// Look at the tenants, or change them.
     Tenant(TenantRequest),
+    /// Look at the placement, or change it.
+    Shards(ShardRequest),
+}
+
+/// A request about the placement of replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum ShardRequest {
+    /// All shards.
+    List,
+    /// Begin or end the drain of a member.
+    Drain { id: u64, drains: bool },
+    /// What the placer needs to know about this member.
+    Report,
+    /// Transfer the leadership of these groups to these members.
+    Lead { moves: Vec<(u64, u64)> },
+}
+
+/// `GET /v1/shards`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ShardsView {
+    /// The voters of the cluster, ordered by id.
+    pub members: Vec<HostView>,
+    /// That of `default` first, and then by their tenants' names.
+    pub shards: Vec<ShardView>,
+}
+
+/// What a member holds, without `default`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HostView {
+    /// Its id.
+    pub id: u64,
+    /// Its zone.
+    pub zone: Option<String>,
+    /// `up`, `down`, `lost`, `draining` or `drained`.
+    pub state: String,
+    /// Its number of replicas.
+    pub replicas: usize,
+    /// How many of them lead.
+    pub leaders: usize,
+    /// The estimated size of their data.
+    pub bytes: u64,
+}
+
+/// One Raft group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ShardView {
+    /// Its id.
+    pub group: u64,
+    /// The name of its tenant.
+    pub tenant: String,
+    /// `ok`, `degraded`, `moving`, `waiting`, `no leader` or `restoring`.
+    pub state: String,
+    /// Why it moves or waits.
+    pub why: Option<String>,
+    /// The member that leads it.
+    pub leader: Option<u64>,
+    /// The estimated size of its data.
+    pub bytes: u64,
+    /// Ordered by their members.
+    pub replicas: Vec<ReplicaView>,
+}
+
+/// One replica of a shard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReplicaView {
+    /// The member that has it.
+    pub member: u64,
+    /// `voter`, `learner`, `copying`, `leaving`, `down`, or `unknown` without a leader.
+    pub state: String,
+    /// The snapshot being sent to it.
+    pub progress: Option<ProgressView>,
 }
 
 /// The properties of a tenant in a request. Those that are absent stay as they are.
@@ -545,6 +617,8 @@ pub struct TenantOptions {
     pub allow_migrate: Option<bool>,
     /// The only password of its user `default`, who may then do everything.
     pub password: Option<String>,
+    /// Its number of replicas: 3 or 5.
+    pub replicas: Option<usize>,
 }
 
 /// One tenant, as the answering member sees it.
@@ -558,6 +632,9 @@ pub struct TenantView {
     pub state: String,
     /// The member that leads it.
     pub leader: Option<u64>,
+    /// The number of replicas that it should have; null if every member has one.
+    #[serde(default)]
+    pub replicas: Option<usize>,
     /// The members that vote in it.
     pub voters: Vec<u64>,
     /// Keys in all its databases.

@@ -90,7 +90,7 @@ impl Local for ProcessCx {
         self.facts().started
     }
     fn keys(&self) -> u64 {
-        self.main().map_or(0, |main| main.engine().with(quorate_keyspace::View::keys))
+        self.main().map_or(0, |main| main.engine().known(quorate_keyspace::View::keys))
     }
     fn level(&self) -> Level {
         self.main().map_or(0, |main| main.engine().level())
@@ -105,7 +105,7 @@ impl Local for ProcessCx {
         ProcessCx::unapplied_settings(self)
     }
     fn eviction_policy(&self) -> Option<String> {
-        self.main()?.engine().has_policy().then(|| self.settings.get("maxmemory-policy"))?
+        self.main()?.engine().known(|view| view.settings().policy()).and_then(|_| self.settings.get("maxmemory-policy"))
     }
     fn metrics(&self, page: &mut Page) {
         crate::metrics::process_metrics(page, self);
@@ -117,7 +117,8 @@ impl Local for ProcessCx {
         Some(self)
     }
     fn main(&self) -> Option<&Executor> {
-        self.router().map(|router| &**router.main())
+        let is_open = |main: &&Executor| self.tenant.is_some() || main.group().replica_number().is_some();
+        self.router().map(|router| &**router.main()).filter(is_open)
     }
 }
 
@@ -127,7 +128,7 @@ pub trait Backend: Send + Sync + 'static {
     fn local(&self) -> &dyn Local;
     /// The state of the group.
     fn status(&self) -> BoxFuture<'_, GroupStatus>;
-    /// True while the data is loading: only the status is available then.
+    /// True while this member does not serve its own copy of the data.
     fn loading(&self) -> bool {
         false
     }
@@ -195,10 +196,10 @@ impl Backend for LiveBackend {
         })
     }
     fn loading(&self) -> bool {
-        self.local.main().is_none()
+        self.local.main().is_none_or(|main| main.engine().is_fed())
     }
     fn skips(&self) -> Option<(&SkipService, Option<&Group>)> {
-        Some((self.skips.as_ref()?, self.group().ok()))
+        Some((self.skips.as_ref()?, self.group().ok().filter(|group| group.replica_number().is_some())))
     }
     fn add_member(&self, member: Member, voter: bool, level: Level) -> BoxFuture<'_, Result<Joined, ChangeError>> {
         Box::pin(async move { self.group()?.add_member(member, voter, || self.local.level() <= level).await })

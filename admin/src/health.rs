@@ -104,10 +104,20 @@ impl AdminService {
         let process = self.backend().local().process().filter(|process| process.tenant.is_none())?;
         let tenants: Vec<_> = list(process).into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
         let warning = self.had_all_tenants.load(Relaxed);
+        let main = self.backend().local().main()?.group();
+        let (catalog, voters) = (main.catalog(), main.voters());
+        let hosts = voters.iter().filter(|id| !catalog.draining.contains(id)).count();
+        let lacks_replicas = |tenant: &TenantView| {
+            let record = process.tenants.open.get(&tenant.name).and_then(|open| Some(open.tenant.as_ref()?.record()));
+            record.is_some_and(|record| {
+                record.placement.iter().filter(|(id, _)| voters.contains(id)).count() < record.replicas.min(hosts)
+            })
+        };
         let check = async |tenant: &TenantView| {
             let why = match self.tenants.get(&tenant.name).filter(|_| ["ok", "no password"].contains(&&*tenant.state)) {
                 None => tenant.state.clone(),
-                Some(_) if warning => return None,
+                Some(_) if lacks_replicas(tenant) => "it has too few replicas".to_owned(),
+                Some(service) if warning || service.is_elsewhere() => return None,
                 Some(service) => {
                     let Report { healthy, text } = service.boxed_readyz(exclude).await;
                     text.lines().find_map(|line| line.strip_prefix("[-]")).filter(|_| !healthy)?.to_owned()

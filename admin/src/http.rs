@@ -36,7 +36,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-use crate::api::{AddMember, ApiError, LinkRequest, Request, TenantRequest, TransferTo};
+use crate::api::{AddMember, ApiError, LinkRequest, Request, ShardRequest, TenantRequest, TransferTo};
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
@@ -109,6 +109,9 @@ enum Route {
     SetTenant,
     DeleteTenant,
     RestoreTenant,
+    Shards,
+    Drain,
+    EndDrain,
     Livez,
     Readyz,
     Metrics,
@@ -144,6 +147,9 @@ impl Route {
         Self::SetTenant,
         Self::DeleteTenant,
         Self::RestoreTenant,
+        Self::Shards,
+        Self::Drain,
+        Self::EndDrain,
         Self::Livez,
         Self::Readyz,
         Self::Metrics,
@@ -179,6 +185,9 @@ impl Route {
             Self::SetTenant => ("patch", "/v1/tenants/{name}"),
             Self::DeleteTenant => ("delete", "/v1/tenants/{name}"),
             Self::RestoreTenant => ("post", "/v1/tenants/{name}/restore"),
+            Self::Shards => ("get", "/v1/shards"),
+            Self::Drain => ("post", "/v1/members/{id}/drain"),
+            Self::EndDrain => ("delete", "/v1/members/{id}/drain"),
             Self::Livez => ("get", "/livez"),
             Self::Readyz => ("get", "/readyz"),
             Self::Metrics => ("get", "/metrics"),
@@ -227,6 +236,9 @@ impl Route {
             Self::SetTenant => patch(tenants::set),
             Self::DeleteTenant => delete(tenants::delete),
             Self::RestoreTenant => post(tenants::restore),
+            Self::Shards => get(|app| ask_about_shards(app, Ok(ShardRequest::List))),
+            Self::Drain => post(|app, Path(id): Path<String>| ask_about_shards(app, drain(&id, true))),
+            Self::EndDrain => delete(|app, Path(id): Path<String>| ask_about_shards(app, drain(&id, false))),
             Self::Livez => get(livez),
             Self::Readyz => get(readyz),
             Self::Metrics => get(metrics),
@@ -515,6 +527,17 @@ fn foreign_origin() -> ApiError {
 
 async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
     answer(app.service.handle(request).await)
+}
+
+fn drain(id: &str, drains: bool) -> Result<ShardRequest, ApiError> {
+    Ok(ShardRequest::Drain { id: read_id(id)?, drains })
+}
+
+async fn ask_about_shards(app: Extension<App>, request: Result<ShardRequest, ApiError>) -> Response {
+    match request.and_then(|request| app.service.supports_tenants().map(|()| request)) {
+        Ok(request) => ask(app, Request::Shards(request)).await,
+        Err(error) => refuse(error),
+    }
 }
 
 async fn add(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {

@@ -64,9 +64,9 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
 fn tenant_metrics(page: &mut Page, member: &ProcessCx) {
     type Value = fn(&ProcessCx, &Executor) -> u64;
     let gauges: [(&str, &str, Value); 7] = [
-        ("quorate_tenant_keys", "Number of keys of a tenant.", |_, main| main.engine().with(View::keys)),
+        ("quorate_tenant_keys", "Number of keys of a tenant.", |_, main| main.engine().known(View::keys)),
         ("quorate_tenant_data_bytes", "Estimated size of a tenant's data.", |_, main| {
-            main.engine().with(View::footprint)
+            main.engine().known(View::footprint)
         }),
         ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |tenant, _| {
             tenant.tenant.as_ref().map_or(0, |_| tenant.settings.maxmemory())

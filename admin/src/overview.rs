@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::api::{LinkRequest, MembersView, Request};
+use crate::api::{LinkRequest, MembersView, Request, ShardRequest};
 use crate::service::AdminService;
+use crate::shards::REPORT_TIMEOUT;
 
 /// A member that hangs must not hold up the page.
 const TIMEOUT: Duration = Duration::from_millis(700);
@@ -25,8 +26,18 @@ impl AdminService {
             let (status, activity) = tokio::join!(ask(member.id, Request::Status), ask(member.id, Request::Activity));
             Some(json!({ "status": status?, "activity": activity }))
         });
-        let (reports, members, link) =
-            tokio::join!(join_all(reports), of_leader(Request::Members), of_leader(Request::Link(LinkRequest::Status)));
+        let tenants = self.backend().local().process().map(crate::tenants::list);
+        // The leader itself waits for a member that hangs.
+        let placement = async {
+            let leader = status.leader.filter(|_| tenants.as_ref().is_some_and(|all| all.len() > 1))?;
+            match (leader == status.id, Request::Shards(ShardRequest::List)) {
+                (true, request) => self.here(request).await.ok(),
+                (false, request) => self.ask(leader, &request, REPORT_TIMEOUT + TIMEOUT).await.ok(),
+            }
+        };
+        let link = of_leader(Request::Link(LinkRequest::Status));
+        let (reports, members, link, placement) =
+            tokio::join!(join_all(reports), of_leader(Request::Members), link, placement);
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
         json!({
             "id": status.id,
@@ -34,7 +45,8 @@ impl AdminService {
             "lost_majority": group.lost_majority().map(|lost| lost.to_string()),
             "group": group,
             "reports": reports.into_iter().flatten().collect::<Vec<_>>(),
-            "tenants": self.backend().local().process().map(crate::tenants::list),
+            "tenants": tenants,
+            "placement": placement,
             "knows_link": link.is_some(),
             "link": link,
         })

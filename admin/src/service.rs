@@ -11,7 +11,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_keyspace::level::required_version;
 use quorate_link::Links;
-use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, Trouble};
+use quorate_raft::{
+    ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, SnapshotProgress, Trouble,
+};
 use quorate_shard::executor::ExecError;
 use quorate_shard::tenants::Registry;
 use serde::{Deserialize, Serialize};
@@ -53,6 +55,7 @@ pub struct AdminService {
     /// Serializes additions, so that two requests cannot add the same address.
     adding: tokio::sync::Mutex<()>,
     links: OnceLock<Arc<Links>>,
+    pub(super) sightings: parking_lot::Mutex<crate::shards::Sightings>,
 }
 
 /// A response between peers.
@@ -75,6 +78,7 @@ impl AdminService {
             had_all_tenants: AtomicBool::new(false),
             adding: tokio::sync::Mutex::new(()),
             links: OnceLock::new(),
+            sightings: Default::default(),
         })
     }
 
@@ -233,6 +237,7 @@ impl AdminService {
     pub(super) async fn here(&self, request: Request) -> Result<Value, ApiError> {
         match request {
             Request::Tenant(request) => self.answer_tenants(request).await,
+            Request::Shards(request) => self.answer_shards(request).await,
             Request::Status => Ok(to_value(self.status().await)),
             Request::Activity => Ok(self.backend.local().process().map_or(Value::Null, crate::activity::activity)),
             Request::Backup => {
@@ -286,6 +291,16 @@ impl AdminService {
         }
     }
 
+    /// Whether this is the service of a tenant whose replicas are all on other members.
+    pub(super) fn is_elsewhere(&self) -> bool {
+        self.backend.local().main().is_some_and(|main| {
+            let group = main.group();
+            group.is_dependent()
+                && main.engine().is_fed()
+                && !group.placement().replicas.contains_key(&group.member_id())
+        })
+    }
+
     /// The status of this member.
     pub async fn status(&self) -> StatusView {
         let status = self.backend.status().await;
@@ -294,7 +309,7 @@ impl AdminService {
         StatusView {
             id: status.id,
             group: local.group(),
-            role: status.role.as_str().to_owned(),
+            role: if self.is_elsewhere() { "proxy" } else { status.role.as_str() }.to_owned(),
             leader: status.leader,
             term: status.term,
             applied: status.applied.unwrap_or(0),
@@ -487,11 +502,13 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
         encrypted: member.encrypted,
         zone: None,
         maxmemory: None,
-        progress: member.snapshot.map(|s| ProgressView {
-            bytes: s.bytes_sent,
-            total: (s.bytes_sent * s.chunks_total).checked_div(s.chunks_done).unwrap_or(0).max(s.bytes_sent),
-        }),
+        progress: member.snapshot.map(progress_view),
     }
+}
+
+pub(super) fn progress_view(sent: SnapshotProgress) -> ProgressView {
+    let total = (sent.bytes_sent * sent.chunks_total).checked_div(sent.chunks_done).unwrap_or(0);
+    ProgressView { bytes: sent.bytes_sent, total: total.max(sent.bytes_sent) }
 }
 
 /// Rejects a removal that would leave the group without a reachable majority.

@@ -1,5 +1,5 @@
 //! Creates, changes, lists and deletes tenants. The leader of `default` changes the catalog, and each member then opens or
-//! closes its replica (`src/node/tenants.rs`).
+//! closes them (`src/node/tenants.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,9 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::api::{ApiError, Request, TenantOptions, TenantRequest, TenantView};
+use crate::placer::Placer;
 use crate::service::AdminService;
+use crate::shards::Survey;
 
 /// How long the leader waits for a new tenant's first entries.
 const START_TIMEOUT: Duration = Duration::from_secs(12);
@@ -56,13 +58,27 @@ fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
     if options.maxmemory.is_some_and(|bytes| i64::try_from(bytes).is_err()) {
         return invalid("maxmemory is too large".to_owned());
     }
+    if options.replicas.is_some_and(|replicas| ![3, 5].contains(&replicas)) {
+        return invalid("a tenant has 3 or 5 replicas".to_owned());
+    }
     Ok(Tenant {
+        replicas: options.replicas.unwrap_or(tenant.replicas),
         maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
         port: options.port.unwrap_or(tenant.port),
         tls: options.tls.unwrap_or(tenant.tls),
         allow_migrate: options.allow_migrate.unwrap_or(tenant.allow_migrate),
         ..tenant
     })
+}
+
+/// Checks that the cluster has members for the replicas that a request asks for.
+fn check_replicas(options: &TenantOptions, catalog: &Catalog, voters: &[MemberId]) -> Result<(), ApiError> {
+    let hosts = voters.iter().filter(|id| !catalog.draining.contains(id)).count();
+    let Some(replicas) = Some(options.replicas.unwrap_or(1)).filter(|replicas| *replicas > hosts) else {
+        return Ok(());
+    };
+    let why = format!("{replicas} replicas need as many members, but only {hosts} vote and are not drained");
+    Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members first"))
 }
 
 /// Checks that this member could open a tenant's port. `is_new`: the tenant does not have that port yet.
@@ -101,9 +117,10 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
         group: id,
         state: state.to_owned(),
         leader,
+        replicas: Some(tenant.replicas).filter(|_| tenant.name != DEFAULT_TENANT),
         voters: executor.map(|executor| executor.group().voters()).unwrap_or_default(),
-        keys: executor.map_or(0, |executor| executor.engine().with(View::keys)),
-        used_memory: executor.map_or(0, |executor| executor.engine().with(View::footprint)),
+        keys: executor.map_or(0, |executor| executor.engine().known(View::keys)),
+        used_memory: executor.map_or(0, |executor| executor.engine().known(View::footprint)),
         maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
         port: Some(tenant.port).filter(|port| *port != 0),
@@ -183,7 +200,8 @@ impl AdminService {
                 if (wanted.port, wanted.tls) != (before.port, before.tls) {
                     self.check_port(&wanted, wanted.port != before.port).await?;
                 }
-                self.change_catalog(|catalog, _| {
+                self.change_catalog(|catalog, voters| {
+                    check_replicas(&options, catalog, &voters)?;
                     let (id, tenant) = find(catalog, &name)?;
                     let tenant = amend(tenant, &options)?;
                     check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
@@ -207,7 +225,7 @@ impl AdminService {
 
     /// Computes a change from the latest catalog and the voters, and commits it. Returns the catalog before it. No member is
     /// added or removed meanwhile.
-    async fn change_catalog(
+    pub(crate) async fn change_catalog(
         &self,
         change: impl FnOnce(&Catalog, Vec<MemberId>) -> Result<CatalogChange, ApiError>,
     ) -> Result<Catalog, ApiError> {
@@ -251,22 +269,22 @@ impl AdminService {
         self.supports_tenants()?;
         check(&main.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
-        let before = self.change_catalog(|catalog, mut founders| {
+        let Survey { mut hosts, shards, .. } = self.survey().await?;
+        let before = self.change_catalog(|catalog, voters| {
             check(catalog, &tenant)?;
-            if let Some(learner) = restoring_on.filter(|id| !founders.contains(id)) {
-                return Err(refused(
-                    409,
-                    "refused",
-                    format!("member {learner} is a learner: send the backup to a voter"),
-                ));
+            check_replicas(options, catalog, &voters)?;
+            hosts.retain(|id, _| voters.contains(id) && !catalog.draining.contains(id));
+            if let Some(unfit) = restoring_on.filter(|id| !hosts.contains_key(id)) {
+                let why = format!("member {unfit} is a learner or is drained: send the backup to another one");
+                return Err(refused(409, "refused", why));
             }
-            // The first founder becomes the leader, so they take turns.
-            let turn = catalog.created as usize % founders.len().max(1);
-            founders.rotate_left(turn);
-            let group = main.group();
-            founders.sort_by_key(|id| *id != group.member_id() && group.connected_run(*id).is_none());
+            let mut founders = Placer::new(&hosts, &shards).place(tenant.replicas, restoring_on);
+            let placement: Vec<_> = founders.iter().map(|id| (*id, 0)).collect();
+            if placement.is_empty() {
+                return Err(ChangeError::Busy.into());
+            }
             founders.retain(|_| restoring_on.is_none());
-            Ok(CatalogChange::Create(Tenant { founders, ..tenant.clone() }.encode()))
+            Ok(CatalogChange::Create(Tenant { founders, placement, ..tenant.clone() }.encode()))
         });
         let group = before.await?.next_id();
         tracing::info!(tenant = name, group, "tenant created on request");

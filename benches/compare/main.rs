@@ -10,6 +10,7 @@ mod failover;
 mod load;
 mod memory;
 mod options;
+mod placement;
 mod plot;
 mod report;
 mod restart;
@@ -77,12 +78,15 @@ fn main() -> anyhow::Result<()> {
     if options.wants("eviction") {
         report.eviction = eviction::measure(&options)?;
     }
-    // These two take long and have no Redis side, so they run only on request.
+    // These take long and have no Redis side, so they run only on request.
     if options.only.iter().any(|part| part == "soak") {
         report.soak = soak::run(&options)?;
     }
     if options.only.iter().any(|part| part == "tenants") {
         report.tenants = tenants::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "placement") {
+        report.tenants += &placement::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

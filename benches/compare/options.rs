@@ -67,7 +67,8 @@ pub struct Options {
     /// Number of keys in the soak test
     #[arg(long, default_value_t = 1_500_000)]
     pub soak_keys: u64,
-    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants
+    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants,
+    /// placement
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents whose name contains it; repeatable

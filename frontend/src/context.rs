@@ -95,7 +95,7 @@ impl Shared {
 
     /// The number of databases. A new member learns it from the group.
     pub(crate) fn databases(&self) -> u16 {
-        self.ready().map_or_else(|| self.settings.databases(), |router| router.main().engine().with(View::databases))
+        self.ready().map_or_else(|| self.settings.databases(), |router| router.main().engine().known(View::databases))
     }
 }
 

@@ -128,6 +128,8 @@ impl Interests {
     pub const CHANGES: Self = Self(1 << 30);
     /// [`ScriptCalls::shown`].
     pub const SCRIPT_CALLS: Self = Self(1 << 29);
+    /// The effects for the clients of all members, each after an [`Effect::Owner`].
+    pub const ALL_OWNERS: Self = Self(1 << 28);
     /// [`Effect::Message`].
     pub const MESSAGES: Self = Self(1 << 31);
 
@@ -227,6 +229,8 @@ pub enum Effect {
     Epoch(Option<u64>),
     /// A script has run for a client that gets its reply from this member.
     Script(Box<ScriptCalls>),
+    /// With [`Interests::ALL_OWNERS`]: in the following effects, "this member" is the one with this incarnation.
+    Owner(u128),
 }
 
 /// The outcome of a blocking call.
@@ -259,10 +263,14 @@ pub(crate) struct Effects {
     wanted: Interests,
     /// The member whose blocking calls are reported.
     owner: Option<u128>,
-    /// The client of this member whose command runs, if the log names it.
+    /// Those of all members are.
+    is_for_all: bool,
+    /// The member in the last [`Effect::Owner`].
+    named: Option<u128>,
+    /// The client whose command runs, if the log names it and its effects are reported.
     sender: Option<u64>,
-    /// This member has sent the unit that runs.
-    is_own_unit: bool,
+    /// The member that has sent the unit that runs, if the log names it.
+    unit_owner: Option<u128>,
     found: Vec<Effect>,
     /// Size of the replies to blocking calls.
     call_bytes: usize,
@@ -275,6 +283,7 @@ pub(crate) struct Effects {
 #[derive(Clone, Copy)]
 pub(crate) struct EffectsMark {
     found: usize,
+    named: Option<u128>,
     wanted: Interests,
     recorded: usize,
     recorder: RecorderState,
@@ -282,37 +291,49 @@ pub(crate) struct EffectsMark {
 
 impl Effects {
     pub(crate) fn new(wanted: Interests, owner: Option<u128>) -> Self {
-        Self { wanted, owner, ..Self::default() }
+        Self { wanted, owner, is_for_all: wanted.meets(Interests::ALL_OWNERS), ..Self::default() }
     }
 
-    /// Whether this member waits for the outcome of the owner's blocking calls.
+    /// Whether the outcomes of the owner's blocking calls are reported.
     pub(crate) fn is_owner(&self, owner: u128) -> bool {
-        self.owner == Some(owner)
+        self.is_for_all || self.owner == Some(owner)
+    }
+
+    /// The next effect is one for this member.
+    fn name(&mut self, owner: Option<u128>) {
+        // No member has the incarnation 0.
+        let owner = owner.unwrap_or(0);
+        if self.is_for_all && self.named.replace(owner) != Some(owner) {
+            self.found.push(Effect::Owner(owner));
+        }
     }
 
     /// The following unit comes from this member, if the log names one.
     pub(crate) fn begin_unit(&mut self, owner: Option<u128>) {
-        self.is_own_unit = owner.is_some_and(|owner| self.is_owner(owner));
+        self.unit_owner = owner;
     }
 
-    /// The following changes are those of this client, if it is one of this member.
+    /// The following changes are those of this client of the unit's member.
     pub(crate) fn set_sender(&mut self, sender: Option<(u128, u64)>) {
         self.sender = sender.filter(|(owner, _)| self.is_owner(*owner)).map(|(_, client)| client);
     }
 
     pub(crate) fn reply(&mut self, number: u64, reply: Bytes) {
+        self.name(self.unit_owner);
         self.found.push(Effect::Reply { number, reply });
     }
 
-    pub(crate) fn call(&mut self, number: u64, outcome: Outcome) {
+    pub(crate) fn call(&mut self, owner: u128, number: u64, outcome: Outcome) {
         if let Outcome::Done { reply, .. } = &outcome {
             self.call_bytes += reply.len();
         }
+        self.name(Some(owner));
         self.found.push(Effect::Call { number, outcome });
     }
 
     pub(crate) fn epoch(&mut self, owner: u128, epoch: Option<u64>) {
         if self.is_owner(owner) {
+            self.name(Some(owner));
             self.found.push(Effect::Epoch(epoch));
         }
     }
@@ -324,7 +345,7 @@ impl Effects {
 
     /// Whether any listener needs changed keys.
     pub(crate) fn any_wanted(&self) -> bool {
-        let others = Interests::MESSAGES.and(Interests::SCRIPT_CALLS);
+        let others = Interests::MESSAGES.and(Interests::SCRIPT_CALLS).and(Interests::ALL_OWNERS);
         self.wanted.and(others) != others
     }
 
@@ -333,15 +354,21 @@ impl Effects {
     }
 
     pub(crate) fn mark(&self) -> EffectsMark {
-        let Self { found, wanted, recorder, .. } = self;
-        EffectsMark { found: found.len(), wanted: *wanted, recorded: recorder.bytes.len(), recorder: recorder.state }
+        let Self { found, named, wanted, recorder, .. } = self;
+        EffectsMark {
+            found: found.len(),
+            named: *named,
+            wanted: *wanted,
+            recorded: recorder.bytes.len(),
+            recorder: recorder.state,
+        }
     }
 
     /// Removes the effects after a mark.
     pub(crate) fn truncate(&mut self, mark: EffectsMark) {
         self.found.truncate(mark.found);
         self.recorder.bytes.truncate(mark.recorded);
-        (self.wanted, self.recorder.state) = (mark.wanted, mark.recorder);
+        (self.named, self.wanted, self.recorder.state) = (mark.named, mark.wanted, mark.recorder);
     }
 
     /// Collects nothing until [`Effects::truncate`] is called with the result.
@@ -357,6 +384,9 @@ impl Effects {
 
     fn changed_by(&mut self, by: Option<u64>, db: u16, key: &[u8]) {
         if self.wanted.meets(Interests::CHANGES) {
+            if by.is_some() {
+                self.name(self.unit_owner);
+            }
             let is_known = |last: &Effect| matches!(last, Effect::Changed { db: d, key: k, by: b } if (*d, &k[..], *b) == (db, key, by));
             if !self.found.last().is_some_and(is_known) {
                 self.found.push(Effect::Changed { db, key: Bytes::copy_from_slice(key), by });
@@ -374,6 +404,7 @@ impl Effects {
         const MOST_BYTES: usize = 16 << 20;
         self.read_bytes = self.read_bytes.saturating_add(size_of::<Effect>() + key.len());
         let effect = Effect::Read { db, key: (self.read_bytes <= MOST_BYTES).then(|| Bytes::copy_from_slice(key)), by };
+        self.name(self.unit_owner);
         if self.found.last() != Some(&effect) {
             self.found.push(effect);
         }
@@ -398,11 +429,13 @@ impl Effects {
 
     /// Starts to collect what a script calls. `is_wanted`: see [`ScriptCalls::new`].
     pub(crate) fn begin_script(&self, is_wanted: bool) -> ScriptCalls {
-        ScriptCalls::new(is_wanted || self.is_own_unit, self.wanted.meets(Interests::SCRIPT_CALLS))
+        let is_own = self.unit_owner.is_some_and(|owner| self.is_owner(owner));
+        ScriptCalls::new(is_wanted || is_own, self.wanted.meets(Interests::SCRIPT_CALLS))
     }
 
     pub(crate) fn script(&mut self, calls: ScriptCalls) {
         if !calls.is_empty() {
+            self.name(self.unit_owner);
             self.found.push(Effect::Script(Box::new(calls)));
         }
     }

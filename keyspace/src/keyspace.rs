@@ -72,10 +72,11 @@ pub struct ApplyOptions<'a> {
 }
 
 impl ApplyOptions<'_> {
-    /// The number of a unit if a client of this member waits for its reply.
+    /// The number of a unit if a client may wait for its reply.
     pub(crate) fn awaited(&self, origin: Option<Origin>) -> Option<u64> {
-        let (_, number) = origin.filter(|origin| self.owner == Some(origin.owner))?.once?;
-        self.awaits?(number).then_some(number)
+        let (owner, (_, number)) = (origin?.owner, origin?.once?);
+        let is_awaited = || self.owner == Some(owner) && self.awaits.is_some_and(|awaits| awaits(number));
+        (self.effects.meets(Interests::ALL_OWNERS) || is_awaited()).then_some(number)
     }
 }
 

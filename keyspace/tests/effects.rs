@@ -26,7 +26,7 @@ fn shown(effects: &[Effect]) -> Vec<String> {
     let show = |effect: &Effect| match effect {
         Effect::Changed { key, .. } => format!("~{}", text(key)),
         Effect::DatabaseChanged { db } => format!("*{db}"),
-        Effect::Read { .. } | Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_) => {
+        Effect::Read { .. } | Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_) | Effect::Owner(_) => {
             unreachable!("no client of this member waits")
         }
         Effect::Event { key, event, .. } => format!("{} {}", event.name, text(key)),

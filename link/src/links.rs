@@ -112,7 +112,7 @@ impl Links {
 
     /// The link as this member has applied it.
     pub(crate) fn link(&self) -> Option<Link> {
-        self.executor.engine().with(|view| view.link().cloned())
+        self.executor.engine().known(|view| view.link().cloned())
     }
 
     /// The link that follows a source, with all committed changes.

@@ -80,6 +80,11 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Replaces the state by one that a [`Restore`] has built. This may take long.
     fn install(&self, view: Arc<dyn View>);
+
+    /// The same, for a state machine that needs to know the index of the last entry in that state.
+    fn install_at(&self, _index: u64, view: Arc<dyn View>) {
+        self.install(view);
+    }
 }
 
 /// A range of chunk ids in which chunks may have changed, with all chunks that are in it now.

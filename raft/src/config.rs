@@ -182,8 +182,10 @@ pub enum Start {
 /// Returns the address at which a member serves the clients of a dependent group, given that for the main group.
 pub type ClientAddress = Arc<dyn Fn(MemberId, &str) -> String + Send + Sync>;
 
-/// How this member takes part in a group that depends on the main group. They share the log, the clock and the members.
+/// This member's replica of a group that depends on the main group. They share the log, the clock and the connections.
 pub struct Dependent {
+    /// Its placement number.
+    pub number: u32,
     /// The first voters; the same on all members. The first one begins the group, and each of the others if those before it do
     /// not. Empty for a group that begins with a state ([`crate::Node::seed_group`]).
     pub founders: Vec<MemberId>,
@@ -195,6 +197,4 @@ pub struct Dependent {
     pub skips: Option<(Arc<Skips>, Duration)>,
     /// Receives the progress of loading.
     pub progress: Arc<LoadProgress>,
-    /// See [`ClientAddress`].
-    pub client_address: ClientAddress,
 }

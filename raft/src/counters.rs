@@ -58,6 +58,11 @@ pub(crate) struct Counters {
     pub(crate) events: broadcast::Sender<Event>,
 }
 
+/// Returns the channel for a group's events.
+pub(crate) fn event_channel() -> broadcast::Sender<Event> {
+    broadcast::channel(EVENTS).0
+}
+
 impl Default for Counters {
     fn default() -> Self {
         let zero = || AtomicU64::new(0);
@@ -89,12 +94,16 @@ impl Default for Counters {
             checks_undecided: zero(),
             check_good: zero(),
             damaged: AtomicBool::new(false),
-            events: broadcast::channel(EVENTS).0,
+            events: event_channel(),
         }
     }
 }
 
 impl Counters {
+    pub(crate) fn sending_to(events: broadcast::Sender<Event>) -> Self {
+        Self { events, ..Self::default() }
+    }
+
     pub(crate) fn emit(&self, event: Event) {
         // There may be no listener.
         let _ = self.events.send(event);

@@ -5,7 +5,8 @@
 //!
 //! - [`Node`] is one process: its peer port, its write-ahead log and its checkpoints. It hosts [`Group`]s: a main
 //!   group, and the [`Dependent`] ones in its [`Catalog`].
-//! - [`Group`] is a handle on one Raft group: propose, read barriers, membership, status.
+//! - [`Group`] is a handle on one Raft group: propose, read barriers, membership, status. It also works while this member has no
+//!   replica of the group, and then only knows the members and the leader.
 //! - [`StateMachine`] is what the upper layer implements.
 //!
 //! Each layer imports only those before it: the files beside this one, `codec` (bytes), `transport` (connections
@@ -24,6 +25,7 @@ mod group;
 pub mod inspect;
 mod node;
 mod offline;
+mod placement;
 mod runtime;
 mod signal;
 mod skips;
@@ -48,6 +50,7 @@ pub use group::status::{CheckStatus, GroupStatus, MemberStatus, Role};
 pub use group::{Capture, Group};
 pub use node::{Node, Stores};
 pub use offline::{NewGroup, NewNode, NodeDir, Survey, Surveyor, begin_group, has_begun, survey};
+pub use placement::{Placement, ReplicaId};
 pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 #[cfg(not(madsim))]
 pub use runtime::lower_priority;

@@ -12,19 +12,20 @@ use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointS
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
 use crate::api::{Pieces, Service, ServiceId, StateMachine};
-use crate::config::{Dependent, NodeConfig, Start};
+use crate::config::{ClientAddress, Dependent, NodeConfig, Start};
 use crate::consensus::log_store::{Durable, LogStore};
-use crate::consensus::{Consensus, raft_config};
+use crate::consensus::{Consensus, Host, raft_config};
 use crate::error::{CallError, NodeError};
 use crate::group::Group;
 use crate::group::clocks::{self, ClockService};
 use crate::group::messages;
-use crate::group::replica::Dependency;
-use crate::group::replica::Replica;
+use crate::group::replica::{Handle, Replica};
+use crate::group::seat::Seat;
 use crate::group::service::{GroupService, Groups};
 use crate::group::siblings::{self, Siblings};
 use crate::offline::{NewGroup, chunks_of, write_group};
-use crate::runtime::{self, Instant};
+use crate::placement::ReplicaId;
+use crate::runtime::{self, Instant, Spawner};
 use crate::transport::{Directory, Security, Transport};
 use crate::types::{GroupId, Member, MemberId};
 
@@ -42,7 +43,9 @@ struct Inner {
     stores: Stores,
     transport: Transport,
     groups: Arc<Groups>,
-    siblings: Arc<Siblings<Replica>>,
+    siblings: Arc<Siblings<Handle>>,
+    /// The runtime on which the node was opened.
+    consensus: Spawner,
     opened_at: Instant,
     stopped: AtomicBool,
 }
@@ -113,6 +116,7 @@ impl Node {
             transport,
             groups: Arc::default(),
             siblings: Arc::default(),
+            consensus: Spawner::current(),
             opened_at,
             stopped: AtomicBool::new(false),
         });
@@ -122,7 +126,46 @@ impl Node {
         Ok(Node { inner })
     }
 
-    /// Recovers a group from disk, or begins it, and takes part in it.
+    /// Returns the main group, which has no replica until [`Node::open_group`].
+    pub fn main_group(&self, id: GroupId) -> Group {
+        self.group(id).unwrap_or_else(|| {
+            let group = self.add_group(id, None);
+            let handle = Arc::downgrade(&group.handle);
+            self.inner.transport.on_refused(Box::new(move |by, refusal, reason| {
+                if let Some(handle) = handle.upgrade().filter(|handle| handle.note_refusal(by, refusal, reason)) {
+                    handle.was_removed();
+                }
+            }));
+            group
+        })
+    }
+
+    /// Returns a group in the catalog of `main`. It has no replica until [`Node::open_replica`].
+    pub fn dependent_group(&self, id: GroupId, main: &Group, client_address: ClientAddress) -> Group {
+        let group = self.add_group(id, Some(client_address));
+        self.inner.siblings.add(&group.handle, &main.handle, &self.inner.consensus);
+        group
+    }
+
+    fn add_group(&self, id: GroupId, client_address: Option<ClientAddress>) -> Group {
+        let node = &*self.inner;
+        let seat = Arc::new(Seat::new(id, &node.config, node.transport.clone(), client_address));
+        let handle = Arc::new(Handle { seat, siblings: node.siblings.clone(), replica: Default::default() });
+        node.groups.lock().entry(id).insert_entry(Group { handle }).get().clone()
+    }
+
+    /// Connects to the members of the main group and finds its leader, without loading its data. Call it before
+    /// [`Node::open_group`], which reports any damage.
+    pub async fn preview(&self, main: &Group) {
+        let (node, handle) = (&*self.inner, main.handle.clone());
+        let (store, log) = (node.stores.checkpoints.clone(), self.log(main.id()));
+        if matches!(runtime::blocking(move || handle.preview(&store, &log)).await, Ok(Ok(()))) {
+            node.transport.refresh();
+            node.siblings.add(&main.handle, &main.handle, &node.consensus);
+        }
+    }
+
+    /// Recovers the main group from disk, or begins it, and takes part in it.
     pub fn open_group(
         &self,
         id: GroupId,
@@ -131,90 +174,100 @@ impl Node {
     ) -> BoxFuture<'_, Result<Group, NodeError>> {
         // The caller's crate compiles the body of an `async fn`. The box makes this crate compile openraft, in parallel.
         Box::pin(async move {
-            let (config, checkpoints) = (&self.inner.config, self.inner.stores.checkpoints.clone());
-            let group = self.start_group(id, machine, &start, config, checkpoints, None).await?;
+            let (group, node) = (self.main_group(id), &*self.inner);
+            let consensus = self.open_consensus(&group, 0, machine, &node.config, node.stores.checkpoints.clone());
+            let replica = group.handle.attach(consensus.await?, &node.config, &start, None).await?;
             if let Start::Bootstrap(own) = start {
-                group.bootstrap(own).await?;
+                replica.bootstrap(own).await?;
             }
             Ok(group)
         })
     }
 
-    /// Like [`Node::open_group`], for a group in the catalog of `main`.
-    pub fn open_dependent(
+    /// Like [`Node::open_group`], for a replica of a dependent group. That of `main` must be open.
+    pub fn open_replica(
         &self,
-        id: GroupId,
+        group: Group,
         machine: Arc<dyn StateMachine>,
         main: Group,
         dependent: Dependent,
-    ) -> BoxFuture<'_, Result<Group, NodeError>> {
+    ) -> BoxFuture<'_, Result<(), NodeError>> {
         Box::pin(async move {
-            let Dependent { founders, dir, checkpoints, skips, progress, client_address } = dependent;
+            let Dependent { number, founders, dir, checkpoints, skips, progress } = dependent;
             let config = NodeConfig { dir, skips, progress, ..self.inner.config.clone() };
-            let (start, on) = (Start::Open(Member::default()), Dependency { main: main.replica, client_address });
-            let group = self.start_group(id, machine, &start, &config, checkpoints.clone(), Some(on)).await?;
-            group.found(founders);
-            runtime::blocking(move || checkpoints.suspend()).await.map_err(storage)?;
-            Ok(group)
+            let main = main.handle.replica().ok_or_else(|| NodeError::Config("the main group is not open".into()))?;
+            let consensus = self.open_consensus(&group, number, machine, &config, checkpoints.clone()).await?;
+            let replica = group.handle.attach(consensus, &config, &Start::Open(Member::default()), Some(main)).await?;
+            tokio::spawn(replica.found(founders));
+            runtime::blocking(move || checkpoints.suspend()).await.map_err(storage)
         })
     }
 
-    async fn start_group(
+    async fn open_consensus(
         &self,
-        id: GroupId,
+        Group { handle }: &Group,
+        number: u32,
         machine: Arc<dyn StateMachine>,
-        start: &Start,
         config: &NodeConfig,
         checkpoints: CheckpointStore,
-        dependency: Option<Dependency>,
-    ) -> Result<Group, NodeError> {
-        let node = &*self.inner;
-        if node.groups.lock().contains_key(&id) || self.is_deleted(id) {
-            return Err(NodeError::Config(format!("group {id} is open already, or was deleted")));
+    ) -> Result<Consensus, NodeError> {
+        let (node, id) = (&*self.inner, ReplicaId { group: handle.id, number });
+        if handle.replica().is_some() || self.is_deleted(id) {
+            return Err(NodeError::Config(format!("group {} is open already, or was deleted", id.group)));
         }
-        let (log, transport) = (node.stores.wal.group(id), &node.transport);
-        let consensus = Consensus::open(id, machine, config, log, checkpoints, transport, node.opened_at).await?;
-        let group = Group::new(consensus, config, transport.clone(), start, node.siblings.clone(), dependency).await?;
-        node.groups.lock().insert(id, group.clone());
-        group.run();
-        Ok(group)
+        let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
+        let (host, log) =
+            (Host { is_dependent: handle.is_dependent(), stand_back, events }, node.stores.wal.group(id.key()));
+        Consensus::open(host, machine, config, log, checkpoints, &node.transport, node.opened_at).await
     }
 
-    /// Gives a dependent group that has not begun anywhere a state, with this member as its only voter. Call it before the group
+    fn log(&self, key: u64) -> LogStore {
+        LogStore::new(self.inner.stores.wal.group(key), Durable::default())
+    }
+
+    /// Gives a dependent group that has not begun anywhere a state, with this member as its only voter. Call it before the replica
     /// opens. Blocks.
     pub fn seed_group(&self, id: GroupId, store: &CheckpointStore, state: &dyn crate::View) -> Result<(), NodeError> {
         let new = NewGroup::dependent(self.inner.config.identity, (0, 0, 0));
         write_group(&self.inner.stores.wal, store, id, &new, Default::default(), &state.header(), chunks_of(state))
     }
 
-    /// Stops a dependent group that the catalog has deleted, and removes its entries from the log. Afterwards the caller may
-    /// delete its directory.
-    pub fn delete_group(&self, id: GroupId) -> BoxFuture<'_, Result<(), NodeError>> {
+    /// Ends the services of a dependent group that the catalog has deleted. Its replica still has to be deleted.
+    pub fn end_group(&self, id: GroupId) {
+        self.inner.siblings.remove(id);
+        self.inner.transport.remove_services(id);
+        self.group(id).inspect(|group| group.handle.was_removed());
+    }
+
+    /// Stops a replica of a dependent group, and removes its entries from the log. Afterwards the caller may delete its
+    /// directory.
+    pub fn delete_replica(&self, id: ReplicaId) -> BoxFuture<'_, Result<(), NodeError>> {
         Box::pin(async move {
-            let node = &*self.inner;
-            let group = node.groups.lock().remove(&id);
-            if let Some(group) = group {
-                node.siblings.remove(id);
-                node.transport.remove_group(id);
-                group.begin_stop();
-                group.replica.was_removed();
-                let checkpoints = group.replica.consensus.machine.checkpoints();
-                group.replica.consensus.machine.mark_deleted();
-                let _ = group.replica.consensus.raft.shutdown().await;
-                drop(checkpoints.contents.lock().await);
+            if let Some(group) = self.group(id.group).filter(|group| group.replica_number() == Some(id.number)) {
+                group.handle.detach().await;
             }
-            LogStore::new(node.stores.wal.group(id), Durable::default()).delete().await.map_err(storage)
+            self.log(id.key()).delete().await.map_err(storage)
         })
     }
 
-    /// Returns whether this member has a vote or an entry of a group.
-    pub fn has_log(&self, id: GroupId) -> bool {
-        !LogStore::new(self.inner.stores.wal.group(id), Durable::default()).is_empty()
+    /// Forgets a group after [`Node::end_group`] and [`Node::delete_replica`].
+    pub fn forget_group(&self, id: GroupId) {
+        self.inner.groups.lock().remove(&id);
     }
 
-    /// Returns whether this member has deleted its votes in a group. It must never open the group again.
-    pub fn is_deleted(&self, id: GroupId) -> bool {
-        LogStore::new(self.inner.stores.wal.group(id), Durable::default()).is_deleted()
+    /// Returns the replicas of which the log has a record, including the deleted ones.
+    pub fn replicas(&self) -> Vec<ReplicaId> {
+        self.inner.stores.wal.groups().into_iter().map(ReplicaId::of_key).collect()
+    }
+
+    /// Returns whether this member has a vote or an entry of a replica.
+    pub fn has_log(&self, id: ReplicaId) -> bool {
+        !self.log(id.key()).is_empty()
+    }
+
+    /// Returns whether this member has deleted the votes of a replica. It must never open that replica again.
+    pub fn is_deleted(&self, id: ReplicaId) -> bool {
+        self.log(id.key()).is_deleted()
     }
 
     /// Returns an open group.
@@ -315,31 +368,35 @@ impl Node {
             Err(_) => tracing::warn!("cannot transfer leadership before shutdown: timed out"),
         };
         join_all(groups.iter().filter(may_hand_over).map(hand_over).collect::<Vec<_>>()).await;
-        for Group { replica } in &groups {
+        for replica in self.open_replicas() {
             let (consensus, left) = (&replica.consensus, (deadline - Instant::now()) / 2);
             let unsaved = || consensus.log.bytes_after(consensus.machine.checkpoints().durable.index());
             if consensus.machine.applied_index().is_some()
-                && (replica.dependency.is_none() || unsaved() >= QUICK_REPLAY_BYTES)
+                && (!replica.is_dependent() || unsaved() >= QUICK_REPLAY_BYTES)
                 && let Ok(Err(error)) = tokio::time::timeout(left, consensus.checkpoint(left)).await
             {
                 tracing::warn!(%error, "cannot take a checkpoint before shutdown; no data is lost, because the log holds it");
             }
         }
-        self.stop_groups(&groups, deadline).await;
+        self.stop_groups(deadline).await;
         let wal = self.inner.stores.wal.clone();
         if let Ok(Err(error)) = runtime::blocking(move || wal.close()).await {
             tracing::error!(%error, "cannot close the log");
         }
     }
 
-    async fn stop_groups(&self, groups: &[Group], deadline: Instant) {
-        for group in groups {
-            group.begin_stop();
-        }
-        for group in groups {
+    fn open_replicas(&self) -> Vec<Arc<Replica>> {
+        self.inner.groups.lock().values().filter_map(|group| group.handle.replica()).collect()
+    }
+
+    async fn stop_groups(&self, deadline: Instant) {
+        let replicas = self.open_replicas();
+        replicas.iter().for_each(|replica| replica.begin_stop());
+        for replica in replicas {
             let left = (deadline - Instant::now()).max(Duration::from_millis(100));
-            let _ = tokio::time::timeout(left, group.replica.consensus.raft.shutdown()).await;
+            let _ = tokio::time::timeout(left, replica.consensus.raft.shutdown()).await;
         }
+        self.inner.siblings.clear();
         self.inner.transport.stop();
         self.inner.groups.lock().clear();
     }
@@ -350,7 +407,6 @@ impl Node {
             return;
         }
         self.inner.transport.stop();
-        let groups: Vec<Group> = self.inner.groups.lock().values().cloned().collect();
-        self.stop_groups(&groups, Instant::now()).await;
+        self.stop_groups(Instant::now()).await;
     }
 }

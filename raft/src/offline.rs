@@ -27,6 +27,7 @@ use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
 use crate::inspect;
+use crate::placement::ReplicaId;
 use crate::skips::Skips;
 use crate::types::{
     Entry, GroupId, LeaderId, LogId, Member, MemberId, Membership, SnapshotMeta, StoredMembership, Vote,
@@ -176,7 +177,9 @@ impl Surveyor {
             if let Some(words) = gap(held.purged.as_ref().map(|(cut, _)| *cut), durable.index()) {
                 return Err(NodeError::Damaged(words));
             }
-            let skips = Skips::read(place.disk.clone(), dir, group, Arc::default()).map_err(storage)?;
+            // Skips belong to a tenant, whose directory holds those of its replicas.
+            let (home, id) = (dir.parent().filter(|_| dir != place.dir).unwrap_or(dir), ReplicaId::of_key(group).group);
+            let skips = Skips::read(place.disk.clone(), home, id, Arc::default()).map_err(storage)?;
             let entries = entries_behind(log, group, durable.index()).map(|entry| Ok(skips.amend(&*machine, entry?)));
             adapter.replay(entries).map_err(storage)?;
             committed = held.committed.clone().map(inspect::committed).transpose().map_err(storage)?.flatten();

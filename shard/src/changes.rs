@@ -72,6 +72,13 @@ impl ChangeLog {
         *self.files.lock() = Some(Files { store, settings, failures: Throttle::default() });
     }
 
+    /// Drops all records and the store, because the replica is deleted.
+    pub(crate) fn close(&self) {
+        let mut files = self.files.lock();
+        (*files, *self.recent.lock()) = (None, Recent::default());
+        self.grown.notify();
+    }
+
     /// Adds the commands that lead to `end`. Without any, the state has got there in another way.
     pub(crate) fn add(&self, end: ChangePosition, time_ms: u64, commands: Bytes) {
         let mut recent = self.recent.lock();

@@ -6,7 +6,9 @@
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
 
 mod calls;
+mod feed;
 mod freeing;
+mod history;
 #[cfg(not(madsim))]
 mod loader;
 mod scripts;
@@ -31,8 +33,8 @@ use quorate_keyspace::entry::{Stamp, encode_entry_at, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
-    Applied, ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Evictor, Interests, Keyspace, Level,
-    LocalFailure, Moment, ShowView,
+    ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Evictor, Interests, Keyspace, Level, LocalFailure, Moment,
+    ShowView,
 };
 use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, Signal, StateMachine, View};
 #[cfg(madsim)]
@@ -40,7 +42,10 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
 pub use self::calls::{CallOutcome, Calls, Fate, SentWrite, Step, Ticket, UndeliveredReply};
+use self::feed::Feed;
+pub(crate) use self::feed::{Summary, Update, is_urgent, share_of};
 use self::freeing::FreedInBackground;
+pub(crate) use self::history::{KEPT_FOR, Position};
 pub use self::scripts::RunningScripts;
 pub use self::uses::Uses;
 use crate::changes::ChangeLog;
@@ -92,6 +97,7 @@ pub struct Engine {
     /// Changes when a link begins, stops, resumes or ends.
     link_state: AtomicU64,
     reconfigured: Signal,
+    feed: Feed,
 }
 
 impl Engine {
@@ -127,6 +133,7 @@ impl Engine {
             lacks_data: AtomicBool::new(false),
             link_state: AtomicU64::new(0),
             reconfigured: Signal::default(),
+            feed: Feed::default(),
         }
     }
 
@@ -155,6 +162,7 @@ impl Engine {
     /// Waits until listeners have got the effects of all writes up to a revision, at most for `timeout`.
     pub async fn reported(&self, revision: u64, timeout: Duration) {
         if let Some(hub) = self.hub.get().filter(|hub| hub.delivered() < revision) {
+            self.ask_for(revision);
             let _ = tokio::time::timeout(timeout, hub.until_delivered(revision)).await;
         }
     }
@@ -162,8 +170,8 @@ impl Engine {
     /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace is
     /// created, the process keeps its own settings, because they may become those of the group.
     fn share_settings(&self, is_snapshot: bool) {
-        let Some(hub) = self.hub.get() else { return };
-        self.with(|keyspace| {
+        let Some(hub) = self.hub.get().filter(|_| self.is_informed()) else { return };
+        self.known(|keyspace| {
             if keyspace.is_created() {
                 hub.adopt_settings(keyspace);
                 self.users.as_ref().inspect(|users| users.adopt(keyspace.users(), is_snapshot));
@@ -207,7 +215,9 @@ impl Engine {
 
     /// Returns whether to signal [`Engine::reconfigured`] once readers see the view.
     fn note_link(&self, view: &keyspace_view::View) -> bool {
-        self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
+        if !self.is_fed() {
+            self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
+        }
         let state = view.link().map_or(0, |link| link.id << 1 | u64::from(link.error.is_empty()));
         self.link_state.swap(state, Ordering::Relaxed) != state
     }
@@ -337,15 +347,18 @@ impl Engine {
         Duration::from_nanos(steps.saturating_mul(self.env.step_ns()))
     }
 
-    /// Frees the data of a group that was deleted and has stopped.
-    pub fn discard(self: &Arc<Self>) {
+    /// Frees the data of a replica that has stopped. The engine can then begin another one.
+    pub async fn discard(self: &Arc<Self>) {
         let engine = self.clone();
         // A long entry may still hold the lock.
-        tokio::spawn(quorate_raft::blocking(move || {
+        let _ = quorate_raft::blocking(move || {
             let empty = Keyspace::new(engine.with(keyspace_view::View::databases), [0, 0]);
-            freeing::free(std::mem::replace(&mut *engine.keyspace.write(), empty));
-            engine.metrics.note_data(0);
-        }));
+            freeing::free(std::mem::replace(&mut *engine.keyspace.write(), empty.with_known_level(engine.known_level)));
+            drop(engine.restart_history(Position::default()));
+            engine.note_data((0, false, false));
+            engine.changes.close();
+        })
+        .await;
     }
 
     /// See [`Keyspace::damage`].
@@ -366,8 +379,7 @@ impl Engine {
     /// Allocates the next epoch of this member's blocking calls. It is greater than all earlier ones, including those
     /// of the previous process. Also returns whether calls that already wait keep waiting.
     pub fn next_epoch(&self) -> (u64, bool) {
-        let of_this_member = |owner: CallOwner| (self.calls.owner() == Some(owner.id)).then_some(owner.epoch + 1);
-        let applied = self.call_owners().into_iter().flatten().find_map(of_this_member);
+        let applied = self.own_epoch().map(|own| own.epoch + 1);
         let now = self.now_ms() << 20 | self.env.random() >> 44;
         self.calls.next_epoch(now.max(applied.unwrap_or(0)))
     }
@@ -385,7 +397,7 @@ impl Engine {
 
     fn at(&self, now_ms: u64) -> Moment {
         let mut moment = Moment::new(now_ms, self.env.random());
-        let interests = self.hub.get().map_or(Interests::NONE, |hub| hub.interests());
+        let interests = self.interests();
         if interests.meets(Interests::events(event::MISS)) {
             moment = moment.with_misses();
         }
@@ -450,7 +462,8 @@ impl Engine {
             Some(timeout) => self.keyspace.try_write_for(timeout)?,
             None => self.keyspace.write(),
         };
-        let effects = self.hub.get().map_or(Interests::NONE, |hub| hub.interests());
+        let (wanted, collected) = (self.interests(), self.feed.collected());
+        let effects = wanted.and(collected);
         let awaits = |number| self.calls.awaits(number);
         let (owner, show) = (self.calls.owner(), Some(&self.show));
         let (index, recorded) = (self.applying.index(), keyspace.change_position());
@@ -500,7 +513,7 @@ impl Engine {
             self.changes.add(keyspace.change_position(), keyspace.now_ms(), applied.changes.clone());
         }
         self.clock.observe(keyspace.now_ms());
-        self.level.store(keyspace.level(), Ordering::Relaxed);
+        self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
         let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
         self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
@@ -513,9 +526,6 @@ impl Engine {
         if let Some(shown) = shown {
             freeing::free_replaced(shown);
         }
-        if has_new_settings {
-            self.share_settings(false);
-        }
         if has_new_link {
             self.reconfigured.notify();
         }
@@ -527,21 +537,18 @@ impl Engine {
             self.worked(work.steps);
         }
         self.metrics.apply.record(began.elapsed().as_nanos() as u64);
-        Some(applied.map_err(failed).map(|applied| self.report(applied, effects, revision)))
-    }
-
-    /// Hands the effects of an entry to the hub, once reads see the entry and before any reply leaves.
-    fn report(&self, applied: Applied, wanted: Interests, revision: u64) -> Vec<Bytes> {
-        for effect in &applied.effects {
-            if let Effect::Script(script) = effect {
-                self.report_script(script);
+        let applied = match applied {
+            Ok(applied) => applied,
+            Err(error) => return Some(Err(failed(error))),
+        };
+        let source = self.record(Position { index, revision }, effects, &applied.effects, has_new_settings);
+        if !self.is_fed() {
+            if has_new_settings {
+                self.share_settings(false);
             }
+            self.report(&applied.effects, wanted, effects.meets(Interests::ALL_OWNERS).then_some(replies), revision);
         }
-        if let Some(hub) = self.hub.get() {
-            self.calls.apply(&applied.effects, revision);
-            self.metrics.messages_lost.add(hub.publish(&applied.effects, wanted, revision) as u64);
-        }
-        self.applied.store(revision, Ordering::Release);
+        drop(source);
         self.progress.notify();
         if applied.panicked > 0 {
             self.metrics.panics.add(applied.panicked as u64);
@@ -550,7 +557,37 @@ impl Engine {
                 "commands that caused a panic were not applied: please report this bug"
             );
         }
-        applied.replies
+        Some(Ok(applied.replies))
+    }
+
+    /// Hands the effects of an entry to the listeners, once reads see the entry and before any reply leaves. `for_all`: they
+    /// include those for other members, and whether this one leads.
+    fn report(&self, effects: &[Effect], wanted: Interests, for_all: Option<bool>, revision: u64) {
+        if let Some(leads) = for_all {
+            let mut own = share_of(effects, self.calls.owner().unwrap_or_default(), wanted);
+            if leads {
+                // The leader counts the calls of all scripts.
+                let is_script = |effect: &Effect| matches!(effect, Effect::Script(_));
+                own.retain(|effect| !is_script(effect));
+                own.extend(effects.iter().filter(|effect| is_script(effect)).cloned());
+            }
+            self.tell_listeners(&own, wanted, revision);
+        } else {
+            self.tell_listeners(effects, wanted, revision);
+        }
+        self.applied.store(revision, Ordering::Release);
+    }
+
+    fn tell_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64) {
+        for effect in effects {
+            if let Effect::Script(script) = effect {
+                self.report_script(script);
+            }
+        }
+        if let Some(hub) = self.hub.get() {
+            self.calls.apply(effects, revision);
+            self.metrics.messages_lost.add(hub.publish(effects, wanted, revision) as u64);
+        }
     }
 }
 
@@ -601,6 +638,10 @@ impl StateMachine for Engine {
     }
 
     fn install(&self, view: Arc<dyn View>) {
+        self.install_at(0, view);
+    }
+
+    fn install_at(&self, index: u64, view: Arc<dyn View>) {
         let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
         let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
         self.clock.observe(keyspace.now_ms());
@@ -610,16 +651,20 @@ impl StateMachine for Engine {
         // Freeing millions of keys takes a while.
         let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
         freeing::free(old);
-        // The former level shows whether the skipped entries have kept their outcomes.
-        self.calls.replaced(&view.0, self.level());
-        self.level.store(view.0.level(), Ordering::Relaxed);
-        if let Some(hub) = self.hub.get() {
-            hub.everything_changed();
-            hub.skip(view.0.revision());
+        let source = self.restart_history(Position { index, revision: view.0.revision() });
+        let level = self.level.fetch_max(view.0.level(), Ordering::Relaxed);
+        if !self.is_fed() {
+            // The former level shows whether the skipped entries have kept their outcomes.
+            self.calls.replaced(&view.0, level);
+            if let Some(hub) = self.hub.get() {
+                hub.everything_changed();
+                hub.skip(view.0.revision());
+            }
+            self.share_settings(true);
+            self.applied.store(view.0.revision(), Ordering::Release);
         }
-        self.share_settings(true);
+        drop(source);
         self.reconfigured.notify();
-        self.applied.store(view.0.revision(), Ordering::Release);
         self.progress.notify();
     }
 }

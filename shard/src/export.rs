@@ -36,6 +36,7 @@ impl Export {
     /// If no leader confirms it in time.
     pub async fn take(executor: &Executor, target: Target, has_keys: bool) -> Result<Self, ExecError> {
         let unavailable = |why: String| ExecError::NotDone(Refusal::Unavailable(why));
+        executor.check_replica()?;
         let revision = executor.latest_revision().await?;
         executor.until_applied(revision).await;
         executor.check_data()?;

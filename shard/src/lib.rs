@@ -27,4 +27,4 @@ pub mod tasks;
 pub mod tenants;
 pub mod users;
 
-pub use shard::{Shard, ShardConfig};
+pub use shard::{Replica, Shard, ShardConfig};

@@ -4,7 +4,7 @@
 
 mod tenancy;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -47,6 +47,8 @@ pub struct ProcessCx {
     pub clock: Arc<GroupClock>,
     /// Threads and memory for long reads.
     pub long_reads: Arc<LongReads>,
+    /// The size of the effects that all replicas keep for other members.
+    pub(crate) history_bytes: Arc<AtomicUsize>,
     /// What the members say about themselves.
     pub roster: Roster,
     /// How much of the data is loaded.
@@ -99,6 +101,7 @@ impl ProcessCx {
             hub: Arc::new(Hub::new(settings.clone())),
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
             long_reads: Arc::default(),
+            history_bytes: Arc::default(),
             roster: Roster::new(settings.clone()),
             progress: Arc::default(),
             active_expire: AtomicBool::new(true),
@@ -131,7 +134,8 @@ impl ProcessCx {
     /// Warnings about settings of this member that have no effect, because the group existed before them, and about
     /// tenants that it cannot open.
     pub fn unapplied_settings(&self) -> Vec<String> {
-        let Some(view) = self.router().map(|router| router.main().engine().current()).filter(View::is_created) else {
+        let Some(view) = self.router().map(|router| router.main().engine().known(View::clone)).filter(View::is_created)
+        else {
             return Vec::new();
         };
         let (mut warnings, policy) = (self.tenants.problems(), &self.configured_policy);

@@ -30,13 +30,13 @@ pub struct Profile {
     pub sentinel: Option<String>,
     /// Its `zone`.
     pub zone: Option<String>,
-    /// Its `leader-priority`, or 0 while its disk is full.
+    /// Its `leader-priority`, or 0 while its disk is full or it is drained.
     pub priority: u32,
     /// Its `maxmemory`.
     pub maxmemory: u64,
     /// Whether an orderly stop has begun.
     pub stopping: bool,
-    /// Whether it receives a snapshot.
+    /// Whether it loads its data or receives a snapshot.
     pub catching_up: bool,
     /// See [`Group::transfers`].
     pub transfers: u64,
@@ -163,13 +163,14 @@ impl Roster {
     }
 
     pub(crate) fn own(&self, group: &Group, status: &GroupStatus) -> Profile {
+        let is_drained = || !group.is_dependent() && group.catalog().draining.contains(&status.id);
         Profile {
             sentinel: self.settings.advertise_sentinel(),
             zone: self.settings.zone().map(|zone| zone.to_string()),
-            priority: if status.no_room { 0 } else { self.settings.leader_priority() },
+            priority: if status.no_room || is_drained() { 0 } else { self.settings.leader_priority() },
             maxmemory: self.settings.maxmemory(),
             stopping: self.is_stopping.load(SeqCst),
-            catching_up: status.receiving_snapshot,
+            catching_up: status.receiving_snapshot || !group.is_dependent() && group.replica_number().is_none(),
             transfers: group.transfers(),
             tenant_port_offset: self.settings.tenant_port_offset(),
         }

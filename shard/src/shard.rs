@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use quorate_common::config::Id;
 use quorate_keyspace::{Keyspace, Level};
-use quorate_raft::{Applying, Dependent, Group, GroupId, Node, NodeError, Spawner, Start, StateMachine};
+use quorate_raft::{Applying, Dependent, Group, Node, NodeError, ReplicaId, Spawner, Start, StateMachine};
 use quorate_storage::changes::Store;
 
+use crate::backup;
 use crate::engine::Engine;
 use crate::executor::{Executor, Router, ServerCommandRunner};
 use crate::process::ProcessCx;
@@ -15,12 +16,8 @@ use crate::tasks::{self, Task};
 
 /// How a shard opens.
 pub struct ShardConfig {
-    /// The group's id within the node.
-    pub id: GroupId,
-    /// Whether this member creates the group, and its addresses.
-    pub start: Start,
-    /// For a tenant other than `default`: the main group, and how to open this one.
-    pub dependent: Option<(Group, Dependent)>,
+    /// The group, still without a replica.
+    pub group: Group,
     /// The highest feature level that this member supports.
     pub known_level: Level,
     /// Records the unit that is being applied, for the watchdog.
@@ -29,43 +26,34 @@ pub struct ShardConfig {
     pub consensus: Spawner,
     /// Runs the server commands that other members forward.
     pub runner: Arc<dyn ServerCommandRunner>,
-    /// Where to keep the change log. `None`: only its latest records, in memory.
-    pub changes: Option<Store>,
+}
+
+/// Which replica a shard loads.
+pub enum Replica {
+    /// That of `default`. Says whether this member creates the group, and its addresses.
+    Main(Start),
+    /// One of another tenant, with the main group.
+    Dependent(Group, Dependent),
 }
 
 /// A Raft group on this member. Owns its engine, its executor and its periodic tasks, which end when it is dropped.
 pub struct Shard {
+    process: Arc<ProcessCx>,
     executor: Arc<Executor>,
+    consensus: Spawner,
     _tasks: Vec<Task<()>>,
 }
 
 impl Shard {
-    /// Loads the group's data, takes part in the group, and registers it in the process. `machine` may wrap the engine.
-    pub async fn open(
-        process: &Arc<ProcessCx>,
-        node: &Node,
-        config: ShardConfig,
-        machine: impl FnOnce(Arc<Engine>) -> Arc<dyn StateMachine>,
-    ) -> Result<Self, NodeError> {
-        let ShardConfig { id, start, dependent, known_level, applying, consensus, runner, changes } = config;
+    /// Registers a group in the process. It serves clients through other members until it has [loaded](Shard::load) a replica.
+    pub fn open(process: &Arc<ProcessCx>, node: &Node, config: ShardConfig) -> Self {
+        let ShardConfig { group, known_level, applying, consensus, runner } = config;
         let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
         let engine = Engine::new(keyspace, process.env.clone(), process.metrics.clone());
-        let engine = Arc::new(engine.sharing(process.clock.clone(), applying).with_users(process.users.clone()));
-        if let Some(store) = changes {
-            engine.changes().keep_in(store, process.settings.clone());
-        }
-        let (Start::Bootstrap(me) | Start::Open(me)) = &start;
-        let (incarnation, creates) = (me.incarnation.as_u128(), matches!(start, Start::Bootstrap(_)));
-        let (host, machine) = (node.clone(), machine(engine.clone()));
-        let open = async move {
-            match dependent {
-                Some((main, dependent)) => host.open_dependent(id, machine, main, dependent).await,
-                None => host.open_group(id, machine, start).await,
-            }
-        };
-        let group = Task::on(&consensus, open).opened().await??;
-        // Not before, because clients have received the effects of the replayed entries before the restart.
-        engine.report_to(process.hub.clone(), incarnation);
+        let engine = engine.sharing(process.clock.clone(), applying).with_users(process.users.clone());
+        let engine = Arc::new(engine.sharing_history_limit(process.history_bytes.clone()));
+        engine.begin_fed();
+        engine.report_to(process.hub.clone(), group.incarnation().as_u128());
 
         let executor =
             Executor::sharing(node.clone(), group, engine, process.metrics.clone(), process.long_reads.clone());
@@ -82,11 +70,51 @@ impl Shard {
                 group.set_stands_back(group.member_id(), settings.leader_priority() == 0);
             }
         });
-        executor.measure_overhead();
         process.register(Router::new(executor.clone()));
         executor.set_command_runner(runner.clone());
-        let running = tasks::start(process, &executor, runner, creates).await;
-        Ok(Self { executor, _tasks: running })
+        backup::serve_states(&executor);
+        let running = tasks::start(process, &executor, runner);
+        Self { process: process.clone(), executor, consensus, _tasks: running }
+    }
+
+    /// Loads a replica and takes part in the group. `machine` is the engine, or wraps it. Without `changes`, the change log keeps
+    /// only its latest records, in memory.
+    pub async fn load(
+        &self,
+        replica: Replica,
+        machine: Arc<dyn StateMachine>,
+        changes: Option<Store>,
+    ) -> Result<(), NodeError> {
+        let (executor, creates) = (&self.executor, matches!(replica, Replica::Main(Start::Bootstrap(_))));
+        if let Some(store) = changes {
+            executor.engine().changes().keep_in(store, self.process.settings.clone());
+        }
+        let (node, group) = (executor.node().clone(), executor.group().clone());
+        let open = async move {
+            match replica {
+                Replica::Main(start) => node.open_group(group.id(), machine, start).await.map(drop),
+                Replica::Dependent(main, dependent) => node.open_replica(group, machine, main, dependent).await,
+            }
+        };
+        Task::on(&self.consensus, open).opened().await??;
+        executor.update_collection();
+        executor.return_to_replica();
+        executor.measure_overhead();
+        if creates {
+            // Before the first client is served, so that initial settings cannot overwrite a client's.
+            tasks::init_keyspace(&self.process, executor).await;
+        }
+        Ok(())
+    }
+
+    /// Stops this member's replica of a tenant for good, and frees its data. Clients continue through other members.
+    pub async fn unload(&self, id: ReplicaId) -> Result<(), NodeError> {
+        let (executor, node) = (&self.executor, self.executor.node().clone());
+        let deleted = Task::on(&self.consensus, async move { node.delete_replica(id).await }).opened().await?;
+        executor.leave_replica();
+        executor.update_collection();
+        executor.engine().discard().await;
+        deleted
     }
 
     /// The executor.
@@ -94,13 +122,8 @@ impl Shard {
         &self.executor
     }
 
-    /// Waits at most for `timeout` until the calls of blocked clients are cancelled, and ends the periodic tasks. Call it after
-    /// the clients have disconnected, and before the node stops.
-    pub async fn close(self, timeout: Duration) {
-        self.until_calls_end(timeout).await;
-    }
-
-    /// The wait of [`Shard::close`].
+    /// Waits at most for `timeout` until the calls of blocked clients are cancelled. Call it after the clients have disconnected,
+    /// and before the node stops.
     pub async fn until_calls_end(&self, timeout: Duration) {
         // Otherwise the group would pop elements for disconnected clients.
         let _ = tokio::time::timeout(timeout, self.executor.engine().calls().finished()).await;

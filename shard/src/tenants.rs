@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use quorate_raft::{Catalog, GroupId, MemberId};
+use quorate_raft::{Catalog, GroupId, MemberId, Placement};
 use serde::{Deserialize, Serialize};
 
 /// The name of the tenant that every cluster has.
@@ -16,7 +16,7 @@ pub const MAX_TENANTS: usize = 1000;
 const NAME_BYTES: usize = 63;
 
 /// A tenant's record in the catalog and in backups. JSON; unknown fields are ignored.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tenant {
     /// Its name.
@@ -33,9 +33,42 @@ pub struct Tenant {
     pub founders: Vec<MemberId>,
     /// The member that restores it from a backup. Clients cannot use the tenant meanwhile.
     pub restoring_on: Option<MemberId>,
+    /// How many replicas it should have. It has fewer while the cluster has fewer members.
+    pub replicas: usize,
+    /// The members that should have them, each with the [placement number](quorate_raft::Placement).
+    pub placement: Vec<(MemberId, u32)>,
+    /// The reason for the last change of the placement.
+    pub moved_because: String,
+}
+
+impl Default for Tenant {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            maxmemory: 0,
+            port: 0,
+            tls: false,
+            allow_migrate: false,
+            founders: Vec::new(),
+            restoring_on: None,
+            replicas: 3,
+            placement: Vec::new(),
+            moved_because: String::new(),
+        }
+    }
 }
 
 impl Tenant {
+    /// Its placement, according to this version of the catalog.
+    pub fn placement(&self, version: u64) -> Placement {
+        Placement { version, replicas: self.placement.iter().copied().collect() }
+    }
+
+    /// The placement number of the replica that a member should have.
+    pub fn number_on(&self, member: MemberId) -> Option<u32> {
+        self.placement.iter().find(|(id, _)| *id == member).map(|(_, number)| *number)
+    }
+
     /// The record.
     pub fn encode(&self) -> Bytes {
         serde_json::to_vec(self).unwrap_or_default().into()

@@ -54,7 +54,7 @@ impl Executor {
             users.iter().map(|(_, user)| user.map(Definition::encode).unwrap_or_default()).collect();
         let users: Vec<(&[u8], &[u8])> =
             users.iter().zip(&encoded).map(|((name, _), user)| (*name, &user[..])).collect();
-        let stored = self.engine().with(|keyspace| keyspace.users().clone());
+        let stored = self.engine().known(|keyspace| keyspace.users().clone());
         let stored_bytes = |name: &[u8]| stored.by_name.get(name).map_or(0, |user| user.bytes);
         let all: usize = stored.by_name.values().map(|user| user.bytes).sum();
         let removed = if replaces { all } else { users.iter().map(|(name, _)| stored_bytes(name)).sum() };
@@ -114,6 +114,7 @@ impl ProcessCx {
     async fn confirm_users(&self, executor: &Executor, by_lease: bool) -> Result<(), ExecError> {
         let began = Instant::now();
         let version = executor.latest_users(by_lease).await?;
+        executor.engine().ask_for(version);
         let lags = "This member has not applied the latest change of the users yet; nothing was done";
         let applied = executor.within_timeout(self.users.changed.until(|| self.users.version() >= version)).await;
         applied.ok_or_else(|| ExecError::NotDone(Refusal::Unavailable(lags.to_owned())))?;

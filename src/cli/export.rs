@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_admin::api::MembersView;
 use quorate_keyspace::rdb::crc64_after;
 use serde_json::json;
 
@@ -31,12 +32,23 @@ pub(super) struct Export {
 }
 
 impl Export {
+    /// The URL of the member at `--admin`, or of the tenant's leader if that member has no replica.
+    fn source(&self) -> Result<String, Problem> {
+        let asked = self.target.client()?;
+        if self.target.access.tenant.is_none() || asked.get("/v1/status")?["role"] != "proxy" {
+            return Ok(self.target.admin.clone());
+        }
+        let MembersView { members, leader, .. } = http::view(&asked, asked.get("/v1/members")?)?;
+        let leader = members.iter().find(|member| Some(member.id) == leader);
+        Ok(leader.map_or_else(|| self.target.admin.clone(), |leader| asked.url_of(&leader.admin)))
+    }
+
     pub(super) fn run(&self) -> Result<(), Problem> {
         let (name, is_piped) = (self.file.display(), self.file.as_os_str() == "-");
         if self.file.exists() && !is_piped {
             return Err(refused("exists", format!("{name} already exists"), "choose another file name"));
         }
-        let client = Client::streaming(&self.target.admin, &self.target.access)?;
+        let client = Client::streaming(&self.source()?, &self.target.access)?;
         let answer = client.open(&format!("/v1/export?for={}&lossy={}", self.server, self.lossy))?;
         let header = |name: &str| Some(answer.headers().get(name)?.to_str().ok()?.to_owned());
         let (id, index) =

@@ -8,10 +8,10 @@ use quorate_keyspace::LEVEL;
 
 use super::Target;
 use super::http::{self, Client, Problem};
-use super::progress;
 use super::status::members_table;
+use super::{progress, shard};
 
-/// List, add, remove and promote members
+/// List, add, promote, drain and remove members
 #[derive(Debug, Args)]
 pub(super) struct MemberCommand {
     #[command(flatten)]
@@ -35,6 +35,23 @@ enum Action {
         id: u64,
         #[command(flatten)]
         wait: Wait,
+    },
+    /// Move all replicas of tenants, and the leadership, away from a member
+    ///
+    /// The member keeps serving clients and keeps its copy of the tenant 'default'. Drain a member before you remove it,
+    /// so that no tenant has fewer replicas meanwhile.
+    Drain {
+        /// Id of the member
+        id: u64,
+        /// End the drain, so that the member gets replicas again
+        #[arg(long)]
+        cancel: bool,
+        /// Do not wait until the replicas have moved
+        #[arg(long)]
+        no_wait: bool,
+        /// Maximum seconds to wait
+        #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+        wait: u64,
     },
     /// Remove a member permanently; its id is never reused
     Remove {
@@ -95,6 +112,20 @@ impl MemberCommand {
                 let answer = client.post(&format!("/v1/members/{id}/promote"), &serde_json::json!({}))?;
                 wait.follow(&client, *id, true, true)?;
                 done(json, &answer, &format!("Member {id} is a voter."));
+            }
+            Action::Drain { id, cancel: true, .. } => {
+                let answer = client.delete(&format!("/v1/members/{id}/drain"))?;
+                done(json, &answer, &format!("Member {id} takes replicas again."));
+            }
+            Action::Drain { id, no_wait, wait, .. } => {
+                let answer = client.post(&format!("/v1/members/{id}/drain"), &serde_json::json!({}))?;
+                let text = if *no_wait {
+                    format!("The replicas of member {id} are moving: 'quorate shard list' shows the progress.")
+                } else {
+                    shard::follow_drain(&client, *id, Duration::from_secs(*wait))?;
+                    format!("Member {id} is drained. To remove it, run 'quorate member remove {id}'.")
+                };
+                done(json, &answer, &text);
             }
             Action::Remove { id } => {
                 let answer = client.delete(&format!("/v1/members/{id}"))?;

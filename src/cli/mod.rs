@@ -22,6 +22,7 @@ mod progress;
 mod recover;
 mod reference;
 mod serve;
+mod shard;
 mod skip;
 mod status;
 mod table;
@@ -49,6 +50,7 @@ enum Command {
     Status(status::Status),
     Member(member::MemberCommand),
     Tenant(tenant::TenantCommand),
+    Shard(shard::ShardCommand),
     Leader(admin::LeaderCommand),
     Snapshot(admin::Snapshot),
     Check(admin::Check),
@@ -103,6 +105,7 @@ pub fn main() -> ExitCode {
         Command::Dev(dev) => report(dev.run()),
         Command::Status(status) => status.run().unwrap_or_else(|problem| answer(&status.target, Err(problem))),
         Command::Member(member) => answer(&member.target, member.run()),
+        Command::Shard(shard) => answer(&shard.target, shard.run()),
         Command::Tenant(tenant) => answer(&tenant.target, tenant.run()),
         Command::Leader(leader) => answer(&leader.target, leader.run()),
         Command::Snapshot(snapshot) => answer(&snapshot.target, snapshot.run()),

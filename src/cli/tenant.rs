@@ -85,6 +85,9 @@ struct Limits {
     /// Quota for its data, such as 8gb; 0 means none
     #[arg(long, value_name = "SIZE", value_parser = size)]
     maxmemory: Option<u64>,
+    /// Number of members that hold its data [default: 3, or all members of a smaller cluster]
+    #[arg(long, value_name = "3|5")]
+    replicas: Option<usize>,
     /// A port of its own on each member; 0 means none
     #[arg(long)]
     port: Option<u16>,
@@ -102,8 +105,8 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 impl Limits {
     fn options(&self) -> TenantOptions {
-        let Self { maxmemory, port, tls, allow_migrate } = *self;
-        TenantOptions { maxmemory, port, tls, allow_migrate, ..TenantOptions::default() }
+        let Self { maxmemory, replicas, port, tls, allow_migrate } = *self;
+        TenantOptions { maxmemory, replicas, port, tls, allow_migrate, ..TenantOptions::default() }
     }
 }
 

@@ -60,8 +60,16 @@ pub trait MemberEnvironment: Send + Sync + 'static {
             }
         })
     }
+    /// Called before a replica loads. In the simulator, the load itself takes no time.
+    fn before_load(&self) -> BoxFuture<()> {
+        Box::pin(std::future::ready(()))
+    }
     /// The state machine for committed entries: the engine, or a wrapper that checks it.
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
+        engine
+    }
+    /// The same for a replica of another tenant than `default`.
+    fn tenant_machine(&self, _tenant: &str, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
         engine
     }
     /// The highest feature level that this member supports. The simulator also runs older members.

@@ -16,12 +16,12 @@ use quorate_frontend::server::{Forwarded, catalog};
 use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
 use quorate_keyspace::View;
-use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips};
+use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips, Spawner};
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
 use quorate_shard::roster::Listed;
 use quorate_shard::tasks::Task;
-use quorate_shard::{Shard, ShardConfig};
+use quorate_shard::{Replica, Shard, ShardConfig};
 use quorate_storage::changes::Store;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::Disk;
@@ -32,7 +32,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::environment::MemberEnvironment;
 use super::identity::{self, CHANGES, MemberIdentity};
 use super::ports::Ports;
-use super::tenants::{OpenTenant, Tenants};
+use super::replicas::Replicas;
+use super::tenants::{Failure, OpenTenant, Tenants};
 use super::{FIRST_GROUP, Start, services, users};
 
 /// A member from the moment its ports are bound.
@@ -45,28 +46,26 @@ struct Member {
 }
 
 /// A member that has loaded its data.
-pub(super) struct Running {
+pub(super) struct Running<'a> {
     member: Member,
-    loaded: Loaded,
+    loaded: Loaded<'a>,
 }
 
 /// The groups of a member, and what serves them.
-struct Loaded {
+struct Loaded<'a> {
     shard: Shard,
     admin: Arc<AdminService>,
-    tenants: Tenants,
-    /// False while a tenant or its port could not be opened.
-    has_all_tenants: bool,
+    tenants: Tenants<'a>,
     _tasks: Vec<Task<()>>,
 }
 
 /// Starts a member. `None` means that it was asked to stop before it had joined or loaded its data.
-pub(super) async fn bring_up(
+pub(super) async fn bring_up<'a>(
     settings: &Settings,
     start: Start,
-    environment: &dyn MemberEnvironment,
+    environment: &'a dyn MemberEnvironment,
     stop: Arc<Stop>,
-) -> anyhow::Result<Option<Running>> {
+) -> anyhow::Result<Option<Running<'a>>> {
     settings.check().map_err(anyhow::Error::new)?;
     let dir = DataDir::open(environment.disk(), &settings.dir())?;
     let process =
@@ -91,9 +90,9 @@ pub(super) async fn bring_up(
 }
 
 impl Member {
-    async fn start(&mut self, start: Start, environment: &dyn MemberEnvironment) -> anyhow::Result<Loaded> {
+    async fn start<'a>(&mut self, start: Start, environment: &'a dyn MemberEnvironment) -> anyhow::Result<Loaded<'a>> {
         // A member that creates the group is ready within moments, so let its first clients wait. All others may take
-        // long, so reply with -LOADING.
+        // long, and reply with -LOADING until they have found a leader.
         if start != Start::Bootstrap {
             self.ports.open_to_clients();
         }
@@ -108,32 +107,53 @@ impl Member {
         let is_forming = found.begins_group() && initial_members > 1;
         admin.set_forming(is_forming);
         if found.has_run_before() {
-            // From here on clients get -LOADING, and health checks see a live process.
+            // From here on health checks see a live process.
             self.ports.open(&admin, environment);
         }
         if found.begins_group() {
             users::mark_seeding(&self.process, &self.dir)?;
         }
-        let shard = self.load(&found, skips, environment).await?;
-        if !found.begins_group() && (!found.has_run_before() || !shard.executor().engine().with(View::is_created)) {
-            self.process.users.doubt();
-        }
-        let (node, group) = (shard.executor().node(), shard.executor().group());
-        let (process, sessions, sentinel) = (self.process.clone(), self.sessions.clone(), self.ports.sentinel.clone());
-        let mut tenants = Tenants::new(process, sessions, admin.clone(), shard.executor().clone(), sentinel);
-        let has_all_tenants = match tenants.follow_catalog(environment).await {
-            Ok(is_complete) => is_complete,
-            Err(error) => {
-                node.kill().await;
-                return Err(error);
+        let shard = self.open(&found, skips, environment).await?;
+        let (main, process) = (shard.executor(), self.process.clone());
+        let (node, group) = (main.node(), main.group());
+        let mut tasks = services::start(&process, &self.sessions, &admin, main);
+        let here = Spawner::current();
+        tasks.extend(self.ports.sentinel.clone().map(|sentinel| Task::on(&here, announce::sentinel_events(sentinel))));
+        tasks.push(Task::on(&here, users::mark_later(process.clone(), &self.dir)));
+        tasks.push(Task::on(&here, services::sample_metrics(self.sessions.clone())));
+        let replicas = Replicas::new(environment, process.clone(), main.clone());
+        let mut tenants = Tenants::new(replicas, self.sessions.clone(), admin.clone(), self.ports.sentinel.clone());
+        let loaded = async {
+            let serve_meanwhile = async {
+                main.engine().progress().until(|| main.engine().is_informed() && found.has_run_before()).await;
+                process.set_ready();
+                tenants.run().await
+            };
+            tokio::select! {
+                biased;
+                loaded = self.load(&shard, &found, environment) => loaded?,
+                failure = serve_meanwhile => return Err(failure.into()),
             }
+            if !found.begins_group() && (!found.has_run_before() || !main.engine().known(View::is_created)) {
+                process.users.doubt();
+            }
+            tasks.push(Task::on(&here, admin.clone().place_shards()));
+            if is_forming {
+                tasks.push(Task::on(
+                    &here,
+                    until_formed(process.clone(), admin.clone(), group.clone(), initial_members),
+                ));
+            } else {
+                process.set_ready();
+            }
+            tenants.load().await.map_err(anyhow::Error::from)
         };
-        let tasks = self.serve(&admin, shard.executor(), environment);
-        if is_forming {
-            tokio::spawn(until_formed(self.process.clone(), admin.clone(), group.clone(), initial_members));
-        } else {
-            self.process.set_ready();
+        if let Err(error) = loaded.await {
+            // Free the peer port for the next attempt.
+            node.kill().await;
+            return Err(error);
         }
+        self.serve(main, environment);
         if found.has_run_before() {
             let access = Access::new(&self.process.settings, environment.tls());
             let (uuid, peer) = (found.cluster.to_string(), self.process.addresses().peer);
@@ -150,7 +170,7 @@ impl Member {
             dir = %self.dir.path().display(),
             "ready"
         );
-        Ok(Loaded { shard, admin, tenants, has_all_tenants, _tasks: tasks })
+        Ok(Loaded { shard, admin, tenants, _tasks: tasks })
     }
 
     /// Reads the member's identity, or gets one. Also returns the number of initial members.
@@ -176,8 +196,8 @@ impl Member {
         Ok((found, listed))
     }
 
-    /// Opens log, checkpoints and the peer port, and then the group.
-    async fn load(
+    /// Opens log, checkpoints and the peer port, and `default` without its data.
+    async fn open(
         &self,
         found: &MemberIdentity,
         skips: Arc<Skips>,
@@ -185,34 +205,34 @@ impl Member {
     ) -> anyhow::Result<Shard> {
         let hang_timeout = services::hang_timeout(&self.process.settings);
         environment.watch(&skips, hang_timeout).context("cannot start a thread")?;
-        let config = ShardConfig {
-            id: FIRST_GROUP,
-            start: found.start(self.process.addresses()),
-            dependent: None,
-            known_level: environment.known_level(),
-            applying: skips.applying().clone(),
-            consensus: environment.consensus(),
-            runner: Arc::new(Forwarded(self.sessions.clone())),
-            changes: Some(
-                Store::open(environment.disk(), self.dir.path().join(CHANGES)).context("cannot open the change log")?,
-            ),
-        };
+        let (consensus, applying) = (environment.consensus(), skips.applying().clone());
         let node = NodeConfig { skips: Some((skips, hang_timeout)), ..node_config(&self.process, found, environment) };
-        let node: Node = Task::on(&config.consensus, environment.open(node)).opened().await??;
-        match Shard::open(&self.process, &node, config, |engine| environment.machine(engine)).await {
-            Ok(shard) => {
-                identity::settle(&self.dir, found, node.log_salt())?;
-                self.process.settings.follow(&[Id::Appendfsync], move |settings| {
-                    node.set_sync_policy(sync_policy(settings));
-                });
-                Ok(shard)
-            }
-            Err(error) => {
-                // Free the peer port for the next attempt.
-                node.kill().await;
-                Err(error.into())
-            }
+        let node: Node = Task::on(&consensus, environment.open(node)).opened().await??;
+        let (group, runner) = (node.main_group(FIRST_GROUP), Arc::new(Forwarded(self.sessions.clone())));
+        if found.has_run_before() {
+            node.preview(&group).await;
         }
+        let config = ShardConfig { group, known_level: environment.known_level(), applying, consensus, runner };
+        Ok(Shard::open(&self.process, &node, config))
+    }
+
+    /// Loads the data of `default`, and takes part in its group.
+    async fn load(
+        &self,
+        shard: &Shard,
+        found: &MemberIdentity,
+        environment: &dyn MemberEnvironment,
+    ) -> anyhow::Result<()> {
+        let changes =
+            Store::open(environment.disk(), self.dir.path().join(CHANGES)).context("cannot open the change log")?;
+        if found.has_run_before() {
+            environment.before_load().await;
+        }
+        let (start, node) = (found.start(self.process.addresses()), shard.executor().node().clone());
+        shard.load(Replica::Main(start), environment.machine(shard.executor().engine().clone()), Some(changes)).await?;
+        identity::settle(&self.dir, found, node.log_salt())?;
+        self.process.settings.follow(&[Id::Appendfsync], move |settings| node.set_sync_policy(sync_policy(settings)));
+        Ok(())
     }
 
     /// An operator who points a member at the directory of a Redis expects its data.
@@ -229,49 +249,31 @@ impl Member {
         }
     }
 
-    /// Starts the services and tasks of `default`, and those that the process has once.
-    fn serve(
-        &self,
-        admin: &Arc<AdminService>,
-        main: &Arc<Executor>,
-        environment: &dyn MemberEnvironment,
-    ) -> Vec<Task<()>> {
+    /// Starts the tasks that the process has once.
+    fn serve(&self, main: &Arc<Executor>, environment: &dyn MemberEnvironment) {
         let process = &self.process;
-        let tasks = services::start(process, &self.sessions, admin, main);
         environment.start_cluster_backups(main, process);
         if main.engine().with(View::keys) == 0 && main.group().catalog().records.is_empty() {
             self.mention_redis_files(&*environment.disk());
             // More accurate than the value from before the log and the checkpoint were opened.
             process.metrics.note_start();
         }
-        if let Some(sentinel) = &self.ports.sentinel {
-            tokio::spawn(announce::sentinel_events(sentinel.clone()));
-        }
-        tokio::spawn(users::mark_later(process.clone(), &self.dir));
         if main.engine().with(View::revision) > 1 {
             process.unapplied_settings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
-        tokio::spawn(services::sample_metrics(self.sessions.clone()));
-        tasks
     }
 }
 
-impl Running {
+impl Running<'_> {
     /// Follows the catalog until this member is asked to stop. The error is the reason why one of its groups has failed.
-    pub(super) async fn until_stopped(&mut self, environment: &dyn MemberEnvironment) -> Result<(), String> {
-        let Loaded { tenants, has_all_tenants, .. } = &mut self.loaded;
-        loop {
-            tokio::select! {
-                biased;
-                () = self.member.process.stop.requested() => return Ok(()),
-                changed = tenants.next_change(*has_all_tenants) => changed?,
-            }
-            // A restored tenant takes long to open.
-            tokio::select! {
-                biased;
-                () = self.member.process.stop.requested() => return Ok(()),
-                followed = tenants.follow_catalog(environment) => *has_all_tenants = followed.map_err(|error| with_causes(&error))?,
-            }
+    pub(super) async fn until_stopped(&mut self) -> Result<(), String> {
+        tokio::select! {
+            biased;
+            () = self.member.process.stop.requested() => Ok(()),
+            failure = self.loaded.tenants.run() => Err(match failure {
+                Failure::Damage(error) => with_causes(&error),
+                Failure::Stopped(reason) => reason,
+            }),
         }
     }
 
@@ -285,7 +287,8 @@ impl Running {
         let (limit, began) = (member.process.settings.shutdown_timeout(), Instant::now());
         let left = || (limit * 2).saturating_sub(began.elapsed());
         let (node, group) = (shard.executor().node().clone(), shard.executor().group());
-        let others = tenants.open.values().map(|tenant| (tenant.sessions.clone(), tenant.shard.executor().clone()));
+        let others =
+            tenants.open.values().map(|tenant| (tenant.sessions.clone(), tenant.home.shard.executor().clone()));
         let all: Vec<_> = [(member.sessions.clone(), shard.executor().clone())].into_iter().chain(others).collect();
         let all_closed = || join_all(all.iter().map(|(sessions, _)| sessions.clients.all_closed()));
         admin.set_stopping();
@@ -313,9 +316,9 @@ impl Running {
         clients().flat_map(Clients::list).for_each(|client| client.kill());
         let _ = timeout(limit / 16, all_closed()).await;
         let time = left().min(limit / 4);
-        let others = tenants.open.values().map(|tenant| tenant.shard.until_calls_end(time));
-        tokio::join!(shard.close(time), join_all(others));
-        drop(tenants);
+        let others = tenants.open.values().map(|tenant| tenant.home.shard.until_calls_end(time));
+        tokio::join!(shard.until_calls_end(time), join_all(others));
+        drop((shard, tenants));
         member.ports.close_admin();
         node.shutdown(left()).await;
         tracing::info!("stopped");

@@ -2,7 +2,7 @@
 //!
 //! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces a
 //! damaged one, and `offline` works on a directory without a running member. `tenants` opens and deletes the tenants in the
-//! catalog, and `services` has the tasks of each.
+//! catalog, `replicas` this member's copies of their data, and `services` has the tasks of each.
 
 #[cfg(not(madsim))]
 pub mod check;
@@ -14,6 +14,7 @@ mod ports;
 #[cfg(not(madsim))]
 mod process;
 mod rebuild;
+mod replicas;
 #[cfg(not(madsim))]
 mod restart;
 mod services;
@@ -150,7 +151,7 @@ pub async fn serve(
         tracing::info!("stopped before the data was loaded");
         return Ok(());
     };
-    if let Err(reason) = running.until_stopped(environment).await {
+    if let Err(reason) = running.until_stopped().await {
         // Acknowledge and save nothing more: neither disk nor state can be trusted.
         return Err(rebuild::advise_stopped(&reason));
     }
@@ -161,7 +162,12 @@ pub async fn serve(
 /// The folder with a directory for each tenant other than `default`.
 const TENANTS: &str = "tenants";
 
-/// The directory with a tenant's checkpoint, markers and change log.
+/// The directory with a tenant's files on this member.
 pub(crate) fn tenant_dir(dir: &std::path::Path, group: quorate_raft::GroupId) -> std::path::PathBuf {
     dir.join(TENANTS).join(group.to_string())
+}
+
+/// The directory with the checkpoint, the markers and the change log of a tenant's replica.
+pub(crate) fn replica_dir(dir: &std::path::Path, id: quorate_raft::ReplicaId) -> std::path::PathBuf {
+    tenant_dir(dir, id.group).join(id.number.to_string())
 }

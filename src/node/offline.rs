@@ -18,7 +18,9 @@ use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
 use quorate_keyspace::{Keyspace, Restore, View};
-use quorate_raft::{Catalog, CatalogChange, GroupId, Member, NewGroup, NewNode, NodeDir, Survey, Surveyor};
+use quorate_raft::{
+    Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId, Survey, Surveyor,
+};
 use quorate_shard::backup::{self, Facts};
 use quorate_shard::engine::{self, Engine, state_of};
 use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
@@ -31,7 +33,7 @@ use serde::Serialize;
 
 use super::identity::{self, CHANGES, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
-use super::{FIRST_GROUP, TENANTS, tenant_dir, users};
+use super::{FIRST_GROUP, TENANTS, replica_dir, tenant_dir, users};
 
 const IDENTITY: &str = "IDENTITY";
 const CHECKPOINT: &str = "checkpoint";
@@ -146,8 +148,8 @@ pub fn restore_with(
                 let (id, new) =
                     (catalog.next_id(), NewGroup::dependent(identity, (head.term, head.leader, head.index)));
                 let state = state_of(backup::changes::without_link(view)?);
-                node.add(&tenant_dir(part, id), id, &new, Catalog::default(), &*state)?;
-                catalog.apply(&CatalogChange::Create(without_founders(tenant.context("a tenant has no name")?)));
+                node.add(&first_replica_dir(part, id), id, &new, Catalog::default(), &*state)?;
+                catalog.apply(&CatalogChange::Create(only_on(1, tenant.context("a tenant has no name")?)));
                 Ok::<(), anyhow::Error>(())
             })?;
         }
@@ -190,7 +192,7 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
         next_member: survey.next_member(),
     };
     let part = begin(dir, |node, part| {
-        let mut catalog = survey.catalog().clone();
+        let mut catalog = Catalog { draining: BTreeSet::new(), ..survey.catalog().clone() };
         if dir.join(TENANTS).exists() {
             // So that the old one is set aside, even if no tenant is left.
             OsDisk.create_dir_all(&part.join(TENANTS))?;
@@ -201,8 +203,8 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
                 continue;
             };
             let new = NewGroup::dependent(found.identity(), survey.last);
-            node.add(&tenant_dir(part, *id), *id, &new, Catalog::default(), &*survey.view)?;
-            catalog.apply(&CatalogChange::Update(*id, without_founders(tenant)));
+            node.add(&first_replica_dir(part, *id), *id, &new, Catalog::default(), &*survey.view)?;
+            catalog.apply(&CatalogChange::Update(*id, only_on(old.member, tenant)));
         }
         Ok(node.add(part, FIRST_GROUP, &new, catalog, &*survey.view)?)
     })?;
@@ -211,9 +213,13 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     Ok((CreatedGroup { group, member, index: report.last_index, kept }, report))
 }
 
-/// The record of a tenant whose group begins with a state.
-fn without_founders(tenant: &Tenant) -> Bytes {
-    Tenant { founders: Vec::new(), ..tenant.clone() }.encode()
+/// The record of a tenant whose group begins with a state on one member.
+fn only_on(member: MemberId, tenant: &Tenant) -> Bytes {
+    Tenant { founders: Vec::new(), placement: vec![(member, 0)], ..tenant.clone() }.encode()
+}
+
+fn first_replica_dir(dir: &Path, group: GroupId) -> PathBuf {
+    replica_dir(dir, ReplicaId { group, number: 0 })
 }
 
 /// Finishes a recovery that was interrupted after its new group was complete. `None` if there was none.
@@ -253,14 +259,18 @@ pub fn log_problem(dir: &DataDir) -> anyhow::Result<Option<String>> {
 }
 
 fn damage_noted(dir: &Path) -> Option<String> {
-    let of_tenants = tenant_groups(dir).into_iter().map(|id| tenant_dir(dir, id).join(format!("group-{id}.damaged")));
+    let of_tenants =
+        tenant_replicas(dir).into_iter().map(|id| replica_dir(dir, id).join(format!("group-{}.damaged", id.key())));
     let words = [dir.join(DAMAGED)].into_iter().chain(of_tenants).find_map(|path| fs::read_to_string(path).ok());
     words.map(|words| words.trim().to_owned())
 }
 
-/// The groups that have a tenant's directory.
-pub(crate) fn tenant_groups(dir: &Path) -> BTreeSet<GroupId> {
-    OsDisk.list(&dir.join(TENANTS)).unwrap_or_default().iter().filter_map(|name| name.parse().ok()).collect()
+/// The replicas of tenants that have a directory.
+pub(crate) fn tenant_replicas(dir: &Path) -> BTreeSet<ReplicaId> {
+    let numbered =
+        |dir: &Path| OsDisk.list(dir).unwrap_or_default().into_iter().filter_map(|name| name.parse::<u32>().ok());
+    let of_group = |group: GroupId| numbered(&tenant_dir(dir, group)).map(move |number| ReplicaId { group, number });
+    numbered(&dir.join(TENANTS)).map(GroupId::from).flat_map(of_group).collect()
 }
 
 fn member_of(dir: &Path) -> anyhow::Result<(DataDir, MemberIdentity)> {
@@ -292,8 +302,10 @@ fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
     };
     let empty = || format!("{} belongs to a member that never received data from its group", path.display());
     let main = survey(path, FIRST_GROUP)?.with_context(empty)?;
+    let replicas = tenant_replicas(path);
     let tenants = Tenant::all(main.catalog()).into_iter().map(|(id, tenant)| {
-        let found = if tenant.restoring_on.is_none() { survey(&tenant_dir(path, id), id)? } else { None };
+        let replica = replicas.iter().rfind(|replica| replica.group == id && tenant.restoring_on.is_none());
+        let found = replica.map(|replica| survey(&replica_dir(path, *replica), replica.key())).transpose()?.flatten();
         Ok((id, tenant, found))
     });
     Ok(Found { tenants: tenants.collect::<anyhow::Result<_>>()?, main })

@@ -79,6 +79,12 @@ pub enum Mutant {
     IdleGroupsKeepLog,
     /// A backup of several tenants does not check that their writes were paused.
     BackupTrustsPause,
+    /// After a gap in its feed, a member takes its writes in flight for not run.
+    GapMeansNotRun,
+    /// The leader takes members without a replica for dead, and removes their blocked clients.
+    SweepsFedMembers,
+    /// A member gives a new replica the id of one that it has deleted.
+    ReplicaIdReused,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -291,6 +291,12 @@ impl Wal {
         self.handle.shared.salt
     }
 
+    /// The groups of which the log has a record.
+    #[must_use]
+    pub fn groups(&self) -> Vec<u64> {
+        self.handle.shared.state.lock().groups.keys().copied().collect()
+    }
+
     /// The log of one group. A new group is empty.
     #[must_use]
     pub fn group(&self, group: u64) -> GroupLog {

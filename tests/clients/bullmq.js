@@ -1,16 +1,15 @@
 // A queue of BullMQ: every job whose addition was acknowledged is completed.
 
 import { Queue, Worker } from 'bullmq';
-import { connection, done, fail, sleep, state } from './run.js';
+import { connection, done, fail, sleep, state, tolerate } from './run.js';
 
 const queue = new Queue('jobs', { connection });
 // A worker that loses its connection also loses its jobs; others take them over after these times.
 const options = { connection, concurrency: 8, lockDuration: 3000, stalledInterval: 1000, maxStalledCount: 100 };
 const worker = new Worker('jobs', async () => sleep(1), options);
 worker.on('completed', (job) => done(job.id));
-// Connections break when members die.
-queue.on('error', () => {});
-worker.on('error', () => {});
+queue.on('error', tolerate);
+worker.on('error', tolerate);
 
 const acknowledged = [];
 const produce = async (producer) => {
@@ -19,7 +18,8 @@ const produce = async (producer) => {
     try {
       await queue.add('work', {}, { jobId });
       acknowledged.push(jobId);
-    } catch {
+    } catch (error) {
+      tolerate(error);
       // Perhaps added, perhaps not.
       await sleep(20);
     }

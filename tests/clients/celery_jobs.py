@@ -1,5 +1,6 @@
 """A queue of Celery: every job whose addition was acknowledged is done, except one for each killed member."""
 
+import logging
 import os
 import sys
 
@@ -7,7 +8,7 @@ import run
 from celery import Celery
 
 # Celery takes jobs with BRPOP. As with Redis, the job that is on its way to the worker when a member dies is lost.
-KILLS = 10
+KILLS = 0 if run.STRICT else 10
 
 SENTINELS = ";".join(f"sentinel://{address}/0" for address in os.environ.get("SENTINELS", "").split())
 
@@ -38,7 +39,11 @@ def main():
 
 if __name__ != "__main__":
     pass
-elif sys.argv[3:] == ["worker"]:
+elif "worker" in sys.argv:
+    # The worker reports a lost connection as a warning, and a failed job as an error.
+    for name in ("celery.worker.consumer.consumer", "celery.app.trace"):
+        logging.getLogger(name).setLevel(logging.WARNING)
+        logging.getLogger(name).addFilter(lambda record: run.tolerate(record.getMessage()) or True)
     app.worker_main(["worker", "--pool=threads", "--concurrency=4", "--loglevel=ERROR"])
 else:
     main()

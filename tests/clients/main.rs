@@ -18,7 +18,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use balancer::Balancer;
-use quorate_testkit::{Cluster, ClusterOptions, TIMEOUT, wait_for, wait_until};
+use quorate_testkit::cluster::{hosts_of, index_of};
+use quorate_testkit::{Cluster, ClusterOptions, TIMEOUT, http, wait_for, wait_until};
+use serde_json::json;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
 const KILLS: usize = 10;
@@ -170,6 +172,39 @@ fn bullmq_works_through_sentinel() {
 #[test]
 fn celery_works_through_sentinel() {
     survives(&python(), "celery_jobs.py", ClusterOptions::new(BINARY).sentinels(), 2);
+}
+
+/// The programs are connected to the member that gets drained. With `--strict`, any error or lost job ends them.
+#[test]
+fn queues_notice_nothing_while_a_cluster_grows_drains_a_member_and_loses_a_zone() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--checkpoint-interval 2s --replace-after 5s"));
+    let ports = [(); 6].map(|()| [(); 2].map(|()| cluster.ports.next_port()));
+    let grow = |cluster: &mut Cluster, at: usize| {
+        cluster.grow(&format!("--zone zone-{} --tenant-port-offset {}", at % 3, ports[at][0] - ports[0][0]));
+    };
+    (0..3).for_each(|at| grow(&mut cluster, at));
+    let queues = [("bullmq", node(), "bullmq.js"), ("celery", python(), "celery_jobs.py")];
+    let mut programs: Vec<Program> = Vec::new();
+    for ((name, interpreter, file), port) in queues.into_iter().zip(ports[0]) {
+        cluster.create_open_tenant(name, port);
+        let args = [file, "127.0.0.1", &port.to_string(), "--strict"].map(str::to_owned);
+        programs.push(Program::spawn(&interpreter, args, &[], cluster.root().join(name)));
+    }
+    Program::all_progress(&mut programs);
+
+    (3..6).for_each(|at| grow(&mut cluster, at));
+    cluster.wait_placed(0, |members, _| members[3..].iter().any(|member| member["replicas"] != 0));
+    Program::all_progress(&mut programs);
+    assert!(http::post(cluster.members[1].admin, "/v1/members/1/drain", &json!({})).unwrap().is_ok());
+    let shards = cluster.wait_placed(0, |members, _| members[0]["state"] == "drained");
+    Program::all_progress(&mut programs);
+
+    let zone = [index_of(&shards[0]["leader"]) % 3, 1].into_iter().find(|zone| *zone != 0).unwrap();
+    [zone, zone + 3].into_iter().for_each(|at| cluster.members[at].kill());
+    Program::all_progress(&mut programs);
+    cluster.wait_placed(0, |_, shards| shards.iter().flat_map(hosts_of).all(|at| at % 3 != zone));
+    Program::all_progress(&mut programs);
+    programs.into_iter().for_each(Program::finish);
 }
 
 #[test]

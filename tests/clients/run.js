@@ -21,3 +21,6 @@ export const fail = (message) => {
   console.error(message);
   process.exit(1);
 };
+
+// Connections break when members die, but with --strict the program's own member stays.
+export const tolerate = (error) => process.argv.includes('--strict') && fail(error);

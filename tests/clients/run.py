@@ -1,5 +1,6 @@
 """What the programs for Python share."""
 
+import os
 import subprocess
 import sys
 import threading
@@ -11,6 +12,8 @@ from redis.exceptions import ConnectionError, TimeoutError
 from redis.retry import Retry
 
 HOST, PORT = sys.argv[1], int(sys.argv[2])
+# The program's own member stays, so no error is tolerated.
+STRICT = "--strict" in sys.argv
 
 # Producers wait while this many jobs are open.
 MAX_OPEN = 100
@@ -28,7 +31,7 @@ class Worker:
     """A process with a worker of the library, which must run until the end."""
 
     def __init__(self, file):
-        self.process = subprocess.Popen([sys.executable, file, HOST, str(PORT), "worker"])
+        self.process = subprocess.Popen([sys.executable, file, HOST, str(PORT), "worker", *sys.argv[3:]])
 
     def stop(self):
         status = self.process.poll()
@@ -46,9 +49,16 @@ def watch_stdin():
     start(wait)
 
 
+def tolerate(error):
+    """Ends the program if it is strict."""
+    if STRICT:
+        print(repr(error), file=sys.stderr, flush=True)
+        os._exit(1)
+
+
 def client():
     """A client that repeats commands until a member answers. Only for commands that may run twice."""
-    retry = Retry(ConstantBackoff(0.05), 600)
+    retry = Retry(ConstantBackoff(0.05), 0 if STRICT else 600)
     return Redis(HOST, PORT, retry=retry, retry_on_error=[ConnectionError, TimeoutError])
 
 
@@ -67,7 +77,8 @@ def produce(add):
             try:
                 add(job)
                 acknowledged.append(job)
-            except Exception:
+            except Exception as error:
+                tolerate(error)
                 # Perhaps added, perhaps not.
                 time.sleep(0.02)
 

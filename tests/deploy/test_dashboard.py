@@ -145,6 +145,15 @@ class Dashboard(Case):
         self.submit("Change: tenant shop", {"Quota in MB": "16"}, "Change", "Changed")
         expect(shop.locator("[data-label=Quota]")).to_have_text("16 MB")
 
+        expect(shop.locator("[data-label=Replicas]")).to_have_text("1, 2, 3")
+        self.act("Drain: member 2", "move to the other members", "add a member first")
+        self.serve(self.hosts[3], "--election-timeout-ms", "2000", "--join", f"{here}:8001")
+        self.healthy(voters=4)
+        self.act("Drain: member 2", "move to the other members", "has begun")
+        expect(shop.locator("[data-label=Replicas]")).to_have_text("1, 3, 4")
+        expect(page.locator("#members")).to_contain_text("0, leads 0 (drained)")
+        self.act("End drain: member 2", "its share", "has ended")
+
         backup = self.dir / "all.backup"
         run(BINARY, "backup", "--admin", f"{here}:8001", backup)
         fields = {"Name": "copy", "Backup": backup, "Name in the backup": "shop"}

@@ -1,4 +1,4 @@
-//! A restarted member opens its port while it loads, and replies -LOADING as Redis does.
+//! A restarted member opens its port while it loads. It serves through a leader, or replies -LOADING as Redis does.
 
 use crate::BINARY;
 use quorate_testkit::resp::{Conn, encode_into};
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 const KEYS: usize = 150_000;
 
-/// A single member with data that takes a while to load, stopped properly.
-fn filled() -> Cluster {
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+/// A group with data that takes a while to load. Its first member was stopped properly.
+fn filled(members: usize) -> Cluster {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(members));
     let mut conn = cluster.members[0].conn();
     for batch in 0..KEYS / 1000 {
         let mut bytes = Vec::new();
@@ -52,7 +52,7 @@ fn is_loading(value: &Value) -> bool {
 
 #[test]
 fn a_loading_member_replies_as_redis_and_then_serves_the_same_connection() {
-    let mut cluster = filled();
+    let mut cluster = filled(1);
     let mut conn = early(&mut cluster);
     // The same commands work or fail as in Redis.
     for line in ["GET key:1:1", "SET k v", "PING", "DBSIZE", "KEYS *", "EVAL 1 0", "NONSENSE"] {
@@ -104,8 +104,37 @@ fn a_loading_member_replies_as_redis_and_then_serves_the_same_connection() {
 }
 
 #[test]
+fn a_loading_member_serves_through_the_leader() {
+    let mut cluster = filled(3);
+    let _ = cluster.leader();
+    cluster.members[0].start();
+    let (member, mut other) = (&cluster.members[0], cluster.members[1].conn());
+    let [mut conn, mut subscriber, mut blocked] = [(); 3].map(|()| {
+        wait_until("it serves", || {
+            Conn::open(member.client)
+                .ok()
+                .and_then(|mut conn| (conn.cmd("PING").ok()?.error().is_none()).then_some(conn))
+        })
+    });
+    assert_eq!(conn.cmd("GET key:7:7").unwrap(), Value::bulk(format!("{:0>100}", 7)));
+    subscriber.cmd("SUBSCRIBE news").unwrap();
+    blocked.send(&["BLPOP", "jobs", "0"]).unwrap();
+    assert!(http::get(member.admin, "/readyz").unwrap().body.contains("loading"), "it has loaded too soon");
+
+    // Nothing is lost or repeated when its replica takes over.
+    let mut is_ready = false;
+    for count in (1..).take_while(|_| !std::mem::replace(&mut is_ready, member.is_ready())) {
+        assert_eq!(conn.cmd("INCR count").unwrap(), Value::Int(count));
+        other.cmd(&format!("PUBLISH news {count}")).unwrap();
+        assert_eq!(subscriber.read().unwrap().items()[2], Value::bulk(count.to_string()));
+    }
+    other.cmd("RPUSH jobs one").unwrap();
+    assert_eq!(blocked.read().unwrap().items()[1], Value::bulk("one"));
+}
+
+#[test]
 fn a_stop_while_it_loads_is_quick_and_loses_nothing() {
-    let mut cluster = filled();
+    let mut cluster = filled(1);
     let mut conn = early(&mut cluster);
     let _ = conn.send(&["SHUTDOWN", "NOSAVE"]);
     let status = cluster.members[0].wait_end();

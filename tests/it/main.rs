@@ -34,6 +34,7 @@ mod migrate;
 mod notifications;
 mod panics;
 mod permissions;
+mod placement;
 mod proxy;
 mod pubsub;
 mod rebuild;

@@ -17,14 +17,14 @@ fn one_member(args: &str) -> Cluster {
 }
 
 /// Runs the command line against a member. `Err` if it fails.
-fn try_run(member: &Member, line: &str) -> Result<String, String> {
+pub fn try_run(member: &Member, line: &str) -> Result<String, String> {
     let url = member.admin_url();
     let output = quorate(&line.split(' ').chain(["--admin", &url]).collect::<Vec<_>>());
     if output.status.success() { Ok(said(&output)) } else { Err(said(&output)) }
 }
 
 #[track_caller]
-fn run(member: &Member, line: &str) -> String {
+pub fn run(member: &Member, line: &str) -> String {
     try_run(member, line).unwrap_or_else(|said| panic!("{line}: {said}"))
 }
 
@@ -40,7 +40,7 @@ pub fn create(member: &Member, words: &str) {
     created.unwrap();
 }
 
-fn log_in_with(member: &Member, name: &str, password: &str) -> Conn {
+pub fn log_in_with(member: &Member, name: &str, password: &str) -> Conn {
     let mut conn = member.conn();
     let reply = wait_until("the tenant is loaded", || {
         let reply = conn.cmd(&format!("AUTH {name}.default {password}")).unwrap();
@@ -62,12 +62,12 @@ fn names(member: &Member) -> Vec<String> {
     tenants(member).iter().map(|tenant| tenant["name"].as_str().unwrap().to_owned()).collect()
 }
 
-fn shown(conn: &mut Conn, line: &str) -> String {
+pub fn shown(conn: &mut Conn, line: &str) -> String {
     String::from_utf8_lossy(&conn.cmd_raw(line).unwrap()).into_owned()
 }
 
 #[track_caller]
-fn has(conn: &mut Conn, key: &str, value: &str) {
+pub fn has(conn: &mut Conn, key: &str, value: &str) {
     assert_eq!(conn.cmd(&format!("GET {key}")).unwrap(), Value::bulk(value));
 }
 
@@ -275,7 +275,7 @@ fn tenants_follow_the_members_and_survive_their_deaths() {
     let verify = |member: &Member| quorate(&["log", "verify", "--dir", member.dir.to_str().unwrap()]);
     cluster.members[1].kill();
     assert!(verify(&cluster.members[1]).status.success(), "{}", said(&verify(&cluster.members[1])));
-    fs::remove_dir_all(cluster.members[1].dir.join("tenants/2/checkpoint")).unwrap();
+    fs::remove_dir_all(cluster.members[1].dir.join("tenants/2/0/checkpoint")).unwrap();
     assert!(said(&verify(&cluster.members[1])).contains("DAMAGED:\n  group 2"));
 
     // The majority is lost.

@@ -121,6 +121,7 @@ pub(super) struct RestoreQuery {
     port: Option<u16>,
     tls: Option<bool>,
     allow_migrate: Option<bool>,
+    replicas: Option<usize>,
 }
 
 /// A request's body for a thread that may block.
@@ -158,7 +159,7 @@ pub(super) async fn restore(
     body: Body,
 ) -> Response {
     let restore = async {
-        let RestoreQuery { from, maxmemory, port, tls, allow_migrate } = read_query(query)?;
+        let RestoreQuery { from, maxmemory, port, tls, allow_migrate, replicas } = read_query(query)?;
         app.service.supports_tenants()?;
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
         let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.0.metrics.clone());
@@ -168,8 +169,14 @@ pub(super) async fn restore(
             tokio::task::spawn_blocking(move || load(upload, &wanted)).await.map_err(|error| error.to_string());
         let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
         let (view, quota) = loaded.and_then(|loaded| loaded).map_err(bad)?;
-        let options =
-            TenantOptions { maxmemory: maxmemory.or(quota), port, tls, allow_migrate, ..TenantOptions::default() };
+        let options = TenantOptions {
+            maxmemory: maxmemory.or(quota),
+            port,
+            tls,
+            allow_migrate,
+            replicas,
+            ..TenantOptions::default()
+        };
         let service = app.service.clone();
         detached(async move { service.restore_tenant(name, options, view).await }).await
     };
@@ -233,9 +240,9 @@ impl AdminService {
     }
 }
 
-/// Whether a majority of the cluster's voters votes in a tenant's group, and so does each one that runs.
+/// Whether a majority of a tenant's replicas votes, and so does each one whose member runs.
 fn has_all_voters(main: &Executor, tenant: &Executor) -> bool {
-    let (wanted, found) = (main.group().voters(), tenant.group().voters());
+    let (wanted, found) = (tenant.group().placement().replicas, tenant.group().voters());
     found.len() > wanted.len() / 2
-        && wanted.iter().all(|id| found.contains(id) || main.group().connected_run(*id).is_none())
+        && wanted.keys().all(|id| found.contains(id) || main.group().connected_run(*id).is_none())
 }

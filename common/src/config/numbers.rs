@@ -24,9 +24,9 @@ pub(super) fn bytes(text: &str) -> Option<i64> {
     digits.parse::<i64>().ok()?.checked_mul(scale)
 }
 
-/// Parses a size as settings write it, such as `8gb`.
+/// Parses a size as settings write it, such as `8gb` or `1.5 GB`.
 pub fn parse_size(text: &str) -> Option<u64> {
-    u64::try_from(bytes(text)?).ok()
+    u64::try_from(bytes(text).or_else(|| loose_bytes(text))?).ok()
 }
 
 /// `250`, `250ms`, `5s`, `2m`, `1h`.

@@ -195,6 +195,8 @@ settings! {
         "Milliseconds without a leader before a member starts an election; each member adds up to half at random";
     SnapshotRate "snapshot-rate", Kind::Memory(0, ANY), "128mb", PINNED,
         "Maximum bytes per second of a snapshot for a lagging member; 0: no limit";
+    ReplaceAfter "replace-after", Kind::Millis(0, INT_MAX), "10m", NONE,
+        "Time after which a silent member's replicas of tenants are copied to others; the leader's value counts; 0: never";
     CheckInterval "check-interval", Kind::Millis(0, INT_MAX), "10m", PINNED,
         "Time between comparisons of the members' data; a member that differs from the majority stops; 0: never";
 

@@ -464,6 +464,11 @@ impl Settings {
         self.size(Id::BackupKeep)
     }
 
+    /// `replace-after`; `None`: never.
+    pub fn replace_after(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.natural(Id::ReplaceAfter))).filter(|time| !time.is_zero())
+    }
+
     /// `check-interval`; zero: never.
     pub fn check_interval(&self) -> Duration {
         Duration::from_millis(self.natural(Id::CheckInterval))

@@ -13,7 +13,7 @@
 //!
 //! The quota of a tenant applies to the estimated size of its data alone. The member's limit applies to all tenants together.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
 use parking_lot::Mutex;
 
@@ -52,6 +52,24 @@ impl Drop for Hold {
     }
 }
 
+/// Whether a member's clients may call commands that need memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    /// They may.
+    Enough = 1,
+    /// They have to wait for eviction.
+    Evicting,
+    /// They get `-OOM`.
+    UsedUp,
+}
+
+impl Room {
+    /// The inverse of `as u8`.
+    pub fn of(number: u8) -> Option<Self> {
+        [Self::Enough, Self::Evicting, Self::UsedUp].get(usize::from(number).checked_sub(1)?).copied()
+    }
+}
+
 /// The state behind the decision.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
@@ -67,6 +85,8 @@ pub(super) struct Accounting {
     correction: AtomicI64,
     /// The group's policy allows to evict some key.
     has_evictable_keys: AtomicBool,
+    /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
+    fed_room: AtomicU8,
     /// Only voters cause evictions.
     is_learner: AtomicBool,
     /// The limit was exceeded at some time since the last sample.
@@ -143,7 +163,27 @@ impl Metrics {
     /// Whether commands that need memory have to wait for eviction.
     #[inline]
     pub fn is_eviction_behind(&self) -> bool {
-        self.evicts() && self.beyond_limit() > self.memory_limit.get() / SLACK_PARTS
+        let is_behind = || self.evicts() && self.beyond_limit() > self.memory_limit.get() / SLACK_PARTS;
+        self.fed_room().map_or_else(is_behind, |room| room == Room::Evicting)
+    }
+
+    /// The room of this member's own replica, for members that have none.
+    pub fn room(&self) -> Room {
+        match () {
+            () if self.exceeds_limits() => Room::UsedUp,
+            () if self.fed_room().is_none() && self.is_eviction_behind() => Room::Evicting,
+            () => Room::Enough,
+        }
+    }
+
+    /// Lets the room of another member decide, or this member's own again.
+    pub fn set_fed_room(&self, room: Option<Room>) {
+        self.accounting.fed_room.store(room.map_or(0, |room| room as u8), Relaxed);
+    }
+
+    #[inline]
+    fn fed_room(&self) -> Option<Room> {
+        Room::of(self.accounting.fed_room.load(Relaxed))
     }
 
     /// Records the estimated size of the data. Invariant: what was removed is freed by now, or has a [`Hold`].
@@ -189,11 +229,15 @@ impl Metrics {
 
     /// Whether this member uses more memory than `maxmemory`, and eviction cannot help.
     pub fn is_memory_used_up(&self) -> bool {
+        self.fed_room().map_or_else(|| self.exceeds_limits(), |room| room == Room::UsedUp)
+    }
+
+    fn exceeds_limits(&self) -> bool {
         let is_used_up = !self.accounting.has_evictable_keys.load(Relaxed) && self.beyond_limit() > 0;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
         }
-        is_used_up || self.member.as_ref().is_some_and(|member| member.is_memory_used_up())
+        is_used_up || self.member.as_ref().is_some_and(|member| member.exceeds_limits())
     }
 
     /// A warning for operators, if this member is at or near `maxmemory`.

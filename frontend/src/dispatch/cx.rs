@@ -165,10 +165,10 @@ impl<'a> ServerCx<'a> {
         }
     }
 
-    /// A view of this member's current keyspace, for statistics; empty while it is loading. Reading it blocks nothing.
+    /// The keyspace as this member knows it, for statistics. It may lack the keys. Reading it blocks nothing.
     pub fn keyspace(&self) -> View {
         let empty = || Keyspace::new(self.settings.databases(), [0, 0]).view();
-        self.executor.map_or_else(empty, |executor| executor.engine().current())
+        self.executor.map_or_else(empty, |executor| executor.engine().known(View::clone))
     }
 
     /// Facts about the log and the checkpoint.

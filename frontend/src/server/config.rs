@@ -22,7 +22,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
     let spec = specs().find(|spec| spec.name.eq_ignore_ascii_case(name) || spec.alias.eq_ignore_ascii_case(name))?;
     let of_group = cx.executor().ok().and_then(|executor| match spec.name {
-        "databases" => Some(executor.engine().with(View::databases).to_string()),
+        "databases" => Some(executor.engine().known(View::databases).to_string()),
         "replicaof" => {
             let group = executor.group();
             let master = group.leader().filter(|_| !cx.settings.is_master(group.is_leader()));
@@ -32,7 +32,7 @@ pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
             }))
         }
         name if spec.has(REPLICATED) && GroupSettings::level_of(name) <= executor.engine().level() => {
-            Some(cx.settings.replicated_text(name, executor.engine().with(|view| view.get_setting(name))?))
+            Some(cx.settings.replicated_text(name, executor.engine().known(|view| view.get_setting(name))?))
         }
         _ => None,
     });
@@ -75,7 +75,7 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
         executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
         // The client must see its new setting here. Leaders of the first release report no revision to wait for. The
         // wait has a timeout, because another client may have changed the setting again.
-        let is_applied = || executor.engine().with(|view| view.get_setting(name)) == Some(value);
+        let is_applied = || executor.engine().known(|view| view.get_setting(name)) == Some(value);
         let _ = tokio::time::timeout(APPLY_TIMEOUT, executor.engine().progress().until(is_applied)).await;
         cx.settings.set_replicated(name, text);
     }

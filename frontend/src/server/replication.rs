@@ -59,6 +59,7 @@ fn changes<'a>(
             }
         }
         let executor = cx.executor()?;
+        executor.check_replica()?;
         let log = executor.engine().changes();
         let is_current = || log.end().id != 0 && series_id(&cx.facts().group, log.end().id).as_bytes() == id;
         if !is_current() {

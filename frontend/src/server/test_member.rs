@@ -12,7 +12,7 @@ use quorate_keyspace::{LEVEL, UnitHead, UnitKind, encode_unit};
 use quorate_raft::{GroupStatus, Identity, Member, MemberStatus, Node, NodeConfig, Role, Spawner, Start};
 use quorate_shard::executor::Unit;
 use quorate_shard::process::ProcessCx;
-use quorate_shard::{Shard, ShardConfig};
+use quorate_shard::{Replica, Shard, ShardConfig};
 
 use super::{Forwarded, catalog};
 use crate::context::Shared;
@@ -69,16 +69,15 @@ impl TestMember {
         (config.wal.segment_bytes, config.clock) = (1 << 20, process.clock.clone());
         let node = Node::open(config).await.unwrap();
         let config = ShardConfig {
-            dependent: None,
-            id: 1,
-            start: Start::Bootstrap(Member { incarnation: cluster, ..member(1, true).member }),
+            group: node.main_group(1),
             known_level: LEVEL,
             applying: Arc::default(),
             consensus: Spawner::current(),
             runner: Arc::new(Forwarded(shared.clone())),
-            changes: None,
         };
-        let shard = Shard::open(&process, &node, config, |engine| engine).await.unwrap();
+        let shard = Shard::open(&process, &node, config);
+        let start = Start::Bootstrap(Member { incarnation: cluster, ..member(1, true).member });
+        shard.load(Replica::Main(start), shard.executor().engine().clone(), None).await.unwrap();
         process.identify(cluster.to_string(), 1);
         process.set_ready();
         let group = GroupStatus {

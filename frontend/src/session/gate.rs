@@ -3,6 +3,7 @@
 use quorate_common::config::FollowerMode;
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
+use quorate_keyspace::View;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, flag};
 use smallvec::SmallVec;
@@ -108,7 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !permit.entry.runs_script || !self.shared.is_loaded() {
             return permit.entry.flags;
         }
-        let view = self.shared.groups().of_call(&permit).engine().current();
+        let view = self.shared.groups().of_call(&permit).engine().known(View::clone);
         view.flags_of_call(permit.keyspace(), &slices(permit.request))
     }
 

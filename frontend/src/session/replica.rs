@@ -34,6 +34,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.state.replica.user_revision = self.user_revision();
         let (shared, wants) = (self.shared.clone(), self.state.replica);
         let (executor, group) = (shared.groups().main(), shared.facts().group.clone());
+        executor.check_replica()?;
         let log = executor.engine().changes();
         executor.until_applied(executor.latest_revision().await?).await;
         let series = log.end().id;

@@ -59,7 +59,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let group = self.shared.groups().of_call(&call);
         let args = slices(call.request);
-        let source = group.engine().with(|view| view.uncached_script(call.keyspace(), &args));
+        let source = group.engine().known(|view| view.uncached_script(call.keyspace(), &args));
         if let Some(source) = source {
             // If it fails, EVALSHA returns NOSCRIPT, and clients then send EVAL again.
             let (notices, unit) = (self.may_notify(Take::Nothing), Unit::of_member(encode_script_unit(source)));

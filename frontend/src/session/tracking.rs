@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::hub::caches::{NOT_CACHING, Reading, Tracking};
+use quorate_keyspace::View;
 use quorate_keyspace::spec::keys_of;
 use quorate_shard::executor::Executor;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -54,7 +55,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let found = keys_of(permit.entry.meta, &args).unwrap_or_default();
             keys.extend(found.iter().map(|(at, _)| (db, Bytes::copy_from_slice(args[*at]))));
         }
-        (!keys.is_empty()).then(|| self.shared.hub.begin_read(self.client.id, keys, || group.revision()))
+        (!keys.is_empty())
+            .then(|| self.shared.hub.begin_read(self.client.id, keys, || group.engine().known(View::revision)))
     }
 
     /// Call this with the reply in the output, so that an invalidation follows it. `seen`: see

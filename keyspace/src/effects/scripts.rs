@@ -58,6 +58,18 @@ impl ScriptCalls {
         Self { is_wanted, is_monitored, room: SHOWN_BYTES, ..Self::default() }
     }
 
+    /// The part that monitors need.
+    #[must_use]
+    pub fn only_shown(&self) -> Self {
+        Self { shown: self.shown.clone(), ..Self::default() }
+    }
+
+    /// Approximate memory.
+    pub fn bytes(&self) -> usize {
+        let (nodes, texts) = (self.counts.len() + self.errors.len(), SHOWN_BYTES.saturating_sub(self.room));
+        size_of::<Self>() + nodes.next_multiple_of(11) * SHOWN_HEAD + texts
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.counts.is_empty() && self.errors.is_empty() && self.shown.is_empty() && self.messages.is_empty()
     }

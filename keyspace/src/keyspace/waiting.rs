@@ -72,7 +72,7 @@ impl KeyspaceState {
         };
         out.raw(&CallReply::of(&outcome).encode());
         if is_owner {
-            self.effects.call(id.number, outcome);
+            self.effects.call(id.owner, id.number, outcome);
         }
         self.serve_ready()
     }
@@ -174,7 +174,11 @@ impl KeyspaceState {
 
     fn report_outcome(&mut self, key: OutcomeKey, KeptOutcome { call, reply }: KeptOutcome) {
         if self.effects.is_owner(key.owner) {
-            self.effects.call(key.number, if key.is_held { Outcome::Held } else { Outcome::Done { reply, call } });
+            self.effects.call(
+                key.owner,
+                key.number,
+                if key.is_held { Outcome::Held } else { Outcome::Done { reply, call } },
+            );
         }
     }
 
@@ -198,7 +202,7 @@ impl KeyspaceState {
             self.remove_call(owner, number);
             self.hand_over(OutcomeKey { owner, number, is_held: true })?;
             if self.effects.is_owner(owner) {
-                self.effects.call(number, Outcome::Cancelled);
+                self.effects.call(owner, number, Outcome::Cancelled);
             }
         }
         Ok(())

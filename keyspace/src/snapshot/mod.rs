@@ -1,6 +1,7 @@
 //! Encodes and decodes views, for checkpoints, snapshots and digests.
 
 mod chunks;
+mod outline;
 mod restore;
 
 pub use self::chunks::digest_of;

@@ -106,6 +106,10 @@ impl Restore {
         self.users_and_records[0] > 0
     }
 
+    pub(super) fn databases(&self) -> usize {
+        self.view.dbs.len()
+    }
+
     /// Decodes and adds a chunk.
     pub fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), Corrupt> {
         let decoded = self.decoder().decode(chunk, bytes)?;

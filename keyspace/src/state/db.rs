@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 
 use triomphe::Arc;
 
+use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::{Hasher, Rng, SLOTS, slot_of};
+use crate::base::wire::{self, Reader};
 use crate::item::{Item, NEVER};
 use crate::state::former_keys::FormerKeys;
 use crate::trie::{FreeInSteps, Keyed, Trie};
@@ -85,6 +87,23 @@ impl Slots {
 
     pub(crate) fn len(&self) -> u64 {
         self.len
+    }
+
+    pub(crate) fn put_totals(&self, out: &mut Vec<u8>) {
+        wire::put_u64(out, self.len);
+        if self.len > 0 {
+            [self.expires, self.footprint].into_iter().for_each(|total| wire::put_u64(out, total));
+            out.extend_from_slice(&self.ends_sum.to_le_bytes());
+        }
+    }
+
+    /// The inverse of [`Slots::put_totals`]. `empty` has no keys.
+    pub(crate) fn read_totals(reader: &mut Reader<'_>, empty: &Self) -> Result<Self, Corrupt> {
+        let mut totals = Self { len: reader.u64()?, ..empty.clone() };
+        if totals.len > 0 {
+            (totals.expires, totals.footprint, totals.ends_sum) = (reader.u64()?, reader.u64()?, reader.u128_le()?);
+        }
+        Ok(totals)
     }
 
     pub(crate) fn row_bytes(&self) -> u64 {

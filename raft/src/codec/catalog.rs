@@ -2,7 +2,7 @@
 //!
 //! Invariant: no two groups ever get the same id, because a member must not vote in a group whose votes it has deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -25,6 +25,8 @@ pub struct Catalog {
     pub records: Arc<BTreeMap<GroupId, Bytes>>,
     /// The member that the dependent groups have to remove, so that the main group can remove it too.
     pub leaving: Option<MemberId>,
+    /// The members that should have no replica of a dependent group.
+    pub draining: BTreeSet<MemberId>,
 }
 
 /// A change of the catalog.
@@ -38,6 +40,8 @@ pub enum CatalogChange {
     Delete(GroupId),
     /// Names the member that is being removed, or none.
     Leaving(Option<MemberId>),
+    /// Says whether a member is drained.
+    Draining(MemberId, bool),
 }
 
 impl Catalog {
@@ -64,6 +68,8 @@ impl Catalog {
             }
             CatalogChange::Delete(id) => drop(Arc::make_mut(&mut self.records).remove(id)),
             CatalogChange::Leaving(member) => self.leaving = *member,
+            CatalogChange::Draining(member, true) => drop(self.draining.insert(*member)),
+            CatalogChange::Draining(member, false) => drop(self.draining.remove(member)),
         }
         self.version += 1;
     }
@@ -79,6 +85,7 @@ impl Catalog {
             out.put_u64(*id);
             put_bytes(out, record);
         }
+        self.draining.iter().for_each(|member| out.put_u64(*member));
     }
 
     /// Reads the rest of a message.
@@ -89,8 +96,15 @@ impl Catalog {
         let (version, created, leaving) = (reader.u64()?, reader.u64()?, reader.u64()?);
         let count = reader.count(12)?;
         let records = (0..count).map(|_| Ok((reader.u64()?, reader.bytes()?))).collect::<Result<_, Malformed>>()?;
+        let draining = (0..reader.0.len() / 8).map(|_| reader.u64()).collect::<Result<_, _>>()?;
         reader.end()?;
-        Ok(Self { version, created, records: Arc::new(records), leaving: Some(leaving).filter(|id| *id != 0) })
+        Ok(Self {
+            version,
+            created,
+            records: Arc::new(records),
+            leaving: Some(leaving).filter(|id| *id != 0),
+            draining,
+        })
     }
 }
 
@@ -101,6 +115,7 @@ impl CatalogChange {
             Self::Update(id, record) => (2, *id, record),
             Self::Delete(id) => (3, *id, &[]),
             Self::Leaving(member) => (4, member.unwrap_or(0), &[]),
+            Self::Draining(member, drains) => (5 + u8::from(!drains), *member, &[]),
         };
         out.put_u8(kind);
         out.put_u64(id);
@@ -113,6 +128,7 @@ impl CatalogChange {
             (2, id, record) => Self::Update(id, record),
             (3, id, _) => Self::Delete(id),
             (4, member, _) => Self::Leaving(Some(member).filter(|id| *id != 0)),
+            (kind @ (5 | 6), member, _) => Self::Draining(member, kind == 5),
             _ => return Err(Malformed::Bytes("change of the catalog")),
         })
     }

@@ -131,7 +131,7 @@ mod tests {
         while group.read_index().await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let (raft, last_contact) = (group.replica.consensus.raft.clone(), LastContact::default());
+        let (raft, last_contact) = (group.handle.replica().unwrap().consensus.raft.clone(), LastContact::default());
         let vote = raft.metrics().borrow_watched().vote;
         let confirmer =
             Confirmer { raft, me: 2, last_contact: last_contact.clone(), timeout: Duration::from_millis(50) };

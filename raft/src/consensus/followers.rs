@@ -77,6 +77,11 @@ impl Followers {
         *self.voters.lock() = voters;
     }
 
+    /// Forgets the logs of former members. One of them may return with an empty replica.
+    pub(crate) fn forget_all_but(&self, is_member: impl Fn(MemberId) -> bool) {
+        self.matched.lock().retain(|id, _| is_member(*id));
+    }
+
     /// Records that clients of a member may wait until it has applied an entry.
     pub(crate) fn serves_clients(&self, id: MemberId) {
         self.served.lock().insert(id, Instant::now());

@@ -36,6 +36,7 @@ use quorate_storage::checkpoint::CheckpointStore;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
+use tokio::sync::broadcast;
 
 use crate::api::StateMachine;
 use crate::codec::manifest::decode_manifest;
@@ -60,11 +61,13 @@ use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::consensus::successor::Successor;
 use crate::counters::Counters;
 use crate::error::{ChangeError, NodeError, plain};
+use crate::events::Event;
 use crate::runtime::{self, Instant};
 use crate::transport::Transport;
 use crate::types::{GroupId, Member, MemberId, Metrics};
 
 pub(crate) struct Consensus {
+    /// The replica's [key](crate::ReplicaId::key).
     pub(crate) group: GroupId,
     pub(crate) me: MemberId,
     pub(crate) raft: RaftHandle,
@@ -78,7 +81,6 @@ pub(crate) struct Consensus {
     pub(crate) followers: Arc<Followers>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
-    pub(crate) stand_back: Arc<StandBack>,
     pub(crate) health: Arc<Health>,
     pub(crate) counters: Arc<Counters>,
     /// Says that this directory has held a log of the group.
@@ -86,10 +88,17 @@ pub(crate) struct Consensus {
     pub(crate) requests: Arc<Requests>,
 }
 
+/// What consensus needs from the group on this member.
+pub(crate) struct Host {
+    pub(crate) is_dependent: bool,
+    pub(crate) stand_back: Arc<StandBack>,
+    pub(crate) events: broadcast::Sender<Event>,
+}
+
 impl Consensus {
-    /// Recovers a group from its checkpoint and its log, and starts openraft.
+    /// Recovers a replica from its checkpoint and its log, and starts openraft.
     pub(crate) async fn open(
-        group: GroupId,
+        Host { is_dependent, stand_back, events }: Host,
         machine: Arc<dyn StateMachine>,
         config: &NodeConfig,
         log: GroupLog,
@@ -98,7 +107,7 @@ impl Consensus {
         opened_at: Instant,
     ) -> Result<Self, NodeError> {
         let (me, timings, limits) = (config.identity.member, &config.timings, &config.limits);
-        let (durable, counters) = (Durable::default(), Arc::new(Counters::default()));
+        let (group, durable, counters) = (log.id(), Durable::default(), Arc::new(Counters::sending_to(events)));
         let checkpoints = Checkpoints::new(group, store.clone(), durable.clone(), counters.clone());
         let skips = config.skips.as_ref().map(|(skips, _)| skips.clone());
         let log_store = LogStore::new(log.clone(), durable.clone()).skipping(skips.clone(), machine.clone());
@@ -118,15 +127,15 @@ impl Consensus {
         let votes_from = opened_at + guard;
 
         let (followers, last_contact) = (Arc::new(Followers::default()), LastContact::default());
-        let stand_back = Arc::new(StandBack::new(me, timings.election_max));
         let network = Network {
             group,
+            is_dependent,
             transport: transport.clone(),
             log: log.clone(),
             machine: adapter.clone(),
             followers: followers.clone(),
             last_contact: last_contact.clone(),
-            stand_back: stand_back.clone(),
+            stand_back,
             counters: counters.clone(),
             piece_bytes: limits.snapshot_frame_bytes,
             snapshot_rate: limits.snapshot_rate,
@@ -173,7 +182,6 @@ impl Consensus {
             followers,
             catch_up,
             successor,
-            stand_back,
             health,
             counters,
             begun,

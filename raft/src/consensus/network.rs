@@ -32,6 +32,7 @@ use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapter};
 use crate::counters::Counters;
 use crate::events::Event;
+use crate::placement::{ReplicaId, number_of};
 use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
 use crate::types::{GroupId, Member, MemberId, TypeConfig, Vote};
@@ -57,7 +58,9 @@ const SPARE_ENTRIES: usize = 64;
 /// Creates openraft's clients, and holds what they share.
 #[derive(Clone)]
 pub(crate) struct Network {
+    /// The [key](ReplicaId::key) of this member's replica, and in a [`Client`] that of its target.
     pub(crate) group: GroupId,
+    pub(crate) is_dependent: bool,
     pub(crate) transport: Transport,
     /// This member's own log. Its sync policy says what a power failure may take, here and elsewhere.
     pub(crate) log: GroupLog,
@@ -77,7 +80,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: MemberId, node: &Member) -> Client {
-        Client { network: self.clone(), target, peer: self.transport.hold(target, node), lane: Lane::Log }
+        let number = if self.is_dependent { number_of(node) } else { 0 };
+        let group = ReplicaId { number, ..ReplicaId::of_key(self.group) }.key();
+        Client {
+            network: Network { group, ..self.clone() },
+            target,
+            peer: self.transport.hold(target, node),
+            lane: Lane::Log,
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: MemberId, node: &Member) -> Client {

@@ -333,7 +333,7 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_that_the_log_already_covers_is_not_installed() {
         let (_node, group) = in_memory(2, Start::Open(Member::default())).await;
-        let (consensus, vote) = (&group.replica.consensus, Vote::new_committed(1, 1));
+        let (consensus, vote) = (&group.handle.replica().unwrap().consensus, Vote::new_committed(1, 1));
         consensus.raft.append_entries(entries(0..6)).await.unwrap();
         let receiver = SnapshotReceiver::new(
             1,

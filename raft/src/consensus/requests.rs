@@ -179,7 +179,7 @@ mod tests {
             Wal::open_manual(disk.clone(), "/data/wal".as_ref(), WalConfig::default(), Box::new(|| {})).unwrap();
         let opened = in_memory_with(disk, wal, 2, Start::Open(Member::default()));
         let (_node, group) = with_disk(&mut driver, opened).await;
-        let requests = &group.replica.consensus.requests;
+        let requests = &group.handle.replica().unwrap().consensus.requests;
         with_disk(&mut driver, requests.raft.append_entries(entries(0..3))).await.unwrap();
 
         let mut append = pin!(requests.raft.append_entries(entries(3..4)));

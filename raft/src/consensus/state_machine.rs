@@ -80,8 +80,6 @@ struct Shared {
     begun: AtomicU64,
     /// Signals a change of the last applied entry.
     advanced: Signal,
-    /// Signals a change of the system state.
-    system_changed: Signal,
     digests: Arc<Digests>,
     panics: Panics,
     skips: OnceLock<Arc<Skips>>,
@@ -171,7 +169,7 @@ impl StateMachineAdapter {
                 restore.add(id, &bytes).map_err(corrupt)?;
                 reporter.loaded(bytes.len() as u64);
             }
-            machine.install(restore.finish().map_err(corrupt)?);
+            machine.install_at(meta.last_log_id.map_or(0, |id| id.index()), restore.finish().map_err(corrupt)?);
             reporter.done();
             if let Some(last) = &meta.last_log_id {
                 checkpoints.durable.raise(last.index());
@@ -192,7 +190,6 @@ impl StateMachineAdapter {
             version: AtomicU64::new(1),
             begun: AtomicU64::new(0),
             advanced: Signal::default(),
-            system_changed: Signal::default(),
             digests: Arc::default(),
             panics,
             skips: OnceLock::new(),
@@ -257,10 +254,6 @@ impl StateMachineAdapter {
     /// Changes whenever the system state or the membership does.
     pub(crate) fn version(&self) -> u64 {
         self.shared.version.load(SeqCst)
-    }
-
-    pub(crate) fn system_changed(&self) -> &Signal {
-        &self.shared.system_changed
     }
 
     pub(crate) fn checkpoints(&self) -> &Checkpoints {
@@ -381,7 +374,6 @@ impl StateMachineAdapter {
                 }
                 let answer = shared.applied.lock().system.apply(&command);
                 shared.version.fetch_add(1, SeqCst);
-                shared.system_changed.notify();
                 vec![answer]
             }
             Payload::Membership(membership) => {
@@ -459,7 +451,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let (shared, meta_here) = (self.shared.clone(), meta.clone());
         // Both steps walk through all keys.
         let installed = runtime::blocking(move || {
-            shared.machine.install(view);
+            shared.machine.install_at(meta_here.last_log_id.map_or(0, |id| id.index()), view);
             // This member counts the revisions itself from now on.
             *contents = Contents::of(meta_here, &*shared.machine.view());
             *shared.applied.lock() = applied;
@@ -468,7 +460,6 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let shared = &*self.shared;
         shared.digests.reset();
         shared.version.fetch_add(1, SeqCst);
-        shared.system_changed.notify();
         shared.advanced.notify();
         if let (Some(bytes), Some(last)) = (snapshot.received_bytes, &meta.last_log_id) {
             shared.checkpoints.counters.snapshot_installed(last.index(), bytes);

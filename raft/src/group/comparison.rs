@@ -89,7 +89,7 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
 impl Group {
     /// Compares the data of all members now. Leader only.
     pub async fn check(&self) -> Result<CheckReport, ChangeError> {
-        self.replica.compare(true).await
+        self.leading_replica()?.compare(true).await
     }
 }
 

@@ -1,11 +1,12 @@
-//! Groups that depend on the main group. Its catalog lists them, and their members follow its members.
+//! Groups that depend on the main group. Its catalog lists them, and their members follow their [`Placement`].
 //!
-//! A dependent group stores only the ids of its members; addresses and incarnations are those of the main group.
+//! A dependent group stores only the ids and placement numbers of its members; addresses and incarnations are those of the main
+//! group.
 //!
 //! Invariant: the main group removes a member only after all dependent groups have. Afterwards nobody could reach it, and they
 //! could lack a majority for good.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use futures_util::future::join_all;
 use super::Group;
 use super::majority::majority_stays;
 use super::messages::{Request, SERVICE, outcome};
-use super::replica::{CAUGHT_UP, Dependency, Replica};
+use super::replica::{CAUGHT_UP, Handle, Replica};
 use crate::codec::catalog::{Catalog, CatalogChange};
 use crate::codec::system::SystemCommand;
 use crate::error::ChangeError;
+use crate::placement::{Placement, listing, number_of};
 use crate::runtime::Instant;
 use crate::signal::Signal;
 use crate::types::{GroupId, Member, MemberId, Metrics};
@@ -30,10 +32,10 @@ const FOUNDER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two questions whether the other founders have opened a group.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
-/// The next step towards the members of the main group.
+/// The next step towards the placement.
 #[derive(Debug)]
 pub(super) enum Adjustment {
-    Add(MemberId),
+    Add(MemberId, u32),
     Promote(MemberId),
     Remove(MemberId),
 }
@@ -41,22 +43,78 @@ pub(super) enum Adjustment {
 impl Group {
     /// Returns whether this group depends on a main group.
     pub fn is_dependent(&self) -> bool {
-        self.replica.dependency.is_some()
+        self.handle.is_dependent()
     }
 
     /// Returns the catalog, as far as this member has applied the log.
     pub fn catalog(&self) -> Catalog {
-        self.replica.consensus.machine.applied().system.catalog
+        let applied = self.handle.with(|replica| replica.consensus.machine.applied().system.catalog);
+        applied.unwrap_or_else(|| self.handle.early_catalog.lock().clone())
     }
 
     /// Signals that [`Group::catalog`] may have changed.
     pub fn catalog_changed(&self) -> &Signal {
-        self.replica.consensus.machine.system_changed()
+        &self.handle.catalog_changed
     }
 
     /// Changes the catalog, if it still has the version `follows`. Otherwise returns [`ChangeError::Busy`]. Leader only.
     pub async fn change_catalog(&self, follows: u64, change: CatalogChange) -> Result<(), ChangeError> {
-        self.replica.change_catalog(follows, change).await
+        self.leading_replica()?.change_catalog(follows, change).await
+    }
+
+    /// Returns the replicas that this dependent group should have.
+    pub fn placement(&self) -> Placement {
+        self.handle.placement.lock().clone()
+    }
+
+    /// Sets them.
+    pub fn set_placement(&self, placement: Placement) {
+        let replicas = placement.replicas.clone();
+        if std::mem::replace(&mut *self.handle.placement.lock(), placement).replicas != replicas {
+            self.handle.listen_to_others();
+        }
+    }
+
+    /// Returns the placement number of this member's replica, if one is open.
+    pub fn replica_number(&self) -> Option<u32> {
+        self.handle.with(Replica::number)
+    }
+
+    /// Returns whether this member's replica is open, and gets the group's entries: it belongs to the group, and leads or is not
+    /// about to be removed.
+    pub fn keeps_replica(&self) -> bool {
+        let is_kept = |replica: &Replica| {
+            let is_wanted = replica.placement.lock().wants(replica.me.member, replica.number());
+            !replica.is_dependent()
+                || replica.is_listed(&replica.consensus.metrics()) && (is_wanted || replica.consensus.raft.is_leader())
+        };
+        self.handle.with(is_kept).unwrap_or(false)
+    }
+
+    /// Waits until the leader confirms that the group does not have this member's replica with that placement number.
+    pub async fn until_released(&self, number: u32) {
+        self.handle.until_absent(self.member_id(), Some(number)).await;
+    }
+}
+
+impl Handle {
+    /// Waits until the leader answers [`Request::Lacks`]. This member's own view may be old.
+    async fn until_absent(&self, id: MemberId, number: Option<u32>) {
+        loop {
+            let is_absent = match (self.leader(), self.replica()) {
+                (Some((leader, _)), Some(own)) if leader == self.me.member => own.confirms_absence(id, number).await,
+                (Some((leader, _)), _) => {
+                    let request = Request::Lacks(id, number).encode(self.id);
+                    let answer = self.transport.call(leader, SERVICE, request, FOUNDER_TIMEOUT).await;
+                    answer.is_ok_and(|answer| answer.first() == Some(&outcome::DONE))
+                }
+                (None, _) => false,
+            };
+            if is_absent {
+                return;
+            }
+            tokio::time::sleep(self.timings.election_min).await;
+        }
     }
 }
 
@@ -64,13 +122,6 @@ impl Replica {
     pub(super) async fn change_catalog(&self, follows: u64, change: CatalogChange) -> Result<(), ChangeError> {
         let answer = self.system(SystemCommand::Catalog { follows, change }).await?;
         if answer.is_empty() { Ok(()) } else { Err(ChangeError::Busy) }
-    }
-
-    /// Returns what the group knows about a member that its membership lists.
-    pub(crate) fn describe(&self, id: MemberId, listed: &Member) -> Member {
-        let Some(on) = &self.dependency else { return listed.clone() };
-        let member = self.transport.directory().member(id).unwrap_or_default();
-        Member { client: (on.client_address)(id, &member.client), ..member }
     }
 
     /// Waits until all dependent groups have removed a member. The caller holds `changing`. Once it releases that, maintenance
@@ -86,7 +137,7 @@ impl Replica {
         }
         self.change_catalog(version, CatalogChange::Leaving(Some(id))).await?;
         let is_late = async |group: &GroupId| match self.siblings.get(*group) {
-            Some(replica) if tokio::time::timeout(LEAVE_TIMEOUT, replica.until_absent(id)).await.is_ok() => None,
+            Some(open) if tokio::time::timeout(LEAVE_TIMEOUT, open.until_absent(id, None)).await.is_ok() => None,
             _ => Some(*group),
         };
         let late: Vec<GroupId> =
@@ -102,63 +153,53 @@ impl Replica {
         )))
     }
 
-    /// Waits until the leader of this group confirms that it does not have a member. This member's own view may be old.
-    async fn until_absent(&self, id: MemberId) {
-        loop {
-            let is_absent = match self.known_leader() {
-                Some((leader, _)) if leader == self.me.member => self.confirms_absence(id).await,
-                Some((leader, _)) => {
-                    let answer =
-                        self.transport.call(leader, SERVICE, Request::Lacks(id).encode(self.id), FOUNDER_TIMEOUT).await;
-                    answer.is_ok_and(|answer| answer.first() == Some(&outcome::DONE))
-                }
-                None => false,
-            };
-            if is_absent {
-                return;
-            }
-            tokio::time::sleep(self.timings.heartbeat).await;
-        }
-    }
-
     /// Answers [`Request::Lacks`].
-    pub(super) async fn confirms_absence(&self, id: MemberId) -> bool {
+    pub(super) async fn confirms_absence(&self, id: MemberId, number: Option<u32>) -> bool {
         let is_absent = || {
             let metrics = self.consensus.metrics();
-            metrics.membership_config.get_node(&id).or(metrics.committed_membership_config.get_node(&id)).is_none()
+            let listed = [metrics.membership_config.get_node(&id), metrics.committed_membership_config.get_node(&id)];
+            listed.into_iter().flatten().all(|listed| number.is_some_and(|number| number != number_of(listed)))
         };
         self.wake();
         is_absent() && self.consensus.barrier.wait().await.is_ok() && is_absent()
     }
 
-    /// Compares the members of this leader's group with those of the main group.
-    pub(super) fn next_adjustment(&self, on: &Dependency, metrics: &Metrics) -> Option<Adjustment> {
-        let (main, own) = (on.main.consensus.machine.applied(), metrics.membership_config.membership());
+    /// Compares the members of this leader's group with its placement. A voter goes only after all new ones vote, unless its
+    /// member leaves the cluster or needs the place for its next replica.
+    pub(super) fn next_adjustment(&self, main: &Replica, metrics: &Metrics) -> Option<Adjustment> {
+        let (main, own) = (main.consensus.machine.applied(), metrics.membership_config.membership());
+        let placement = self.placement.lock().clone();
+        // This member may lag in the main group.
+        let is_unknown = |(id, listed): (&MemberId, &Member)| {
+            *id >= main.system.next_member || u64::from(number_of(listed)) > placement.version
+        };
+        if placement.replicas.is_empty() || own.nodes().any(is_unknown) {
+            return None;
+        }
+        let stays = |id: &MemberId| main.membership.get_node(id).is_some() && main.system.catalog.leaving != Some(*id);
         let is_wanted =
-            |id: &MemberId| main.membership.get_node(id).is_some() && main.system.catalog.leaving != Some(*id);
-        let is_ready = |id: &MemberId| is_wanted(id) && self.siblings.is_alive(*id);
+            |id: &MemberId| stays(id) && own.get_node(id).is_some_and(|listed| placement.wants(*id, number_of(listed)));
         let has_caught_up = |id: &MemberId| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten());
             matched.map(|matched| matched.index() + CAUGHT_UP) >= metrics.last_log_index
         };
-        let mut missing = main.membership.nodes().map(|(id, _)| *id).filter(|id| own.get_node(id).is_none());
-        let mut learners = main.membership.voter_ids().filter(|id| own.learner_ids().any(|learner| learner == *id));
-        let (voters, answering) = (own.voter_ids().collect(), self.answering(metrics));
-        // This member may lag in the main group, and not know a new member yet.
+        let (voters, answering): (BTreeSet<_>, _) = (own.voter_ids().collect(), self.answering(metrics));
+        let is_complete = placement.replicas.keys().all(|id| is_wanted(id) && voters.contains(id));
         let may_go = |id: &MemberId| {
-            *id < main.system.next_member
-                && !is_wanted(id)
-                && (!own.voter_ids().any(|voter| voter == *id) || majority_stays(&voters, &answering, *id).is_ok())
+            let is_due = is_complete || !stays(id) || placement.replicas.contains_key(id);
+            !is_wanted(id) && (!voters.contains(id) || is_due && majority_stays(&voters, &answering, *id).is_ok())
         };
-        (missing.find(is_ready).map(Adjustment::Add))
-            .or_else(|| learners.find(|id| is_ready(id) && has_caught_up(id)).map(Adjustment::Promote))
+        let is_missing = |id: &MemberId| own.get_node(id).is_none() && stays(id) && self.siblings.is_alive(*id);
+        let is_ready = |id: &MemberId| is_wanted(id) && self.siblings.is_alive(*id) && has_caught_up(id);
+        (placement.replicas.iter().find(|(id, _)| is_missing(id)).map(|(id, number)| Adjustment::Add(*id, *number)))
+            .or_else(|| own.learner_ids().find(is_ready).map(Adjustment::Promote))
             .or_else(|| own.nodes().map(|(id, _)| *id).find(may_go).map(Adjustment::Remove))
     }
 
     /// Writes the first entry of a new group, unless another founder does. That entry is the same on all of them, so it is safe
     /// if several write it.
-    pub(super) async fn found(self: Arc<Self>, founders: Vec<MemberId>) {
-        let Some(rank) = founders.iter().position(|id| *id == self.me.member) else { return };
+    pub(crate) async fn found(self: Arc<Self>, founders: Vec<MemberId>) {
+        let Some(rank) = founders.iter().position(|id| *id == self.me.member && self.number() == 0) else { return };
         let is_needed = || !self.is_stopping() && self.consensus.log.vote().is_none();
         tokio::time::sleep(FOUNDER_TIMEOUT * rank as u32).await;
         // An election that begins too early is repeated only after a timeout.
@@ -174,7 +215,7 @@ impl Replica {
             tokio::time::sleep(ASK_EVERY).await;
         }
         if is_needed() {
-            let members: BTreeMap<MemberId, Member> = founders.iter().map(|id| (*id, Member::default())).collect();
+            let members: BTreeMap<MemberId, Member> = founders.iter().map(|id| (*id, listing(0))).collect();
             // openraft refuses this if the member has an entry or a vote by now.
             let _ = self.consensus.raft.initialize(members).await;
         }

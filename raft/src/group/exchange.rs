@@ -6,39 +6,44 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
-use super::replica::Replica;
+use super::majority::missing_voters;
+use super::replica::Handle;
+use super::seat::Seat;
 use super::siblings::{Leads, SERVICE, Siblings};
 use crate::codec::wire::{Malformed, Reader};
-use crate::runtime::Instant;
+use crate::runtime::{Instant, Spawner};
 use crate::types::MemberId;
 
-impl Siblings<Replica> {
-    /// Registers a dependent group of `main`. The exchanges begin with the first one.
-    pub(crate) fn add(self: &Arc<Self>, replica: &Arc<Replica>, main: &Arc<Replica>) {
-        self.groups.lock().insert(replica.id, Arc::downgrade(replica));
+impl Siblings<Handle> {
+    /// Registers a dependent group, or the main group while it has no replica. The exchanges run as long as there is one.
+    pub(crate) fn add(self: &Arc<Self>, group: &Arc<Handle>, main: &Arc<Handle>, consensus: &Spawner) {
+        let mut groups = self.groups.lock();
+        groups.insert(group.id, Arc::downgrade(group));
         if !self.is_running.swap(true, SeqCst) {
-            tokio::spawn(self.clone().run(main.clone()));
+            consensus.spawn(self.clone().run(main.clone()));
         }
+        drop(groups);
+        group.listen_to_others();
     }
 
-    async fn run(self: Arc<Self>, main: Arc<Replica>) {
+    async fn run(self: Arc<Self>, main: Arc<Handle>) {
         let (mut seen, mut last_round) = (None, Instant::now());
-        while !main.is_stopping() {
-            let has_changed = !self.groups.lock().is_empty() && self.round(&main, last_round);
-            let (version, connections) = (main.consensus.machine.version(), main.transport.connection_changes());
-            let now = Some((version, connections, main.removed.load(SeqCst)));
+        while self.is_needed() {
+            let has_changed = self.round(&main.seat, last_round);
+            let version = main.with(|main| main.consensus.machine.version());
+            let (connections, is_removed) = (main.transport.connection_changes(), main.removed.load(SeqCst));
+            let now = Some((version, connections, is_removed));
             if has_changed || seen != now {
                 // A member that is back needs the commit index of each group.
                 let wakes = seen.is_some_and(|(_, before, _)| before != connections);
                 let groups: Vec<_> = self.groups.lock().values().filter_map(Weak::upgrade).collect();
-                for replica in groups {
-                    if wakes {
-                        replica.wake()
-                    } else {
-                        replica.look_now()
+                for group in groups {
+                    if is_removed {
+                        group.was_removed();
+                    } else if wakes {
+                        group.with(|replica| replica.wake());
                     }
-                    // The health of the members may have changed.
-                    replica.leader_changed.notify();
+                    group.listen_to_others();
                 }
             }
             (seen, last_round) = (now, Instant::now());
@@ -46,8 +51,17 @@ impl Siblings<Replica> {
         }
     }
 
+    fn is_needed(&self) -> bool {
+        let groups = self.groups.lock();
+        if groups.is_empty() {
+            self.peers.lock().clear();
+            self.is_running.store(false, SeqCst);
+        }
+        !groups.is_empty()
+    }
+
     /// Judges each member, and asks it for its groups. Returns whether one has died, restarted or returned.
-    fn round(self: &Arc<Self>, main: &Arc<Replica>, last_round: Instant) -> bool {
+    fn round(self: &Arc<Self>, main: &Arc<Seat>, last_round: Instant) -> bool {
         let (others, timings) = (main.transport.directory().others(), &main.timings);
         let mut peers = self.peers.lock();
         peers.retain(|id, _| others.contains_key(id));
@@ -70,7 +84,7 @@ impl Siblings<Replica> {
         has_changed
     }
 
-    async fn ask(self: Arc<Self>, main: Arc<Replica>, id: MemberId, run: Option<u128>, known: u64) {
+    async fn ask(self: Arc<Self>, main: Arc<Seat>, id: MemberId, run: Option<u128>, known: u64) {
         let request = Bytes::copy_from_slice(&known.to_be_bytes());
         let answer = main.transport.call(id, SERVICE, request, main.timings.election_max * 2).await;
         let mut changed = BTreeSet::new();
@@ -83,7 +97,28 @@ impl Siblings<Replica> {
                 changed.extend(all.filter(|group| before.get(group) != peer.leads.terms.get(group)).copied());
             }
         }
-        changed.into_iter().filter_map(|group| self.get(group)).for_each(|replica| replica.look_now());
+        changed.into_iter().filter_map(|group| self.get(group)).for_each(|group| group.listen_to_others());
+    }
+}
+
+impl Handle {
+    /// Updates the hearsay, and makes the replica check its state.
+    pub(super) fn listen_to_others(&self) {
+        let (siblings, hearsay) = (&self.siblings, &self.hearsay);
+        let mut leader = hearsay.leader.lock();
+        // A leader that seems dead may still be reached through another member.
+        let claim = siblings.latest_claim(self.id).filter(|(term, _)| *term >= hearsay.term.fetch_max(*term, SeqCst));
+        *leader = claim.map(|(_, id)| id);
+        let voters: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().collect();
+        let alive = voters.iter().copied().filter(|id| !siblings.is_dead(*id)).collect();
+        match missing_voters(&voters, &alive).filter(|_| leader.is_none_or(|id| siblings.is_dead(id))) {
+            Some(why) if !voters.is_empty() => hearsay.cut_off.begin(why),
+            _ => hearsay.cut_off.end(),
+        }
+        drop(leader);
+        self.with(|replica| replica.look_now());
+        // The health of the members may have changed, too.
+        self.leader_changed.notify();
     }
 }
 

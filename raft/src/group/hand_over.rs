@@ -10,7 +10,7 @@ use std::time::Duration;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
-use super::messages::{Request, SERVICE, outcome};
+use super::messages::{NOT_OPEN, Request, SERVICE, outcome};
 use super::replica::{CAUGHT_UP, Replica};
 use crate::error::ChangeError;
 use crate::runtime::Instant;
@@ -93,10 +93,11 @@ impl Replica {
         self.step_down(term, Some(successor)).await;
     }
 
-    /// Sorts successors: first those that have caught up and do not stand back, and then by the length of their logs.
+    /// Sorts successors: first those that have caught up, do not stand back and will stay, and then by the length of their logs.
     fn rank(&self, candidates: &mut [MemberId], metrics: &Metrics) {
         candidates.sort_by_key(|id| {
-            let is_preferred = has_caught_up(metrics, *id) && !self.consensus.stand_back.contains(*id);
+            let stays = !self.is_dependent() || self.placement.lock().replicas.contains_key(id);
+            let is_preferred = has_caught_up(metrics, *id) && !self.stand_back.contains(*id) && stays;
             std::cmp::Reverse((is_preferred, matched(metrics, *id)))
         });
     }
@@ -119,11 +120,17 @@ impl Replica {
             if mutants::on(Mutant::SuccessorNotProbed) {
                 return Ok(id);
             }
-            if self.transport.answers(id, self.timings.election_min).await {
+            if self.transport.answers(id, self.timings.election_min).await && !self.is_loading(id).await {
                 return Ok(id);
             }
         }
         Err(stays(to.map_or_else(|| "no other voter responds".into(), |id| format!("member {id} does not respond"))))
+    }
+
+    /// Whether a member says that its replica is not open.
+    async fn is_loading(&self, id: MemberId) -> bool {
+        let answer = self.transport.call(id, SERVICE, Request::Room.encode(self.id), self.timings.election_min).await;
+        answer.is_ok_and(|answer| answer.get(1..) == Some(NOT_OPEN))
     }
 
     /// Hands leadership to a member whose disk has room, because this one's is full.

@@ -17,6 +17,7 @@ use super::replica::{CAUGHT_UP, LeaderInfo, Replica};
 use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
 use crate::error::ChangeError;
+use crate::placement::listing;
 use crate::runtime::{self, Instant};
 use crate::throttle::Throttle;
 use crate::types::{Data, Member, MemberId, Metrics};
@@ -75,8 +76,8 @@ enum MaintenanceTask {
     SetAddresses(MemberId, Member),
     /// Report this member's addresses to the leader.
     ReportAddresses(MemberId),
-    /// Add a learner to a dependent group.
-    Add(MemberId),
+    /// Add a learner with this placement number to a dependent group.
+    Add(MemberId, u32),
     /// Remove a member from a dependent group.
     Remove(MemberId),
     /// Clear the catalog's mark of a removal that has ended. Holds the catalog's version.
@@ -175,7 +176,7 @@ impl Maintenance {
         if !is_needed || !(is_urgent || gives_room || elapsed >= limits.checkpoint_interval) {
             return;
         }
-        let is_dependent = self.replica.dependency.is_some();
+        let is_dependent = self.replica.is_dependent();
         if gives_room || is_lost || is_dependent && self.pins_log() && !is_large {
             checkpoints.hurry();
         }
@@ -248,7 +249,7 @@ impl Maintenance {
         let replica = &self.replica;
         let me = replica.me.member;
         let membership = metrics.membership_config.membership();
-        if !leader.is_self && replica.dependency.is_some() {
+        if !leader.is_self && replica.is_dependent() {
             return None;
         }
         if !leader.is_self {
@@ -272,15 +273,15 @@ impl Maintenance {
         if !membership.voter_ids().any(|id| id == me) {
             return Some(MaintenanceTask::HandOver);
         }
-        if replica.dependency.is_none() && !membership.get_node(&me)?.has_same_addresses(&replica.own) {
+        if !replica.is_dependent() && !membership.get_node(&me)?.has_same_addresses(&replica.own) {
             return Some(MaintenanceTask::SetAddresses(me, replica.own.clone()));
         }
         if self.is_full() && self.last_room_search.elapsed() >= SEEK_ROOM_EVERY {
             return Some(MaintenanceTask::SeekRoom);
         }
-        if let Some(on) = &replica.dependency {
-            return replica.next_adjustment(on, metrics).map(|adjustment| match adjustment {
-                Adjustment::Add(id) => MaintenanceTask::Add(id),
+        if let Some(main) = &replica.main {
+            return replica.next_adjustment(main, metrics).map(|adjustment| match adjustment {
+                Adjustment::Add(id, number) => MaintenanceTask::Add(id, number),
                 Adjustment::Promote(id) => MaintenanceTask::Promote(id),
                 Adjustment::Remove(id) if id == me => MaintenanceTask::HandOver,
                 Adjustment::Remove(id) => MaintenanceTask::Remove(id),
@@ -315,8 +316,8 @@ impl Replica {
         };
         self.wake();
         let outcome = match &task {
-            MaintenanceTask::Add(id) => {
-                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, Member::default())])), true).await
+            MaintenanceTask::Add(id, number) => {
+                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, listing(*number))])), true).await
             }
             MaintenanceTask::Remove(id)
                 if self.consensus.metrics().membership_config.voter_ids().any(|voter| voter == *id) =>

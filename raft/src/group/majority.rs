@@ -7,16 +7,20 @@ use crate::types::{MemberId, Metrics};
 /// Returns the unreachable voters if the others are no majority. During a change of the voters, both the old and the
 /// new ones need a majority.
 pub(crate) fn no_majority(metrics: &Metrics, answering: &BTreeSet<MemberId>) -> Option<String> {
-    metrics.membership_config.membership().get_joint_config().iter().find_map(|voters| {
-        let (here, needed) = (voters.intersection(answering).count(), voters.len() / 2 + 1);
-        (here < needed).then(|| {
-            let silent: Vec<_> = voters.difference(answering).map(ToString::to_string).collect();
-            format!(
-                "of {} voters, {needed} must respond, but only {here} are reachable (unreachable: {})",
-                voters.len(),
-                silent.join(", ")
-            )
-        })
+    let configurations = metrics.membership_config.membership().get_joint_config();
+    configurations.iter().find_map(|voters| missing_voters(voters, answering))
+}
+
+/// The same for one set of voters.
+pub(crate) fn missing_voters(voters: &BTreeSet<MemberId>, answering: &BTreeSet<MemberId>) -> Option<String> {
+    let (here, needed) = (voters.intersection(answering).count(), voters.len() / 2 + 1);
+    (here < needed).then(|| {
+        let silent: Vec<_> = voters.difference(answering).map(ToString::to_string).collect();
+        format!(
+            "of {} voters, {needed} must respond, but only {here} are reachable (unreachable: {})",
+            voters.len(),
+            silent.join(", ")
+        )
     })
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
 use super::Group;
@@ -55,8 +56,7 @@ impl Group {
         voter: bool,
         fits: impl Fn() -> bool,
     ) -> Result<Joined, ChangeError> {
-        let replica = &self.replica;
-        replica.leading()?;
+        let replica = self.leading_replica()?;
         let _one = replica.lock_changes().await?;
         replica.majority_answers().await?;
         let metrics = replica.leading()?;
@@ -77,15 +77,13 @@ impl Group {
     }
 
     /// Waits for the membership change in progress. No other one begins on this leader while the result exists.
-    pub async fn keep_members(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ChangeError> {
-        self.replica.leading()?;
-        self.replica.lock_changes().await
+    pub async fn keep_members(&self) -> Result<OwnedMutexGuard<()>, ChangeError> {
+        self.leading_replica()?.lock_changes().await
     }
 
     /// Makes a learner a voter: now if it has caught up, otherwise as soon as it has. Leader only.
     pub async fn promote(&self, id: MemberId) -> Result<(), ChangeError> {
-        let replica = &self.replica;
-        replica.leading()?;
+        let replica = self.leading_replica()?;
         let _one = replica.lock_changes().await?;
         replica.majority_answers().await?;
         let metrics = replica.leading()?;
@@ -105,14 +103,13 @@ impl Group {
     /// Removes a member. Rejected if the remaining members that answer are no majority. A leader that removes itself
     /// first hands leadership to another member, which then removes it. Leader only.
     pub async fn remove(&self, id: MemberId) -> Result<(), ChangeError> {
-        self.replica.remove(id).await
+        self.leading_replica()?.remove(id).await
     }
 
     /// Hands leadership to a member, by default to the voter with the most complete log. Returns the new leader. Leader
     /// only.
     pub async fn transfer(&self, to: Option<MemberId>) -> Result<MemberId, ChangeError> {
-        let replica = &self.replica;
-        replica.leading()?;
+        let replica = self.leading_replica()?;
         let _one = replica.lock_changes().await?;
         replica.hand_over(to).await
     }
@@ -120,8 +117,8 @@ impl Group {
 
 impl Replica {
     /// Waits for the change before this one. The changes that a leader makes by itself are short.
-    async fn lock_changes(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ChangeError> {
-        tokio::time::timeout(TURN_TIMEOUT, self.changing.lock()).await.map_err(|_| ChangeError::Busy)
+    async fn lock_changes(&self) -> Result<OwnedMutexGuard<()>, ChangeError> {
+        tokio::time::timeout(TURN_TIMEOUT, self.changing.clone().lock_owned()).await.map_err(|_| ChangeError::Busy)
     }
 
     fn joined(&self, id: MemberId, incarnation: Uuid) -> Joined {

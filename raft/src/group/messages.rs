@@ -9,6 +9,9 @@ use crate::types::{GroupId, Member, MemberId};
 /// The service that answers these requests.
 pub(crate) const SERVICE: u8 = 255;
 
+/// The text of the answer of a member without a replica.
+pub(crate) const NOT_OPEN: &[u8] = b"the group is not open on this member";
+
 /// Codes of the answers. A text may follow.
 pub(crate) mod outcome {
     pub(crate) const DONE: u8 = 0;
@@ -33,8 +36,8 @@ pub(crate) enum Request {
     Pause,
     /// Ends that pause.
     Resume,
-    /// Asks the leader to confirm that the group does not have a member.
-    Lacks(MemberId),
+    /// Asks the leader to confirm that the group does not have the replica of a member with this placement number, or with any.
+    Lacks(MemberId, Option<u32>),
 }
 
 impl Request {
@@ -62,9 +65,10 @@ impl Request {
             Request::Room => out.put_u8(5),
             Request::Pause => out.put_u8(6),
             Request::Resume => out.put_u8(7),
-            Request::Lacks(id) => {
+            Request::Lacks(id, number) => {
                 out.put_u8(8);
                 out.put_u64(*id);
+                number.inspect(|number| out.put_u32(*number));
             }
         }
         out.freeze()
@@ -81,7 +85,7 @@ impl Request {
             5 => Request::Room,
             6 => Request::Pause,
             7 => Request::Resume,
-            8 => Request::Lacks(reader.u64().ok()?),
+            8 => Request::Lacks(reader.u64().ok()?, reader.u32().ok()),
             _ => return None,
         };
         Some((group, request))

@@ -1,7 +1,7 @@
 //! The public interface of a group: [`Group`] proposes units, confirms reads and reports the status. This module also
 //! handles membership and leadership changes.
 //!
-//! `replica` holds the state of one member. `watch` follows openraft's metrics and runs the periodic `maintenance`;
+//! `seat` holds what each member knows of a group, and `replica` the state of one that has its data. `watch` follows openraft's metrics and runs the periodic `maintenance`;
 //! `membership`, `hand_over` and `step_down` change who belongs and who leads; `comparison` finds members whose data
 //! differs; `clocks` keeps group time. Members ask each other through `messages` and `service`.
 //!
@@ -18,7 +18,9 @@ mod majority;
 pub(crate) mod membership;
 pub(crate) mod messages;
 mod pause;
+mod preview;
 pub(crate) mod replica;
+pub(crate) mod seat;
 pub(crate) mod service;
 pub(crate) mod siblings;
 mod sleep;
@@ -27,16 +29,17 @@ pub(crate) mod status;
 mod step_down;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
+use quorate_storage::wal::GroupLog;
 use uuid::Uuid;
 
-use self::replica::Replica;
-use self::status::GroupStatus;
+use self::replica::{Handle, Replica};
 use crate::api::{ServiceId, View};
 use crate::error::{ChangeError, ProposeError, ReadError};
 use crate::events::{Event, Events};
@@ -59,16 +62,31 @@ pub struct Capture {
     pub view: Arc<dyn View>,
 }
 
-/// A handle on one Raft group; cheap to clone.
+/// A handle on one Raft group; cheap to clone. While this member has no replica, it acts like a follower without any state.
 #[derive(Clone)]
 pub struct Group {
-    pub(crate) replica: Arc<Replica>,
+    pub(crate) handle: Arc<Handle>,
 }
 
 impl Group {
+    fn own_replica(&self) -> Result<Arc<Replica>, ChangeError> {
+        let holders = || self.placement().replicas.keys().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let elsewhere = || format!("this member has no open replica of the data; use one of the members {}", holders());
+        self.handle.replica().ok_or_else(|| ChangeError::Refused(elsewhere()))
+    }
+
+    fn leading_replica(&self) -> Result<Arc<Replica>, ChangeError> {
+        let replica = self.handle.replica().ok_or_else(|| ChangeError::NotLeader { leader: self.leader() })?;
+        replica.leading().map(|_| replica.clone())
+    }
+
+    fn other_leader(&self) -> Option<(MemberId, Member)> {
+        self.leader().filter(|(id, _)| *id != self.member_id())
+    }
+
     /// Returns the group's id.
     pub fn id(&self) -> GroupId {
-        self.replica.id
+        self.handle.id
     }
 
     /// Names a service of this group.
@@ -78,45 +96,45 @@ impl Group {
 
     /// Returns this member's id.
     pub fn member_id(&self) -> MemberId {
-        self.replica.me.member
+        self.handle.me.member
     }
 
     /// Returns this member's incarnation.
     pub fn incarnation(&self) -> Uuid {
-        self.replica.me.incarnation
+        self.handle.me.incarnation
     }
 
     /// Returns the UUID of the group.
     pub fn cluster(&self) -> Uuid {
-        self.replica.me.cluster
+        self.handle.me.cluster
     }
 
     /// Proposes one unit and waits for its reply. This tries once. After `NotLeader` the caller may try again, because
     /// nothing was appended.
     pub async fn propose(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
-        if !self.replica.consensus.log.has_room() && self.is_leader() {
-            return Err(ProposeError::NoRoom);
-        }
-        self.hand_in(unit).await
+        self.hand_in(unit, GroupLog::has_room).await
     }
 
     /// Like [`Group::propose`], for small units that even reads depend on. A full disk accepts them as long as the log
     /// has a reserve.
     pub async fn propose_upkeep(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
-        if !self.replica.consensus.log.has_reserve() && self.is_leader() {
-            return Err(ProposeError::NoRoom);
-        }
-        self.hand_in(unit).await
+        self.hand_in(unit, GroupLog::has_reserve).await
     }
 
-    async fn hand_in(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
-        self.replica.wake();
-        match self.replica.consensus.proposer.propose(unit).await {
-            Err(ProposeError::NotLeader { leader: None }) => {
-                Err(ProposeError::NotLeader { leader: self.replica.other_leader() })
+    async fn hand_in(&self, unit: Bytes, fits: fn(&GroupLog) -> bool) -> Result<Bytes, ProposeError> {
+        if let Some(replica) = self.handle.replica() {
+            if !fits(&replica.consensus.log) && replica.consensus.raft.is_leader() {
+                return Err(ProposeError::NoRoom);
             }
-            outcome => outcome,
+            replica.wake();
+            match replica.consensus.proposer.propose(unit).await {
+                Err(ProposeError::NotLeader { leader: None }) => {}
+                // The replica was deleted, but the group goes on.
+                Err(ProposeError::Stopped) if self.is_dependent() && replica.is_stopping() && !self.is_removed() => {}
+                outcome => return outcome,
+            }
         }
+        Err(ProposeError::NotLeader { leader: self.other_leader() })
     }
 
     /// Like [`Group::propose`], but tries again until `timeout` has passed, as long as nothing was appended and no
@@ -129,7 +147,7 @@ impl Group {
             match self.propose(unit.clone()).await {
                 Err(ProposeError::NotLeader { leader: None }) if Instant::now() < deadline => {
                     // A transfer that fails changes no leader.
-                    let left = (deadline - Instant::now()).min(self.replica.timings.heartbeat);
+                    let left = (deadline - Instant::now()).min(self.handle.timings.heartbeat);
                     let _ = tokio::time::timeout(left, changed).await;
                 }
                 outcome => return outcome,
@@ -140,33 +158,38 @@ impl Group {
     /// Returns an index that includes every write that any client may have seen, if this member holds the lease. Another member
     /// serves linearizable reads once it has [applied](Group::until_applied) it.
     pub fn leased_index(&self) -> Option<u64> {
-        Some(self.replica.consensus.machine.visible_index()).filter(|_| self.lease_ready())
+        self.handle.with(|replica| replica.consensus.machine.visible_index()).filter(|_| self.lease_ready())
     }
 
     /// Waits until this member has applied an entry.
     pub async fn until_applied(&self, index: u64) {
-        self.replica.consensus.machine.until_applied(index).await;
+        let Some(replica) = self.handle.replica() else { return std::future::pending().await };
+        replica.consensus.machine.until_applied(index).await;
     }
 
     /// Records that another member has sent a request of its clients, so that it gets the next entries without delay.
     pub fn note_clients_of(&self, member: MemberId) {
-        self.replica.consensus.followers.serves_clients(member);
+        self.handle.with(|replica| replica.consensus.followers.serves_clients(member));
     }
 
     /// Returns whether a read that has just run on this member was current. Call it AFTER the read and before its reply
     /// leaves. It costs a few atomic loads. If it returns `false`, run the read again after [`Group::read_index`].
     pub fn lease_ready(&self) -> bool {
-        self.replica.consensus.lease.holds()
+        self.handle.with(|replica| replica.consensus.lease.holds()) == Some(true)
     }
 
     /// Waits until a majority has confirmed that this member leads, and until this member has applied everything that
     /// was committed before the call. Reads that run afterwards are linearizable.
     pub async fn read_index(&self) -> Result<(), ReadError> {
-        self.replica.wake();
-        self.replica.consensus.barrier.wait().await.map_err(|error| match error {
-            ReadError::NotLeader { leader: None } => ReadError::NotLeader { leader: self.replica.other_leader() },
-            error => error,
-        })
+        if let Some(replica) = self.handle.replica() {
+            replica.wake();
+            match replica.consensus.barrier.wait().await {
+                Err(ReadError::NotLeader { leader: None }) => {}
+                Err(ReadError::Stopped) if self.is_dependent() && replica.is_stopping() && !self.is_removed() => {}
+                outcome => return outcome,
+            }
+        }
+        Err(ReadError::NotLeader { leader: self.other_leader() })
     }
 
     /// Waits until this member may serve reads of its own state, which promise less than [`Group::read_index`]. After a
@@ -174,29 +197,30 @@ impl Group {
     /// a leader twice. Later it returns at once. Returns false if this member has not joined the group yet and has no
     /// state.
     pub async fn caught_up(&self) -> bool {
-        self.replica.consensus.caught_up().await
+        let Some(replica) = self.handle.replica() else { return false };
+        replica.consensus.caught_up().await
     }
 
     /// Returns whether this member knows that it was removed from the group. That is final, because ids are never used
     /// again.
     pub fn is_removed(&self) -> bool {
-        self.replica.removed.load(SeqCst)
+        self.handle.removed.load(SeqCst)
     }
 
     /// Returns whether this member believes that it leads. A hint.
     pub fn is_leader(&self) -> bool {
-        self.replica.consensus.raft.is_leader()
+        self.handle.with(|replica| replica.consensus.raft.is_leader()) == Some(true)
     }
 
     /// Returns the latest term that this member knows.
     pub fn term(&self) -> u64 {
-        self.replica.leader.lock().term
+        self.handle.with(|replica| replica.leader.lock().term).unwrap_or(0).max(self.handle.hearsay.term.load(SeqCst))
     }
 
     /// Returns the term in which this member leads, as far as it knows. The same term before and after an operation
     /// means that no other member led in between.
     pub fn leading_term(&self) -> Option<u64> {
-        let metrics = self.replica.consensus.raft.metrics();
+        let metrics = self.handle.with(|replica| replica.consensus.raft.metrics())?;
         let now = metrics.borrow_watched();
         now.state.is_leader().then_some(now.current_term)
     }
@@ -204,22 +228,22 @@ impl Group {
     /// Returns a number that identifies the running process of another member. `None` while this member is not connected to
     /// it. A member that restarts gets another number.
     pub fn connected_run(&self, id: MemberId) -> Option<u128> {
-        self.replica.transport.connected_run(id)
+        self.handle.transport.connected_run(id)
     }
 
     /// Looks for a member also at this peer address, while the membership has an outdated one.
     pub fn suggest_address(&self, id: MemberId, address: &str) {
-        self.replica.transport.suggest_address(id, address);
+        self.handle.transport.suggest_address(id, address);
     }
 
     /// Returns a number that changes whenever a connection to another member begins or ends.
     pub fn connection_changes(&self) -> u64 {
-        self.replica.transport.connection_changes()
+        self.handle.transport.connection_changes()
     }
 
     /// Returns the leader, as far as this member knows.
     pub fn leader(&self) -> Option<(MemberId, Member)> {
-        self.replica.known_leader()
+        self.handle.leader()
     }
 
     /// Waits until a leader is known, at most for `timeout`.
@@ -230,23 +254,24 @@ impl Group {
     /// Sets whether a member should lead only if no other one can. If it is this member, it starts elections late. If
     /// it is another, [`Group::transfer`] chooses it last.
     pub fn set_stands_back(&self, id: MemberId, stands_back: bool) {
-        self.replica.consensus.stand_back.set(id, stands_back);
+        self.handle.stand_back.set(id, stands_back);
     }
 
     /// Counts the starts and the ends of this member's transfers of leadership. So it is odd during one.
     pub fn transfers(&self) -> u64 {
-        self.replica.transfers.load(SeqCst)
+        self.handle.transfers.load(SeqCst)
     }
 
-    /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`] or [`Group::is_removed`] may have changed.
+    /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`], [`Group::is_removed`], the placement or
+    /// this member's replica may have changed.
     pub fn leadership(&self) -> &Signal {
-        &self.replica.leader_changed
+        &self.handle.leader_changed
     }
 
     /// Returns why no request that needs a leader can succeed on this member: it reaches neither a majority nor a
     /// leader. This lasts until it reaches one of them.
     pub fn cut_off(&self) -> Option<String> {
-        self.replica.cut_off.reason()
+        self.handle.cut_off()
     }
 
     /// Waits until an answer of this leader can no longer be expected, and returns the reason.
@@ -260,16 +285,27 @@ impl Group {
         self.leadership().find(reason).await
     }
 
-    /// Returns the members in order of their ids, and whether each votes.
+    /// Returns the members in order of their ids, and whether each votes. For a dependent group these are all members of the
+    /// cluster, because each serves its clients.
     pub fn members(&self) -> Vec<(MemberId, Member, bool)> {
-        let membership = self.replica.consensus.metrics().membership_config;
-        let voters: Vec<_> = membership.voter_ids().collect();
-        let mut members: Vec<_> = membership
-            .nodes()
-            .map(|(id, member)| (*id, self.replica.describe(*id, member), voters.contains(id)))
-            .collect();
-        members.sort_by_key(|(id, ..)| *id);
-        members
+        let (handle, own) = (&self.handle, self.handle.with(|replica| replica.consensus.metrics().membership_config));
+        let voters: Vec<_> = match &own {
+            Some(membership) => membership.voter_ids().collect(),
+            None => self.placement().replicas.into_keys().collect(),
+        };
+        let members: BTreeMap<MemberId, Member> = match own.filter(|_| !self.is_dependent()) {
+            Some(membership) => membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+            None => {
+                let ids = handle.transport.directory().others().into_keys().chain([self.member_id()]);
+                ids.map(|id| (id, handle.member(id))).collect()
+            }
+        };
+        members.into_iter().map(|(id, member)| (id, member, voters.contains(&id))).collect()
+    }
+
+    /// Returns whether the process of a member responds. Only members with dependent groups know that.
+    pub fn is_alive(&self, id: MemberId) -> bool {
+        id == self.member_id() || self.handle.siblings.is_alive(id)
     }
 
     /// Returns the ids of those [`Group::members`] that vote.
@@ -279,7 +315,7 @@ impl Group {
 
     /// Returns the index of the last entry that this member has applied.
     pub fn applied_index(&self) -> Option<u64> {
-        self.replica.consensus.machine.applied_index()
+        self.handle.with(|replica| replica.consensus.machine.applied_index())?
     }
 
     /// Waits until `wanted` other voters have on their disks everything that this member had applied at the time of the
@@ -288,7 +324,7 @@ impl Group {
         let target = self.applied_index();
         let me = self.member_id();
         let deadline = timeout.map(|p| Instant::now() + p);
-        let mut metrics = self.replica.consensus.raft.metrics();
+        let Some(mut metrics) = self.handle.with(|replica| replica.consensus.raft.metrics()) else { return 0 };
         loop {
             let (synced, leads) = {
                 let now = metrics.borrow_watched();
@@ -311,15 +347,13 @@ impl Group {
 
     /// Takes a checkpoint now and waits until it is durable. Returns the last index in it.
     pub async fn checkpoint(&self) -> Result<u64, ChangeError> {
-        self.replica.consensus.checkpoint(CHECKPOINT_TIMEOUT).await
+        self.own_replica()?.consensus.checkpoint(CHECKPOINT_TIMEOUT).await
     }
 
     /// Starts a checkpoint that is written at its normal pace, unless one is running.
     pub async fn checkpoint_soon(&self) {
-        let consensus = &self.replica.consensus;
-        if self.applied_index().is_none() {
-            return;
-        }
+        let Some(replica) = self.handle.replica().filter(|_| self.applied_index().is_some()) else { return };
+        let consensus = &replica.consensus;
         // openraft ignores the request until it has learned that the previous checkpoint has ended. That is later than
         // the moment at which it is durable, and if its cleanup fails, openraft never learns its position.
         let durable = consensus.machine.checkpoints().durable.index();
@@ -333,8 +367,8 @@ impl Group {
     /// Returns a view of this member's state once it has applied `after` (`None`: at once). Waits at most for
     /// `timeout`. Drop the view soon: as long as it exists, it keeps in memory what later entries replace.
     pub async fn capture(&self, after: Option<u64>, timeout: Duration) -> Result<Capture, ChangeError> {
-        if self.replica.consensus.wait_for(Instant::now() + timeout, |_| self.applied_index() >= after).await.is_none()
-        {
+        let replica = self.own_replica()?;
+        if replica.consensus.wait_for(Instant::now() + timeout, |_| self.applied_index() >= after).await.is_none() {
             return Err(ChangeError::Refused(format!(
                 "this member has applied {} of {} entries and did not get further in time",
                 self.applied_index().unwrap_or(0),
@@ -342,7 +376,7 @@ impl Group {
             )));
         }
         // The snapshot comes out of the same queue as the entries, so view and position belong together.
-        let snapshot = self.replica.consensus.raft.get_snapshot().await.map_err(|_| ChangeError::Stopped)?;
+        let snapshot = replica.consensus.raft.get_snapshot().await.map_err(|_| ChangeError::Stopped)?;
         let found = snapshot.and_then(|s| Some((s.meta.last_log_id?, s.snapshot.view?)));
         let (at, view) = found.ok_or_else(|| ChangeError::Refused("this member has no state yet".into()))?;
         let LeaderId { term, node_id: leader } = *at.committed_leader_id();
@@ -351,19 +385,25 @@ impl Group {
 
     /// Returns the events from now on. A removal or a refusal that happened while this member started comes first.
     pub fn events(&self) -> Events {
-        let events = self.replica.consensus.counters.events.subscribe();
+        let events = self.handle.events.subscribe();
         let removed = self.is_removed().then_some(Event::Removed);
-        Events { events, first: removed.or_else(|| self.replica.refused.lock().clone()) }
+        Events { events, first: removed.or_else(|| self.handle.refused.lock().clone()) }
     }
 
     /// Waits until the group has failed on this member, and returns the reason. The process should stop then.
     pub async fn failed(&self) -> String {
-        self.replica.consensus.health.failed().await
-    }
-
-    /// Returns the group's status as this member sees it.
-    pub async fn status(&self) -> GroupStatus {
-        self.replica.status()
+        loop {
+            let changed = self.leadership().next();
+            let Some(replica) = self.handle.replica() else {
+                changed.await;
+                continue;
+            };
+            tokio::select! {
+                biased;
+                reason = replica.consensus.health.failed() => return reason,
+                () = changed => {}
+            }
+        }
     }
 }
 
@@ -371,12 +411,14 @@ impl Group {
 impl Group {
     /// Asks for votes now, as if the election timeout had passed.
     pub async fn ask_for_votes(&self) {
-        let _ = self.replica.consensus.raft.trigger().elect(true).await;
+        let Some(replica) = self.handle.replica() else { return };
+        let _ = replica.consensus.raft.trigger().elect(true).await;
     }
 
     /// Asks for votes as if the leader had just named this member as its successor.
     pub async fn ask_for_votes_as_successor(&self) {
-        let consensus = &self.replica.consensus;
+        let Some(replica) = self.handle.replica() else { return };
+        let consensus = &replica.consensus;
         let named = openraft::raft::TransferLeaderRequest::new(consensus.metrics().vote, self.member_id(), None);
         let _ = consensus.raft.handle_transfer_leader(named).await;
     }

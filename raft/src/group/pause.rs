@@ -23,7 +23,8 @@ impl Group {
     /// Pauses the writes of all groups on all members. Returns the last index of each group whose leader has answered.
     pub async fn pause_all_writes(&self) -> BTreeMap<GroupId, u64> {
         let mut indexes = BTreeMap::new();
-        for answer in self.ask_all(Request::Pause, self.replica.pause_here()).await {
+        let Some(replica) = self.handle.replica() else { return indexes };
+        for answer in self.ask_all(Request::Pause, replica.pause_here()).await {
             let mut reader = Reader(answer);
             let _outcome = reader.u8();
             while let (Ok(group), Ok(index)) = (reader.u64(), reader.u64()) {
@@ -35,12 +36,12 @@ impl Group {
 
     /// Ends the pauses of all members.
     pub async fn resume_all_writes(&self) {
-        self.replica.resumed.notify();
+        self.handle.with(|replica| replica.resumed.notify());
         self.ask_all(Request::Resume, std::future::ready(Bytes::new())).await;
     }
 
     async fn ask_all(&self, request: Request, here: impl Future<Output = Bytes>) -> Vec<Bytes> {
-        let (replica, body) = (&self.replica, request.encode(self.id()));
+        let (replica, body) = (&self.handle, request.encode(self.id()));
         let is_there = |id: &MemberId| *id != self.member_id() && replica.siblings.is_alive(*id);
         let others = self.members().into_iter().map(|(id, ..)| id).filter(is_there);
         let calls = join_all(others.map(|id| replica.transport.call(id, SERVICE, body.clone(), LIMIT)));
@@ -53,7 +54,7 @@ impl Replica {
     /// Pauses the groups of this member. Returns the answer to [`Request::Pause`].
     pub(super) async fn pause_here(self: &Arc<Self>) -> Bytes {
         let catalog = self.consensus.machine.applied().system.catalog;
-        let dependents = catalog.records.keys().filter_map(|id| self.siblings.get(*id));
+        let dependents = catalog.records.keys().filter_map(|id| self.siblings.get(*id)?.replica());
         let groups: Vec<Arc<Replica>> = dependents.chain([self.clone()]).collect();
         let gates: Vec<_> = groups.iter().map(|group| group.consensus.proposer.gate().close()).collect();
         let main = self.clone();

@@ -1,23 +1,25 @@
 //! This member's replica of a group: its consensus, and the state for maintenance.
 
 use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::cut_off::CutOff;
+use super::seat::Seat;
 use super::siblings::Siblings;
 use crate::clock::Clocks;
-use crate::config::{ClientAddress, Identity, Limits, RaftTimings};
+use crate::config::Limits;
 use crate::consensus::Consensus;
 use crate::error::ChangeError;
-use crate::events::Event;
+use crate::placement::{ReplicaId, number_of};
 use crate::signal::Signal;
-use crate::transport::{GroupView, Refusal, Transport};
-use crate::types::{GroupId, Member, MemberId, Membership, Metrics};
+use crate::transport::GroupView;
+use crate::types::{Member, MemberId, Membership, Metrics};
 
 /// A learner that lacks no more entries than this has caught up.
 pub(crate) const CAUGHT_UP: u64 = 64;
@@ -31,45 +33,98 @@ pub(crate) struct LeaderInfo {
     pub(crate) term: u64,
 }
 
-/// What a dependent group has in addition.
-pub(crate) struct Dependency {
-    pub(crate) main: Arc<Replica>,
-    pub(crate) client_address: ClientAddress,
+/// A group on this member: its seat, and its replica while there is one.
+pub(crate) struct Handle {
+    pub(crate) seat: Arc<Seat>,
+    pub(crate) siblings: Arc<Siblings<Handle>>,
+    pub(crate) replica: RwLock<Option<Arc<Replica>>>,
+}
+
+impl Deref for Handle {
+    type Target = Seat;
+
+    fn deref(&self) -> &Seat {
+        &self.seat
+    }
+}
+
+impl Handle {
+    /// Looks at the replica. `look` must not use this handle.
+    #[inline]
+    pub(crate) fn with<T>(&self, look: impl FnOnce(&Replica) -> T) -> Option<T> {
+        self.replica.read().as_deref().map(look)
+    }
+
+    pub(crate) fn replica(&self) -> Option<Arc<Replica>> {
+        self.replica.read().clone()
+    }
+
+    /// Whether the replica knows no less about the leadership than the other members say. One that is new or was removed does not.
+    #[inline]
+    pub(crate) fn is_informed(&self, replica: &Replica) -> bool {
+        let heard = self.hearsay.term.load(SeqCst);
+        heard == 0 || heard <= replica.leader.lock().term
+    }
+
+    pub(crate) fn leader(&self) -> Option<(MemberId, Member)> {
+        self.with(|replica| self.is_informed(replica).then(|| replica.known_leader())).flatten().unwrap_or_else(|| {
+            let heard = *self.hearsay.leader.lock();
+            heard.map(|id| (id, self.member(id)))
+        })
+    }
+
+    pub(crate) fn cut_off(&self) -> Option<String> {
+        let own = self.with(|replica| self.is_informed(replica).then(|| replica.cut_off.reason()));
+        own.flatten().unwrap_or_else(|| self.hearsay.cut_off.reason())
+    }
+
+    pub(crate) fn was_removed(&self) {
+        self.set_removed();
+        self.with(Replica::was_removed);
+    }
 }
 
 pub(crate) struct Replica {
-    /// `None` for the main group.
-    pub(crate) dependency: Option<Dependency>,
-    pub(crate) siblings: Arc<Siblings<Replica>>,
+    pub(crate) seat: Arc<Seat>,
+    /// The replica of the main group, unless this is that.
+    pub(crate) main: Option<Arc<Replica>>,
+    pub(crate) siblings: Arc<Siblings<Handle>>,
     /// Ends the pauses of all groups; see `pause.rs`.
     pub(crate) resumed: Signal,
-    pub(crate) id: GroupId,
-    pub(crate) me: Identity,
     /// This member's current addresses. The group may still know older ones.
     pub(crate) own: Member,
-    pub(crate) timings: RaftTimings,
     pub(crate) limits: Limits,
     pub(crate) consensus: Consensus,
-    pub(crate) transport: Transport,
     pub(crate) clocks: Clocks,
     pub(crate) leader: Mutex<LeaderInfo>,
-    /// Also notified when this member is cut off or removed.
-    pub(crate) leader_changed: Signal,
     pub(crate) cut_off: CutOff,
-    /// See [`super::Group::transfers`].
-    pub(crate) transfers: AtomicU64,
     /// Held during each change of the membership or the leadership, so that there is one at a time.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
     /// Ends the task that watches openraft's metrics.
     pub(crate) stop: Notify,
-    pub(crate) removed: AtomicBool,
-    /// The last refusal by a peer.
-    pub(crate) refused: Mutex<Option<Event>>,
+}
+
+impl Deref for Replica {
+    type Target = Seat;
+
+    fn deref(&self) -> &Seat {
+        &self.seat
+    }
 }
 
 impl Replica {
     pub(crate) fn is_stopping(&self) -> bool {
         self.consensus.health.is_stopping()
+    }
+
+    /// Its placement number.
+    pub(crate) fn number(&self) -> u32 {
+        ReplicaId::of_key(self.consensus.group).number
+    }
+
+    /// Whether the membership of a dependent group lists this replica. An earlier one may list its predecessor.
+    pub(crate) fn is_listed(&self, metrics: &Metrics) -> bool {
+        metrics.membership_config.get_node(&self.me.member).is_some_and(|listed| number_of(listed) == self.number())
     }
 
     pub(crate) fn known_leader(&self) -> Option<(MemberId, Member)> {
@@ -101,7 +156,7 @@ impl Replica {
     /// Returns the voters that have answered lately, including this member.
     pub(crate) fn answering(&self, metrics: &Metrics) -> BTreeSet<MemberId> {
         let answers = |id: &MemberId| {
-            if self.dependency.is_some() {
+            if self.is_dependent() {
                 return *id == self.me.member || self.siblings.is_alive(*id);
             }
             let last = metrics.heartbeat.as_ref().and_then(|all| all.get(id).cloned().flatten());
@@ -112,7 +167,7 @@ impl Replica {
 
     /// Hands the members' addresses and identities to the transport.
     pub(crate) fn publish_members(&self, effective: &Membership, committed: &Membership) {
-        if self.dependency.is_some() {
+        if self.is_dependent() {
             return;
         }
         // Both memberships count: an uncommitted change may be undone, and the members that it concerns take part in
@@ -127,27 +182,8 @@ impl Replica {
 
     /// This member was removed from the group, and asks for no more votes.
     pub(crate) fn was_removed(&self) {
-        if self.removed.swap(true, SeqCst) {
-            return;
-        }
-        tracing::debug!(group = self.id, "this member was removed from the group");
         self.consensus.lease.end();
         self.consensus.raft.runtime_config().elect(false);
-        self.leader_changed.notify();
-        self.consensus.counters.emit(Event::Removed);
-    }
-
-    /// A peer refuses this member.
-    pub(crate) fn was_refused(&self, by: MemberId, refusal: Refusal, reason: &str) {
-        if refusal == Refusal::Busy {
-            // The peer has just started. The next attempt gets a real answer.
-            return;
-        }
-        let event = Event::Refused { by, reason: reason.to_owned() };
-        *self.refused.lock() = Some(event.clone());
-        self.consensus.counters.emit(event);
-        if refusal == Refusal::Removed {
-            self.was_removed();
-        }
+        self.set_removed();
     }
 }

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::Group;
-use super::messages::{Request, outcome};
+use super::messages::{NOT_OPEN, Request, outcome};
 use crate::api::{BoxFuture, Pieces, Service};
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
@@ -29,9 +29,8 @@ async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
     let Some((group, request)) = Request::decode(body) else {
         return encode(outcome::REJECTED, b"the request is malformed");
     };
-    let group = groups.upgrade().and_then(|groups| groups.lock().get(&group).cloned());
-    let Some(Group { replica }) = group else {
-        return encode(outcome::REJECTED, b"the group is not open on this member");
+    let Some(replica) = groups.upgrade().and_then(|groups| groups.lock().get(&group)?.handle.replica()) else {
+        return encode(outcome::REJECTED, NOT_OPEN);
     };
     let done = match request {
         Request::Remove(id) => replica.remove(id).await,
@@ -50,8 +49,8 @@ async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
                 DigestAt::Missing => encode(outcome::REJECTED, b""),
             };
         }
-        Request::Lacks(id) if replica.confirms_absence(id).await => Ok(()),
-        Request::Lacks(_) => Err(ChangeError::Busy),
+        Request::Lacks(id, number) if replica.confirms_absence(id, number).await => Ok(()),
+        Request::Lacks(..) => Err(ChangeError::Busy),
         Request::Pause => return replica.pause_here().await,
         Request::Resume => {
             replica.resumed.notify();

@@ -43,7 +43,7 @@ pub(super) struct Peer {
 
 /// See the module's documentation. `G` is this member's part of a group.
 pub(crate) struct Siblings<G> {
-    /// The open dependent groups.
+    /// The groups that rely on the exchanges.
     pub(super) groups: Mutex<BTreeMap<GroupId, Weak<G>>>,
     own: Mutex<Leads>,
     pub(super) peers: Mutex<BTreeMap<MemberId, Peer>>,
@@ -69,7 +69,10 @@ impl<G> Default for Siblings<G> {
 impl<G> Siblings<G> {
     pub(crate) fn remove(&self, id: GroupId) {
         self.groups.lock().remove(&id);
-        self.set_leading(id, None);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.groups.lock().clear();
     }
 
     pub(crate) fn get(&self, id: GroupId) -> Option<Arc<G>> {
@@ -89,6 +92,16 @@ impl<G> Siblings<G> {
     /// Whether the process of another member responds.
     pub(crate) fn is_alive(&self, id: MemberId) -> bool {
         self.peers.lock().get(&id).is_some_and(|peer| peer.run.is_some() && !peer.is_dead)
+    }
+
+    /// Whether another member has been silent for too long. Before its first answer, it is neither this nor alive.
+    pub(crate) fn is_dead(&self, id: MemberId) -> bool {
+        self.peers.lock().get(&id).is_some_and(|peer| peer.is_dead)
+    }
+
+    /// The highest term in which another member says that it leads a group, and that member.
+    pub(crate) fn latest_claim(&self, group: GroupId) -> Option<(u64, MemberId)> {
+        self.peers.lock().iter().filter_map(|(id, peer)| Some((*peer.leads.terms.get(&group)?, *id))).max()
     }
 
     /// Whether a member is alive, and says that it leads a group in this term.

@@ -6,7 +6,6 @@
 //!   wakes it, and waits for one round trip to a majority.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -38,7 +37,6 @@ impl Sleep {
     /// call soon.
     pub(super) fn check(&mut self, replica: &Arc<Replica>, now: &Metrics, facts: &LeaseFacts) -> bool {
         let (consensus, me) = (&replica.consensus, replica.me.member);
-        replica.siblings.set_leading(replica.id, facts.leads.then_some(facts.term));
         let missing = no_majority(now, &replica.answering(now));
         let leader = now.current_leader.filter(|id| *id != me && replica.siblings.is_alive(*id));
         // A member that has restarted needs a message of the leader, because it lacks the commit index.
@@ -52,7 +50,10 @@ impl Sleep {
         } else {
             self.gate = None;
             // Without a majority, elections would only cost time.
-            consensus.raft.runtime_config().tick(!follows && missing.is_none() && facts.votes);
+            consensus
+                .raft
+                .runtime_config()
+                .tick(!follows && missing.is_none() && facts.votes && replica.is_listed(now));
         }
         match missing.filter(|_| self.has_served && (facts.leads || leader.is_none())) {
             Some(_) if facts.leads => {
@@ -105,7 +106,7 @@ impl Replica {
     /// Call this before a request that needs the leader's heartbeats.
     #[inline]
     pub(crate) fn wake(&self) {
-        if self.dependency.is_some() {
+        if self.is_dependent() {
             self.consensus.activity.request();
         }
     }
@@ -113,10 +114,5 @@ impl Replica {
     /// Makes the group check its state, without waking it.
     pub(crate) fn look_now(&self) {
         self.consensus.activity.look.notify_one();
-    }
-
-    /// Whether the main group has removed this member.
-    pub(super) fn has_lost_main(&self) -> bool {
-        self.dependency.as_ref().is_some_and(|on| on.main.removed.load(SeqCst))
     }
 }

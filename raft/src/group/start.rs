@@ -2,55 +2,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::cut_off::CutOff;
-use super::replica::{Dependency, LeaderInfo, Replica};
-use super::siblings::Siblings;
-use super::{Group, clocks, comparison, watch};
+use super::replica::{Handle, LeaderInfo, Replica};
+use super::{clocks, comparison, watch};
 use crate::clock::Clocks;
 use crate::config::{NodeConfig, Start};
 use crate::consensus::Consensus;
 use crate::error::NodeError;
 use crate::runtime::{self, Instant};
-use crate::transport::Transport;
 use crate::types::{Member, MemberId};
 
-impl Group {
-    /// Takes over a group whose consensus runs. No peer gets in before [`Group::run`].
-    pub(crate) async fn new(
+impl Handle {
+    /// Takes over a replica whose consensus runs, starts its background tasks and lets peers in.
+    pub(crate) async fn attach(
+        &self,
         consensus: Consensus,
         config: &NodeConfig,
-        transport: Transport,
         start: &Start,
-        siblings: Arc<Siblings<Replica>>,
-        dependency: Option<Dependency>,
-    ) -> Result<Self, NodeError> {
+        main: Option<Arc<Replica>>,
+    ) -> Result<Arc<Replica>, NodeError> {
         let (Start::Bootstrap(own) | Start::Open(own)) = start;
-        let replica = Replica {
-            dependency,
-            siblings,
+        let replica = Arc::new(Replica {
+            seat: self.seat.clone(),
+            main,
+            siblings: self.siblings.clone(),
             resumed: crate::signal::Signal::default(),
-            id: consensus.group,
-            me: config.identity,
             own: own.clone(),
-            timings: config.timings.clone(),
             limits: config.limits.clone(),
             consensus,
-            transport,
             clocks: Clocks::new(config.clock.clone()),
             leader: Mutex::new(LeaderInfo::default()),
-            leader_changed: crate::signal::Signal::default(),
             cut_off: CutOff::default(),
-            transfers: 0.into(),
-            changing: tokio::sync::Mutex::new(()),
+            changing: Arc::default(),
             stop: Notify::new(),
-            removed: AtomicBool::new(false),
-            refused: Mutex::new(None),
-        };
+        });
         let memberships = replica.consensus.raft.with_raft_state(|state| {
             let members = &state.membership_state;
             (members.effective().membership().clone(), members.committed().membership().clone())
@@ -62,38 +52,44 @@ impl Group {
         let me = config.identity.member;
         let is_new = matches!(start, Start::Bootstrap(_)) && effective.voter_ids().next().is_none();
         let voters: BTreeSet<MemberId> = effective.voter_ids().chain(is_new.then_some(me)).collect();
-        if replica.dependency.is_none() {
+        if !self.is_dependent() {
             replica.clocks.agree(me, &voters);
-        }
-        Ok(Self { replica: Arc::new(replica) })
-    }
-
-    /// Starts the background tasks and lets peers in.
-    pub(crate) fn run(&self) {
-        let (replica, weak) = (&self.replica, Arc::downgrade(&self.replica));
-        if let Some(on) = &replica.dependency {
-            let _ = replica.consensus.machine.checkpoints().install_turn.set(replica.siblings.install_turn.clone());
-            replica.siblings.add(replica, &on.main);
+            tokio::spawn(clocks::watch(Arc::downgrade(&replica)));
+            self.siblings.remove(self.id);
+            self.hearsay.term.store(0, SeqCst);
         } else {
-            let refused = weak.clone();
-            replica.transport.on_refused(Box::new(move |by, refusal, reason| {
-                if let Some(replica) = refused.upgrade() {
-                    replica.was_refused(by, refusal, reason);
-                }
-            }));
+            let _ = replica.consensus.machine.checkpoints().install_turn.set(self.siblings.install_turn.clone());
+        }
+        *self.replica.write() = Some(replica.clone());
+        if self.removed.load(SeqCst) {
+            replica.was_removed();
         }
         tokio::spawn(watch::watch(replica.clone()));
-        if replica.dependency.is_none() {
-            tokio::spawn(clocks::watch(weak.clone()));
-        }
-        tokio::spawn(comparison::watch(weak, replica.limits.check_interval));
-        replica.transport.add_group(replica.id, replica.consensus.requests.clone());
+        tokio::spawn(comparison::watch(Arc::downgrade(&replica), replica.limits.check_interval));
+        self.transport.add_group(replica.consensus.group, replica.consensus.requests.clone());
         tokio::spawn(stand_for_election(replica.clone()));
+        self.catalog_changed.notify();
+        self.leader_changed.notify();
+        Ok(replica)
     }
 
+    /// Stops the replica for good, if there is one. Afterwards it writes to none of its files.
+    pub(crate) async fn detach(&self) {
+        let Some(replica) = self.replica.write().take() else { return };
+        self.transport.remove_group(replica.consensus.group);
+        replica.begin_stop();
+        self.siblings.set_leading(self.id, None);
+        self.leader_changed.notify();
+        replica.consensus.machine.mark_deleted();
+        let _ = replica.consensus.raft.shutdown().await;
+        drop(replica.consensus.machine.checkpoints().contents.lock().await);
+    }
+}
+
+impl Replica {
     /// Begins a new group with this member alone, unless the disk holds the group already.
     pub(crate) async fn bootstrap(&self, own: Member) -> Result<(), NodeError> {
-        let (me, raft) = (self.replica.me, &self.replica.consensus.raft);
+        let (me, raft) = (self.me, &self.consensus.raft);
         let own = Member { incarnation: me.incarnation, wants_vote: true, ..own };
         if raft.is_initialized().await.map_err(|e| NodeError::Raft(e.to_string()))? {
             return Ok(());
@@ -108,15 +104,10 @@ impl Group {
         has_entry.await.map(drop).map_err(|e| NodeError::Raft(format!("the first log entry could not be written: {e}")))
     }
 
-    /// Begins a dependent group with these voters, unless it has begun already.
-    pub(crate) fn found(&self, founders: Vec<MemberId>) {
-        tokio::spawn(self.replica.clone().found(founders));
-    }
-
     /// Begins an orderly stop: no more lease reads, and no failure is reported from here on.
     pub(crate) fn begin_stop(&self) {
-        self.replica.consensus.health.stop();
-        self.replica.stop.notify_one();
+        self.consensus.health.stop();
+        self.stop.notify_one();
     }
 }
 

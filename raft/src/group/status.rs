@@ -1,11 +1,11 @@
 //! The status of a group, for INFO, `/v1/members` and `/metrics`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
 use super::Group;
-use super::replica::Replica;
+use super::replica::{Handle, Replica};
 use crate::consensus::Consensus;
 use crate::consensus::followers::{SnapshotProgress, Trouble};
 use crate::runtime::Instant;
@@ -227,7 +227,50 @@ impl Group {
             let last = if applied { &metrics.last_applied } else { &metrics.local_committed };
             last.as_ref().is_some_and(|last| last.index() >= index)
         };
-        self.replica.consensus.wait_for(Instant::now() + timeout, has_reached).await.is_some()
+        let Some(replica) = self.handle.replica() else { return false };
+        replica.consensus.wait_for(Instant::now() + timeout, has_reached).await.is_some()
+    }
+
+    /// Returns the group's status as this member sees it.
+    pub async fn status(&self) -> GroupStatus {
+        match self.handle.replica() {
+            Some(replica) if self.handle.is_informed(&replica) => replica.status(),
+            _ => self.handle.status_by_hearsay(),
+        }
+    }
+}
+
+impl Handle {
+    /// The status without a replica. It lists the placement, the leader and this member.
+    fn status_by_hearsay(&self) -> GroupStatus {
+        let (me, leader) = (self.me.member, *self.hearsay.leader.lock());
+        let voters: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().chain(leader).collect();
+        let member = |id: MemberId| MemberStatus {
+            id,
+            member: self.member(id),
+            voter: voters.contains(&id) && (id != me || !self.is_dependent()),
+            role: match () {
+                () if leader == Some(id) => Role::Leader,
+                () if voters.contains(&id) => Role::Follower,
+                () => Role::Learner,
+            },
+            matched: None,
+            lag: None,
+            last_ack_age: None,
+            healthy: Some(id == me || self.siblings.is_alive(id)),
+            encrypted: self.transport.is_encrypted(id),
+            snapshot: None,
+            clock_skew_ms: None,
+            trouble: None,
+        };
+        GroupStatus {
+            term: self.hearsay.term.load(SeqCst),
+            leader,
+            members: voters.union(&[me].into()).copied().map(member).collect(),
+            removed: self.removed.load(SeqCst),
+            cut_off: self.hearsay.cut_off.reason(),
+            ..GroupStatus::loading(me)
+        }
     }
 }
 
@@ -276,7 +319,7 @@ impl Replica {
                     .and_then(|h| h.get(&id).cloned().flatten().map(|at| at.elapsed()));
                 let healthy = if mine {
                     Some(role != Role::Stopped)
-                } else if self.dependency.is_some() {
+                } else if self.is_dependent() {
                     Some(self.siblings.is_alive(id))
                 } else if leads {
                     // Before the first answer to a new leader, any other message shows that the member is alive.

@@ -69,7 +69,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
             biased;
             () = replica.stop.notified() => return,
             changed = metrics.changed() => changed.is_ok(),
-            () = replica.consensus.activity.look.notified(), if replica.dependency.is_some() => {
+            () = replica.consensus.activity.look.notified(), if replica.is_dependent() => {
                 watch.maintenance.run_soon();
                 continue;
             }
@@ -86,7 +86,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
             tokio::select! {
                 biased;
                 _ = roles.changed() => changed_at = Instant::now(),
-                () = replica.consensus.activity.look.notified(), if replica.dependency.is_some() => watch.maintenance.run_soon(),
+                () = replica.consensus.activity.look.notified(), if replica.is_dependent() => watch.maintenance.run_soon(),
                 () = tokio::time::sleep(rest) => {}
             }
         }
@@ -104,16 +104,14 @@ impl Watch {
         let me = replica.me.member;
         let facts = LeaseFacts::of(me, metrics, &replica.consensus.last_contact);
         replica.consensus.lease.update(me, &facts, replica.timings.election_max);
-        if replica.dependency.is_none() {
+        replica.siblings.set_leading(replica.id, (facts.leads && !replica.is_stopping()).then_some(facts.term));
+        if !replica.is_dependent() {
             self.quorum.check(&replica, &facts, metrics.current_leader.filter(|leader| *leader != me));
         }
         self.follow_leader(metrics);
         self.follow_members(metrics);
         self.maintenance.run_if_due(metrics, &self.leader);
-        if replica.has_lost_main() {
-            replica.was_removed();
-        }
-        let is_awake = replica.dependency.is_none() || self.sleep.check(&replica, metrics, &facts);
+        let is_awake = !replica.is_dependent() || self.sleep.check(&replica, metrics, &facts);
         if is_awake { MAX_POLL_INTERVAL } else { ASLEEP_POLL_INTERVAL }
     }
 
@@ -192,15 +190,20 @@ impl Watch {
         let me = replica.me.member;
         // A dependent group takes a member back whose removal from the main group has failed.
         let is_gone = self.was_member
-            && replica.dependency.is_none()
+            && !replica.is_dependent()
             && !members.contains_key(&me)
             && metrics.committed_membership_config.get_node(&me).is_none();
         self.was_member |= members.contains_key(&me);
         replica.consensus.followers.set_voters(voters.clone());
+        replica.consensus.followers.forget_all_but(|id| members.contains_key(&id));
         self.members = members;
         self.voters = voters;
         let committed = metrics.committed_membership_config.membership();
         replica.publish_members(effective, committed);
+        replica.catalog_changed.notify();
+        if replica.is_dependent() {
+            replica.leader_changed.notify();
+        }
         if is_gone {
             replica.was_removed();
         }

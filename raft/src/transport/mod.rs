@@ -144,9 +144,13 @@ impl Transport {
         self.shared.groups.lock().insert(group, handler);
     }
 
-    /// Ends [`Self::add_group`], and the services of that group.
+    /// Ends [`Self::add_group`].
     pub(crate) fn remove_group(&self, group: GroupId) {
         self.shared.groups.lock().remove(&group);
+    }
+
+    /// Ends the services of a group.
+    pub(crate) fn remove_services(&self, group: GroupId) {
         self.shared.services.lock().retain(|service, _| service.group != group);
     }
 

@@ -13,7 +13,9 @@ use quorate_raft::{Capture, ChangeError, GroupId};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
-use super::Source;
+use super::remote::{APPLY_TIMEOUT, HeldState};
+use super::source::{Label, Part, Source};
+use crate::engine::keys_by_database;
 use crate::executor::Executor;
 use crate::process::ProcessCx;
 use crate::tenants::{DEFAULT_TENANT, Tenant};
@@ -22,15 +24,38 @@ use crate::tenants::{DEFAULT_TENANT, Tenant};
 const ATTEMPTS: u32 = 5;
 /// Time between two of them.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// How long this member may take to apply what a leader has.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of one tenant.
+pub enum State {
+    /// From this member's replica.
+    Here(Capture),
+    /// On the tenant's leader.
+    Elsewhere(HeldState),
+}
+
+impl State {
+    /// Its number of keys.
+    pub fn keys(&self) -> u64 {
+        match self {
+            Self::Here(state) => keys_by_database(&*state.view).iter().sum(),
+            Self::Elsewhere(held) => held.keys,
+        }
+    }
+
+    fn revision(&self) -> u64 {
+        match self {
+            Self::Here(state) => state.view.revision(),
+            Self::Elsewhere(held) => held.revision,
+        }
+    }
+}
 
 /// The states of all tenants at one instant.
 pub struct Cut {
     /// That of `default`.
     pub main: Capture,
     /// Those of the others.
-    pub tenants: Vec<(Tenant, Capture)>,
+    pub tenants: Vec<(Tenant, State)>,
 }
 
 impl Cut {
@@ -62,10 +87,19 @@ impl Cut {
         main: &Arc<Executor>,
         indexes: &BTreeMap<GroupId, u64>,
     ) -> Result<Self, String> {
+        let index = |name: &str, executor: &Executor| {
+            indexes.get(&executor.group().id()).copied().ok_or_else(|| format!("the leader of {name} did not respond"))
+        };
         let capture = async |name: &str, executor: &Executor| {
-            let group = executor.group();
-            let index = indexes.get(&group.id()).ok_or_else(|| format!("the leader of {name} did not respond"))?;
-            group.capture(Some(*index), APPLY_TIMEOUT).await.map_err(|error| format!("{name}: {error}"))
+            let state = executor.group().capture(Some(index(name, executor)?), APPLY_TIMEOUT).await;
+            state.map_err(|error| format!("{name}: {error}"))
+        };
+        let state_of = async |name: &str, executor: &Arc<Executor>| {
+            if !executor.engine().is_fed() {
+                return capture(name, executor).await.map(State::Here);
+            }
+            let held = HeldState::take(executor.clone(), index(name, executor)?, process.env.random()).await;
+            held.map(State::Elsewhere).ok_or_else(|| format!("the leader of {name} did not respond"))
         };
         let first = capture(DEFAULT_TENANT, main).await?;
         let mut listed = Vec::new();
@@ -74,36 +108,44 @@ impl Cut {
         {
             let executor = process.tenants.open.get(&tenant.name).and_then(|open| Some(open.router()?.main().clone()));
             let is_usable =
-                |executor: &Arc<Executor>| executor.group().id() == id && executor.engine().with(View::is_created);
+                |executor: &Arc<Executor>| executor.group().id() == id && executor.engine().known(View::is_created);
             let executor =
                 executor.filter(is_usable).ok_or_else(|| format!("this member has not loaded {}", tenant.name))?;
             listed.push((tenant, executor));
         }
         let captures =
-            join_all(listed.iter().map(|(tenant, executor)| capture(&tenant.name, executor)).collect::<Vec<_>>());
-        let captures: Vec<Capture> = captures.await.into_iter().collect::<Result<_, _>>()?;
+            join_all(listed.iter().map(|(tenant, executor)| state_of(&tenant.name, executor)).collect::<Vec<_>>());
+        let captures: Vec<State> = captures.await.into_iter().collect::<Result<_, _>>()?;
 
-        let confirm = async |name: &str, executor: &Executor, state: &Capture| {
+        let confirm = async |name: &str, executor: &Executor, revision: u64| {
             #[cfg(madsim)]
             if mutants::on(Mutant::BackupTrustsPause) {
                 return Ok(());
             }
             match executor.latest_revision().await {
-                Ok(latest) if latest == state.view.revision() => Ok(()),
+                Ok(latest) if latest == revision => Ok(()),
                 Ok(_) => Err(format!("{name} has changed meanwhile")),
                 Err(error) => Err(format!("{name}: {error}")),
             }
         };
-        let others =
-            listed.iter().zip(&captures).map(|((tenant, executor), state)| confirm(&tenant.name, executor, state));
-        let confirmed = join_all(others.chain([confirm(DEFAULT_TENANT, main, &first)]).collect::<Vec<_>>()).await;
+        let others = listed
+            .iter()
+            .zip(&captures)
+            .map(|((tenant, executor), state)| confirm(&tenant.name, executor, state.revision()));
+        let confirmed =
+            join_all(others.chain([confirm(DEFAULT_TENANT, main, first.view.revision())]).collect::<Vec<_>>()).await;
         confirmed.into_iter().collect::<Result<(), _>>()?;
         Ok(Self { main: first, tenants: listed.into_iter().map(|(tenant, _)| tenant).zip(captures).collect() })
     }
 
     /// The backup of these states.
     pub fn into_source(self, group_uuid: [u8; 16], member: u64, taken_ms: u64) -> Source {
-        let source = |state| Source::new(group_uuid, member, taken_ms, state);
-        source(self.main).followed_by(self.tenants.into_iter().map(|(tenant, state)| (tenant, source(state))).collect())
+        let label = Label { group_uuid, member, taken_ms };
+        let part = |state| match state {
+            State::Here(state) => Part::Here(Source::labelled(label, state)),
+            State::Elsewhere(held) => Part::Elsewhere(held.puller, label),
+        };
+        let others = self.tenants.into_iter().map(|(tenant, state)| (tenant, part(state))).collect();
+        Source::labelled(label, self.main).followed_by(others)
     }
 }

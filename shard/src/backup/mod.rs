@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `source` | encodes a view into a backup stream, as fast as the receiver reads it |
 //! | `cluster` | takes views of all tenants at one instant |
+//! | `remote` | holds the view of a tenant for a member that has no replica of it |
 //! | `schedule` | periodic backups by the member itself |
 //! | `archive`, `changes` | the change log beside these backups, and recovery to a point in time |
 //! | `file` | writes, reads, verifies and loads backup files |
@@ -15,10 +16,13 @@ mod archive;
 pub mod changes;
 mod cluster;
 mod file;
+mod remote;
 #[cfg(not(madsim))]
 pub mod schedule;
 mod source;
 
-pub use cluster::Cut;
+pub use cluster::{Cut, State};
 pub use file::{Existing, Facts, FileError, Saved, facts, load, load_each, run_at_low_priority, save, utc, verify};
+pub use remote::HeldState;
+pub(crate) use remote::serve_states;
 pub use source::Source;

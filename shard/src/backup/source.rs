@@ -1,17 +1,37 @@
 //! Encodes a backup from a view piece by piece, on demand.
 
+use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_raft::{Capture, View};
 use quorate_storage::backup::{Encoder, Head, PIECE_BYTES, begin_bundle};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::engine;
 use crate::tenants::Tenant;
 
+/// Who takes a backup, and when.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Label {
+    pub(super) group_uuid: [u8; 16],
+    pub(super) member: u64,
+    pub(super) taken_ms: u64,
+}
+
+/// Asks another member for the next piece of a backup. An empty one is the end.
+pub(super) type Puller = mpsc::Sender<(Label, oneshot::Sender<Bytes>)>;
+
+/// A further backup of a bundle.
+pub(super) enum Part {
+    Here(Source),
+    Elsewhere(Puller, Label),
+}
+
 /// An iterator over the encoded backup. It holds the remaining chunks of the view, plus one block and one encoded
-/// chunk.
+/// chunk. It blocks while another member encodes a tenant, and ends early if that member fails.
 pub struct Source {
     head: Option<Head>,
     encoder: Option<Encoder>,
@@ -20,12 +40,16 @@ pub struct Source {
     chunk: Vec<u8>,
     /// The start of a bundle, and its further backups.
     bundle: Option<Bytes>,
-    others: std::vec::IntoIter<Source>,
+    others: VecDeque<Part>,
 }
 
 impl Source {
     /// Creates a backup of that state.
     pub fn new(group_uuid: [u8; 16], member: u64, taken_ms: u64, state: Capture) -> Self {
+        Self::labelled(Label { group_uuid, member, taken_ms }, state)
+    }
+
+    pub(super) fn labelled(Label { group_uuid, member, taken_ms }: Label, state: Capture) -> Self {
         let Capture { index, term, leader, view } = state;
         let chunks: Vec<u128> = view.chunks().map(|(id, _)| id).collect();
         let head = Head {
@@ -52,13 +76,13 @@ impl Source {
     }
 
     /// Bundles this backup of `default` with those of the other tenants.
-    pub(super) fn followed_by(self, others: Vec<(Tenant, Self)>) -> Self {
+    pub(super) fn followed_by(self, others: Vec<(Tenant, Part)>) -> Self {
         if others.is_empty() {
             return self;
         }
-        let (tenants, others): (Vec<Tenant>, Vec<Self>) = others.into_iter().unzip();
+        let (tenants, others): (Vec<Tenant>, VecDeque<Part>) = others.into_iter().unzip();
         let bundle = begin_bundle(1 + others.len() as u32, &serde_json::to_vec(&tenants).unwrap_or_default());
-        Self { bundle: Some(bundle.into()), others: others.into_iter(), ..self }
+        Self { bundle: Some(bundle.into()), others, ..self }
     }
 
     /// Converts the iterator to a reader of the same bytes.
@@ -90,9 +114,26 @@ impl Iterator for Source {
         if let Some(bundle) = self.bundle.take() {
             return Some(bundle);
         }
-        if self.head.is_none() && self.encoder.is_none() {
-            let next = self.others.next()?;
-            *self = Self { others: std::mem::take(&mut self.others), ..next };
+        while self.head.is_none() && self.encoder.is_none() {
+            match self.others.pop_front()? {
+                Part::Here(next) => *self = Self { others: std::mem::take(&mut self.others), ..next },
+                Part::Elsewhere(puller, label) => {
+                    let (done, piece) = oneshot::channel();
+                    let Some(piece) =
+                        puller.blocking_send((label, done)).ok().and_then(|()| piece.blocking_recv().ok())
+                    else {
+                        tracing::warn!(
+                            "a backup is incomplete, because a member has failed that held one of its tenants"
+                        );
+                        self.others.clear();
+                        return None;
+                    };
+                    if !piece.is_empty() {
+                        self.others.push_front(Part::Elsewhere(puller, label));
+                        return Some(piece);
+                    }
+                }
+            }
         }
         let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
         if let Some(head) = self.head.take() {

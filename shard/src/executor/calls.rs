@@ -16,7 +16,7 @@ use quorate_keyspace::{
     Admission, CallId, CallOwner, CallReply, Proto, encode_cancel_unit, encode_close_unit, encode_open_unit,
     encode_suspend_unit, undo_pop,
 };
-use quorate_raft::Pieces;
+use quorate_raft::{MemberId, Pieces};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep};
@@ -219,15 +219,19 @@ impl Executor {
                 calls.end();
                 continue;
             }
-            let owners = self.engine.call_owners().unwrap_or_default();
+            self.tidy_feeds();
+            if !self.engine.is_informed() {
+                continue;
+            }
+            let (owners, own) = (self.engine.call_owners().unwrap_or_default(), self.engine.own_epoch());
             self.suspend_lost(&mut self.connections.runs.lock(), &owners);
-            if let Some(own) = owners.iter().find(|owner| calls.owner() == Some(owner.id) && owner.is_suspended) {
+            if let Some(own) = own.filter(|own| own.is_suspended) {
                 self.resume_own(own.epoch).await;
             }
             // The first write should not have to open the epoch. A single member needs none, and a tenant may be idle.
             let writes =
                 || self.engine.level() >= SCRIPTS && !self.group.is_dependent() && self.group.members().len() > 1;
-            if calls.epoch().is_none() && (writes() || owners.iter().any(|owner| calls.owner() == Some(owner.id))) {
+            if calls.epoch().is_none() && (writes() || own.is_some()) {
                 // If it fails, the next sweep tries again.
                 let _ = self.open_epoch(None).await;
             }
@@ -304,6 +308,16 @@ impl Executor {
         }
     }
 
+    /// The id and the incarnation of each member that may have clients, and whether it responds to this leader.
+    pub(crate) async fn responding_members(&self) -> Vec<(MemberId, u128, bool)> {
+        let (group, replicas) = (&self.group, self.group.status().await.members);
+        let has_replica = |id| replicas.iter().any(|replica| replica.id == id && replica.healthy != Some(false));
+        let responds = |id| has_replica(id) || if group.is_dependent() { group.is_alive(id) } else { self.feeds(id) };
+        #[cfg(madsim)]
+        let responds = |id| if mutants::on(Mutant::SweepsFedMembers) { has_replica(id) } else { responds(id) };
+        group.members().into_iter().map(|(id, member, _)| (id, member.incarnation.as_u128(), responds(id))).collect()
+    }
+
     /// Removes the calls of members that were silent in the last sweep too, if this member leads. Returns the silent ones.
     ///
     /// After a pause of this process, no member seems to respond, and there may be another leader.
@@ -311,12 +325,11 @@ impl Executor {
         if owners.is_empty() || !self.group.is_leader() {
             return BTreeSet::new();
         }
-        let members = self.group.status().await.members;
-        let status = |owner| members.iter().find(|status| status.member.incarnation.as_u128() == owner);
-        let answers = |owner| {
-            status(owner).is_some_and(|status| status.healthy != Some(false) || self.connections.has_heard(owner))
-        };
-        let is_silent = |owner: &CallOwner| !answers(owner.id) && (owner.has_calls || status(owner.id).is_none());
+        let members = self.responding_members().await;
+        let member = |owner| members.iter().find(|(_, incarnation, _)| *incarnation == owner);
+        let answers =
+            |owner| member(owner).is_some_and(|(.., responds)| *responds || self.connections.has_heard(owner));
+        let is_silent = |owner: &CallOwner| !answers(owner.id) && (owner.has_calls || member(owner.id).is_none());
         let silent: Vec<_> = owners.into_iter().filter(is_silent).collect();
         if silent.is_empty() || self.barrier::<()>(self.deadline()).await.is_some() {
             return BTreeSet::new();
@@ -324,7 +337,7 @@ impl Executor {
         for owner in silent.iter().filter(|owner| before.contains(&owner.id)) {
             let removed = self.write_here(encode_close_unit(owner.id, owner.epoch), self.deadline()).await;
             if matches!(removed, Attempt::Done(Ok(_))) && owner.has_calls {
-                let member = status(owner.id).map(|status| status.id);
+                let member = member(owner.id).map(|(id, ..)| id);
                 tracing::info!(member, "removed the blocked clients of a member that does not answer");
             }
         }

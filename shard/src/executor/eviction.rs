@@ -35,6 +35,13 @@ pub(super) struct Eviction {
     is_stuck: AtomicBool,
 }
 
+impl Eviction {
+    /// Wakes the commands that wait for room.
+    pub(super) fn note_round(&self) {
+        self.round.notify();
+    }
+}
+
 impl Executor {
     /// Makes this member check its memory now.
     pub fn want_room(&self) {
@@ -55,7 +62,8 @@ impl Executor {
         loop {
             // The policy may have ended during a pause.
             self.eviction.round.notify();
-            engine.reconfigured().until(|| engine.has_policy()).await;
+            // A replica that loads or lags does not get smaller by an eviction.
+            engine.reconfigured().until(|| engine.has_policy() && !engine.is_fed()).await;
             metrics.set_voter(group.members().iter().any(|(id, _, votes)| *votes && *id == group.member_id()));
             tokio::select! {
                 biased;
@@ -66,6 +74,7 @@ impl Executor {
             self.note_overhead();
             let went_on = match metrics.excess_memory() {
                 0 => Ok(true),
+                _ if engine.is_fed() => Ok(false),
                 _ if evict_clients() => Ok(false),
                 bytes => self.make_room(bytes).await,
             };

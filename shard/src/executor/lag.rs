@@ -18,6 +18,7 @@ impl Executor {
         if self.engine.applied() >= revision {
             return;
         }
+        self.engine.ask_for(revision);
         let (known, applied) = (|| self.acknowledged(), || self.engine.applied());
         // Boxed, to keep the future of every session small.
         Box::pin(async {

@@ -12,6 +12,9 @@ mod backlog;
 mod calls;
 mod error;
 mod eviction;
+mod fed;
+mod feed_wire;
+mod feeding;
 mod follower_reads;
 mod lag;
 mod level;
@@ -83,6 +86,8 @@ pub struct Executor {
     /// Held while opening an epoch for blocking calls and writes.
     opening_epoch: tokio::sync::Mutex<()>,
     eviction: eviction::Eviction,
+    fed: fed::Fed,
+    listeners: feeding::Listeners,
 }
 
 /// The result of an attempt.
@@ -156,6 +161,8 @@ impl Executor {
             connections: Arc::default(),
             opening_epoch: tokio::sync::Mutex::default(),
             eviction: eviction::Eviction::default(),
+            fed: fed::Fed::default(),
+            listeners: feeding::Listeners::default(),
         })
     }
 
@@ -273,6 +280,22 @@ impl Executor {
     /// A removed member receives no more entries, so its clients must neither wait nor get stale data.
     fn check_membership(&self) -> Result<(), ExecError> {
         if self.group.is_removed() { Err(ExecError::removed()) } else { Ok(()) }
+    }
+
+    /// For requests that need this member's own copy of the data.
+    ///
+    /// # Errors
+    /// If it has none.
+    pub fn check_replica(&self) -> Result<(), ExecError> {
+        if !self.engine.is_fed() {
+            return Ok(());
+        }
+        if !self.group.is_dependent() {
+            return Err(ExecError::NotDone(Refusal::Loading));
+        }
+        let others = self.group.members().into_iter().filter(|(id, _, votes)| *votes && *id != self.group.member_id());
+        let addresses: Vec<String> = others.map(|(_, member, _)| member.client).collect();
+        Err(ExecError::invalid(format!("this member has no replica of the tenant; use {}", addresses.join(" or "))))
     }
 
     /// An empty reply would be wrong while a link loads its first copy.

@@ -42,7 +42,9 @@ impl Executor {
             let expected = self.acknowledged();
             sleep(REPORT_EVERY).await;
             let (applied, level) = (self.engine.applied(), self.engine.level());
-            let needs_report = calls.has_skipped_a_call(applied) || applied < expected || !self.receives_log();
+            // A feed sends outcomes at once, and other entries later.
+            let lags = applied < expected && !self.engine.is_fed();
+            let needs_report = calls.has_skipped_a_call(applied) || lags || !self.receives_log();
             if needs_report
                 && level >= KEPT_OUTCOMES
                 && let Some(report) = self.ask_for_report().await

@@ -18,7 +18,7 @@ use super::wire::{self, Request, Response};
 use super::{Attempt, Executor, ReadReplies};
 
 /// The transport needs a timeout, but the executor decides when a request is overdue.
-const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Runs a forwarded server command on the leader ([`Request::Server`]). The frontend implements it.
 pub trait ServerCommandRunner: Send + Sync + 'static {
@@ -35,6 +35,7 @@ impl Executor {
     pub fn set_command_runner(self: &Arc<Self>, runner: Arc<dyn ServerCommandRunner>) {
         let service = ForPeers { executor: Arc::downgrade(self), runner };
         self.node.serve(self.group.service(wire::SERVICE), Arc::new(service));
+        self.serve_feeds();
     }
 
     /// Sends a request to another member, and waits until that stops leading or becomes unreachable. If the reply is

@@ -48,20 +48,24 @@ impl Executor {
     ) -> Result<ReadReplies, ExecError> {
         self.check_membership()?;
         self.check_data()?;
-        if mode == ReadMode::Local && !self.group.caught_up().await {
+        if mode == ReadMode::Local && !self.engine.is_fed() && !self.group.caught_up().await && !self.engine.is_fed() {
             return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
         }
         let (mark, start) = (out.mark(), out.bytes().len());
         let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
         loop {
+            let is_fed = self.engine.is_fed();
+            let mode = if is_fed && mode == ReadMode::Local { ReadMode::Lease } else { mode };
+            reads.mode = mode;
             let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
             let attempt = match leader {
                 None => self.read_here(&mut reads).await,
                 Some(leader) => {
                     let reading = self.follower_reads.enter();
                     let is_current =
-                        mode == ReadMode::Lease && !reading.is_alone && self.catch_up_for_read(leader).await;
-                    match is_current.then(|| self.read_quickly(&mut reads, |moment| moment.hidden() == 0)) {
+                        mode == ReadMode::Lease && !is_fed && !reading.is_alone && self.catch_up_for_read(leader).await;
+                    let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
+                    match is_current.then(|| self.read_quickly(&mut reads, is_whole)) {
                         Some(Ok(answer)) => Attempt::Done(Ok(answer)),
                         // Boxed, to keep the future of every session small.
                         _ => Box::pin(self.forward_reads(leader, &mut reads)).await?,
@@ -69,6 +73,8 @@ impl Executor {
                 }
             };
             match attempt {
+                // The replica may have been deleted meanwhile.
+                Attempt::Done(_) if mode == ReadMode::Local && self.engine.is_fed() => reads.out.truncate(mark),
                 Attempt::Done(Ok(_)) if reads.out.bytes().get(start..) == Some(USERS_CHANGED) => {
                     reads.out.truncate(mark);
                     return Err(ExecError::USERS_CHANGED);
@@ -362,6 +368,9 @@ impl Executor {
         let mut moment = self.engine.moment();
         loop {
             look(&self.engine.current(), &moment);
+            if !self.group.is_leader() {
+                self.check_replica()?;
+            }
             if moment.hidden() == 0 || !self.group.is_leader() {
                 return Ok(());
             }

@@ -51,5 +51,6 @@ async fn catch_up(executor: &Executor) {
             Err(_) => sleep(RETRY_PAUSE).await,
         }
     };
+    executor.engine().ask_for(revision);
     executor.engine().progress().until(|| executor.engine().applied() >= revision).await;
 }

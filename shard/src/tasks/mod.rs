@@ -48,20 +48,15 @@ impl<T> Drop for Task<T> {
     }
 }
 
-/// Starts all tasks of a group. `creates`: this member has just created it.
-pub(crate) async fn start(
+/// Starts all tasks of a group.
+pub(crate) fn start(
     process: &Arc<ProcessCx>,
     executor: &Arc<Executor>,
     runner: Arc<dyn ServerCommandRunner>,
-    creates: bool,
 ) -> Vec<Task<()>> {
     // It ends with the group, so that it still logs the last checkpoint.
     let events = events::log_events(executor.group().events(), process.metrics.clone(), process.env.clone());
     tokio::spawn(events.in_current_span());
-    if creates {
-        // Before the first client is served, so that initial settings cannot overwrite a client's.
-        init_keyspace(process, executor).await;
-    }
     let (runtime, group, evicting) = (Spawner::current(), || executor.clone(), executor.clone());
     macro_rules! method {
         ($name:ident) => {{
@@ -79,6 +74,8 @@ pub(crate) async fn start(
         Task::on(&runtime, users::confirm_users(process.clone(), group())),
         Task::on(&runtime, profiles::exchange(process.clone(), group())),
         Task::on(&runtime, profiles::follow_priority(process.clone(), group())),
+        Task::on(&runtime, method!(follow_feed)),
+        Task::on(&runtime, method!(spread_interests)),
         Task::on(&runtime, method!(cancel_calls)),
         Task::on(&runtime, method!(undo_pops)),
         Task::on(&runtime, method!(sweep_calls)),
@@ -104,7 +101,7 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
 }
 
 /// Gives a new group its secret hash seed, its databases, and the users and settings of this member.
-async fn init_keyspace(process: &ProcessCx, executor: &Executor) {
+pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor) {
     if !executor.engine().with(View::is_created)
         && let Err(error) = create_keyspace(process, executor).await
     {

@@ -47,7 +47,7 @@ pub(super) async fn exchange(process: Arc<ProcessCx>, executor: Arc<Executor>) {
         let changed = process.roster.next_change(group);
         let status = group.status().await;
         let own = process.roster.own(group, &status);
-        let runs = status.members.iter().filter_map(|member| Some((member.id, group.connected_run(member.id)?)));
+        let runs = group.members().into_iter().filter_map(|(id, ..)| Some((id, group.connected_run(id)?)));
         let runs: Vec<(MemberId, u128)> = runs.filter(|(id, _)| *id != status.id).collect();
         confirmed.retain(|run, profile| runs.contains(run) && *profile == own);
         let body = || Bytes::from(serde_json::to_vec(&own).unwrap_or_default());

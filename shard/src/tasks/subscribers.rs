@@ -26,13 +26,12 @@ async fn send(executor: &Executor, report: &SubscriberReport<'_>) -> Option<u64>
 /// Keeps the group's numbers for this member up to date, until the task is aborted.
 pub async fn report_subscribers(executor: Arc<Executor>, hub: Arc<Hub>, env: Arc<dyn Env>) {
     let (engine, member) = (executor.engine(), executor.group().member_id());
-    engine.progress().until(|| engine.level() >= level::COUNTED_RECEIVERS).await;
+    engine.progress().until(|| engine.is_informed() && engine.level() >= level::COUNTED_RECEIVERS).await;
     // The id of the last report and the revision after it. `None`: the group's numbers are unknown.
     let mut last = Some((0, 0));
     loop {
-        let is_intact =
-            |view: &View, (id, revision)| view.revision() < revision || view.last_subscriber_report(member) == id;
-        last = last.filter(|last| engine.with(|view| is_intact(view, *last)));
+        let (known, stored) = engine.subscriber_report(member);
+        last = last.filter(|(id, revision)| known < *revision || stored == *id);
         let changes = hub.take_changes(last.is_none());
         let follows = last.filter(|_| !changes.replaces).map_or(0, |(id, _)| id);
         if changes.counts.is_empty() && last.is_some_and(|(id, _)| id == follows) {
@@ -67,9 +66,9 @@ pub async fn drop_lost_subscribers(executor: Arc<Executor>) {
         if reported.is_empty() || !group.is_leader() {
             continue;
         }
-        let members = group.status().await.members;
+        let members = executor.responding_members().await;
         for member in reported {
-            if members.iter().all(|known| known.id != member || known.healthy == Some(false)) {
+            if members.iter().all(|(id, _, responds)| *id != member || !responds) {
                 // If it fails, the next check tries again.
                 send(&executor, &SubscriberReport { member, follows: 0, id: 0, counts: Vec::new() }).await;
             }

@@ -40,7 +40,8 @@ pub(super) async fn share_reads(executor: Arc<Executor>) {
     node.serve(group.service(SERVICE), Arc::new(Receiver(executor.engine().clone())));
     loop {
         let reads = Bytes::from(executor.engine().uses().take().await.into_flattened());
-        let others = group.members().into_iter().filter(|(id, ..)| *id != group.member_id());
+        let may_lead = |votes: bool| votes || !group.is_dependent();
+        let others = group.members().into_iter().filter(|(id, _, votes)| *id != group.member_id() && may_lead(*votes));
         let calls = others.map(|(id, ..)| node.call(id, group.service(SERVICE), reads.clone(), BATCH_TIME));
         tokio::join!(join_all(calls), sleep(BATCH_TIME));
     }

@@ -59,6 +59,7 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
         Fault::Membership => operator::change(run, &machine, chance),
         Fault::EmptyDisk => operator::replace(run, chance).await,
         Fault::DiskTrouble => disks::trouble(run, &machine, chance).await,
+        Fault::Drain => operator::drain(run, &machine, chance),
         Fault::Rolling => processes::rolling(run, chance),
         Fault::NoMemory => processes::no_memory(run, chance),
         Fault::Blackout => {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate::admin::MemberView;
-use quorate::admin::api::{MembersView, Request, TransferTo};
+use quorate::admin::api::{MembersView, Request, ShardRequest, TransferTo};
 use tokio::time::sleep;
 
 use crate::plan::chance::Chance;
@@ -37,6 +37,18 @@ pub fn ask(run: &Run, machine: &Arc<Machine>, request: Request, text: String) {
 pub fn transfer(run: &Run, machine: &Arc<Machine>, chance: &mut Chance) {
     let to = chance.pick(&run.machines()).member_id().filter(|_| chance.one_in(2));
     ask(run, machine, Request::Transfer(TransferTo { to }), format!("transfer of leadership to {to:?}"));
+}
+
+/// Drains a member, and ends that after a while.
+pub fn drain(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
+    let Some(id) = machine.member_id() else { return };
+    let request = move |drains| Request::Shards(ShardRequest::Drain { id, drains });
+    ask(run, chance.pick(&run.machines()), request(true), format!("drain of member {id}"));
+    let (run, lasts) = (run.clone(), chance.millis(300, 3000));
+    tokio::spawn(async move {
+        sleep(lasts).await;
+        run.leader().inspect(|leader| ask(&run, leader, request(false), format!("end of the drain of member {id}")));
+    });
 }
 
 /// Adds or removes a member, or asks the leader to leave.
@@ -81,6 +93,10 @@ pub async fn can_spare_one(run: &Run) -> bool {
         if !status.membership_changing {
             newest = newest.max(Some((status.committed, voters)));
         }
+    }
+    let has_tenants = run.machines().iter().filter_map(|one| one.group()).any(|main| main.catalog().created > 0);
+    if has_tenants && run.misplaced().await.is_some() {
+        return false;
     }
     // Check again: another disk may have been lost meanwhile.
     newest.is_some_and(|(_, voters)| voters >= 3) && run.machines().iter().all(|machine| !machine.ruined.load(Relaxed))

@@ -10,3 +10,9 @@ pub const NAME: &str = "recovery after faults";
 pub const TOGETHER: Duration = Duration::from_secs(5);
 /// Maximum time after the last fault until all members serve and agree.
 pub const BACK: Duration = Duration::from_secs(10);
+
+pub const PLACEMENT: &str = "placement converges, and then stays";
+/// Maximum further time until the replicas of tenants are in place.
+pub const PLACED: Duration = Duration::from_secs(30);
+/// Longer than two rounds of the placer.
+pub const STAYS: Duration = Duration::from_millis(4500);

@@ -36,6 +36,8 @@ pub struct Tuning {
     pub sync_us: u64,
     /// Simulated duration of one step of a command's work, as if there were that many more keys. 0 uses the real cost.
     pub step_us: u64,
+    /// Maximum time that a replica takes to load after a restart.
+    pub load_ms: u64,
     /// The highest feature level that machines support initially.
     pub known_level: Level,
     /// The first machines start with one command line (`--initial-members`) and are interrupted while they form the group.
@@ -75,6 +77,8 @@ pub enum Fault {
     Rolling,
     /// Some machines cannot map memory for scripts. Only runs with scripts draw it.
     NoMemory,
+    /// A member is drained for a while. Only runs with a tenant draw it.
+    Drain,
 }
 
 impl Fault {
@@ -129,6 +133,8 @@ pub struct Plan {
     pub retriers: usize,
     /// Number of further clients, which change users.
     pub admins: usize,
+    /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
+    pub has_tenant: bool,
     /// The eviction policy. With one, a further client fills the memory.
     pub eviction: Option<&'static str>,
     /// Whether clients also send operations as scripts.
@@ -157,6 +163,9 @@ pub struct Plan {
     /// Number of initial keys of one kilobyte each.
     pub preload: usize,
 }
+
+/// The name of the tenant in [`Plan::has_tenant`].
+pub const TENANT: &str = "placed";
 
 /// With this value, listing all keys of a run takes as long as an election.
 pub const LONG_STEP_US: u64 = 2000;
@@ -215,6 +224,14 @@ impl Plan {
     pub fn use_no_extras(&mut self) {
         (self.workers, self.caches, self.messengers, self.scripts) = (0, 0, 0, false);
         (self.retriers, self.admins, self.eviction) = (0, 0, None);
+        (self.has_tenant, self.tuning.load_ms) = (false, 0);
+        self.faults.retain(|fault| *fault != Fault::Drain);
+    }
+
+    /// Lets the clients work on a tenant, of which two machines or more have no replica.
+    pub fn use_tenant(&mut self) {
+        (self.has_tenant, self.machines, self.eviction) = (true, self.machines.max(5), None);
+        (self.tuning.known_level, self.tuning.forms) = (LEVEL, false);
     }
 
     /// Frequent checkpoints and a short log, so that lagging members need a snapshot.
@@ -253,6 +270,7 @@ impl Plan {
             log_cache_bytes: 4 << 20,
             sync_us: 2000,
             step_us: 0,
+            load_ms: 0,
             known_level: LEVEL,
             forms: false,
         };
@@ -286,6 +304,7 @@ impl Plan {
             log_cache_bytes: *chance.pick(&[1 << 10, 64 << 10, 4 << 20]),
             sync_us: *chance.pick(&[500, 2000, 8000]),
             step_us: if Chance::new(!seed).one_in(4) { LONG_STEP_US } else { 0 },
+            load_ms: *Chance::new(seed.rotate_left(4)).pick(&[0, 0, 200, 1500]),
             // Machines get the new version when they restart, so that upgrades coincide with any other fault.
             known_level: [0, LEVEL, LEVEL, LEVEL, level::SCRIPTS, LEVEL, LEVEL, LEVEL][seed as usize % 8],
             // A group of upgraded machines would reject one that has not restarted yet.
@@ -318,6 +337,7 @@ impl Plan {
             retriers: *more.pick(&[0, 2]),
             // After a change of the users, a member that is cut off rejects nearly everything.
             admins: *more.pick(&[0, 0, 0, 2]),
+            has_tenant: false,
             eviction: None,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
@@ -342,6 +362,11 @@ impl Plan {
         let is_slow = plan.think.as_millis() >= 15 && (plan.workers == 0 || plan.push_every.as_millis() >= 70);
         if is_slow && plan.padding == 0 && preload == 0 && plan.tuning.known_level == LEVEL {
             plan.eviction = Some(*more.pick(POLICIES));
+        }
+        if plan.tuning.known_level == LEVEL && Chance::new(seed.rotate_left(8)).one_in(3) {
+            plan.use_tenant();
+            let drains = plan.faults.len().div_ceil(4);
+            plan.faults.extend([Fault::Drain].repeat(drains));
         }
         plan
     }

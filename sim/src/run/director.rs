@@ -23,7 +23,7 @@ use crate::workloads::caller::Caller;
 use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
-use crate::workloads::{eviction, retries, users};
+use crate::workloads::{eviction, retries, tenant, users};
 use crate::world::process;
 use crate::world::run::Run;
 
@@ -172,5 +172,8 @@ async fn begin(run: &Arc<Run>) {
         }
     }
     run.trace.record(Lane::Run, Kind::Note, "the group has formed");
+    if run.plan.has_tenant {
+        tenant::create(run).await;
+    }
     client::preload(run).await;
 }

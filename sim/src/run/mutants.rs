@@ -570,6 +570,19 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::BackupTrustsPause), "a backup trusts that all writes have paused", |plan| {
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
     }),
+    scripted(Mutant::Inside(Inside::GapMeansNotRun), "after a gap in its feed, a member repeats its writes", |plan| {
+        play(plan, "a_write_is_not_repeated_after_a_gap_in_the_feed");
+    }),
+    scripted(Mutant::Inside(Inside::SweepsFedMembers), "a leader takes members without a replica for dead", |plan| {
+        play(plan, "blocked_clients_of_a_member_without_a_replica_keep_their_place");
+    }),
+    scripted(
+        Mutant::Inside(Inside::ReplicaIdReused),
+        "a member gets the id of a replica that it has deleted",
+        |plan| {
+            play(plan, "replicas_move_back_and_forth_and_no_client_notices");
+        },
+    ),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -38,6 +38,30 @@ pub async fn check(run: &Arc<Run>) {
         sleep(Duration::from_millis(50)).await;
     }
     verdict::look(run).await;
+    if run.plan.has_tenant
+        && let Err(why) = placement_stays(run).await
+    {
+        run.trace.violation(convergence::PLACEMENT, why);
+    }
+}
+
+/// Waits until the replicas are where they belong, and the placer has changed nothing for a while.
+async fn placement_stays(run: &Run) -> Result<(), String> {
+    let (deadline, mut seen) = (run.trace.now() + convergence::PLACED, (None, run.trace.now()));
+    loop {
+        let why = run.misplaced().await;
+        let version = run.leader().and_then(|leader| Some(leader.group()?.catalog().version)).filter(|_| why.is_none());
+        if version.is_none() || version != seen.0 {
+            seen = (version, run.trace.now());
+        }
+        if run.trace.now() - seen.1 >= convergence::STAYS {
+            return Ok(());
+        }
+        if run.trace.now() > deadline {
+            return Err(why.unwrap_or_else(|| "the placement keeps changing".to_owned()));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 async fn converged(run: &Run) -> Result<(), String> {

@@ -15,6 +15,7 @@ mod links;
 mod members;
 mod panics;
 mod partitions;
+mod placement;
 mod reads;
 mod script;
 mod tenants;
@@ -23,6 +24,7 @@ mod upgrades;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_keyspace::LEVEL;
 
@@ -141,10 +143,23 @@ pub const ALL: &[Scenario] = &[
     scenario!(tenants::tenants_keep_their_writes_under_random_faults, |plan| {
         with_random_faults(plan);
         plan.use_no_extras();
+        plan.faults.push(Fault::Drain);
     }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
         64 << 10),
+    scenario!(placement::replicas_move_back_and_forth_and_no_client_notices, |plan| {
+        plan.use_tenant();
+        plan.use_small_log();
+        (plan.clients, plan.workers, plan.caches, plan.messengers, plan.scripts) = (5, 6, 3, 6, true);
+        plan.think = Duration::from_millis(30);
+    }),
+    scenario!(placement::blocked_clients_of_a_member_without_a_replica_keep_their_place, Plan::use_tenant),
+    scenario!(placement::a_write_is_not_repeated_after_a_gap_in_the_feed, |plan| {
+        plan.use_tenant();
+        (plan.latency_ms, plan.tuning.election_ms, plan.tuning.write_timeout_ms) = ((5, 5), 400, 10_000);
+    }),
+    scenario!(placement::a_member_that_loads_serves_its_clients, |plan| plan.tuning.load_ms = 4000),
 ];
 
 /// The row of [`ALL`] with this name.
@@ -162,7 +177,7 @@ fn with_snapshots(plan: &mut Plan) {
 
 /// The plan of the seed, with few clients, a short log, and always the most common faults.
 fn with_random_faults(plan: &mut Plan) {
-    *plan = Plan::of(plan.seed);
+    *plan = Plan { has_tenant: false, ..Plan::of(plan.seed) };
     (plan.machines, plan.clients, plan.padding) = (plan.machines.max(3), 2, 0);
     (plan.tuning.known_level, plan.tuning.forms) = (LEVEL, false);
     plan.use_small_log();

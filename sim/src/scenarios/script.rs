@@ -268,7 +268,7 @@ impl Stage {
     pub async fn connection(&self, machine: usize) -> Result<Connection, String> {
         let deadline = self.deadline();
         loop {
-            match Connection::open(machine, Duration::from_millis(500)).await {
+            match Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await {
                 Some(connection) => return Ok(connection),
                 None if self.run.trace.now() > deadline => {
                     return Err(format!("machine {machine} accepts no connection"));

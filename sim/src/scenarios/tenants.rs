@@ -1,4 +1,4 @@
-//! Tenants: groups that follow the catalog and the members of `default`, sleep, and share its log.
+//! Tenants: groups that follow the catalog, sleep, and share its log.
 //!
 //! The oracles watch only `default`, so these scripts check the tenants themselves. A writer adds the keys `k1`, `k2` and so on,
 //! each until it is acknowledged. The number of keys then tells what a tenant holds.
@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use quorate::admin::api::{Request, TenantOptions, TenantRequest};
 use quorate::backup::Cut;
-use quorate::engine::keys_by_database;
 use quorate::resp::Reply;
 use quorate_keyspace::View;
-use quorate_raft::Capture;
 
 use super::script::{ScenarioResult, Stage, expect, say};
+use crate::invariants::convergence;
 use crate::workloads::caller::Caller;
 use crate::workloads::client::Connection;
 
@@ -44,14 +43,13 @@ pub async fn tenants_keep_their_writes_under_random_faults(s: Stage) -> Scenario
     let keys = acknowledged.load(Relaxed) as u64;
     for (name, number) in ["a", "b"].into_iter().flat_map(|name| s.numbers().into_iter().map(move |at| (name, at))) {
         let machine = s.machine(number)?;
-        let is_whole = || machine.tenant(name).is_some_and(|tenant| tenant.engine().with(View::keys) == keys);
+        let is_whole = || machine.tenant(name).is_some_and(|tenant| tenant.engine().known(View::keys) == keys);
         s.until(&format!("machine {number} has all {keys} keys of {name}"), is_whole).await?;
-        let members = |group: &quorate_raft::Group| -> Vec<_> {
-            group.members().into_iter().map(|(id, _, votes)| (id, votes)).collect()
-        };
-        let follows =
-            || machine.tenant(name).map(|tenant| members(tenant.group())) == machine.group().as_ref().map(members);
-        s.until(&format!("{name} has the members of default on machine {number}"), follows).await?;
+    }
+    let deadline = s.deadline() + convergence::PLACED;
+    while let Some(why) = s.run.misplaced().await {
+        expect(s.run.trace.now() < deadline, why)?;
+        s.wait(100).await;
     }
     Ok(())
 }
@@ -109,9 +107,9 @@ async fn back_up(s: &Stage, number: usize) -> Option<(i64, i64)> {
     let process = machine.tenants.lock().get("a")?.upgrade()?.tenant.as_ref()?.member.clone();
     let node = madsim::runtime::Handle::current().get_node(machine.built()?).filter(|_| machine.is_on())?;
     let cut = node.spawn(async move { Cut::take(&process).await }).await.ok()?.ok()??;
-    let keys = |state: &Capture| keys_by_database(&*state.view)[0] as i64;
-    let of =
-        |name: &str| cut.tenants.iter().find(|(tenant, _)| tenant.name == name).map_or(-1, |(_, state)| keys(state));
+    let of = |name: &str| {
+        cut.tenants.iter().find(|(tenant, _)| tenant.name == name).map_or(-1, |(_, state)| state.keys() as i64)
+    };
     Some((of("a"), of("b")))
 }
 

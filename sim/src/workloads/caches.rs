@@ -58,7 +58,7 @@ impl Cache {
 
     async fn connect(&mut self) -> Option<()> {
         let machine = self.chance.between(1, self.run.machines().len() as u64) as usize;
-        self.connection = Connection::open(machine, TIMEOUT).await;
+        self.connection = Connection::open(&self.run.plan, machine, TIMEOUT).await;
         self.ask("HELLO 3").await?;
         let mode = *self.chance.pick(MODES);
         // Until an upgrade is complete, this is an error.

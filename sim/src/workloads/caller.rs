@@ -58,7 +58,7 @@ impl Caller {
     pub async fn ask(&mut self, text: &str) -> Option<Vec<Reply>> {
         if self.connection.is_none() || self.chance.one_in(10) {
             let machine = self.chance.between(1, self.run.machines().len() as u64) as usize;
-            self.connection = Connection::open(machine, Duration::from_millis(500)).await;
+            self.connection = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await;
         }
         // Short timeouts let a retry overtake its first attempt.
         let timeout = if self.chance.one_in(8) { self.chance.millis(1, 50) } else { self.chance.millis(300, 1500) };

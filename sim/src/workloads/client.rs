@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use crate::invariants::{loaded_scripts, one_reply};
+use crate::plan::Plan;
 use crate::plan::chance::Chance;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
@@ -18,7 +19,7 @@ use crate::record::history::{Act, Cmd, Op, Outcome, Ret, Script, key_name};
 use crate::record::trace::{Kind, Lane};
 use crate::workloads::operations;
 use crate::workloads::scripts;
-use crate::world::machine::{CLIENT_PORT, address};
+use crate::world::machine::{CLIENT_PORT, TENANT_PORT, address};
 use crate::world::run::{Allowed, Run};
 
 /// A connection to one machine.
@@ -29,8 +30,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub async fn open(machine: usize, timeout: Duration) -> Option<Self> {
-        let address = address(machine, CLIENT_PORT);
+    pub async fn open(plan: &Plan, machine: usize, timeout: Duration) -> Option<Self> {
+        let address = address(machine, if plan.has_tenant { TENANT_PORT } else { CLIENT_PORT });
         let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await.ok()?.ok()?;
         Some(Self { machine, stream, unread: BytesMut::new() })
     }
@@ -110,9 +111,9 @@ pub async fn preload(run: &Arc<Run>) {
         vec!["SET".to_owned(), format!("large:{n}"), text.repeat(KEY_BYTES / text.len())]
     });
     let commands: Vec<Vec<String>> = commands.collect();
-    let timeout = Duration::from_secs(2);
+    let (timeout, plan) = (Duration::from_secs(2), run.plan.clone());
     let sent = run.operator().spawn(async move {
-        let mut connection = Connection::open(1, timeout).await?;
+        let mut connection = Connection::open(&plan, 1, timeout).await?;
         connection.send(&commands).await.ok()?;
         for _ in &commands {
             connection.reply(timeout).await.ok()?;
@@ -201,7 +202,9 @@ impl Client {
     /// Lists all keys many times in one pipeline, on a connection of its own. The replies do not matter.
     async fn long_reads(&mut self) {
         let (machine, timeout) = (self.somewhere(), self.timeout());
-        let Some(mut connection) = Connection::open(machine, Duration::from_millis(500)).await else { return };
+        let Some(mut connection) = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await else {
+            return;
+        };
         let commands = vec![vec!["KEYS".to_owned(), "nomatch*".to_owned()]; self.chance.between(1, 32) as usize];
         if connection.send(&commands).await.is_ok() {
             for _ in &commands {
@@ -232,7 +235,7 @@ impl Client {
 
     async fn connect(&mut self) {
         let machine = self.somewhere();
-        self.connection = Connection::open(machine, Duration::from_millis(500)).await;
+        self.connection = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await;
     }
 
     fn somewhere(&mut self) -> usize {
@@ -387,7 +390,8 @@ impl Client {
         let kept = self.reader.take_if(|_| elsewhere).map(|(number, _)| number);
         if self.reader.is_none() || self.home.is_none() && self.chance.one_in(30) {
             let machine = self.somewhere();
-            let Some(mut connection) = Connection::open(machine, Duration::from_millis(500)).await else {
+            let Some(mut connection) = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await
+            else {
                 return Outcome::Failed("no connection".into());
             };
             let said = connection.send(&[vec!["READONLY".into()]]).await;
@@ -510,9 +514,10 @@ impl Client {
             let asked = op.call;
             self.end(op, outcome);
             if lost.is_none() {
+                let has_users = self.run.plan.admins > 0 || self.run.plan.has_tenant;
                 match connection.reply(timeout).await {
                     // A member that cannot confirm its users rejects every command.
-                    Ok(Reply::Error(text)) if self.run.plan.admins > 0 && text.starts_with(b"CLUSTERDOWN") => {}
+                    Ok(Reply::Error(text)) if has_users && text.starts_with(b"CLUSTERDOWN") => {}
                     Ok(reply) => one_reply::echo(&self.run.trace, self.number, &reply, &echo.to_string(), asked),
                     Err(why) => lost = Some(why),
                 }
@@ -571,7 +576,7 @@ impl Client {
                 }
                 if self.connection.is_none() {
                     let target = self.sent_to.take().unwrap_or(machine);
-                    self.connection = Connection::open(target, Duration::from_millis(500)).await;
+                    self.connection = Connection::open(&self.run.plan, target, Duration::from_millis(500)).await;
                 }
                 if self.connection.is_none() {
                     sleep(Duration::from_millis(50)).await;

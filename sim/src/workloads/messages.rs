@@ -97,7 +97,7 @@ impl Messenger {
         let count = self.run.machines().len() as u64;
         let machine = self.home.map_or_else(|| self.chance.between(1, count) as usize, |(machine, _)| machine);
         self.connections += 1;
-        Connection::open(machine, CONNECT_TIMEOUT).await
+        Connection::open(&self.run.plan, machine, CONNECT_TIMEOUT).await
     }
 
     async fn listen(mut self) {

@@ -10,4 +10,5 @@ pub mod queues;
 pub mod retries;
 pub mod scripts;
 pub mod source;
+pub mod tenant;
 pub mod users;

@@ -162,7 +162,7 @@ impl Worker {
     async fn connect(&mut self) {
         let count = self.run.machines().len() as u64;
         let machine = self.sent_to.take().or(self.home).unwrap_or_else(|| self.chance.between(1, count) as usize);
-        self.connection = Connection::open(machine, Duration::from_millis(500)).await;
+        self.connection = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await;
     }
 
     async fn prepare(&mut self, queue: &Queue) {

@@ -99,7 +99,7 @@ async fn use_permissions(mut client: Caller, machine: usize, user: Arc<User>) ->
     // By the slowest clock.
     let limit = Duration::from_millis(run.plan.tuning.election_ms * 9) * 20 / 19;
     let (commands, delay) = if client.chance.one_in(3) { (LOCAL, limit) } else { (LINEARIZABLE, Duration::ZERO) };
-    client.connection = Connection::open(machine, TIMEOUT).await;
+    client.connection = Connection::open(&client.run.plan, machine, TIMEOUT).await;
     client.send(&format!("AUTH {} secret", user.name), TIMEOUT).await?.pop().filter(|reply| reply.error().is_none())?;
     // A late grant creates another user of this name, which the deletion does not concern.
     if *user.is_ending.lock() {

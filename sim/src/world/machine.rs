@@ -17,21 +17,21 @@ use quorate::node::{Stop, StopRequest};
 use quorate_keyspace::LEVEL;
 use quorate_raft::{Group, Node};
 use quorate_shard::process::ProcessCx;
-use quorate_shard::tenants::Tenant;
 use quorate_storage::checkpoint::MemRows;
 use quorate_storage::disk::Disk;
 use quorate_storage::memdisk::MemDisk;
 use quorate_storage::wal::Wal;
 
 use crate::invariants::log_matching::MemberLog;
-use crate::plan::Tuning;
 use crate::plan::mutant::Mutant;
+use crate::plan::{TENANT, Tuning};
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
 use crate::world::context::Context;
 
 /// The ports of every machine.
 pub const CLIENT_PORT: u16 = 7001;
+pub const TENANT_PORT: u16 = 7100;
 pub const PEER_PORT: u16 = 17001;
 pub const ADMIN_PORT: u16 = 8001;
 
@@ -187,6 +187,11 @@ impl Machine {
 
     pub fn leads(&self) -> bool {
         self.group().is_some_and(|group| group.is_leader())
+    }
+
+    /// Whether it leads the tenant of the plan.
+    pub fn leads_tenant(&self) -> bool {
+        self.tenant(TENANT).is_some_and(|tenant| tenant.group().is_leader())
     }
 
     /// The log of the current process, once it is open.
@@ -355,17 +360,10 @@ impl Machine {
     /// True if the machine has committed its role: voter, or intended learner. Until then the old voters may still be
     /// needed, and one of them may lose its disk next.
     pub async fn is_settled(&self) -> bool {
-        let Some(main) = self.group() else { return false };
-        let tenants = Tenant::all(&main.catalog()).into_values().map(|tenant| self.tenant(&tenant.name));
-        for group in tenants.map(|tenant| Some(tenant?.group().clone())).chain([Some(main)]) {
-            let Some(group) = group else { return false };
-            let status = group.status().await;
-            let content = |voter: bool| voter || self.learner.load(Relaxed);
-            if status.membership_changing || !status.members.iter().any(|m| m.id == status.id && content(m.voter)) {
-                return false;
-            }
-        }
-        true
+        let Some(group) = self.group() else { return false };
+        let status = group.status().await;
+        let content = |voter: bool| voter || self.learner.load(Relaxed);
+        !status.membership_changing && status.members.iter().any(|m| m.id == status.id && content(m.voter))
     }
 
     /// True if the error with which the process ended requires an empty disk and a new id.

@@ -25,6 +25,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::plan::TENANT;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::{Kind, Lane, Mark};
@@ -115,7 +116,23 @@ impl MemberEnvironment for SimWorld {
     }
 
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
-        Arc::new(CheckedEngine::new(engine, self.0.clone()))
+        if self.0.context.plan.has_tenant { engine } else { Arc::new(CheckedEngine::new(engine, self.0.clone())) }
+    }
+
+    fn tenant_machine(&self, tenant: &str, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
+        self.0.record(Kind::Process, format!("opens a replica of {tenant}"));
+        self.0.context.cover("replicas of tenants");
+        if tenant == TENANT { Arc::new(CheckedEngine::new(engine, self.0.clone())) } else { engine }
+    }
+
+    fn before_load(&self) -> BoxFuture<()> {
+        let most = self.0.tuning().load_ms;
+        let time = (most > 0).then(|| Duration::from_millis(most / 2 + madsim::rand::random::<u64>() % (most / 2)));
+        Box::pin(async move {
+            if let Some(time) = time {
+                sleep(time).await;
+            }
+        })
     }
 
     fn restart(&self) -> Restart {

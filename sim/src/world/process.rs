@@ -108,6 +108,9 @@ fn settings(machine: &Machine) -> Settings {
         // Scripts that exceed it really run that long.
         ("script-work-limit", "2".into()),
     ];
-    let pairs: Vec<(&str, &str)> = pairs.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let zone = ["a", "b", "c"][machine.number % 3].to_owned();
+    let placement = [("zone", zone), ("replace-after", ["1s", "10m"][plan.seed as usize / 8 % 2].to_owned())];
+    let pairs = pairs.iter().chain(placement.iter().filter(|_| plan.has_tenant));
+    let pairs: Vec<(&str, &str)> = pairs.map(|(name, value)| (*name, value.as_str())).collect();
     Settings::of(&pairs).unwrap_or_else(|error| panic!("the settings of the simulation are not valid: {error}"))
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use madsim::task::NodeId;
 use parking_lot::Mutex;
+use quorate_shard::tenants::Tenant;
 
 use crate::invariants::cached_values::Look;
 use crate::invariants::messages;
@@ -111,7 +112,35 @@ impl Run {
 
     /// The leader half of the time, if there is one; otherwise any machine.
     pub fn leader_or_any(&self, chance: &mut Chance) -> Arc<Machine> {
-        self.leader().filter(|_| chance.one_in(2)).unwrap_or_else(|| chance.pick(&self.machines()).clone())
+        let of_tenant = || self.machines().into_iter().find(|machine| machine.leads_tenant());
+        let leader = if self.plan.has_tenant && !chance.one_in(4) { of_tenant() } else { self.leader() };
+        leader.filter(|_| chance.one_in(2)).unwrap_or_else(|| chance.pick(&self.machines()).clone())
+    }
+
+    /// Why the replicas of the tenants are not where they belong: each has three that vote, on machines that run, and no others.
+    pub async fn misplaced(&self) -> Option<String> {
+        let Some(main) = self.leader().and_then(|leader| leader.group()) else { return Some("no leader".to_owned()) };
+        let wanted = main.voters().len().min(3);
+        for tenant in Tenant::all(&main.catalog()).into_values() {
+            let (name, machines) = (&tenant.name, self.machines());
+            let groups = machines.iter().filter_map(|machine| Some(machine.tenant(name)?.group().clone()));
+            let groups: Vec<_> =
+                groups.filter(|group| group.replica_number().is_some() && !group.is_removed()).collect();
+            let mut found: Vec<_> =
+                groups.iter().filter_map(|one| Some((one.member_id(), one.replica_number()?))).collect();
+            found.sort_unstable();
+            if found.len() != wanted || found.iter().any(|one| !tenant.placement.contains(one)) {
+                return Some(format!("{name} has the replicas {found:?}, and should have {:?}", tenant.placement));
+            }
+            for group in groups {
+                let status = group.status().await;
+                let voters = status.members.iter().filter(|member| member.voter).map(|member| member.id);
+                if status.membership_changing || voters.ne(found.iter().map(|(id, _)| *id)) {
+                    return Some(format!("member {} has the voters {:?} of {name}", status.id, group.voters()));
+                }
+            }
+        }
+        None
     }
 
     /// The network node for that link number.

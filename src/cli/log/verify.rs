@@ -59,7 +59,10 @@ impl Verify {
         report.damage.extend(offline::problems(&dir)?);
         let log = read_log(&dir)?;
         report.take_log(&log);
-        let has_files = offline::tenant_groups(dir.path()).into_iter().filter(|id| !log.groups.contains_key(id));
+        let has_files = offline::tenant_replicas(dir.path())
+            .into_iter()
+            .map(|id| id.key())
+            .filter(|id| !log.groups.contains_key(id));
         for group in live_groups(&log).chain(has_files).chain([FIRST_GROUP]).collect::<BTreeSet<_>>() {
             let store = dir_of(&dir, group).join(CHECKPOINT_DIR);
             let checkpoint = report.take_checkpoint(group, &store, read_checkpoint(group, &store))?;

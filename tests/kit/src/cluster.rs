@@ -3,7 +3,7 @@
 use crate::http::{self, Answer};
 use crate::ports::PortBlock;
 use crate::process::Process;
-use crate::resp::Conn;
+use crate::resp::{Conn, Value};
 use crate::wait::{TIMEOUT, wait_for, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
@@ -268,6 +268,20 @@ impl Member {
         answer.json()["members"].as_array().cloned()
     }
 
+    /// Waits until `holds` accepts the members and the tenants' shards in `GET /v1/shards`, and returns those shards.
+    ///
+    /// # Panics
+    /// If that does not happen in time.
+    pub fn wait_shards(&self, holds: impl Fn(&[Json], &[Json]) -> bool) -> Vec<Json> {
+        let mut view = Json::Null;
+        let found = wait_for(TIMEOUT, || {
+            view = self.ask("/v1/shards").ok()?.json();
+            let shards = &view["shards"].as_array()?[1..];
+            holds(view["members"].as_array()?, shards).then(|| shards.to_vec())
+        });
+        found.unwrap_or_else(|| panic!("the placement is not the expected one: {view}"))
+    }
+
     /// Its member id.
     ///
     /// # Panics
@@ -339,6 +353,42 @@ impl Cluster {
         member.adopt(&self.options, &mut self.ports);
         self.members.push(member);
         self.members.len() - 1
+    }
+
+    /// Starts one more member with more arguments, or the first one after [`Cluster::prepare`], and waits until it votes.
+    /// Returns its index.
+    pub fn grow(&mut self, args: &str) -> usize {
+        let at = if self.running().is_empty() { 0 } else { self.add_member() };
+        self.members[at].command.extend(args.split_whitespace().map(str::to_owned));
+        self.members[at].start();
+        self.wait_settled();
+        at
+    }
+
+    /// Creates a tenant that has a port and needs no password.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn create_open_tenant(&self, name: &str, port: u16) {
+        let (member, body) = (&self.members[0], json!({ "name": name, "port": port, "password": name }));
+        let create = || http::post(member.admin, "/v1/tenants", &body).ok();
+        let answer =
+            wait_until("the group supports tenants", || create().filter(|answer| !answer.body.contains("too_old")));
+        assert!(answer.is_ok(), "{}", answer.body);
+        let mut conn = member.conn();
+        for line in [&format!("AUTH {name}.default {name}"), "ACL SETUSER default nopass"] {
+            assert_eq!(conn.cmd(line).ok(), Some(Value::ok()), "{line}");
+        }
+    }
+
+    /// Waits until all shards are `ok` and `holds` accepts the members and them, as the member at `asked` lists them.
+    /// Returns the shards of the tenants.
+    ///
+    /// # Panics
+    /// If that does not happen in time.
+    pub fn wait_placed(&self, asked: usize, holds: impl Fn(&[Json], &[Json]) -> bool) -> Vec<Json> {
+        self.members[asked]
+            .wait_shards(|members, all| all.iter().all(|shard| shard["state"] == "ok") && holds(members, all))
     }
 
     /// The Sentinel ports of all members.
@@ -475,4 +525,16 @@ impl Cluster {
 #[must_use]
 pub fn is_healthy(member: &Json) -> bool {
     member["health"] == "ok"
+}
+
+/// The index of the member with an id, if the members have joined one after the other.
+#[must_use]
+pub fn index_of(id: &Json) -> usize {
+    id.as_u64().map_or(usize::MAX, |id| id as usize - 1)
+}
+
+/// The indexes of the members that have a replica of a shard in `/v1/shards`.
+#[must_use]
+pub fn hosts_of(shard: &Json) -> Vec<usize> {
+    shard["replicas"].as_array().into_iter().flatten().map(|replica| index_of(&replica["member"])).collect()
 }

@@ -80,6 +80,18 @@ const ACTIONS = {
       run: change('POST', `v1/members/${id}/promote`, `Member ${id} votes as soon as it has caught up.`),
     };
   },
+  drain: (id) => ({
+    question: `Drain member ${id}?`,
+    consequence: 'Its replicas of tenants move to the other members. It goes on serving its clients.',
+    verb: 'Drain',
+    run: change('POST', `v1/members/${id}/drain`, 'The drain has begun. The lists of members and tenants show its progress.'),
+  }),
+  refill: (id) => ({
+    question: `End the drain of member ${id}?`,
+    consequence: 'It gets its share of the replicas again.',
+    verb: 'End drain',
+    run: change('DELETE', `v1/members/${id}/drain`, 'The drain has ended.'),
+  }),
   remove: (id, { group }) => {
     const left = group.members.filter((member) => member.voter && member.id !== id);
     const isSafe = left.length > 0 && left.every((one) => survives(left, (voter) => voter === one));

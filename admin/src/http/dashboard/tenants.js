@@ -8,8 +8,15 @@ import { bytes, cell, element } from './dom.js';
 
 const MB = 2 ** 20;
 
-/** @param {Tenant} tenant @returns {Element} */
-export function tenantRow({ name, state, leader, port, tls, keys, used_memory, maxmemory }) {
+/** @param {import('./api.js').Replica} replica @returns {string} */
+function replicaText({ member, state, progress }) {
+  const percent = progress?.total ? ` ${Math.floor((100 * progress.bytes) / progress.total)} %` : '';
+  return state === 'voter' ? `${member}` : `${member} (${state}${percent})`;
+}
+
+/** @param {Tenant} tenant @param {import('./api.js').Shard} [shard] @returns {Element} */
+export function tenantRow({ name, state: seen, leader, port, tls, keys, used_memory, maxmemory }, shard) {
+  const state = seen === 'ok' && shard ? shard.state : seen;
   /** @param {string} action @param {string} label @returns {Element} */
   const button = (action, label) =>
     element('button', { 'data-action': action, 'data-name': name, 'aria-label': `${label}: tenant ${name}` }, label);
@@ -18,8 +25,9 @@ export function tenantRow({ name, state, leader, port, tls, keys, used_memory, m
     'tr',
     {},
     element('td', {}, element('strong', {}, name)),
-    cell('State', state, { ok: 'good', 'no leader': 'bad' }[state] ?? 'warn'),
+    cell('State', shard?.why ? `${state}: ${shard.why}` : state, { ok: 'good', 'no leader': 'bad' }[state] ?? 'warn'),
     cell('Leader', leader?.toString()),
+    cell('Replicas', shard?.replicas.map(replicaText).join(', ')),
     cell('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : null),
     cell('Keys', keys.toLocaleString('en')),
     cell('Data', bytes(used_memory)),
@@ -41,16 +49,19 @@ function number({ value }) {
 }
 
 /** @param {Partial<Tenant>} tenant @returns {{rows: Element[], read: () => object}} the fields for what an operator sets */
-function limits({ maxmemory, port, tls = false, allow_migrate = false }) {
+function limits({ maxmemory, port, tls = false, allow_migrate = false, replicas }) {
   const quota = field('Quota in MB', { value: maxmemory ? `${maxmemory / MB}` : '', placeholder: 'none' });
   const own = field('Port', { value: `${port ?? ''}`, placeholder: 'none' });
+  const copies = field('Replicas', { value: `${replicas ?? ''}`, placeholder: '3' });
   const secure = field('TLS on that port', { type: 'checkbox', checked: tls });
   const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
   return {
-    rows: [quota, own, secure, migrate].map(({ row }) => row),
+    rows: [quota, own, copies, secure, migrate].map(({ row }) => row),
     read: () => ({
       maxmemory: Math.round(number(quota.input) * MB),
       port: number(own.input),
+      // A cluster may have fewer members than the present number.
+      replicas: [0, replicas].includes(number(copies.input)) ? undefined : number(copies.input),
       tls: secure.input.checked,
       allow_migrate: migrate.input.checked,
     }),

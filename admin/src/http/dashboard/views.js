@@ -14,11 +14,12 @@ export function show(overview) {
   const keys = reports.find(({ status }) => status.id === id)?.status.keys ?? 0;
   const clients = reports.reduce((sum, { activity }) => sum + (activity?.clients ?? 0), 0);
   const about = `group ${group.group.slice(0, 8)} · term ${group.term} · keys: ${keys.toLocaleString('en')}`;
+  const shards = new Map(overview.placement?.shards.map((shard) => [shard.tenant, shard]));
   const parts = {
     about: [document.createTextNode(`${about} · clients: ${clients} · seen from member ${id}`)],
     state: [state(overview), ...warnings(overview)],
     members: group.members.map((member) => row(member, overview)),
-    tenants: (overview.tenants ?? []).map(tenantRow),
+    tenants: (overview.tenants ?? []).map((tenant) => tenantRow(tenant, shards.get(tenant.name))),
     charts: charts(overview),
     events: events(overview),
     slow: slowCommands(overview),
@@ -86,15 +87,18 @@ function warnings({ reports }) {
 }
 
 /** @param {Member} member @param {Overview} overview @returns {Element} */
-function row(member, { group, reports, lost_majority }) {
+function row(member, { group, reports, lost_majority, placement }) {
   const { id, health, progress, lag, clock_skew_ms } = member;
   /** @param {string} action @param {string} label @returns {Element} */
   const button = (action, label) =>
     element('button', { 'data-action': action, 'data-id': `${id}`, 'aria-label': `${label}: member ${id}` }, label);
   const canChange = group.leader !== null && !lost_majority && !group.removed;
+  const host = placement?.members.find((one) => one.id === id);
+  const isDrained = host?.state.startsWith('drain');
   const buttons = [
     member.voter && id !== group.leader && health === 'ok' && button('transfer', 'Make leader'),
     !member.voter && button('promote', 'Promote'),
+    host && (isDrained ? button('refill', 'End drain') : button('drain', 'Drain')),
     button('remove', 'Remove'),
   ];
   const role = health === 'unreachable' && member.voter ? 'voter' : member.role;
@@ -106,6 +110,7 @@ function row(member, { group, reports, lost_majority }) {
     cell('Role', role === 'leader' ? element('strong', {}, role) : role),
     cell('Health', health + snapshot, { ok: 'good', lagging: 'warn', unknown: 'quiet' }[health] ?? 'bad'),
     cell('Zone', member.zone),
+    cell('Tenants', host && `${host.replicas}, leads ${host.leaders}${isDrained ? ` (${host.state})` : ''}`),
     cell('Lag', lag === null ? null : `${count(lag)} ${lag === 1 ? 'entry' : 'entries'}`),
     cell('Clock offset', clock_skew_ms === null ? null : duration(clock_skew_ms)),
     cell('Version', reports.find(({ status }) => status.id === id)?.status.version),

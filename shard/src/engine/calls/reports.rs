@@ -17,8 +17,16 @@ impl Calls {
     /// Handles a snapshot. `level` is the feature level of the state that it replaces.
     pub(in crate::engine) fn replaced(&self, view: &View, level: Level) {
         let Some(owner) = self.owner() else { return };
-        self.state.lock().settle_writes(u64::MAX, &Fate::Missed);
-        self.catch_up(&CallReport::of(view, owner, self.seen()), level);
+        self.skipped(&CallReport::of(view, owner, self.seen()), level);
+    }
+
+    /// Handles entries that this member will never see. The report describes the state after them.
+    pub(in crate::engine) fn skipped(&self, report: &CallReport, level: Level) {
+        let fate = Fate::Missed;
+        #[cfg(madsim)]
+        let fate = if mutants::on(Mutant::GapMeansNotRun) { Fate::NotDone } else { fate };
+        self.state.lock().settle_writes(u64::MAX, &fate);
+        self.catch_up(report, level);
     }
 
     /// This member knows the outcomes up to this revision.

@@ -68,6 +68,11 @@ impl Calls {
         self.state.lock().is_behind
     }
 
+    /// A write has run, but its reply is not known.
+    pub(in crate::engine) fn lose_reply(&self, number: u64) {
+        self.state.lock().writes.remove(&number);
+    }
+
     /// Whether a client waits for the reply to a write.
     pub(in crate::engine) fn awaits(&self, number: u64) -> bool {
         self.state.lock().writes.contains_key(&number)

@@ -1,0 +1,352 @@
+//! Decides where replicas and leaders belong. A pure function of a survey of the cluster.
+//!
+//! The rules, by priority:
+//!
+//! 1. Each shard has its number of replicas, and none on a member that is lost, drained or removed.
+//! 2. No zone has a majority of a shard's replicas, if another zone could take one.
+//! 3. Members stay below 70 % of their `maxmemory`.
+//! 4. Members hold about the same number of bytes, and lead about the same number of shards.
+//!
+//! Rules 2 to 4 wait while a member is down, because it will probably return. Each of their steps narrows a difference by more than
+//! the step is worth, so the placement converges, and then stays.
+
+use std::collections::BTreeMap;
+
+use quorate_raft::{GroupId, MemberId};
+
+/// The memory of an empty replica.
+const REPLICA_BYTES: u64 = 3 << 20;
+/// A member takes no replica that would bring it above this percentage of its `maxmemory`.
+const FULL_PERCENT: u64 = 70;
+/// A member may differ from the mean by this percentage.
+const SPREAD_PERCENT: u64 = 20;
+/// Maximum number of replicas that a member receives at the same time.
+const INCOMING: usize = 4;
+/// Maximum number of leaders that move in one round.
+const TRANSFERS: usize = 16;
+
+/// Whether a member can take replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Health {
+    /// It can.
+    #[default]
+    Up,
+    /// It does not respond, loads, stops, has a full disk, or has only just returned.
+    Down,
+    /// It has been silent for `replace-after`.
+    Lost,
+}
+
+/// A voter of the cluster.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Host {
+    pub(crate) zone: Option<String>,
+    pub(crate) health: Health,
+    pub(crate) is_draining: bool,
+    /// The memory that eviction cannot free, and `maxmemory`.
+    pub(crate) used: u64,
+    pub(crate) limit: u64,
+    pub(crate) priority: u32,
+}
+
+/// A group with its placement, and what its leader reports.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shard {
+    pub(crate) wanted: usize,
+    pub(crate) placed: Vec<MemberId>,
+    /// `None` if it has none, or must not be touched. Then its placement stays.
+    pub(crate) leader: Option<MemberId>,
+    /// The placed members that vote.
+    pub(crate) voters: Vec<MemberId>,
+    /// The members whose replicas are about to be removed.
+    pub(crate) leaving: Vec<MemberId>,
+    pub(crate) bytes: u64,
+}
+
+impl Shard {
+    pub(crate) fn is_settled(&self) -> bool {
+        self.leader.is_some() && self.voters.len() == self.placed.len() && self.leaving.is_empty()
+    }
+
+    fn weight(&self) -> u64 {
+        self.bytes + REPLICA_BYTES
+    }
+}
+
+/// A change of one shard's placement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Move {
+    pub(crate) from: Option<MemberId>,
+    pub(crate) to: Option<MemberId>,
+    pub(crate) why: String,
+}
+
+/// The next steps.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    pub(crate) moves: BTreeMap<GroupId, Move>,
+    pub(crate) leaders: BTreeMap<GroupId, MemberId>,
+    /// Why a shard cannot get a replica that it needs.
+    pub(crate) stuck: BTreeMap<GroupId, String>,
+}
+
+/// What a member has once all moves have ended.
+#[derive(Clone, Copy, Default)]
+struct Load {
+    bytes: u64,
+    used: u64,
+    incoming: usize,
+    leads: u64,
+}
+
+/// The cluster as the placer sees it, including the steps that it has planned.
+pub(crate) struct Placer<'a> {
+    hosts: &'a BTreeMap<MemberId, Host>,
+    shards: &'a BTreeMap<GroupId, Shard>,
+    loads: BTreeMap<MemberId, Load>,
+    plan: Plan,
+}
+
+impl<'a> Placer<'a> {
+    pub(crate) fn new(hosts: &'a BTreeMap<MemberId, Host>, shards: &'a BTreeMap<GroupId, Shard>) -> Self {
+        let loads = hosts.iter().map(|(id, host)| (*id, Load { used: host.used, ..Load::default() })).collect();
+        let mut placer = Self { hosts, shards, loads, plan: Plan::default() };
+        for shard in shards.values() {
+            for id in &shard.placed {
+                placer.add(shard, *id, shard.leader.is_some() && !shard.voters.contains(id));
+            }
+            for id in &shard.leaving {
+                placer.change(*id, |load| load.used = load.used.saturating_sub(shard.weight()));
+            }
+            shard.leader.inspect(|id| placer.change(*id, |load| load.leads += 1));
+        }
+        placer
+    }
+
+    fn change(&mut self, id: MemberId, change: impl FnOnce(&mut Load)) {
+        self.loads.entry(id).and_modify(change);
+    }
+
+    fn add(&mut self, shard: &Shard, id: MemberId, is_new: bool) {
+        self.change(id, |load| {
+            load.bytes += shard.weight();
+            load.used += if is_new { shard.weight() } else { 0 };
+            load.incoming += usize::from(is_new);
+        });
+    }
+
+    /// The members for a new shard, the first leader first. `first` must be among them.
+    pub(crate) fn place(&self, wanted: usize, first: Option<MemberId>) -> Vec<MemberId> {
+        let mut shard = Shard { placed: first.into_iter().collect(), ..Shard::default() };
+        while shard.placed.len() < wanted {
+            // Members that are down come last, but they count, so that no write is ever acknowledged by too few.
+            let rank = |id: &MemberId| {
+                let (is_down, is_full) =
+                    (self.hosts[id].health != Health::Up, !self.has_room(*id, &shard, FULL_PERCENT));
+                (is_down, self.neighbours(&shard, *id, None), is_full, self.loads[id].bytes)
+            };
+            let Some(id) = self.others(&shard).min_by_key(rank) else { break };
+            shard.placed.push(id);
+        }
+        let rank = |id: &MemberId| {
+            let host = &self.hosts[id];
+            (host.health != Health::Up, std::cmp::Reverse(host.priority), self.loads[id].leads)
+        };
+        shard.placed.sort_by_key(rank);
+        shard.placed
+    }
+
+    pub(crate) fn plan(mut self) -> Plan {
+        let shards = || self.shards.iter().filter(|(_, shard)| shard.leader.is_some());
+        shards().for_each(|(group, shard)| self.complete(*group, shard));
+        if self.hosts.values().all(|host| host.health != Health::Down || host.is_draining) {
+            shards().for_each(|(group, shard)| self.spread(*group, shard));
+            while self.relieve().or_else(|| self.balance()).is_some() {}
+            while self.plan.leaders.len() < TRANSFERS && self.balance_leaders().is_some() {}
+        }
+        self.plan
+    }
+
+    /// The members that could get a replica of a shard, now or later.
+    fn others(&self, shard: &Shard) -> impl Iterator<Item = MemberId> {
+        let may_host = |(id, host): &(&MemberId, &Host)| !host.is_draining && !shard.placed.contains(id);
+        self.hosts.iter().filter(may_host).map(|(id, _)| *id)
+    }
+
+    /// The number of a shard's other replicas in a member's zone, without that on `leaving`.
+    fn neighbours(&self, shard: &Shard, id: MemberId, leaving: Option<MemberId>) -> usize {
+        let zone = |id: &MemberId| self.hosts.get(id).and_then(|host| host.zone.as_ref());
+        let others = shard.placed.iter().filter(|other| **other != id && Some(**other) != leaving);
+        zone(&id).map_or(0, |own| others.filter(|other| zone(other) == Some(own)).count())
+    }
+
+    fn has_room(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
+        let limit = self.hosts[&id].limit;
+        limit == 0 || self.loads[&id].used + shard.weight() <= limit / 100 * percent
+    }
+
+    /// Whether a member can take a replica that need not move.
+    fn welcomes(&self, id: MemberId, shard: &Shard) -> bool {
+        let (host, is_busy) = (&self.hosts[&id], self.loads[&id].incoming >= INCOMING);
+        host.health == Health::Up && !host.is_draining && !is_busy && self.has_room(id, shard, FULL_PERCENT)
+    }
+
+    fn may_move(&self, group: GroupId, shard: &Shard) -> bool {
+        shard.is_settled() && !self.plan.moves.contains_key(&group) && !self.plan.stuck.contains_key(&group)
+    }
+
+    fn decide(&mut self, group: GroupId, from: Option<MemberId>, to: Option<MemberId>, why: String) {
+        let shard = &self.shards[&group];
+        to.inspect(|to| self.add(shard, *to, true));
+        from.inspect(|from| {
+            self.change(*from, |load| {
+                (load.bytes, load.used) = (load.bytes - shard.weight(), load.used.saturating_sub(shard.weight()));
+            });
+        });
+        self.plan.moves.insert(group, Move { from, to, why });
+    }
+
+    /// Rule 1.
+    fn complete(&mut self, group: GroupId, shard: &Shard) {
+        let has_failed = |id: &MemberId| match self.hosts.get(id).map(|host| host.health) {
+            None => Some(format!("member {id} was removed")),
+            Some(Health::Lost) => Some(format!("member {id} has been silent for replace-after")),
+            Some(Health::Down) if !shard.voters.contains(id) => Some(format!("member {id} cannot take its copy")),
+            Some(_) => None,
+        };
+        let failed = shard.placed.iter().find_map(|id| Some((*id, has_failed(id)?)));
+        let drained = shard.placed.iter().find(|id| self.hosts.get(id).is_some_and(|host| host.is_draining));
+        let count = format!("it needs {} replicas", shard.wanted);
+        let (from, why, is_urgent) = match (failed, drained) {
+            (Some((id, why)), _) => (Some(id), why, true),
+            (None, _) if shard.placed.len() < shard.wanted && self.others(shard).next().is_some() => {
+                (None, count, true)
+            }
+            _ if !shard.is_settled() => return,
+            (None, Some(id)) => (Some(*id), format!("member {id} is drained"), false),
+            (None, None) if shard.placed.len() > shard.wanted => {
+                let rank = |id: &&MemberId| {
+                    let (is_down, bytes) = (self.hosts[*id].health != Health::Up, self.loads[*id].bytes);
+                    (is_down, self.neighbours(shard, **id, None), Some(**id) != shard.leader, bytes)
+                };
+                (shard.placed.iter().max_by_key(rank).copied(), count, false)
+            }
+            (None, None) => return,
+        };
+        if shard.placed.len() > shard.wanted {
+            return self.decide(group, from, None, why);
+        }
+        // A missing replica is worse than a crowded zone or member. A drain can wait for a better one.
+        let percent = if is_urgent { 100 } else { FULL_PERCENT };
+        let is_there = |id: &MemberId| {
+            [Health::Up, if is_urgent { Health::Up } else { Health::Down }].contains(&self.hosts[id].health)
+        };
+        let rank = |id: &MemberId| {
+            let (is_down, is_full) = (self.hosts[id].health != Health::Up, !self.has_room(*id, shard, FULL_PERCENT));
+            (self.neighbours(shard, *id, from), is_down, is_full, shard.leaving.contains(id), self.loads[id].bytes)
+        };
+        let to = self.others(shard).filter(is_there).filter(|id| self.has_room(*id, shard, percent)).min_by_key(rank);
+        let lacks = match to {
+            Some(to) if self.hosts[&to].health != Health::Up => format!("member {to} is down"),
+            Some(to) if self.loads[&to].incoming >= INCOMING => format!("member {to} receives other replicas first"),
+            Some(_) => return self.decide(group, from, to, why),
+            None if from.is_some_and(|id| !self.hosts.contains_key(&id)) => return self.decide(group, from, None, why),
+            None if self.others(shard).any(|id| is_there(&id)) => "no other member has enough memory".to_owned(),
+            None => "no other member is up".to_owned(),
+        };
+        self.plan.stuck.insert(group, format!("{why}, but {lacks}"));
+    }
+
+    /// Rule 2.
+    fn spread(&mut self, group: GroupId, shard: &Shard) {
+        let has_majority = |id: &&MemberId| self.neighbours(shard, **id, None) + 1 > shard.placed.len() / 2;
+        let crowded = shard.placed.iter().filter(|_| self.may_move(group, shard)).filter(has_majority);
+        let Some(from) = crowded.max_by_key(|id| self.loads[*id].bytes).copied() else { return };
+        let is_better = |id: &MemberId| self.neighbours(shard, *id, Some(from)) < self.neighbours(shard, from, None);
+        let others = self.others(shard).filter(|id| self.welcomes(*id, shard)).filter(is_better);
+        if let Some(to) = others.min_by_key(|id| (self.neighbours(shard, *id, None), self.loads[id].bytes)) {
+            let zone = self.hosts[&from].zone.as_deref().unwrap_or_default();
+            self.decide(group, Some(from), Some(to), format!("zone {zone} has a majority of its replicas"));
+        }
+    }
+
+    /// The largest shard that fits, and can go from one member to another without crowding a zone more.
+    fn movable(&self, from: MemberId, to: MemberId, fits: impl Fn(&Shard) -> bool) -> Option<GroupId> {
+        let may_go = |(group, shard): &(&GroupId, &Shard)| {
+            shard.placed.contains(&from)
+                && !shard.placed.contains(&to)
+                && fits(shard)
+                && self.may_move(**group, shard)
+                && self.welcomes(to, shard)
+                && self.neighbours(shard, to, Some(from)) <= self.neighbours(shard, from, None)
+        };
+        self.shards.iter().filter(may_go).max_by_key(|(_, shard)| shard.bytes).map(|(group, _)| *group)
+    }
+
+    /// The members that are up and stay, each with a figure, the lowest first.
+    fn ranked(&self, figure: impl Fn(&Load) -> u64) -> Vec<(u64, MemberId)> {
+        let stays = |(_, host): &(&MemberId, &Host)| host.health == Health::Up && !host.is_draining;
+        let mut all: Vec<_> = self.hosts.iter().filter(stays).map(|(id, _)| (figure(&self.loads[id]), *id)).collect();
+        all.sort_unstable();
+        all
+    }
+
+    /// The pairs of members of which one is far from the mean, with their difference. The most different come first.
+    fn uneven(&self, figure: impl Fn(&Load) -> u64) -> Vec<(MemberId, MemberId, u64)> {
+        let all = self.ranked(figure);
+        let (total, count) = (all.iter().map(|(own, _)| u128::from(*own)).sum::<u128>(), all.len() as u128);
+        let is_far = |own: u64| (u128::from(own) * count).abs_diff(total) * 100 > total * u128::from(SPREAD_PERCENT);
+        let pairs = all.iter().rev().flat_map(|high| all.iter().map(move |low| (*high, *low)));
+        let pairs = pairs.filter(|((high, _), (low, _))| high > low && (is_far(*high) || is_far(*low)));
+        pairs.map(|((high, from), (low, to))| (from, to, high - low)).collect()
+    }
+
+    /// One step of rule 3.
+    fn relieve(&mut self) -> Option<()> {
+        let (all, hosts) = (self.ranked(|load| load.used), self.hosts);
+        let is_full = |(used, id): &&(u64, MemberId)| (1..*used).contains(&(hosts[id].limit / 100 * FULL_PERCENT));
+        let mut pairs = all.iter().filter(is_full).flat_map(|(_, from)| all.iter().map(|(_, to)| (*from, *to)));
+        let (group, from, to) = pairs.find_map(|(from, to)| Some((self.movable(from, to, |_| true)?, from, to)))?;
+        self.decide(
+            group,
+            Some(from),
+            Some(to),
+            format!("member {from} uses more than {FULL_PERCENT} % of its maxmemory"),
+        );
+        Some(())
+    }
+
+    /// One step of rule 4, for bytes.
+    fn balance(&mut self) -> Option<()> {
+        let step = |(from, to, difference): (_, _, u64)| {
+            let is_free = self.loads[&to].incoming < INCOMING && difference > REPLICA_BYTES;
+            Some((is_free.then(|| self.movable(from, to, |shard| shard.weight() / 2 * 3 < difference))??, from, to))
+        };
+        let (group, from, to) = self.uneven(|load| load.bytes).into_iter().find_map(step)?;
+        self.decide(group, Some(from), Some(to), format!("member {from} holds more than member {to}"));
+        Some(())
+    }
+
+    /// One step of rule 4, for leaders. `leader-priority` comes first.
+    fn balance_leaders(&mut self) -> Option<()> {
+        let step = |(from, to, difference): (MemberId, MemberId, u64)| {
+            let may_go = |(group, shard): &(&GroupId, &Shard)| {
+                shard.leader == Some(from)
+                    && shard.voters.contains(&to)
+                    && self.may_move(**group, shard)
+                    && !self.plan.leaders.contains_key(*group)
+            };
+            let is_fit = difference > 1 && self.hosts[&to].priority >= self.hosts[&from].priority.max(1);
+            Some((*is_fit.then(|| self.shards.iter().find(may_go))??.0, from, to))
+        };
+        let (group, from, to) = self.uneven(|load| load.leads).into_iter().find_map(step)?;
+        self.change(from, |load| load.leads -= 1);
+        self.change(to, |load| load.leads += 1);
+        self.plan.leaders.insert(group, to);
+        Some(())
+    }
+}
+
+#[cfg(test)]
+#[path = "placer_tests.rs"]
+mod tests;

@@ -1,0 +1,178 @@
+use super::*;
+
+#[derive(Default)]
+struct Cluster {
+    hosts: BTreeMap<MemberId, Host>,
+    shards: BTreeMap<GroupId, Shard>,
+}
+
+impl Cluster {
+    fn in_zones(zones: &str) -> Self {
+        let mut cluster = Self::default();
+        cluster.join(zones);
+        cluster
+    }
+
+    /// One member for each letter; `-` has no zone.
+    fn join(&mut self, zones: &str) {
+        for zone in zones.chars() {
+            let id = self.hosts.keys().last().map_or(1, |last| last + 1);
+            let zone = (zone != '-').then(|| zone.to_string());
+            self.hosts.insert(id, Host { zone, priority: 1, ..Host::default() });
+        }
+    }
+
+    fn create(&mut self, wanted: usize, bytes: u64) {
+        let placed = Placer::new(&self.hosts, &self.shards).place(wanted, None);
+        let shard = Shard { wanted, leader: Some(placed[0]), voters: placed.clone(), placed, bytes, leaving: vec![] };
+        self.shards.insert(self.shards.len() as u64 + 2, shard);
+    }
+
+    fn host(&mut self, id: MemberId) -> &mut Host {
+        self.hosts.get_mut(&id).unwrap()
+    }
+
+    fn bytes_on(&self, id: MemberId) -> u64 {
+        self.shards.values().filter(|shard| shard.placed.contains(&id)).map(Shard::weight).sum()
+    }
+
+    fn counts(&self, has: impl Fn(&Shard, MemberId) -> bool) -> Vec<usize> {
+        self.hosts.keys().map(|id| self.shards.values().filter(|shard| has(shard, *id)).count()).collect()
+    }
+
+    fn replicas(&self) -> Vec<usize> {
+        self.counts(|shard, id| shard.placed.contains(&id))
+    }
+
+    fn has_zone_with_majority(&self, shard: &Shard) -> bool {
+        let zone = |id: &MemberId| self.hosts.get(id).and_then(|host| host.zone.clone());
+        let there = |id: &MemberId| shard.placed.iter().filter(|other| zone(other) == zone(id)).count();
+        shard.placed.iter().any(|id| zone(id).is_some() && there(id) > shard.placed.len() / 2)
+    }
+
+    fn plan(&mut self) -> Plan {
+        for id in self.hosts.keys().copied().collect::<Vec<_>>() {
+            self.host(id).used = self.bytes_on(id);
+        }
+        Placer::new(&self.hosts, &self.shards).plan()
+    }
+
+    /// Carries out all plans. Returns the number of moves, and what is stuck.
+    fn settle(&mut self) -> (usize, Vec<String>) {
+        let mut moves = 0;
+        for _ in 0..2000 {
+            let plan = self.plan();
+            if plan.moves.is_empty() && plan.leaders.is_empty() {
+                return (moves, plan.stuck.into_values().collect());
+            }
+            moves += plan.moves.len();
+            for (group, Move { from, to, .. }) in plan.moves {
+                let shard = self.shards.get_mut(&group).unwrap();
+                assert!(to.is_none_or(|to| !shard.placed.contains(&to) && self.hosts[&to].health == Health::Up));
+                shard.placed.retain(|id| Some(*id) != from);
+                shard.placed.extend(to);
+                shard.voters.clone_from(&shard.placed);
+                shard.leader = shard.leader.filter(|id| Some(*id) != from).or(Some(shard.placed[0]));
+            }
+            for (group, to) in plan.leaders {
+                self.shards.get_mut(&group).unwrap().leader = Some(to);
+            }
+        }
+        panic!("the placement does not converge");
+    }
+}
+
+#[test]
+fn new_members_get_their_share_within_their_zones() {
+    let mut cluster = Cluster::in_zones("abc");
+    (0..12).for_each(|_| cluster.create(3, 0));
+    assert_eq!(cluster.settle(), (0, vec![]));
+    cluster.join("abc");
+    assert_eq!(cluster.settle().0, 15);
+    assert_eq!(cluster.replicas(), [7, 7, 7, 5, 5, 5]);
+    assert!(!cluster.shards.values().any(|shard| cluster.has_zone_with_majority(shard)));
+    assert_eq!(cluster.counts(|shard, id| shard.leader == Some(id)), [2; 6]);
+}
+
+#[test]
+fn a_member_that_is_down_is_waited_for_until_it_is_lost() {
+    let mut cluster = Cluster::in_zones("abcabc");
+    (0..4).for_each(|_| cluster.create(3, 0));
+    cluster.join("ab");
+    [3, 6].into_iter().for_each(|id| cluster.host(id).health = Health::Down);
+    assert_eq!(cluster.settle(), (0, vec![]));
+    [3, 6].into_iter().for_each(|id| cluster.host(id).health = Health::Lost);
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [2, 2, 0, 2, 2, 0, 2, 2]);
+    [3, 6].into_iter().for_each(|id| cluster.host(id).health = Health::Up);
+    cluster.settle();
+    assert!(!cluster.shards.values().any(|shard| cluster.has_zone_with_majority(shard)));
+}
+
+#[test]
+fn a_drain_waits_for_its_zone_and_for_memory_and_says_so() {
+    let mut cluster = Cluster::in_zones("abc");
+    cluster.create(3, 1 << 30);
+    cluster.join("ab");
+    (cluster.host(1).is_draining, cluster.host(4).health) = (true, Health::Down);
+    assert_eq!(cluster.settle(), (0, vec!["member 1 is drained, but member 4 is down".to_owned()]));
+    cluster.host(4).health = Health::Up;
+    [4, 5].into_iter().for_each(|id| cluster.host(id).limit = 1200 << 20);
+    assert_eq!(cluster.settle().1, ["member 1 is drained, but no other member has enough memory"]);
+    cluster.host(1).health = Health::Lost;
+    assert_eq!((cluster.settle(), cluster.replicas()), ((1, vec![]), vec![0, 1, 1, 1, 0]));
+}
+
+#[test]
+fn a_full_member_gives_replicas_away_and_gets_none_back() {
+    let mut cluster = Cluster::in_zones("----");
+    (0..8).for_each(|_| cluster.create(3, 97 << 20));
+    cluster.host(1).limit = 500 << 20;
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [3, 7, 7, 7]);
+}
+
+#[test]
+fn the_number_of_replicas_follows_the_wish_and_the_members() {
+    let mut cluster = Cluster::in_zones("a");
+    cluster.create(3, 0);
+    assert_eq!(cluster.settle(), (0, vec![]));
+    cluster.join("abbc");
+    for wanted in [3, 5, 3] {
+        cluster.shards.get_mut(&2).unwrap().wanted = wanted;
+        cluster.settle();
+        assert_eq!(cluster.shards[&2].placed.len(), wanted);
+        assert!(!cluster.has_zone_with_majority(&cluster.shards[&2]));
+    }
+    let kept = cluster.shards[&2].placed[..2].to_vec();
+    cluster.hosts.retain(|id, _| kept.contains(id));
+    assert_eq!((cluster.settle(), &cluster.shards[&2].placed), ((1, vec![]), &kept));
+}
+
+#[test]
+fn a_shard_without_a_leader_or_in_motion_stays() {
+    let mut cluster = Cluster::in_zones("abc");
+    (0..2).for_each(|_| cluster.create(3, 0));
+    cluster.join("a");
+    cluster.host(1).is_draining = true;
+    cluster.shards.get_mut(&2).unwrap().leader = None;
+    cluster.shards.get_mut(&3).unwrap().leaving.push(9);
+    assert_eq!(cluster.plan(), Plan::default());
+}
+
+#[test]
+fn fifty_members_with_two_thousand_shards_converge() {
+    let mut cluster = Cluster::in_zones(&"abcde".repeat(6));
+    for number in 0..2000 {
+        cluster.create([3, 3, 5][number % 3], 1 << (20 + number * number % 13));
+    }
+    cluster.join(&"abcde".repeat(4));
+    (cluster.host(1).is_draining, cluster.host(2).health) = (true, Health::Lost);
+    cluster.hosts.remove(&3);
+    assert_eq!(cluster.settle().1, [""; 0]);
+    let is_whole = |shard: &Shard| shard.placed.len() == shard.wanted && shard.placed.iter().all(|id| *id > 3);
+    assert!(cluster.shards.values().all(|shard| is_whole(shard) && !cluster.has_zone_with_majority(shard)));
+    let bytes: Vec<u64> = (4..=50).map(|id| cluster.bytes_on(id)).collect();
+    let mean = bytes.iter().sum::<u64>() / 47;
+    assert!(bytes.iter().all(|bytes| bytes.abs_diff(mean) <= mean / 5), "{bytes:?}");
+}

@@ -1,0 +1,360 @@
+//! Runs the placer on the leader of `default`, and answers requests about shards.
+//!
+//! The leader surveys the members, and writes new placements into the catalog. Each shard's leader then changes its membership
+//! (`raft/src/group/dependents.rs`), and each member opens or deletes its replica (`src/node/replicas.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_keyspace::View;
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, Role};
+use quorate_shard::process::ProcessCx;
+use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::{ApiError, HostView, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView};
+use crate::placer::{Health, Host, Move, Placer, Plan, Shard};
+use crate::service::{AdminService, progress_view};
+
+/// The pause between two rounds while replicas move, and at other times.
+const BUSY_PAUSE: Duration = Duration::from_millis(200);
+const CALM_PAUSE: Duration = Duration::from_secs(2);
+/// How long a member may take to report.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it may take to transfer leaderships.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
+/// A member gets no replica and no leadership until it has served for this time.
+const PROBATION: Duration = Duration::from_secs(3);
+
+/// What a member tells the placer.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Report {
+    zone: Option<String>,
+    /// It has loaded `default`, does not stop, and has room on its disk.
+    is_fit: bool,
+    used: u64,
+    limit: u64,
+    priority: u32,
+    /// The groups that it leads.
+    leads: Vec<Lead>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Lead {
+    group: GroupId,
+    term: u64,
+    bytes: u64,
+    is_changing: bool,
+    replicas: Vec<Listed>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Listed {
+    member: MemberId,
+    votes: bool,
+    is_wanted: bool,
+    progress: Option<ProgressView>,
+}
+
+/// What the placer remembers of a member while it leads.
+#[derive(Clone)]
+pub(crate) struct Sighting {
+    zone: Option<String>,
+    answered_at: Instant,
+    unfit_at: Option<Instant>,
+}
+
+/// The term of the leader that has seen the members, and what it has seen.
+pub(crate) type Sightings = (u64, BTreeMap<MemberId, Sighting>);
+
+/// The cluster at one moment.
+pub(crate) struct Survey {
+    catalog: Catalog,
+    tenants: BTreeMap<GroupId, Tenant>,
+    leads: BTreeMap<GroupId, (MemberId, Lead)>,
+    /// The members that have not reported.
+    silent: Vec<MemberId>,
+    pub(crate) hosts: BTreeMap<MemberId, Host>,
+    pub(crate) shards: BTreeMap<GroupId, Shard>,
+}
+
+async fn lead_of(tenant: &ProcessCx) -> Option<Lead> {
+    let executor = tenant.router()?.main();
+    let status = executor.group().is_leader().then(|| executor.group().status())?.await;
+    let listed = |member: &quorate_raft::MemberStatus| Listed {
+        member: member.id,
+        votes: member.voter,
+        is_wanted: member.member.wants_vote || tenant.tenant.is_none(),
+        progress: member.snapshot.map(progress_view),
+    };
+    (status.role == Role::Leader).then(|| Lead {
+        group: executor.group().id(),
+        term: status.term,
+        bytes: executor.engine().with(View::footprint),
+        is_changing: status.membership_changing,
+        replicas: status.members.iter().map(listed).collect(),
+    })
+}
+
+impl AdminService {
+    /// Answers a request on this member.
+    pub(crate) async fn answer_shards(&self, request: ShardRequest) -> Result<Value, ApiError> {
+        match request {
+            ShardRequest::Report => Ok(json!(self.report_shards().await)),
+            ShardRequest::Lead { moves } => {
+                let (_, main) = self.cluster()?;
+                let groups: Vec<_> = moves.iter().filter_map(|(id, to)| Some((main.node().group(*id)?, *to))).collect();
+                // The next survey shows what has failed.
+                join_all(groups.iter().map(|(group, to)| group.transfer(Some(*to))).collect::<Vec<_>>()).await;
+                Ok(Value::Null)
+            }
+            ShardRequest::List => Ok(json!(self.survey().await?.view())),
+            ShardRequest::Drain { id, drains } => {
+                self.supports_tenants()?;
+                let members = self.cluster()?.1.group().members();
+                self.change_catalog(|catalog, voters| {
+                    members.iter().find(|(member, ..)| *member == id).ok_or(ChangeError::NoSuchMember(id))?;
+                    let others = voters.iter().filter(|other| **other != id && !catalog.draining.contains(other));
+                    if drains {
+                        check_drain(catalog, id, others.count())?;
+                    }
+                    Ok(CatalogChange::Draining(id, drains))
+                })
+                .await?;
+                tracing::info!(member = id, "{} on request", if drains { "draining a member" } else { "drain ended" });
+                Ok(json!({ "id": id, "draining": drains }))
+            }
+        }
+    }
+
+    async fn report_shards(&self) -> Report {
+        let local = self.backend().local();
+        let Some(process) = local.process() else { return Report::default() };
+        let mut leads = Vec::from_iter(lead_of(process).await);
+        for tenant in process.tenants.open.all() {
+            leads.extend(lead_of(&tenant).await);
+        }
+        let evictable = local.main().filter(|main| main.engine().has_policy());
+        Report {
+            zone: process.settings.zone().map(|zone| zone.to_string()),
+            is_fit: local.main().is_some_and(|main| main.node().has_room()) && !self.stopping(),
+            used: (process.metrics.all_allocated_bytes())
+                .saturating_sub(evictable.map_or(0, |main| main.engine().with(View::footprint))),
+            limit: process.settings.maxmemory(),
+            priority: process.settings.leader_priority(),
+            leads,
+        }
+    }
+
+    /// Asks all voters for their reports. Leader only.
+    pub(crate) async fn survey(&self) -> Result<Survey, ApiError> {
+        let (process, main) = self.cluster()?;
+        let (group, request) = (main.group(), Request::Shards(ShardRequest::Report));
+        let term = group.leading_term().ok_or_else(ApiError::not_leader)?;
+        let (catalog, voters) = (group.catalog(), group.voters());
+        let ask = async |id: &MemberId| match *id == group.member_id() {
+            true => Some(self.report_shards().await),
+            false => serde_json::from_value(self.ask(*id, &request, REPORT_TIMEOUT).await.ok()?).ok(),
+        };
+        let reports: Vec<Option<Report>> = join_all(voters.iter().map(ask).collect::<Vec<_>>()).await;
+
+        let (now, mut sightings) = (Instant::now(), self.sightings.lock());
+        if sightings.0 != term {
+            *sightings = (term, BTreeMap::new());
+        }
+        sightings.1.retain(|id, _| voters.contains(id));
+        let (mut hosts, mut leads, mut silent) = (BTreeMap::new(), BTreeMap::<_, (_, Lead)>::new(), Vec::new());
+        for (id, report) in voters.into_iter().zip(reports) {
+            let seen = sightings.1.entry(id).or_insert(Sighting { zone: None, answered_at: now, unfit_at: None });
+            match &report {
+                Some(report) => (seen.zone, seen.answered_at) = (report.zone.clone(), now),
+                // A member of an earlier version, or a busy one, may not report.
+                None if group.is_alive(id) => seen.answered_at = now,
+                None => silent.push(id),
+            }
+            let Report { is_fit, used, limit, priority, leads: led, .. } = report.unwrap_or_default();
+            seen.unfit_at = if is_fit { seen.unfit_at } else { Some(now) };
+            let health = match process.settings.replace_after() {
+                Some(limit) if now - seen.answered_at >= limit => Health::Lost,
+                _ if seen.unfit_at.is_some_and(|at| now - at < PROBATION) => Health::Down,
+                _ => Health::Up,
+            };
+            let (zone, is_draining) = (seen.zone.clone(), catalog.draining.contains(&id));
+            hosts.insert(id, Host { zone, health, is_draining, used, limit, priority });
+            for lead in led {
+                if leads.get(&lead.group).is_none_or(|(_, known)| known.term < lead.term) {
+                    leads.insert(lead.group, (id, lead));
+                }
+            }
+        }
+        let tenants = Tenant::all(&catalog);
+        let shards = tenants.iter().map(|(group, tenant)| (*group, shard_of(tenant, leads.get(group)))).collect();
+        Ok(Survey { catalog, tenants, leads, silent, hosts, shards })
+    }
+
+    /// Runs the placer whenever this member leads a cluster with tenants.
+    pub async fn place_shards(self: Arc<Self>) {
+        let Some(group) = self.backend().local().process().and_then(ProcessCx::router).map(|all| all.main().group())
+        else {
+            return;
+        };
+        loop {
+            group.catalog_changed().until(|| !group.catalog().records.is_empty()).await;
+            group.leadership().until(|| group.is_leader()).await;
+            let is_busy = self.place_once().await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot change the placement now");
+                true
+            });
+            let changed = group.catalog_changed().next();
+            sleep(BUSY_PAUSE).await;
+            if !is_busy {
+                let _ = timeout(CALM_PAUSE - BUSY_PAUSE, changed).await;
+            }
+        }
+    }
+
+    /// Returns whether replicas are moving.
+    async fn place_once(&self) -> Result<bool, ApiError> {
+        let survey = self.survey().await?;
+        let Plan { moves, leaders, .. } = Placer::new(&survey.hosts, &survey.shards).plan();
+        let has_steps = !moves.is_empty();
+        let mut version = survey.catalog.version;
+        for (group, Move { from, to, why }) in moves {
+            let mut tenant = survey.tenants[&group].clone();
+            let number = u32::try_from(version + 1).map_err(|_| ChangeError::Refused("too many changes".into()))?;
+            #[cfg(madsim)]
+            let number = if mutants::on(Mutant::ReplicaIdReused) { 0 } else { number };
+            tenant.placement.retain(|(id, _)| Some(*id) != from);
+            tenant.placement.extend(to.map(|to| (to, number)));
+            tenant.moved_because.clone_from(&why);
+            self.change_catalog(|catalog, voters| {
+                let is_current = catalog.version == version && to.is_none_or(|to| voters.contains(&to));
+                is_current.then(|| CatalogChange::Update(group, tenant.encode())).ok_or(ChangeError::Busy.into())
+            })
+            .await?;
+            version += 1;
+            tracing::info!(tenant = tenant.name, from, to, why, "moving a replica");
+        }
+        let mut by_leader: BTreeMap<MemberId, Vec<(GroupId, MemberId)>> = BTreeMap::new();
+        for (group, to) in leaders {
+            by_leader.entry(survey.leads[&group].0).or_default().push((group, to));
+        }
+        let me = self.cluster()?.1.group().member_id();
+        let transfer = async |(leader, moves)| match (leader == me, Request::Shards(ShardRequest::Lead { moves })) {
+            (true, request) => self.here_boxed(request).await,
+            (false, request) => self.ask(leader, &request, TRANSFER_TIMEOUT).await,
+        };
+        join_all(by_leader.into_iter().map(transfer).collect::<Vec<_>>()).await;
+        Ok(has_steps || survey.shards.values().any(|shard| shard.leader.is_some() && !shard.is_settled()))
+    }
+}
+
+fn check_drain(catalog: &Catalog, id: MemberId, others: usize) -> Result<(), ApiError> {
+    let mut hosted = Tenant::all(catalog).into_values().filter(|tenant| tenant.number_on(id).is_some());
+    let why = match hosted.find(|tenant| tenant.placement.len().min(tenant.replicas) > others) {
+        Some(tenant) => format!(
+            "the tenant {} has {} replicas, but only {others} other members could hold them",
+            tenant.name,
+            tenant.placement.len()
+        ),
+        None if others == 0 => "no other member could take over".to_owned(),
+        None => return Ok(()),
+    };
+    Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add a member first"))
+}
+
+fn shard_of(tenant: &Tenant, lead: Option<&(MemberId, Lead)>) -> Shard {
+    let placed: Vec<MemberId> = tenant.placement.iter().map(|(id, _)| *id).collect();
+    let Some((leader, lead)) = lead.filter(|_| tenant.restoring_on.is_none()) else {
+        return Shard { wanted: tenant.replicas, placed, ..Shard::default() };
+    };
+    // The leader may not know the latest placement yet.
+    let (staying, leaving): (Vec<&Listed>, _) =
+        lead.replicas.iter().partition(|listed| listed.is_wanted && placed.contains(&listed.member));
+    Shard {
+        wanted: tenant.replicas,
+        leader: Some(*leader).filter(|_| !lead.is_changing),
+        voters: staying.iter().filter(|listed| listed.votes).map(|listed| listed.member).collect(),
+        leaving: leaving.iter().map(|listed| listed.member).collect(),
+        bytes: lead.bytes,
+        placed,
+    }
+}
+
+impl Survey {
+    fn view(&self) -> ShardsView {
+        let stuck = Placer::new(&self.hosts, &self.shards).plan().stuck;
+        let default = Tenant { name: DEFAULT_TENANT.to_owned(), ..Tenant::default() };
+        let main = self.leads.keys().next().filter(|group| !self.catalog.allocated().contains(group));
+        let all = main.map(|group| (group, &default)).into_iter().chain(&self.tenants);
+        let mut shards: Vec<ShardView> =
+            all.map(|(group, tenant)| self.shard_view(*group, tenant, stuck.get(group))).collect();
+        shards.sort_by_key(|shard| (shard.tenant != DEFAULT_TENANT, shard.tenant.clone()));
+        let member = |(id, host): (&MemberId, &Host)| {
+            let of_tenants = || shards.iter().filter(|shard| shard.tenant != DEFAULT_TENANT);
+            let held = || of_tenants().filter(|shard| shard.replicas.iter().any(|replica| replica.member == *id));
+            let state = match host.health {
+                _ if host.is_draining && held().next().is_none() => "drained",
+                _ if host.is_draining => "draining",
+                Health::Lost => "lost",
+                Health::Down => "down",
+                Health::Up => "up",
+            };
+            HostView {
+                id: *id,
+                zone: host.zone.clone(),
+                state: state.to_owned(),
+                replicas: held().count(),
+                leaders: of_tenants().filter(|shard| shard.leader == Some(*id)).count(),
+                bytes: held().map(|shard| shard.bytes).sum(),
+            }
+        };
+        ShardsView { members: self.hosts.iter().map(member).collect(), shards }
+    }
+
+    fn shard_view(&self, group: GroupId, tenant: &Tenant, stuck: Option<&String>) -> ShardView {
+        let (lead, is_default) = (self.leads.get(&group), tenant.name == DEFAULT_TENANT);
+        let listed = |id| lead.and_then(|(_, lead)| lead.replicas.iter().find(|listed| listed.member == id));
+        let mut ids: Vec<MemberId> = tenant.placement.iter().map(|(id, _)| *id).collect();
+        ids.extend(lead.iter().flat_map(|(_, lead)| &lead.replicas).map(|listed| listed.member));
+        ids.sort_unstable();
+        ids.dedup();
+        let replica = |id: MemberId| {
+            let state = match listed(id) {
+                Some(_) if !is_default && tenant.number_on(id).is_none() => "leaving",
+                _ if self.silent.contains(&id) => "down",
+                Some(listed) if listed.votes && listed.is_wanted => "voter",
+                _ if is_default => "learner",
+                _ if lead.is_none() => "unknown",
+                _ => "copying",
+            };
+            ReplicaView { member: id, state: state.to_owned(), progress: listed(id).and_then(|listed| listed.progress) }
+        };
+        let replicas: Vec<ReplicaView> = ids.into_iter().map(replica).collect();
+        let is_moving = replicas.iter().any(|replica| ["leaving", "copying"].contains(&&*replica.state));
+        let (state, why) = match stuck {
+            _ if tenant.restoring_on.is_some() => ("restoring", None),
+            _ if lead.is_none() => ("no leader", None),
+            Some(why) => ("waiting", Some(why.clone())),
+            None if is_moving => ("moving", Some(tenant.moved_because.clone()).filter(|why| !why.is_empty())),
+            None if replicas.iter().any(|replica| replica.state == "down") => ("degraded", None),
+            None => ("ok", None),
+        };
+        ShardView {
+            group,
+            tenant: tenant.name.clone(),
+            state: state.to_owned(),
+            why,
+            leader: lead.map(|(id, _)| *id),
+            bytes: lead.map_or(0, |(_, lead)| lead.bytes),
+            replicas,
+        }
+    }
+}

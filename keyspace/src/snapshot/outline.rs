@@ -1,0 +1,79 @@
+//! The *outline* of a view: all that sessions look up themselves. It has the users, scripts and settings, and of the databases only
+//! their totals. A member without a replica keeps one.
+
+use super::Restore;
+use crate::base::error::Corrupt;
+use crate::base::wire::{self, Reader};
+use crate::state::db::{Slot, Slots};
+use crate::state::view::View;
+
+impl View {
+    /// The outline. It is of no use for reads or checkpoints.
+    #[must_use]
+    pub fn outline(&self) -> Self {
+        Self { dbs: self.dbs.iter().map(Slots::totals).collect(), ..self.without_keys() }
+    }
+
+    fn without_keys(&self) -> Self {
+        let empty = Self::new(self.dbs.len(), self.hasher.seed());
+        Self {
+            staged: vec![Slots::default(); self.staged.len()],
+            scripts: self.scripts.clone(),
+            user_items: self.user_items.clone(),
+            users: self.users.clone(),
+            link: self.link.clone(),
+            settings: self.settings.clone(),
+            change_position: self.change_position,
+            level: self.level,
+            revision: self.revision,
+            now_ms: self.now_ms,
+            ..empty
+        }
+    }
+
+    /// Encodes the outline for a member that has the one of the revision `since`.
+    pub fn encode_outline(&self, since: u64) -> Vec<u8> {
+        let (mut out, mut sent) = (Vec::new(), self.without_keys());
+        for slot in [&mut sent.scripts, &mut sent.user_items] {
+            let is_known = !slot.is_empty() && slot.changed_at() <= since && since > 0;
+            out.push(is_known.into());
+            if is_known {
+                *slot = Slot::default();
+            }
+        }
+        wire::put_bytes(&mut out, &sent.header());
+        self.dbs.iter().for_each(|db| db.put_totals(&mut out));
+        let mut chunk = Vec::new();
+        for (id, _) in sent.chunks() {
+            chunk.clear();
+            sent.encode(id, &mut chunk);
+            out.extend_from_slice(&id.to_le_bytes());
+            wire::put_bytes(&mut out, &chunk);
+        }
+        out
+    }
+
+    /// Decodes the outline that follows this one.
+    ///
+    /// # Errors
+    /// If the bytes are not the output of [`View::encode_outline`].
+    pub fn next_outline(&self, bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("outline", bytes);
+        let (has_scripts, has_users) = (reader.u8()? != 0, reader.u8()? != 0);
+        let mut restore = Restore::new(reader.bytes()?)?;
+        let empty = Slots::default();
+        let dbs =
+            (0..restore.databases()).map(|_| Slots::read_totals(&mut reader, &empty)).collect::<Result<_, _>>()?;
+        while reader.end().is_err() {
+            restore.add(reader.u128_le()?, reader.bytes()?)?;
+        }
+        let mut next = Self { dbs, ..restore.finish()? };
+        if has_scripts {
+            next.scripts = self.scripts.clone();
+        }
+        if has_users {
+            (next.user_items, next.users) = (self.user_items.clone(), self.users.clone());
+        }
+        Ok(next)
+    }
+}

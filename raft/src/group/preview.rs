@@ -1,0 +1,54 @@
+//! Reads the members and the catalog of the main group without its data, so that clients can be served while that loads.
+
+use std::io;
+
+use quorate_storage::checkpoint::CheckpointStore;
+
+use super::replica::Handle;
+use crate::codec::manifest::decode_manifest;
+use crate::codec::system::{SystemCommand, SystemState};
+use crate::consensus::log_store::LogStore;
+use crate::transport::GroupView;
+use crate::types::{Data, Membership, Payload};
+
+/// Maximum bytes of entries in one step.
+const STEP_BYTES: u64 = 1 << 20;
+
+impl Handle {
+    /// Publishes what the replica will find when it opens. Blocks.
+    pub(crate) fn preview(&self, store: &CheckpointStore, log: &LogStore) -> io::Result<()> {
+        let manifest = store.manifest(self.id).map_err(io::Error::other)?;
+        let manifest = manifest.map(|(_, bytes)| decode_manifest(bytes)).transpose().map_err(io::Error::other)?;
+        let (mut next, mut members, mut system) = match manifest {
+            Some((meta, system, _)) => {
+                (meta.last_log_id.map_or(0, |id| id.index() + 1), meta.last_membership.membership().clone(), system)
+            }
+            None => (0, Membership::default(), SystemState::default()),
+        };
+        let end = log.committed()?.map_or(0, |id| id.index() + 1);
+        while next < end {
+            let entries = log.entries(next, end, STEP_BYTES)?;
+            if entries.first().is_none_or(|first| first.log_id.index() != next) {
+                break;
+            }
+            next += entries.len() as u64;
+            for entry in entries {
+                match entry.payload {
+                    Payload::Membership(membership) => members = membership,
+                    Payload::Normal(Data::System(bytes)) => {
+                        system.apply(&SystemCommand::decode(bytes).map_err(io::Error::other)?);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        if system.cluster != self.me.cluster || members.get_node(&self.me.member).is_none() {
+            return Ok(());
+        }
+        self.placement.lock().replicas = members.voter_ids().map(|id| (id, 0)).collect();
+        *self.early_catalog.lock() = system.catalog;
+        let members = members.nodes().map(|(id, member)| (*id, member.clone())).collect();
+        self.transport.directory().update(self.id, GroupView { members, removed: system.removed });
+        Ok(())
+    }
+}

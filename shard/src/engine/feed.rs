@@ -1,0 +1,317 @@
+//! Where this member's clients get the effects of entries: from its replica, or from the *feed* of another member's replica.
+//!
+//! A member is *fed* while it has no replica, or one that loads or is about to go. It then keeps an outline of the state, and its
+//! replica reports nothing. Invariant: listeners get each entry's effects once and in order, unless a restart announces a gap. So
+//! the source changes only at a position that both sources have, and only under the lock that each report holds.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Release, Ordering::SeqCst};
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use quorate_common::metrics::memory::Room;
+use quorate_keyspace::level::KEPT_OUTCOMES;
+use quorate_keyspace::snapshot::CallReport;
+use quorate_keyspace::{CallOwner, Effect, Interests, View};
+use quorate_raft::{MemberId, Signal};
+
+use super::history::{History, Position};
+use super::{Engine, lacks_data};
+
+/// What a feed says about the state, besides the effects.
+#[derive(Clone)]
+pub(crate) struct Summary {
+    pub(crate) outline: View,
+    /// This member's epoch.
+    pub(crate) owner: Option<CallOwner>,
+    /// The id of this member's last report of its subscribers.
+    pub(crate) subscriber_report: u64,
+    pub(crate) room: Room,
+}
+
+/// What has happened after a position.
+pub(crate) struct Update {
+    pub(crate) to: Position,
+    pub(crate) summary: Summary,
+    /// The effects for this member, each with the revision after their entry.
+    pub(crate) entries: Vec<(u64, Vec<Effect>)>,
+    /// The effects lack changed keys that this member has asked for.
+    pub(crate) lacks_changes: bool,
+    /// After a gap: this member's calls.
+    pub(crate) restart: Option<CallReport>,
+}
+
+/// The engine's part in feeds.
+#[derive(Default)]
+pub(crate) struct Feed {
+    /// While this member is fed: how far its listeners have got. `None` before the first update.
+    position: Mutex<Option<Position>>,
+    is_fed: AtomicBool,
+    summary: RwLock<Option<Summary>>,
+    /// Lock it after the position.
+    pub(super) history: Mutex<History>,
+    /// The effects that the replica collects for its history.
+    collected: AtomicU32,
+    /// Signals a record that a fed member may want at once.
+    urgent: Signal,
+    /// The highest revision that a client has waited for.
+    demanded: AtomicU64,
+    demand: Signal,
+}
+
+impl Feed {
+    pub(super) fn collected(&self) -> Interests {
+        Interests::from_bits(self.collected.load(SeqCst))
+    }
+}
+
+impl Engine {
+    /// Whether this member's clients rely on a feed. Then they must not read this member's keys.
+    #[inline]
+    pub fn is_fed(&self) -> bool {
+        self.feed.is_fed.load(SeqCst)
+    }
+
+    /// Whether this member knows the group's state, from its replica or from a feed.
+    pub fn is_informed(&self) -> bool {
+        !self.is_fed() || self.feed.summary.read().is_some()
+    }
+
+    /// Like [`Engine::with`], for all that an [outline](View::outline) has. It also works while this member is fed.
+    pub fn known<T>(&self, look: impl FnOnce(&View) -> T) -> T {
+        if self.is_fed()
+            && let Some(summary) = &*self.feed.summary.read()
+        {
+            return look(&summary.outline);
+        }
+        self.with(look)
+    }
+
+    /// This member's epoch in the group's state, if that is known now.
+    pub(crate) fn own_epoch(&self) -> Option<CallOwner> {
+        if let Some(summary) = &*self.feed.summary.read() {
+            return summary.owner;
+        }
+        self.call_owners()?.into_iter().find(|owner| self.calls.owner() == Some(owner.id))
+    }
+
+    /// The revision of the known state, and the id of this member's last report of its subscribers in it.
+    pub(crate) fn subscriber_report(&self, me: MemberId) -> (u64, u64) {
+        if let Some(summary) = &*self.feed.summary.read() {
+            return (summary.outline.revision(), summary.subscriber_report);
+        }
+        self.with(|view| (view.revision(), view.last_subscriber_report(me)))
+    }
+
+    /// Sets what the replica collects for other members, from the next entry on.
+    pub(crate) fn collect(&self, interests: Interests) {
+        self.feed.collected.store(interests.bits(), SeqCst);
+    }
+
+    /// The replica's history. `applied` returns its last applied entry, which need not have reached the engine.
+    pub(crate) fn history(&self, applied: impl FnOnce() -> Option<u64>) -> MutexGuard<'_, History> {
+        let mut history = self.feed.history.lock();
+        history.last.index = history.last.index.max(applied().unwrap_or(0));
+        history
+    }
+
+    pub(crate) fn urgent_records(&self) -> &Signal {
+        &self.feed.urgent
+    }
+
+    /// Call this before a wait for a revision, because a feed sends only urgent effects at once.
+    pub fn ask_for(&self, revision: u64) {
+        if self.feed.demanded.fetch_max(revision, SeqCst) < revision && self.is_fed() {
+            self.feed.demand.notify();
+        }
+    }
+
+    /// A revision that was [asked for](Engine::ask_for), and that this member lacks.
+    pub(crate) fn demanded(&self) -> Option<u64> {
+        Some(self.feed.demanded.load(SeqCst)).filter(|revision| *revision > self.applied())
+    }
+
+    pub(crate) fn demand(&self) -> &Signal {
+        &self.feed.demand
+    }
+
+    /// How far the feed has got.
+    pub(crate) fn fed_up_to(&self) -> Option<Position> {
+        *self.feed.position.lock()
+    }
+
+    /// Makes a new engine wait for a feed, or for [`Engine::return_to_replica`].
+    pub(crate) fn begin_fed(&self) {
+        self.feed.is_fed.store(true, SeqCst);
+    }
+
+    /// Continues with a feed, where the replica is now.
+    pub(crate) fn leave_replica(&self, me: MemberId) {
+        let mut position = self.feed.position.lock();
+        if self.is_fed() {
+            return;
+        }
+        *position = Some(self.feed.history.lock().last);
+        let (owner, subscriber_report) = (self.own_epoch(), self.subscriber_report(me).1);
+        let summary =
+            Summary { outline: self.with(View::outline), owner, subscriber_report, room: self.metrics.room() };
+        self.metrics.set_fed_room(Some(summary.room));
+        *self.feed.summary.write() = Some(summary);
+        self.feed.is_fed.store(true, SeqCst);
+        // The outline may include an entry that the replica has not reported yet.
+        self.share_settings(false);
+    }
+
+    /// Continues with the replica, if its history has all entries after the feed's position. Returns whether it did.
+    pub(crate) fn return_to_replica(&self, applied: impl FnOnce() -> Option<u64>) -> bool {
+        let (mut position, wanted) = (self.feed.position.lock(), self.interests());
+        if !self.is_fed() {
+            return true;
+        }
+        let history = self.history(applied);
+        let last = history.last;
+        match *position {
+            Some(from) => {
+                let is_level = last.index >= from.index && last.revision >= self.known(View::revision);
+                let Some(records) = history.after(from.index).filter(|_| is_level) else { return false };
+                let lacks_changes = !history.has_changes_after(from.index);
+                drop(history);
+                let owner = self.calls.owner().unwrap_or_default();
+                let entries =
+                    records.iter().map(|record| (record.at.revision, share_of(&record.effects, owner, wanted)));
+                self.deliver(entries.collect(), lacks_changes);
+            }
+            None => {
+                drop(history);
+                self.hub.get().inspect(|hub| hub.everything_changed());
+            }
+        }
+        (*position, *self.feed.summary.write()) = (None, None);
+        self.feed.is_fed.store(false, SeqCst);
+        self.metrics.set_fed_room(None);
+        self.with(|view| self.note_link(view));
+        self.share_settings(true);
+        self.reached(last.revision);
+        self.reconfigured.notify();
+        true
+    }
+
+    /// Processes an update that follows the position `from`, unless the source has changed meanwhile.
+    pub(crate) fn update(&self, from: Option<Position>, update: Update) {
+        let Update { to, summary, entries, lacks_changes, restart } = update;
+        let mut position = self.feed.position.lock();
+        if !self.is_fed() || *position != from {
+            return;
+        }
+        let definitions = |view: &View| (view.settings().clone(), view.users().version);
+        let is_older = |known: &Summary| known.outline.revision() > summary.outline.revision();
+        if !self.feed.summary.read().as_ref().is_some_and(is_older) {
+            let redefines = from.is_none() || self.known(definitions) != definitions(&summary.outline);
+            self.clock.observe(summary.outline.now_ms());
+            self.level.fetch_max(summary.outline.level(), SeqCst);
+            self.lacks_data.store(lacks_data(&summary.outline), SeqCst);
+            self.metrics.set_fed_room(Some(summary.room));
+            *self.feed.summary.write() = Some(summary);
+            if redefines {
+                self.share_settings(true);
+            }
+        }
+        if let Some(report) = &restart {
+            self.calls.skipped(report, KEPT_OUTCOMES);
+        }
+        self.deliver(entries, lacks_changes || restart.is_some());
+        *position = Some(to);
+        self.reached(to.revision);
+    }
+
+    fn deliver(&self, entries: Vec<(u64, Vec<Effect>)>, lacks_changes: bool) {
+        if let Some(hub) = self.hub.get().filter(|hub| lacks_changes && hub.has_caches()) {
+            hub.everything_changed();
+        }
+        for (revision, effects) in entries {
+            for effect in &effects {
+                if let Effect::Reply { number, reply } = effect
+                    && reply.is_empty()
+                {
+                    self.calls.lose_reply(*number);
+                }
+            }
+            self.tell_listeners(&effects, Interests::CHANGES, revision);
+        }
+    }
+
+    /// The listeners have got all effects up to a revision.
+    fn reached(&self, revision: u64) {
+        self.hub.get().inspect(|hub| hub.skip(revision));
+        self.applied.store(revision, Release);
+        self.progress.notify();
+    }
+
+    pub(crate) fn interests(&self) -> Interests {
+        self.hub.get().map_or(Interests::NONE, |hub| hub.interests())
+    }
+
+    /// Records an entry's effects. Unless this member is fed, the caller then hands them to its listeners.
+    pub(super) fn record(&self, at: Position, collected: Interests, effects: &[Effect], redefines: bool) -> Source<'_> {
+        let position = self.feed.position.lock();
+        let mut history = self.feed.history.lock();
+        history.add(at, collected, effects, redefines);
+        if collected.meets(Interests::ALL_OWNERS) && (redefines || history.has_grown() || effects.iter().any(is_urgent))
+        {
+            self.feed.urgent.notify();
+        }
+        position
+    }
+
+    /// Begins the history anew, after the replica's state was replaced.
+    pub(super) fn restart_history(&self, at: Position) -> Source<'_> {
+        let position = self.feed.position.lock();
+        self.feed.history.lock().restart(at);
+        self.feed.urgent.notify();
+        position
+    }
+
+    /// Shares the limit for the histories of a process.
+    #[must_use]
+    pub(crate) fn sharing_history_limit(self, process_bytes: Arc<AtomicUsize>) -> Self {
+        self.feed.history.lock().share_limit(process_bytes);
+        self
+    }
+}
+
+/// While this exists, the source of effects does not change.
+pub(super) type Source<'a> = MutexGuard<'a, Option<Position>>;
+
+/// Whether a client may wait for an effect. It gets the reply to a write from the leader.
+pub(crate) fn is_urgent(effect: &Effect) -> bool {
+    match effect {
+        Effect::Owner(_) | Effect::Reply { .. } => false,
+        Effect::Script(calls) => !calls.shown.is_empty(),
+        _ => true,
+    }
+}
+
+/// The effects that a member would have collected for itself.
+pub(crate) fn share_of(effects: &[Effect], member: u128, wanted: Interests) -> Vec<Effect> {
+    let mut is_own = false;
+    let share = |effect: &Effect| match effect {
+        Effect::Owner(owner) => {
+            is_own = *owner == member;
+            None
+        }
+        Effect::Changed { db, key, by } => wanted.meets(Interests::CHANGES).then(|| Effect::Changed {
+            db: *db,
+            key: key.clone(),
+            by: by.filter(|_| is_own),
+        }),
+        Effect::Script(calls) if !is_own => (wanted.meets(Interests::SCRIPT_CALLS) && !calls.shown.is_empty())
+            .then(|| Effect::Script(Box::new(calls.only_shown()))),
+        Effect::Read { .. } => (is_own && wanted.meets(Interests::CHANGES)).then(|| effect.clone()),
+        Effect::DatabaseChanged { .. } => wanted.meets(Interests::CHANGES).then(|| effect.clone()),
+        Effect::Event { event, .. } => wanted.meets(Interests::events(event.class)).then(|| effect.clone()),
+        Effect::Message { .. } => wanted.meets(Interests::MESSAGES).then(|| effect.clone()),
+        Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_) | Effect::Script(_) => {
+            is_own.then(|| effect.clone())
+        }
+    };
+    effects.iter().filter_map(share).collect()
+}

@@ -1,0 +1,238 @@
+//! Follows the feed of the leader while this member has no usable replica, and changes between the two sources.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
+use quorate_keyspace::{Interests, View, level};
+use quorate_raft::{MemberId, Signal};
+use tokio::time::{sleep, timeout};
+
+use super::feed_wire::{Poll, Request, SERVICE, code, decode_update};
+use super::peers::NO_TIMEOUT;
+use super::{Executor, RETRY_PAUSE};
+use crate::engine::Position;
+
+/// A replica that lacks fewer entries is about to reach the feed. It always learns of commits later, so the feed waits for it.
+const NEARLY_LEVEL: u64 = 200;
+/// The feed waits at most this long.
+const LEVEL_TIMEOUT: Duration = Duration::from_millis(50);
+/// The timeout of requests that do not wait for entries.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a leader has not answered a poll, for example because it runs an earlier version.
+const FAILURE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The state of the task that follows the feed.
+#[derive(Default)]
+pub(super) struct Fed {
+    /// The interests for which the leader has collected all effects after the feed's position.
+    confirmed: AtomicU32,
+    /// Signals that they have changed.
+    polled: Signal,
+    /// Signals that this member's listeners may have new interests.
+    interested: Signal,
+}
+
+enum Polled {
+    Done,
+    Gap,
+    Failed,
+}
+
+impl Executor {
+    /// Runs until the shard closes.
+    pub(crate) async fn follow_feed(&self) {
+        let (engine, group) = (&self.engine, &self.group);
+        loop {
+            if !engine.is_fed() {
+                self.update_collection();
+                group.leadership().until(|| !group.keeps_replica()).await;
+                self.leave_replica();
+            }
+            let from = engine.fed_up_to();
+            let catch_up = || async {
+                group.leadership().until(|| group.keeps_replica()).await;
+                if let Some(from) = from {
+                    group.until_applied(from.index).await;
+                }
+            };
+            let lag = || {
+                let applied = group.applied_index().unwrap_or(0);
+                group.keeps_replica().then(|| from.map_or(0, |from| from.index.saturating_sub(applied)))
+            };
+            if lag().is_some_and(|lag| lag < NEARLY_LEVEL) {
+                let _ = timeout(LEVEL_TIMEOUT, catch_up()).await;
+            }
+            if self.return_to_replica() {
+                continue;
+            }
+            // A replica that is level may begin after the feed's position.
+            let (is_level, interests) = (lag() == Some(0), self.drop_ended_interests());
+            let is_new = !self.confirmed().covers(interests);
+            let at = if is_level || is_new { Some(0) } else { engine.demanded() };
+            tokio::select! {
+                biased;
+                () = self.poll_leader(from, interests, at) => {}
+                () = catch_up(), if !is_level => {}
+                _ = engine.demand().find(|| engine.demanded()), if at.is_none() => {}
+                () = self.fed.interested.until(|| !interests.covers(engine.interests())) => {}
+            }
+        }
+    }
+
+    /// Stops relying on this member's replica.
+    pub(crate) fn leave_replica(&self) {
+        if !self.engine.is_fed() {
+            self.fed.confirmed.store(self.engine.interests().bits(), SeqCst);
+            self.engine.leave_replica(self.group.member_id());
+        }
+    }
+
+    /// Relies on this member's replica again, if that is possible now.
+    pub(crate) fn return_to_replica(&self) -> bool {
+        let returns = self.group.keeps_replica() && self.engine.return_to_replica(|| self.group.applied_index());
+        if returns {
+            self.fed.polled.notify();
+            self.fed.interested.notify();
+        }
+        returns
+    }
+
+    /// Returns the present interests. Meanwhile none counts as confirmed, so that a new listener cannot rely on one that ends.
+    fn drop_ended_interests(&self) -> Interests {
+        let (before, interests) = (self.fed.confirmed.swap(0, SeqCst), self.engine.interests());
+        self.fed.confirmed.fetch_or(before & interests.bits(), SeqCst);
+        self.fed.polled.notify();
+        interests
+    }
+
+    fn confirmed(&self) -> Interests {
+        Interests::from_bits(self.fed.confirmed.load(SeqCst))
+    }
+
+    /// Call this after a client has begun to listen. Returns once it will miss no effect.
+    pub async fn await_interests(&self) {
+        if !self.group.is_dependent() && !self.engine.is_fed() {
+            return;
+        }
+        let (fed, interests) = (&self.fed, self.engine.interests());
+        let is_served = || !self.engine.is_fed() || self.confirmed().covers(interests);
+        fed.interested.notify();
+        // Boxed, to keep the future of every session small.
+        if !is_served() && Box::pin(timeout(TIMEOUT, fed.polled.until(is_served))).await.is_err() {
+            // The next update then says whether cached values may have changed.
+            fed.confirmed.fetch_or(interests.bits(), SeqCst);
+        }
+    }
+
+    async fn poll_leader(&self, from: Option<Position>, interests: Interests, at: Option<u64>) {
+        let group = &self.group;
+        let (leader, _) = group.leadership().find(|| group.leader().filter(|_| group.cut_off().is_none())).await;
+        let after = from.map(|from| from.index);
+        let mut polled = self.poll(leader, from, after, interests, at).await;
+        if matches!(polled, Polled::Gap) {
+            // A new replica begins with a snapshot, but the older ones may have the effects.
+            for other in group.voters().into_iter().filter(|id| *id != leader && group.connected_run(*id).is_some()) {
+                self.poll(other, from, after, interests, Some(0)).await;
+                if self.engine.fed_up_to() != from {
+                    return;
+                }
+            }
+            tracing::info!("no replica has the effects that this member has missed; clients' caches are invalidated");
+            polled = self.poll(leader, from, None, interests, Some(0)).await;
+        }
+        if !matches!(polled, Polled::Done) {
+            let _ = timeout(if from.is_some() { RETRY_PAUSE } else { FAILURE_PAUSE }, group.lost(leader)).await;
+        }
+    }
+
+    async fn poll(
+        &self,
+        source: MemberId,
+        from: Option<Position>,
+        after: Option<u64>,
+        interests: Interests,
+        at: Option<u64>,
+    ) -> Polled {
+        let (engine, group, confirmed) = (&self.engine, &self.group, self.confirmed());
+        let before = engine.known(View::outline);
+        let poll = Poll {
+            owner: group.incarnation().as_u128(),
+            after,
+            outline: from.map_or(0, |_| before.revision()),
+            seen: engine.calls().seen(),
+            wanted: Interests::from_bits(confirmed.bits() & interests.bits()),
+            at,
+        };
+        let request = Request { interests: interests.and(Interests::ALL_OWNERS), poll: Some(poll) };
+        let mut answer = if source == group.member_id() {
+            let replaced = self.accept(source, request);
+            self.answer_poll(source, poll, replaced).await
+        } else {
+            let leads = group.leader().is_some_and(|(leader, _)| leader == source);
+            let over = async { if leads { group.lost(source).await } else { std::future::pending().await } };
+            let limit = if leads { NO_TIMEOUT } else { TIMEOUT };
+            let answer = self.node.call_unless(source, group.service(SERVICE), request.encode(), limit, over);
+            answer.await.map_or_else(|_| Bytes::new(), |pieces| pieces.concat().into())
+        };
+        match answer.try_get_u8() {
+            Ok(code::DONE) => {}
+            Ok(code::GAP) => return Polled::Gap,
+            _ => return Polled::Failed,
+        }
+        let update = decode_update(answer, &poll, &before).ok();
+        // A restart must not go back, because its effects would come twice.
+        let Some(update) = update.filter(|update| from.is_none_or(|from| update.to.index >= from.index)) else {
+            return Polled::Failed;
+        };
+        engine.update(from, update);
+        // A client may have given up waiting meanwhile.
+        let _ = self.fed.confirmed.compare_exchange(confirmed.bits(), interests.bits(), SeqCst, SeqCst);
+        self.fed.polled.notify();
+        self.eviction.note_round();
+        Polled::Done
+    }
+
+    /// Tells all members what to collect for this one, so that any of them can feed it later. Runs until the shard closes.
+    pub(crate) async fn spread_interests(&self) {
+        let (engine, group) = (&self.engine, &self.group);
+        // The run of each member's process, and what it has confirmed.
+        let mut told: BTreeMap<MemberId, (u128, Option<Interests>)> = BTreeMap::new();
+        let mut connections = group.connection_changes();
+        loop {
+            let (interested, leadership) = (self.fed.interested.next(), group.leadership().next());
+            let interests = match (group.is_dependent(), engine.is_fed()) {
+                (true, _) => engine.interests(),
+                (false, true) => engine.interests().and(Interests::ALL_OWNERS),
+                (false, false) => Interests::NONE,
+            };
+            // A member forgets the interests of one that was not connected for a while.
+            let repeats = std::mem::replace(&mut connections, group.connection_changes()) != connections;
+            let members = if interests == Interests::NONE && told.is_empty() { Vec::new() } else { group.members() };
+            let is_same = |id: &MemberId, run: u128| group.connected_run(*id).is_none_or(|now| now == run);
+            told.retain(|id, (run, _)| members.iter().any(|(member, ..)| member == id) && is_same(id, *run));
+            let tell = async |id: MemberId| {
+                let (run, known) =
+                    (group.connected_run(id)?, told.get(&id).map_or(Some(Interests::NONE), |told| told.1));
+                let request = (known != Some(interests) || repeats).then_some(Request { interests, poll: None })?;
+                let answer = self.node.call(id, group.service(SERVICE), request.encode(), TIMEOUT).await;
+                Some((id, (run, answer.ok().map(|_| interests))))
+            };
+            let answers = join_all(members.iter().map(|(id, ..)| tell(*id)).collect::<Vec<_>>()).await;
+            told.extend(answers.into_iter().flatten());
+            told.retain(|_, (_, known)| *known != Some(Interests::NONE));
+            // Only tenants lose their replicas. A member of an earlier version never confirms a request.
+            if !group.is_dependent() && !engine.is_fed() && (told.is_empty() || engine.level() < level::TENANTS) {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = interested => {}
+                () = leadership => {}
+                () = sleep(TIMEOUT), if interests != Interests::NONE || !told.is_empty() => {}
+            }
+        }
+    }
+}

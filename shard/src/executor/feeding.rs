@@ -1,0 +1,169 @@
+//! Feeds the members that have no replica: collects what they need, and answers their polls.
+//!
+//! A poll waits until an effect is urgent, or its sender needs a revision. Otherwise it is answered a while after the next entry, so
+//! plain writes cause no messages of their own, and an idle group none at all.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_common::metrics::memory::Room;
+use quorate_keyspace::snapshot::CallReport;
+use quorate_keyspace::{Interests, View, level};
+use quorate_raft::{BoxFuture, MemberId, Pieces, Service};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+
+use super::Executor;
+use super::feed_wire::{Poll, Request, SERVICE, code, encode_update};
+use crate::engine::{KEPT_FOR, Summary, Update, is_urgent, share_of};
+
+/// How long effects that are not urgent wait.
+const DELAY: Duration = Duration::from_secs(1);
+/// The same while clients of the fed member wait for memory, which can become free without an entry.
+const DELAY_WITHOUT_ROOM: Duration = Duration::from_millis(50);
+
+/// The members for which this one collects effects. Each may have said so with a poll, and without.
+#[derive(Default)]
+pub(super) struct Listeners(Mutex<BTreeMap<(MemberId, bool), Listener>>);
+
+struct Listener {
+    /// The run of its process.
+    run: Option<u128>,
+    /// When it was last known to need the effects.
+    seen: Instant,
+    interests: Interests,
+    /// Dropping this ends its poll.
+    poll: oneshot::Sender<()>,
+}
+
+struct Feeding(Weak<Executor>);
+
+impl Service for Feeding {
+    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
+        // Not in the future, because the requests of a member must take effect in their order.
+        let accepted = self.0.upgrade().zip(Request::decode(body).ok());
+        let accepted = accepted.map(|(executor, request)| (executor.accept(from, request), executor, request.poll));
+        Box::pin(async move {
+            vec![match accepted {
+                Some((replaced, executor, Some(poll))) => executor.answer_poll(from, poll, replaced).await,
+                Some(_) => answer(code::DONE),
+                None => answer(code::NOT_NOW),
+            }]
+        })
+    }
+}
+
+fn answer(code: u8) -> Bytes {
+    vec![code].into()
+}
+
+impl Executor {
+    pub(super) fn serve_feeds(self: &Arc<Self>) {
+        self.node.serve(self.group.service(SERVICE), Arc::new(Feeding(Arc::downgrade(self))));
+    }
+
+    /// Registers the interests in a request. The result ends when the same member polls again.
+    pub(super) fn accept(&self, from: MemberId, request: Request) -> oneshot::Receiver<()> {
+        let (mut listeners, (poll, ended)) = (self.listeners.0.lock(), oneshot::channel());
+        let (key, interests) = ((from, request.poll.is_some()), request.interests);
+        listeners.insert(key, Listener { run: self.group.connected_run(from), seen: Instant::now(), interests, poll });
+        listeners.retain(|_, listener| listener.interests != Interests::NONE);
+        self.collect_for(&listeners);
+        ended
+    }
+
+    /// Call this when this member's replica opens, or it is no longer fed.
+    pub(crate) fn update_collection(&self) {
+        self.collect_for(&self.listeners.0.lock());
+    }
+
+    /// Any member can lose its replica of a tenant, so their replicas always collect. A replica that replays its log does not.
+    fn collect_for(&self, listeners: &BTreeMap<(MemberId, bool), Listener>) {
+        let own =
+            if self.group.is_dependent() || self.engine.is_fed() { Interests::ALL_OWNERS } else { Interests::NONE };
+        let all = listeners.values().fold(own, |all, listener| all.and(listener.interests));
+        self.engine.collect(if self.group.replica_number().is_some() { all } else { Interests::NONE });
+    }
+
+    /// Whether a member is connected, and has said that it may be fed.
+    pub(crate) fn feeds(&self, member: MemberId) -> bool {
+        let run = self.group.connected_run(member);
+        run.is_some() && self.listeners.0.lock().iter().any(|((id, _), listener)| *id == member && listener.run == run)
+    }
+
+    /// Drops old records, and the interests of processes that have gone.
+    pub(super) fn tidy_feeds(&self) {
+        let mut listeners = self.listeners.0.lock();
+        listeners.retain(|(id, polls), Listener { run, seen, poll, .. }| {
+            let is_connected = || run.is_some() && *run == self.group.connected_run(*id);
+            if !poll.is_closed() || !polls && is_connected() {
+                *seen = Instant::now();
+            }
+            seen.elapsed() < KEPT_FOR
+        });
+        self.collect_for(&listeners);
+        self.engine.history(|| None).expire();
+    }
+
+    pub(super) async fn answer_poll(&self, from: MemberId, poll: Poll, mut replaced: oneshot::Receiver<()>) -> Bytes {
+        let (engine, mut entries, mut read, mut due_at) = (&self.engine, Vec::new(), poll.after, None);
+        let (to, lacks_changes) = loop {
+            let (urgent, progress) = (engine.urgent_records().next(), engine.progress().next());
+            let leadership = self.group.leadership().next();
+            // Another replica is asked only for what the leader lacks.
+            let may_answer = self.group.is_leader() || poll.at == Some(0) && self.group.replica_number().is_some();
+            if !may_answer {
+                return answer(code::NOT_NOW);
+            }
+            let after = poll.after.unwrap_or(0);
+            let (last, records, is_crowded, has_changes) = {
+                let history = engine.history(|| self.group.applied_index());
+                let records = read.map_or(Some(Vec::new()), |read| history.after(read));
+                (history.last, records, history.is_crowded_after(after), history.has_changes_after(after))
+            };
+            let Some(records) = records else { return answer(code::GAP) };
+            let mut is_due = poll.after.is_none() || is_crowded || poll.at.is_some_and(|at| last.revision >= at);
+            for record in records {
+                let effects = share_of(&record.effects, poll.owner, poll.wanted);
+                is_due |= record.redefines || effects.iter().any(is_urgent);
+                entries.extend((!effects.is_empty()).then_some((record.at.revision, effects)));
+            }
+            read = read.map(|read| read.max(last.index));
+            let lacks_changes = poll.wanted.meets(Interests::CHANGES) && !has_changes;
+            let is_ready = last.index >= after && engine.level() >= level::TENANTS;
+            if is_ready && (is_due || lacks_changes || due_at.is_some_and(|at| at <= Instant::now())) {
+                break (last, lacks_changes);
+            }
+            if !is_ready && !self.group.is_leader() {
+                return answer(code::NOT_NOW);
+            }
+            let has_room = self.metrics.room() == Room::Enough;
+            if last.index > after || !has_room || !is_ready {
+                let at = Instant::now() + if has_room && is_ready { DELAY } else { DELAY_WITHOUT_ROOM };
+                due_at = Some(due_at.filter(|_| is_ready).map_or(at, |before: Instant| before.min(at)));
+            }
+            tokio::select! {
+                biased;
+                _ = &mut replaced => return answer(code::NOT_NOW),
+                () = urgent => {}
+                () = leadership => {}
+                () = progress, if due_at.is_none() || poll.at.is_some() || !is_ready => {}
+                () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
+            }
+        };
+        // A long entry delays only a restart. The view is taken last, so it includes the position.
+        let (owners, whole) = (engine.call_owners(), poll.after.is_none().then(|| engine.between_entries()));
+        let outline: View = whole.clone().flatten().unwrap_or_else(|| engine.current());
+        if matches!(whole, Some(None)) || outline.revision() < to.revision || self.group.replica_number().is_none() {
+            return answer(code::NOT_NOW);
+        }
+        let restart = whole.map(|_| CallReport::of(&outline, poll.owner, poll.seen));
+        let owner = owners.into_iter().flatten().find(|owner| owner.id == poll.owner);
+        let subscriber_report = outline.last_subscriber_report(from);
+        let summary = Summary { outline, owner, subscriber_report, room: self.metrics.room() };
+        encode_update(&Update { to, summary, entries, lacks_changes, restart }, &poll)
+    }
+}

@@ -1,0 +1,101 @@
+//! Replicas that move, and members that have none.
+
+use std::time::Duration;
+
+use quorate::admin::api::{Request, ShardRequest};
+
+use super::script::{ScenarioResult, Stage, expect, say};
+use crate::plan::TENANT;
+use crate::record::history::Outcome;
+
+/// The machines with a replica of the tenant, and the others.
+fn holders(s: &Stage) -> (Vec<usize>, Vec<usize>) {
+    let tenant = |number: &usize| s.machine(*number).ok()?.tenant(TENANT)?.group().replica_number();
+    s.numbers().into_iter().partition(|number| tenant(number).is_some())
+}
+
+fn no_client_got_an_error(s: &Stage) -> ScenarioResult {
+    let history = s.run.history.lock();
+    // Clients also provoke errors, and give up early on purpose.
+    let is_of_cluster = |text: &str| ["CLUSTERDOWN", "UNKNOWN", "LOADING"].iter().any(|word| text.starts_with(word));
+    let failed = history
+        .iter()
+        .find(|op| matches!(&op.outcome, Outcome::Failed(why) | Outcome::Unknown(why) if is_of_cluster(why)));
+    expect(history.len() > 100, "the clients did nothing")?;
+    failed.map_or(Ok(()), |op| Err(format!("a client got an error: {op}")))
+}
+
+/// Each member loses its replica, and gets a new one later.
+pub async fn replicas_move_back_and_forth_and_no_client_notices(s: Stage) -> ScenarioResult {
+    for number in s.numbers().repeat(2) {
+        let id = s.id(number)?;
+        s.admin(number, Request::Shards(ShardRequest::Drain { id, drains: true })).await?;
+        let has_moved = || Some(holders(&s).0).is_some_and(|all| all.len() == 3 && !all.contains(&number));
+        s.until(&format!("machine {number} has no replica"), has_moved).await?;
+        s.wait(300).await;
+        s.admin(s.leader().await?, Request::Shards(ShardRequest::Drain { id, drains: false })).await?;
+    }
+    no_client_got_an_error(&s)
+}
+
+/// The first one to block is served first, although a new leader has to feed its member.
+pub async fn blocked_clients_of_a_member_without_a_replica_keep_their_place(s: Stage) -> ScenarioResult {
+    let (holders, others) = holders(&s);
+    let leads = |number: &usize| s.machine(*number).is_ok_and(|machine| machine.leads_tenant());
+    let (leader, followers): (Vec<usize>, Vec<usize>) = holders.into_iter().partition(leads);
+    let mut blocked = Vec::new();
+    for number in [others[0], followers[0]] {
+        let mut connection = s.connection(number).await?;
+        connection.send(&[["BLPOP", "jobs", "0"].map(str::to_owned).to_vec()]).await?;
+        s.wait(100).await;
+        blocked.push(connection);
+    }
+    s.machine(*leader.first().ok_or("the tenant has no leader")?)?.kill(false);
+    s.wait(3000).await;
+    say(&mut s.connection(others[0]).await?, &["RPUSH", "jobs", "first", "second"]).await?;
+    for (connection, element) in blocked.iter_mut().zip(["first", "second"]) {
+        let reply = format!("{:?}", connection.reply(Duration::from_secs(1)).await?);
+        expect(reply.contains(element), format!("the {element} client got {reply}"))?;
+    }
+    Ok(())
+}
+
+/// The write has run, but no replica remembers its reply.
+pub async fn a_write_is_not_repeated_after_a_gap_in_the_feed(s: Stage) -> ScenarioResult {
+    let (holders, others) = holders(&s);
+    let (mut fed, mut direct) = (s.connection(others[0]).await?, s.connection(holders[0]).await?);
+    say(&mut fed, &["SET", "n", "0"]).await?;
+    s.wait(1500).await;
+    let engine = || s.machine(holders[0]).ok()?.tenant(TENANT).map(|tenant| tenant.revision());
+    let before = engine();
+    fed.send(&[["INCR", "n"].map(str::to_owned).to_vec()]).await?;
+    // Longer than the way to the leader, and shorter than the commit.
+    s.wait(8).await;
+    s.cut(&[others[0]], &holders)?;
+    s.until("the write has run", || engine() > before).await?;
+    say(&mut direct, &["SET", "synced", "yes"]).await?;
+    for number in &holders {
+        s.machine(*number)?.kill(false);
+        s.machine(*number)?.start();
+    }
+    s.mend()?;
+    let reply = fed.reply(Duration::from_secs(10)).await?;
+    expect(reply.error().is_some_and(|error| error.starts_with(b"UNKNOWN")), format!("INCR returned {reply:?}"))
+}
+
+/// Its clients write and read as soon as it has found the leader.
+pub async fn a_member_that_loads_serves_its_clients(s: Stage) -> ScenarioResult {
+    let follower = s.others(s.leader().await?)[0];
+    s.machine(follower)?.kill(false);
+    s.machine(follower)?.start();
+    s.wait(500).await;
+    let (mut waiting, mut writing) = (s.connection(follower).await?, s.connection(follower).await?);
+    waiting.send(&[["BLPOP", "jobs", "0"].map(str::to_owned).to_vec()]).await?;
+    let count = say(&mut writing, &["INCR", "n"]).await?;
+    expect(count.error().is_none() && s.machine(follower)?.group().is_none(), format!("while it loads: {count:?}"))?;
+    let uses_replica = || s.machine(follower).is_ok_and(|machine| machine.group().is_some());
+    s.until("it has loaded its data", uses_replica).await?;
+    say(&mut writing, &["RPUSH", "jobs", "first"]).await?;
+    let reply = format!("{:?}", waiting.reply(Duration::from_secs(1)).await?);
+    expect(reply.contains("first"), format!("the blocked client got {reply}"))
+}

@@ -1,0 +1,49 @@
+//! Creates the tenant on which the clients of some runs work. Only three machines have its replicas, so the others are fed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::admin::api::{Request, TenantOptions, TenantRequest};
+use tokio::time::sleep;
+
+use crate::invariants::convergence;
+use crate::plan::TENANT;
+use crate::workloads::client::Connection;
+use crate::world::admin;
+use crate::world::machine::{ADMIN_PORT, TENANT_PORT, address};
+use crate::world::run::Run;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Afterwards clients need no password on its port.
+pub async fn create(run: &Arc<Run>) {
+    let asker = run.clone();
+    let created = run.operator().spawn(async move {
+        let options = TenantOptions { port: Some(TENANT_PORT), password: Some("x".into()), ..TenantOptions::default() };
+        let request = Request::Tenant(TenantRequest::Create { name: TENANT.to_owned(), options });
+        let deadline = asker.trace.now() + convergence::TOGETHER;
+        // The feature level rises shortly after the group has formed.
+        while let Err(error) = admin::ask(&address(1, ADMIN_PORT), &request, TIMEOUT).await {
+            if !error.starts_with("too_old") || asker.trace.now() > deadline {
+                return Err(error);
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+        for machine in asker.machines() {
+            let mut connection = Connection::open(&asker.plan, machine.number, TIMEOUT).await.ok_or("no connection")?;
+            // The first machine changes the user, and the others apply that before they check the password.
+            for line in
+                ["AUTH default x", "ACL SETUSER default nopass"].into_iter().take(1 + usize::from(machine.number == 1))
+            {
+                connection.send(&[line.split(' ').map(str::to_owned).collect()]).await?;
+                let reply = connection.reply(TIMEOUT).await?;
+                reply.error().map_or(Ok(()), |_| Err(format!("{line} on machine {}: {reply:?}", machine.number)))?;
+            }
+        }
+        Ok(())
+    });
+    if let Ok(Err(error)) = created.await {
+        run.trace
+            .violation(convergence::NAME, format!("cannot create a tenant, although there were no faults: {error}"));
+    }
+}

@@ -1,0 +1,117 @@
+//! `quorate shard`: shows where the replicas of tenants are. `quorate member drain` follows its progress here too.
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use quorate_admin::api::{ReplicaView, ShardView, ShardsView};
+
+use super::Target;
+use super::http::{self, Client, Problem, refused};
+use super::progress::Line;
+use super::table::{bytes, table};
+
+/// The pause between two looks at a drain.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// Show where the replicas of tenants are
+#[derive(Debug, Args)]
+pub(super) struct ShardCommand {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List each tenant's replicas and leader, what is moving, and why
+    List,
+}
+
+impl ShardCommand {
+    pub(super) fn run(&self) -> Result<(), Problem> {
+        let (Action::List, client) = (&self.action, self.target.client()?);
+        let answer = client.get("/v1/shards")?;
+        if self.target.json {
+            http::print_json(&answer);
+        } else {
+            print!("{}", tables(&http::view(&client, answer)?));
+        }
+        Ok(())
+    }
+}
+
+fn replica_text(replica: &ReplicaView) -> String {
+    let percent = replica.progress.and_then(|sent| (sent.bytes * 100).checked_div(sent.total));
+    match (replica.state.as_str(), percent) {
+        ("voter", _) => replica.member.to_string(),
+        (state, Some(percent)) => format!("{} ({state} {percent} %)", replica.member),
+        (state, None) => format!("{} ({state})", replica.member),
+    }
+}
+
+fn replicas_text(shard: &ShardView) -> String {
+    shard.replicas.iter().map(replica_text).collect::<Vec<_>>().join(", ")
+}
+
+fn tables(view: &ShardsView) -> String {
+    let shards = view.shards.iter().map(|shard| {
+        let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
+        let why = shard.why.clone().unwrap_or_default();
+        vec![shard.tenant.clone(), shard.state.clone(), leader, bytes(shard.bytes), replicas_text(shard), why]
+    });
+    let members = view.members.iter().map(|member| {
+        let (zone, state) = (member.zone.clone().unwrap_or_else(|| "-".to_owned()), member.state.clone());
+        let counts = [member.replicas.to_string(), member.leaders.to_string(), bytes(member.bytes)];
+        [member.id.to_string(), zone, state].into_iter().chain(counts).collect()
+    });
+    format!(
+        "{}\nWithout 'default', which every member holds:\n\n{}",
+        table(&["tenant", "state", "leader", "data", "replicas", "why"], &shards.collect::<Vec<_>>()),
+        table(&["member", "zone", "state", "replicas", "leaders", "data"], &members.collect::<Vec<_>>()),
+    )
+}
+
+/// Shows the progress of a drain until the member has no replica left.
+pub(super) fn follow_drain(client: &Client, id: u64, limit: Duration) -> Result<(), Problem> {
+    let (began, mut line, mut state) = (Instant::now(), Line::new(), "the cluster has no leader".to_owned());
+    loop {
+        match client.get("/v1/shards") {
+            Ok(answer) => {
+                let view: ShardsView = http::view(client, answer)?;
+                let Some(member) = view.members.iter().find(|member| member.id == id && member.state != "drained")
+                else {
+                    line.end("");
+                    return Ok(());
+                };
+                if member.state != "draining" {
+                    return Err(refused(
+                        "cancelled",
+                        format!("the drain of member {id} was cancelled"),
+                        "start it again",
+                    ));
+                }
+                let held = view.shards.iter().skip(1).filter(|shard| shard.replicas.iter().any(|one| one.member == id));
+                let next = held.min_by_key(|shard| (shard.state != "moving", shard.state == "ok")).map(|shard| {
+                    let why = shard.why.clone().filter(|_| shard.state == "waiting");
+                    format!("; {}: {}", shard.tenant, why.unwrap_or_else(|| replicas_text(shard)))
+                });
+                state = format!(
+                    "{} replicas with {} left{}",
+                    member.replicas,
+                    bytes(member.bytes),
+                    next.unwrap_or_default()
+                );
+                line.show(&state);
+            }
+            // The drain moves the leadership of `default`, too.
+            Err(Problem::Refused(error)) if error.status >= 500 => {}
+            Err(problem) => return Err(problem),
+        }
+        if began.elapsed() >= limit {
+            let hint = "the drain goes on: 'quorate shard list' shows it";
+            return Err(refused("timeout", format!("member {id} is not drained yet: {state}"), hint));
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}

@@ -1,0 +1,234 @@
+//! Clusters with more members than replicas: what a member without a replica serves, and how replicas move.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+
+use quorate_testkit::cluster::{hosts_of, index_of};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
+use serde_json::Value as Json;
+
+use crate::backup::{quorate, said};
+use crate::tenants::{create, has, log_in, log_in_with, run, shown, try_run};
+use crate::{BINARY, fails, ok};
+
+fn settled(cluster: &Cluster, asked: usize) -> Vec<Json> {
+    cluster.wait_placed(asked, |_, _| true)
+}
+
+fn replicas_on_disk(member: &Member) -> usize {
+    let tenants = fs::read_dir(member.dir.join("tenants")).into_iter().flatten().flatten();
+    tenants.flat_map(|tenant| fs::read_dir(tenant.path()).into_iter().flatten()).count()
+}
+
+/// Four members with the tenant `shop`. Returns the index of the one without a replica, and that of another.
+fn with_proxy(options: &str) -> (Cluster, usize, usize) {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
+    create(&cluster.members[0], format!("shop {options}").trim());
+    let hosts = hosts_of(&settled(&cluster, 0)[0]);
+    assert_eq!(hosts.len(), 3);
+    (cluster, (0..4).find(|at| !hosts.contains(at)).unwrap(), hosts[0])
+}
+
+fn until_blocked(conn: &mut Conn) {
+    wait_until("a client is blocked", || (conn.info("clients", "blocked_clients") == "1").then_some(()));
+}
+
+#[test]
+fn a_member_without_a_replica_serves_a_tenant_like_any_other() {
+    let (cluster, proxy, host) = with_proxy("--maxmemory 8mb");
+    let (proxy, host) = (&cluster.members[proxy], &cluster.members[host]);
+    let ([mut here, mut waiting, mut subscriber, mut cache], mut there) =
+        ([(); 4].map(|()| log_in(proxy, "shop")), log_in(host, "shop"));
+    ok(&mut there, "SET k 1");
+    has(&mut here, "k", "1");
+    assert!(run(proxy, "status --tenant shop").contains("proxy"));
+
+    for (wait, wake) in [("BLPOP jobs 0", "RPUSH jobs woken"), ("XREAD BLOCK 0 STREAMS log $", "XADD log * is woken")] {
+        waiting.send(&wait.split(' ').collect::<Vec<_>>()).unwrap();
+        until_blocked(&mut here);
+        there.cmd(wake).unwrap();
+        assert!(String::from_utf8(waiting.read_raw().unwrap()).unwrap().contains("woken"));
+    }
+    assert_eq!(waiting.cmd("BLPOP jobs 0.05").unwrap(), Value::Null);
+
+    subscriber.cmd("PSUBSCRIBE *").unwrap();
+    ok(&mut here, "CONFIG SET notify-keyspace-events Ex");
+    for (conn, text) in [(&mut there, "far"), (&mut here, "near")] {
+        assert_eq!(conn.cmd(&format!("PUBLISH news {text}")).unwrap(), Value::Int(1));
+        assert_eq!(subscriber.read().unwrap().items()[3], Value::bulk(text));
+    }
+    ok(&mut there, "SET brief 1 PX 1");
+    assert_eq!(subscriber.read().unwrap().items()[3], Value::bulk("brief"));
+
+    cache.cmd("HELLO 3").unwrap();
+    ok(&mut cache, "CLIENT TRACKING ON");
+    has(&mut cache, "k", "1");
+    ["WATCH k", "MULTI"].iter().for_each(|line| ok(&mut here, line));
+    ok(&mut there, "SET k 2");
+    assert!(String::from_utf8(cache.read_raw().unwrap()).unwrap().contains("invalidate"));
+    here.cmd("SET k lost").unwrap();
+    assert_eq!(here.cmd("EXEC").unwrap(), Value::Null);
+
+    let sha = there.cmd("SCRIPT LOAD 'return redis.call(ARGV[1], KEYS[1])'").unwrap().as_text().unwrap();
+    assert_eq!(here.cmd(&format!("EVALSHA {sha} 1 k INCR")).unwrap(), Value::Int(3));
+    assert_eq!(here.cmd(&format!("EVALSHA_RO {sha} 1 k GET")).unwrap(), Value::bulk("3"));
+    assert_eq!(shown(&mut here, "KEYS *"), shown(&mut there, "KEYS *"));
+
+    // Replies that are too long for the feed, and the quota.
+    let large = "x".repeat(3 << 20);
+    assert_eq!(here.call(&["SET", "large", &large]).unwrap(), Value::ok());
+    assert!(here.cmd("GETDEL large").unwrap() == Value::bulk(&large));
+    let refusal =
+        (0..10).find_map(|key| Some(here.call(&["SET", &key.to_string(), &large]).unwrap().error()?.to_owned()));
+    assert!(refusal.is_some_and(|error| error.starts_with("OOM")));
+    ok(&mut here, "FLUSHALL");
+
+    // Users.
+    ok(&mut there, "ACL SETUSER ann on >ann +@all ~*");
+    ok(&mut waiting, "AUTH shop.ann ann");
+    ok(&mut there, "ACL SETUSER ann -set");
+    fails(&mut waiting, "SET k 4", "NOPERM");
+
+    assert!(shown(&mut here, "SYNC").contains("replica"));
+    assert_eq!((replicas_on_disk(proxy), replicas_on_disk(host)), (0, 1));
+}
+
+#[test]
+fn writes_through_a_member_without_a_replica_run_once_while_leaders_die() {
+    let (mut cluster, proxy, _) = with_proxy("");
+    let conns = [(); 4].map(|()| log_in(&cluster.members[proxy], "shop"));
+    let mut subscriber = log_in(&cluster.members[proxy], "shop");
+    subscriber.cmd("SUBSCRIBE key0").unwrap();
+    let (is_done, written) = (&AtomicBool::new(false), &AtomicI64::new(0));
+    let script = "local n = redis.call('INCR', KEYS[1]) redis.call('PUBLISH', KEYS[1], n) return n";
+    std::thread::scope(|scope| {
+        for (number, mut conn) in conns.into_iter().enumerate() {
+            scope.spawn(move || {
+                for count in (1..).take_while(|_| !is_done.load(Relaxed)) {
+                    assert_eq!(conn.call(&["EVAL", script, "1", &format!("key{number}")]).unwrap(), Value::Int(count));
+                    written.fetch_add(i64::from(number == 0), Relaxed);
+                }
+            });
+        }
+        let killer = scope.spawn(|| {
+            for _ in 0..3 {
+                let (leader, before) = (index_of(&settled(&cluster, proxy)[0]["leader"]), written.load(Relaxed));
+                cluster.members[leader].kill();
+                wait_until("writes go on", || (written.load(Relaxed) > before + 20).then_some(()));
+                cluster.members[leader].start();
+                cluster.wait_settled();
+            }
+        });
+        let killed = killer.join();
+        is_done.store(true, Relaxed);
+        killed.unwrap();
+    });
+    for count in 1..=written.load(Relaxed) {
+        assert_eq!(subscriber.read().unwrap().items()[2], Value::bulk(count.to_string()));
+    }
+}
+
+#[test]
+fn replicas_spread_over_zones_and_leave_members_that_are_drained_or_lost() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--keep-log-bytes 0"));
+    let grow = |cluster: &mut Cluster| (0..3).for_each(|zone| _ = cluster.grow(&format!("--zone zone-{zone}")));
+    grow(&mut cluster);
+    let names = ["a", "b", "c", "d"];
+    let mut conns = names.map(|name| {
+        create(&cluster.members[0], name);
+        log_in(&cluster.members[0], name)
+    });
+    let mut count = 0;
+    let mut write_to_all = || {
+        count += 1;
+        conns.iter_mut().for_each(|conn| assert_eq!(conn.cmd("INCR count").unwrap(), Value::Int(count)));
+    };
+    write_to_all();
+    // New members get this one as a snapshot.
+    cluster.members.iter().for_each(|member| drop(run(member, "snapshot --tenant a")));
+    for (line, why) in [
+        ("tenant create e --replicas 5", "only 3 vote"),
+        ("tenant set a --replicas 5", "only 3 vote"),
+        ("tenant set a --replicas 4", "3 or 5"),
+        ("member drain 1", "add a member first"),
+        ("member drain 9", "member 9"),
+    ] {
+        let said = try_run(&cluster.members[1], line).unwrap_err();
+        assert!(said.contains(why), "{line}: {said}");
+    }
+
+    grow(&mut cluster);
+    let spans_zones = |shard: &Json| hosts_of(shard).iter().fold(0, |zones, at| zones | 1 << (at % 3)) == 0b111;
+    let is_even = |member: &Json| member["replicas"] == 2 && member["leaders"].as_u64() <= Some(1);
+    let shards = cluster.wait_placed(0, |members, _| members.iter().all(is_even));
+    assert!(shards.iter().all(spans_zones));
+    write_to_all();
+
+    // The drained member keeps its clients.
+    run(&cluster.members[1], "member drain 1");
+    assert!(settled(&cluster, 0).iter().all(|shard| spans_zones(shard) && !hosts_of(shard).contains(&0)));
+    wait_until("its files are gone", || (replicas_on_disk(&cluster.members[0]) == 0).then_some(()));
+    write_to_all();
+
+    cluster.members[1].kill();
+    let is_degraded = |shard: &Json| shard["state"] == "degraded";
+    cluster.members[0].wait_shards(|_, shards| shards.iter().any(is_degraded));
+    let listed = run(&cluster.members[0], "shard list");
+    assert!(listed.contains("2 (down)") && listed.contains("drained"), "{listed}");
+    cluster.running().iter().for_each(|at| ok(&mut cluster.members[*at].conn(), "CONFIG SET replace-after 2s"));
+    assert!(settled(&cluster, 0).iter().all(|shard| hosts_of(shard).contains(&4) && spans_zones(shard)));
+    write_to_all();
+
+    // Both get new replicas, although one still has its old ones.
+    cluster.running().iter().for_each(|at| ok(&mut cluster.members[*at].conn(), "CONFIG SET replace-after 10m"));
+    cluster.members[1].start();
+    cluster.wait_settled();
+    ["member drain 1 --cancel", "tenant set a --replicas 5"]
+        .iter()
+        .for_each(|line| drop(run(&cluster.members[2], line)));
+    let is_used = |(member, listed): (&Member, &Json)| {
+        listed["replicas"].as_u64() > Some(1) && listed["replicas"] == replicas_on_disk(member)
+    };
+    cluster.wait_placed(0, |listed, shards| {
+        cluster.members.iter().zip(listed).all(is_used) && hosts_of(&shards[0]).len() == 5
+    });
+    write_to_all();
+    names.iter().for_each(|name| drop(run(&cluster.members[0], &format!("check --tenant {name}"))));
+}
+
+#[test]
+fn a_backup_holds_tenants_of_which_its_member_has_no_replica() {
+    let (cluster, proxy, _) = with_proxy("");
+    let (proxy, root) = (&cluster.members[proxy], cluster.root().display());
+    ok(&mut log_in(proxy, "shop"), "SET k v");
+    for (name, options) in [("all", "--here"), ("one", "--here --tenant shop")] {
+        run(proxy, &format!("backup {root}/{name}.backup {options}"));
+        run(proxy, &format!("tenant restore {name} {root}/{name}.backup --from shop"));
+        has(&mut log_in_with(proxy, name, "shop"), "k", "v");
+    }
+    run(proxy, &format!("export {root}/shop.rdb --tenant shop"));
+    assert!(settled(&cluster, 0).iter().all(|shard| hosts_of(shard).len() == 3));
+}
+
+#[test]
+fn a_tenant_that_has_lost_its_majority_is_rebuilt_from_its_last_replica() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
+    create(&cluster.members[0], "shop");
+    let [survivor, lost @ ..]: [usize; 3] = hosts_of(&settled(&cluster, 0)[0]).try_into().unwrap();
+    let mut conn = log_in(&cluster.members[survivor], "shop");
+    ok(&mut conn, "SET k v");
+    has(&mut conn, "k", "v");
+    lost.iter().for_each(|at| cluster.members[*at].kill());
+    let (member, file) = (&cluster.members[survivor], cluster.root().join("shop.backup").display().to_string());
+    member.wait_shards(|_, shards| shards[0]["state"] == "no leader");
+
+    run(member, &format!("backup {file} --tenant shop --here"));
+    run(member, "tenant delete shop --yes");
+    lost.iter().for_each(|at| drop(run(member, &format!("member remove {}", at + 1))));
+    run(member, &format!("tenant restore shop {file}"));
+    let mut conn = log_in(member, "shop");
+    has(&mut conn, "k", "v");
+    ok(&mut conn, "SET k new");
+    let verified = quorate(&["log", "verify", "--dir", cluster.members[lost[0]].dir.to_str().unwrap()]);
+    assert!(verified.status.success(), "{}", said(&verified));
+}
