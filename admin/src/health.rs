@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use quorate_common::metrics::text::Page;
 use quorate_raft::{GroupStatus, MemberId, Role};
 
-use crate::api::{Request, StatusView, TenantView};
+use crate::api::{MembersView, Request, StatusView, TenantView};
 use crate::backend::BoxFuture;
 use crate::metrics::group_metrics;
 pub use crate::metrics::power_histogram;
@@ -107,16 +107,19 @@ impl AdminService {
         let main = self.backend().local().main()?.group();
         let (catalog, voters) = (main.catalog(), main.voters());
         let hosts = voters.iter().filter(|id| !catalog.draining.contains(id)).count();
-        let lacks_replicas = |tenant: &TenantView| {
-            let record = process.tenants.open.get(&tenant.name).and_then(|open| Some(open.tenant.as_ref()?.record()));
-            record.is_some_and(|record| {
-                record.placement.iter().filter(|(id, _)| voters.contains(id)).count() < record.replicas.min(hosts)
-            })
+        // A replica that is still being copied does not count. Without a replica, only the leader knows which ones vote.
+        let lacks_replicas = async |tenant: &TenantView, service: &AdminService| {
+            let mut voting = tenant.voters.clone();
+            if !warning && service.is_elsewhere() {
+                let listed = service.members_of_leader().await.into_iter().flat_map(|view| view.members);
+                voting = listed.filter(|member| member.voter).map(|member| member.id).collect();
+            }
+            voting.iter().filter(|id| voters.contains(id)).count() < tenant.replicas.unwrap_or(0).min(hosts)
         };
         let check = async |tenant: &TenantView| {
             let why = match self.tenants.get(&tenant.name).filter(|_| ["ok", "no password"].contains(&&*tenant.state)) {
                 None => tenant.state.clone(),
-                Some(_) if lacks_replicas(tenant) => "it has too few replicas".to_owned(),
+                Some(service) if lacks_replicas(tenant, &service).await => "it has too few replicas".to_owned(),
                 Some(service) if warning || service.is_elsewhere() => return None,
                 Some(service) => {
                     let Report { healthy, text } = service.boxed_readyz(exclude).await;
@@ -131,6 +134,11 @@ impl AdminService {
         let failure =
             failed.first().map(|first| format!("{} of {} are not ready, first {first}", failed.len(), tenants.len()));
         (!tenants.is_empty()).then_some(Check { name: "tenants", failure, warning })
+    }
+
+    async fn members_of_leader(&self) -> Option<MembersView> {
+        let (leader, _) = self.backend().local().main()?.group().leader()?;
+        serde_json::from_value(self.ask(leader, &Request::Members, POSITION_TIMEOUT).await.ok()?).ok()
     }
 
     fn boxed_readyz<'a>(&'a self, exclude: &'a [String]) -> BoxFuture<'a, Report> {

@@ -43,6 +43,8 @@ pub(crate) struct Host {
     pub(crate) zone: Option<String>,
     pub(crate) health: Health,
     pub(crate) is_draining: bool,
+    /// It has lately refused a copy.
+    pub(crate) lacks_disk: bool,
     /// The memory that eviction cannot free, and `maxmemory`.
     pub(crate) used: u64,
     pub(crate) limit: u64,
@@ -181,8 +183,8 @@ impl<'a> Placer<'a> {
     }
 
     fn has_room(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
-        let limit = self.hosts[&id].limit;
-        limit == 0 || self.loads[&id].used + shard.weight() <= limit / 100 * percent
+        let Host { limit, lacks_disk, .. } = self.hosts[&id];
+        !lacks_disk && (limit == 0 || self.loads[&id].used + shard.weight() <= limit / 100 * percent)
     }
 
     /// Whether a member can take a replica that need not move.
@@ -208,13 +210,22 @@ impl<'a> Placer<'a> {
 
     /// Rule 1.
     fn complete(&mut self, group: GroupId, shard: &Shard) {
-        let has_failed = |id: &MemberId| match self.hosts.get(id).map(|host| host.health) {
-            None => Some(format!("member {id} was removed")),
-            Some(Health::Lost) => Some(format!("member {id} has been silent for replace-after")),
-            Some(Health::Down) if !shard.voters.contains(id) => Some(format!("member {id} cannot take its copy")),
+        let is_gone = |id: &MemberId| match self.hosts.get(id).map(|host| host.health) {
+            None => Some((*id, format!("member {id} was removed"))),
+            Some(Health::Lost) => Some((*id, format!("member {id} has been silent for replace-after"))),
             Some(_) => None,
         };
-        let failed = shard.placed.iter().find_map(|id| Some((*id, has_failed(id)?)));
+        // A replica that is leaving stays until its successor votes. Placing it anew would delete it first.
+        let is_source = |id: &MemberId| shard.leaving.contains(id) && is_gone(id).is_none();
+        let cannot_copy = |id: &MemberId| match self.hosts.get(id).filter(|_| !shard.voters.contains(id))? {
+            host if host.lacks_disk => Some((*id, format!("member {id} has no room on its disk"))),
+            host if host.health == Health::Down && !shard.leaving.iter().any(is_source) => {
+                Some((*id, format!("member {id} cannot take its copy")))
+            }
+            _ => None,
+        };
+        let gone = shard.placed.iter().find_map(is_gone);
+        let (may_use_source, failed) = (gone.is_some(), gone.or_else(|| shard.placed.iter().find_map(cannot_copy)));
         let drained = shard.placed.iter().find(|id| self.hosts.get(id).is_some_and(|host| host.is_draining));
         let count = format!("it needs {} replicas", shard.wanted);
         let (from, why, is_urgent) = match (failed, drained) {
@@ -243,15 +254,16 @@ impl<'a> Placer<'a> {
         };
         let rank = |id: &MemberId| {
             let (is_down, is_full) = (self.hosts[id].health != Health::Up, !self.has_room(*id, shard, FULL_PERCENT));
-            (self.neighbours(shard, *id, from), is_down, is_full, shard.leaving.contains(id), self.loads[id].bytes)
+            (is_source(id), self.neighbours(shard, *id, from), is_down, is_full, self.loads[id].bytes)
         };
-        let to = self.others(shard).filter(is_there).filter(|id| self.has_room(*id, shard, percent)).min_by_key(rank);
+        let candidates = || self.others(shard).filter(is_there).filter(|id| may_use_source || !is_source(id));
+        let to = candidates().filter(|id| self.has_room(*id, shard, percent)).min_by_key(rank);
         let lacks = match to {
             Some(to) if self.hosts[&to].health != Health::Up => format!("member {to} is down"),
             Some(to) if self.loads[&to].incoming >= INCOMING => format!("member {to} receives other replicas first"),
             Some(_) => return self.decide(group, from, to, why),
             None if from.is_some_and(|id| !self.hosts.contains_key(&id)) => return self.decide(group, from, None, why),
-            None if self.others(shard).any(|id| is_there(&id)) => "no other member has enough memory".to_owned(),
+            None if candidates().next().is_some() => "no other member has enough room".to_owned(),
             None => "no other member is up".to_owned(),
         };
         self.plan.stuck.insert(group, format!("{why}, but {lacks}"));

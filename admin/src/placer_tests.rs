@@ -118,7 +118,7 @@ fn a_drain_waits_for_its_zone_and_for_memory_and_says_so() {
     assert_eq!(cluster.settle(), (0, vec!["member 1 is drained, but member 4 is down".to_owned()]));
     cluster.host(4).health = Health::Up;
     [4, 5].into_iter().for_each(|id| cluster.host(id).limit = 1200 << 20);
-    assert_eq!(cluster.settle().1, ["member 1 is drained, but no other member has enough memory"]);
+    assert_eq!(cluster.settle().1, ["member 1 is drained, but no other member has enough room"]);
     cluster.host(1).health = Health::Lost;
     assert_eq!((cluster.settle(), cluster.replicas()), ((1, vec![]), vec![0, 1, 1, 1, 0]));
 }
@@ -158,6 +158,21 @@ fn a_shard_without_a_leader_or_in_motion_stays() {
     cluster.shards.get_mut(&2).unwrap().leader = None;
     cluster.shards.get_mut(&3).unwrap().leaving.push(9);
     assert_eq!(cluster.plan(), Plan::default());
+}
+
+#[test]
+fn a_copy_that_fails_goes_elsewhere_but_never_replaces_its_source() {
+    let mut cluster = Cluster::in_zones("---");
+    cluster.create(3, 0);
+    cluster.join("-");
+    let shard = cluster.shards.get_mut(&2).unwrap();
+    (shard.placed, shard.voters, shard.leaving) = (vec![1, 2, 4], vec![1, 2], vec![3]);
+    cluster.host(4).health = Health::Down;
+    assert_eq!(cluster.plan(), Plan::default());
+    (cluster.host(4).health, cluster.host(4).lacks_disk) = (Health::Up, true);
+    assert_eq!(cluster.plan().stuck[&2], "member 4 has no room on its disk, but no other member is up");
+    cluster.join("-");
+    assert_eq!(cluster.plan().moves[&2].to, Some(5));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_keyspace::View;
-use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, Role};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, Role, Trouble};
 use quorate_shard::process::ProcessCx;
 use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
 #[cfg(madsim)]
@@ -31,6 +31,8 @@ pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member gets no replica and no leadership until it has served for this time.
 const PROBATION: Duration = Duration::from_secs(3);
+/// A member whose disk was too full for a copy gets no other one for this time.
+const FULL_FOR: Duration = Duration::from_secs(300);
 
 /// What a member tells the placer.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -60,6 +62,7 @@ struct Listed {
     member: MemberId,
     votes: bool,
     is_wanted: bool,
+    lacks_disk: bool,
     progress: Option<ProgressView>,
 }
 
@@ -69,6 +72,8 @@ pub(crate) struct Sighting {
     zone: Option<String>,
     answered_at: Instant,
     unfit_at: Option<Instant>,
+    /// When it last had no room for a copy.
+    full_at: Option<Instant>,
 }
 
 /// The term of the leader that has seen the members, and what it has seen.
@@ -92,6 +97,7 @@ async fn lead_of(tenant: &ProcessCx) -> Option<Lead> {
         member: member.id,
         votes: member.voter,
         is_wanted: member.member.wants_vote || tenant.tenant.is_none(),
+        lacks_disk: !member.voter && member.trouble == Some(Trouble::NoRoom),
         progress: member.snapshot.map(progress_view),
     };
     (status.role == Role::Leader).then(|| Lead {
@@ -171,8 +177,12 @@ impl AdminService {
         }
         sightings.1.retain(|id, _| voters.contains(id));
         let (mut hosts, mut leads, mut silent) = (BTreeMap::new(), BTreeMap::<_, (_, Lead)>::new(), Vec::new());
+        let listed = reports.iter().flatten().flat_map(|report| &report.leads).flat_map(|lead| &lead.replicas);
+        let full: Vec<MemberId> = listed.filter(|listed| listed.lacks_disk).map(|listed| listed.member).collect();
         for (id, report) in voters.into_iter().zip(reports) {
-            let seen = sightings.1.entry(id).or_insert(Sighting { zone: None, answered_at: now, unfit_at: None });
+            let new = Sighting { zone: None, answered_at: now, unfit_at: None, full_at: None };
+            let seen = sightings.1.entry(id).or_insert(new);
+            seen.full_at = if full.contains(&id) { Some(now) } else { seen.full_at.filter(|at| now - *at < FULL_FOR) };
             match &report {
                 Some(report) => (seen.zone, seen.answered_at) = (report.zone.clone(), now),
                 // A member of an earlier version, or a busy one, may not report.
@@ -187,7 +197,10 @@ impl AdminService {
                 _ => Health::Up,
             };
             let (zone, is_draining) = (seen.zone.clone(), catalog.draining.contains(&id));
-            hosts.insert(id, Host { zone, health, is_draining, used, limit, priority });
+            hosts.insert(
+                id,
+                Host { zone, health, is_draining, lacks_disk: seen.full_at.is_some(), used, limit, priority },
+            );
             for lead in led {
                 if leads.get(&lead.group).is_none_or(|(_, known)| known.term < lead.term) {
                     leads.insert(lead.group, (id, lead));
@@ -225,8 +238,7 @@ impl AdminService {
         let survey = self.survey().await?;
         let Plan { moves, leaders, .. } = Placer::new(&survey.hosts, &survey.shards).plan();
         let has_steps = !moves.is_empty();
-        let mut version = survey.catalog.version;
-        for (group, Move { from, to, why }) in moves {
+        for (version, (group, Move { from, to, why })) in (survey.catalog.version..).zip(moves) {
             let mut tenant = survey.tenants[&group].clone();
             let number = u32::try_from(version + 1).map_err(|_| ChangeError::Refused("too many changes".into()))?;
             #[cfg(madsim)]
@@ -239,7 +251,6 @@ impl AdminService {
                 is_current.then(|| CatalogChange::Update(group, tenant.encode())).ok_or(ChangeError::Busy.into())
             })
             .await?;
-            version += 1;
             tracing::info!(tenant = tenant.name, from, to, why, "moving a replica");
         }
         let mut by_leader: BTreeMap<MemberId, Vec<(GroupId, MemberId)>> = BTreeMap::new();

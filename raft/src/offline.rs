@@ -28,6 +28,7 @@ use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
 use crate::inspect;
 use crate::placement::ReplicaId;
+use crate::placement::listing;
 use crate::skips::Skips;
 use crate::types::{
     Entry, GroupId, LeaderId, LogId, Member, MemberId, Membership, SnapshotMeta, StoredMembership, Vote,
@@ -80,6 +81,7 @@ pub struct NewGroup {
 impl NewGroup {
     /// A dependent group of this member.
     pub fn dependent(identity: Identity, at: (u64, MemberId, u64)) -> Self {
+        let identity = Identity { incarnation: listing(0).incarnation, ..identity };
         Self { identity, member: Member::default(), at, gone: BTreeSet::new(), next_member: 0 }
     }
 }

@@ -4,7 +4,7 @@
 
 mod tenancy;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -47,8 +47,6 @@ pub struct ProcessCx {
     pub clock: Arc<GroupClock>,
     /// Threads and memory for long reads.
     pub long_reads: Arc<LongReads>,
-    /// The size of the effects that all replicas keep for other members.
-    pub(crate) history_bytes: Arc<AtomicUsize>,
     /// What the members say about themselves.
     pub roster: Roster,
     /// How much of the data is loaded.
@@ -101,7 +99,6 @@ impl ProcessCx {
             hub: Arc::new(Hub::new(settings.clone())),
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
             long_reads: Arc::default(),
-            history_bytes: Arc::default(),
             roster: Roster::new(settings.clone()),
             progress: Arc::default(),
             active_expire: AtomicBool::new(true),

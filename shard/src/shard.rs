@@ -51,7 +51,7 @@ impl Shard {
         let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
         let engine = Engine::new(keyspace, process.env.clone(), process.metrics.clone());
         let engine = engine.sharing(process.clock.clone(), applying).with_users(process.users.clone());
-        let engine = Arc::new(engine.sharing_history_limit(process.history_bytes.clone()));
+        let engine = Arc::new(engine.sharing_history_limit(process.metrics.feed_bytes().clone()));
         engine.begin_fed();
         engine.report_to(process.hub.clone(), group.incarnation().as_u128());
 
@@ -96,7 +96,11 @@ impl Shard {
                 Replica::Dependent(main, dependent) => node.open_replica(group, machine, main, dependent).await,
             }
         };
-        Task::on(&self.consensus, open).opened().await??;
+        if let Err(error) = Task::on(&self.consensus, open).opened().await? {
+            // The next attempt replays the log from its start.
+            executor.engine().discard().await;
+            return Err(error);
+        }
         executor.update_collection();
         executor.return_to_replica();
         executor.measure_overhead();

@@ -147,9 +147,12 @@ fn words(report: &Report, dir: &Path) -> String {
     let checkpoint = report.checkpoint.map_or("none".to_owned(), |index| format!("up to entry {index}"));
     let _ = writeln!(out, "  committed   {committed}\n  checkpoint  {checkpoint}");
     let _ = writeln!(out, "  data        {} keys", report.keys);
-    for (name, keys) in &report.tenants {
-        let keys = keys.map_or("LOST: this member has none of its data".to_owned(), |keys| format!("{keys} keys"));
-        let _ = writeln!(out, "  tenant      {name}: {keys}");
+    for (name, data) in &report.tenants {
+        let data = data.map_or("LOST: this member has none of its data".to_owned(), |data| {
+            let warning = if data.is_current { "" } else { "; OUTDATED or INCOMPLETE: this replica was moving" };
+            format!("{} keys, up to entry {}, term {}{warning}", data.keys, data.last_index, data.last_term)
+        });
+        let _ = writeln!(out, "  tenant      {name}: {data}");
     }
     if let Some(words) = &report.damaged {
         let _ = writeln!(out, "  DAMAGED     {words}");

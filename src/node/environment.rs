@@ -3,7 +3,7 @@
 //! The simulator provides its own implementation. A member must not depend on which one it runs in.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +21,15 @@ use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore};
 use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+
+/// The numbers that are names in a directory. [`Disk::list`] leaves out subdirectories.
+pub(super) fn numbered(dir: &Path) -> io::Result<Vec<u32>> {
+    let names: Vec<_> = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?,
+    };
+    Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
+}
 
 /// What a member needs from its environment.
 pub trait MemberEnvironment: Send + Sync + 'static {
@@ -50,6 +59,10 @@ pub trait MemberEnvironment: Send + Sync + 'static {
             let opened = blocking(move || Node::open_checkpoints(&dir, config)).await;
             opened.map_err(|error| NodeError::Storage(error.to_string()))?
         })
+    }
+    /// The placement numbers of the replicas in a tenant's directory.
+    fn replicas_in(&self, dir: &Path) -> Vec<u32> {
+        numbered(dir).unwrap_or_default()
     }
     /// Deletes the directory of a tenant, if it exists.
     fn remove_dir(&self, dir: PathBuf) -> BoxFuture<io::Result<()>> {

@@ -31,6 +31,7 @@ use quorate_storage::identity::DataDir;
 use quorate_storage::wal::{Inspection, WalConfig};
 use serde::Serialize;
 
+use super::environment::numbered;
 use super::identity::{self, CHANGES, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
 use super::{FIRST_GROUP, TENANTS, replica_dir, tenant_dir, users};
@@ -79,9 +80,22 @@ pub struct Report {
     pub damaged: Option<String>,
     /// Members of the group: id, peer address, and whether it votes.
     pub members: Vec<(u64, String, bool)>,
-    /// The other tenants, with their numbers of keys; `None` if this member has no data of one, which is then lost.
+    /// The other tenants; `None` if this member has no data of one, which is then lost.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub tenants: BTreeMap<String, Option<u64>>,
+    pub tenants: BTreeMap<String, Option<TenantReport>>,
+}
+
+/// What a directory has of a tenant.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct TenantReport {
+    /// Keys in all databases.
+    pub keys: u64,
+    /// Index of the last entry in its log.
+    pub last_index: u64,
+    /// Term of that entry.
+    pub last_term: u64,
+    /// Whether the replica votes and is placed here. Otherwise it may be far behind.
+    pub is_current: bool,
 }
 
 /// The data of all tenants in a directory.
@@ -259,18 +273,21 @@ pub fn log_problem(dir: &DataDir) -> anyhow::Result<Option<String>> {
 }
 
 fn damage_noted(dir: &Path) -> Option<String> {
-    let of_tenants =
-        tenant_replicas(dir).into_iter().map(|id| replica_dir(dir, id).join(format!("group-{}.damaged", id.key())));
+    let of_tenants = tenant_replicas(dir)
+        .into_iter()
+        .flatten()
+        .map(|id| replica_dir(dir, id).join(format!("group-{}.damaged", id.key())));
     let words = [dir.join(DAMAGED)].into_iter().chain(of_tenants).find_map(|path| fs::read_to_string(path).ok());
     words.map(|words| words.trim().to_owned())
 }
 
 /// The replicas of tenants that have a directory.
-pub(crate) fn tenant_replicas(dir: &Path) -> BTreeSet<ReplicaId> {
-    let numbered =
-        |dir: &Path| OsDisk.list(dir).unwrap_or_default().into_iter().filter_map(|name| name.parse::<u32>().ok());
-    let of_group = |group: GroupId| numbered(&tenant_dir(dir, group)).map(move |number| ReplicaId { group, number });
-    numbered(&dir.join(TENANTS)).map(GroupId::from).flat_map(of_group).collect()
+pub(crate) fn tenant_replicas(dir: &Path) -> io::Result<BTreeSet<ReplicaId>> {
+    let mut all = BTreeSet::new();
+    for group in numbered(&dir.join(TENANTS))?.into_iter().map(GroupId::from) {
+        all.extend(numbered(&tenant_dir(dir, group))?.into_iter().map(|number| ReplicaId { group, number }));
+    }
+    Ok(all)
 }
 
 fn member_of(dir: &Path) -> anyhow::Result<(DataDir, MemberIdentity)> {
@@ -302,7 +319,7 @@ fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
     };
     let empty = || format!("{} belongs to a member that never received data from its group", path.display());
     let main = survey(path, FIRST_GROUP)?.with_context(empty)?;
-    let replicas = tenant_replicas(path);
+    let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
     let tenants = Tenant::all(main.catalog()).into_iter().map(|(id, tenant)| {
         let replica = replicas.iter().rfind(|replica| replica.group == id && tenant.restoring_on.is_none());
         let found = replica.map(|replica| survey(&replica_dir(path, *replica), replica.key())).transpose()?.flatten();
@@ -332,6 +349,12 @@ fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
 
 fn report(dir: &Path, found: &MemberIdentity, all: &Found) -> Report {
     let (survey, keys) = (&all.main, |survey: &Survey| engine::keys_by_database(&*survey.view).iter().sum());
+    let of_tenant = |tenant: &Tenant, data: &Option<Survey>| {
+        let data = data.as_ref()?;
+        let votes = data.members.iter().any(|(id, _, votes)| *id == found.member && *votes);
+        let (is_current, (last_term, _, last_index)) = (votes && tenant.number_on(found.member).is_some(), data.last);
+        Some(TenantReport { keys: keys(data), last_index, last_term, is_current })
+    };
     let (last_term, _, last_index) = survey.last;
     Report {
         group: found.cluster.to_string(),
@@ -343,7 +366,7 @@ fn report(dir: &Path, found: &MemberIdentity, all: &Found) -> Report {
         lost_log: survey.lost_log.clone(),
         damaged: damage_noted(dir),
         keys: keys(survey),
-        tenants: all.tenants.iter().map(|(_, tenant, found)| (tenant.name.clone(), found.as_ref().map(keys))).collect(),
+        tenants: all.tenants.iter().map(|(_, tenant, data)| (tenant.name.clone(), of_tenant(tenant, data))).collect(),
         members: survey.members.iter().map(|(id, member, votes)| (*id, member.peer.clone(), *votes)).collect(),
     }
 }

@@ -68,8 +68,7 @@ impl<'a> Replicas<'a> {
 
     /// The placement numbers of the replicas of a group that have a directory.
     pub(super) fn with_files(&self, group: GroupId) -> impl Iterator<Item = u32> + use<> {
-        let names = self.environment.disk().list(&tenant_dir(&self.process.settings.dir(), group));
-        names.unwrap_or_default().into_iter().filter_map(|name| name.parse().ok())
+        self.environment.replicas_in(&tenant_dir(&self.process.settings.dir(), group)).into_iter()
     }
 
     /// The next job for a tenant. `stored` are the numbers of its replicas that may have a log or files here.

@@ -423,9 +423,29 @@ impl GroupLog {
     pub fn truncate_after(&self, index: Option<u64>, done: Done) {
         let from = index.map_or(0, |index| index.saturating_add(1));
         self.submit(done, |state, done| {
-            state.truncate(self.group, from, done);
+            state.truncate(self.group, from, Some(done));
             Ok(())
         });
+    }
+
+    /// Moves all entries to the end of the log in one batch, so that their segments can be reused. Does nothing if they change
+    /// meanwhile. May block on the disk.
+    ///
+    /// # Errors
+    /// As [`GroupLog::read`].
+    pub fn relocate(&self) -> io::Result<()> {
+        let Some(version) = self.with(GroupState::version) else { return Ok(()) };
+        // A slice would keep the whole buffer of the read in the cache.
+        let entries =
+            self.read(..)?.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry))).collect();
+        self.submit(Box::new(drop), |state, done| {
+            if state.groups.get(&self.group).and_then(GroupState::version) != Some(version) {
+                return Ok(());
+            }
+            state.truncate(self.group, 0, None);
+            state.append(self.group, entries, usize::MAX, done)
+        });
+        Ok(())
     }
 
     /// Removes all entries up to and including `upto` and stores `mark`. `upto` may lie beyond the last entry: the log

@@ -201,11 +201,12 @@ fn a_backup_holds_tenants_of_which_its_member_has_no_replica() {
     let (cluster, proxy, _) = with_proxy("");
     let (proxy, root) = (&cluster.members[proxy], cluster.root().display());
     ok(&mut log_in(proxy, "shop"), "SET k v");
-    for (name, options) in [("all", "--here"), ("one", "--here --tenant shop")] {
+    for (name, options) in [("all", "--here"), ("one", "--tenant shop")] {
         run(proxy, &format!("backup {root}/{name}.backup {options}"));
         run(proxy, &format!("tenant restore {name} {root}/{name}.backup --from shop"));
         has(&mut log_in_with(proxy, name, "shop"), "k", "v");
     }
+    assert!(try_run(proxy, "snapshot --tenant shop").unwrap_err().contains("replica"));
     run(proxy, &format!("export {root}/shop.rdb --tenant shop"));
     assert!(settled(&cluster, 0).iter().all(|shard| hosts_of(shard).len() == 3));
 }

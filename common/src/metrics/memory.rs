@@ -13,6 +13,7 @@
 //!
 //! The quota of a tenant applies to the estimated size of its data alone. The member's limit applies to all tenants together.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
 use parking_lot::Mutex;
@@ -92,6 +93,8 @@ pub(super) struct Accounting {
     /// The limit was exceeded at some time since the last sample.
     was_exceeded: AtomicBool,
     history: Mutex<History>,
+    /// See [`Metrics::feed_bytes`].
+    feed_bytes: Arc<AtomicUsize>,
 }
 
 #[derive(Debug, Default)]
@@ -106,13 +109,19 @@ struct History {
 }
 
 impl Metrics {
-    /// The allocated bytes, without those that are known to take no memory.
+    /// The size of the effects that the member keeps for the feeds of others. Their own limit applies, and not `maxmemory`.
+    pub fn feed_bytes(&self) -> &Arc<AtomicUsize> {
+        &self.member.as_deref().unwrap_or(self).accounting.feed_bytes
+    }
+
+    /// The allocated bytes, without those of feeds and those that are known to take no memory.
     pub fn all_allocated_bytes(&self) -> u64 {
         if cfg!(madsim) || self.is_of_tenant() {
             // Tenants share one allocator, and so do simulated members.
             return self.accounting.data.load(SeqCst) + self.overhead.get();
         }
-        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+        let feeds = self.accounting.feed_bytes.load(Relaxed) as u64;
+        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + feeds)
     }
 
     /// The same without [`Metrics::overhead`].
@@ -181,8 +190,9 @@ impl Metrics {
         self.accounting.fed_room.store(room.map_or(0, |room| room as u8), Relaxed);
     }
 
+    /// The room that was set with [`Metrics::set_fed_room`].
     #[inline]
-    fn fed_room(&self) -> Option<Room> {
+    pub fn fed_room(&self) -> Option<Room> {
         Room::of(self.accounting.fed_room.load(Relaxed))
     }
 

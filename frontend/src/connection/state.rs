@@ -156,8 +156,6 @@ pub struct State {
     pub has_published: bool,
     /// A revision that includes the client's acknowledged writes, if this member may not have applied them yet; otherwise 0.
     pub written: u64,
-    /// The leader has answered a local read, so this member's replica must catch up before it answers the next.
-    pub has_read_ahead: bool,
     /// EXEC runs its server commands, and none of them may wait.
     pub in_exec: bool,
     /// What REPLCONF has said.
@@ -187,7 +185,6 @@ impl State {
             subscriptions: [0; 3],
             has_published: false,
             written: 0,
-            has_read_ahead: false,
             in_exec: false,
             replica: Replica::default(),
             closing: false,

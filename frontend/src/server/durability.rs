@@ -122,7 +122,8 @@ fn waitaof<'a>(
             out.int(held as i64);
         } else {
             let sync = tokio::time::timeout(timeout.unwrap_or(FOREVER).min(FOREVER), cx.executor()?.node().sync_log());
-            out.int(i64::from(local == 1 && matches!(sync.await, Ok(Ok(())))));
+            let has_log = !cx.executor()?.engine().is_fed();
+            out.int(i64::from(local == 1 && has_log && matches!(sync.await, Ok(Ok(())))));
             // With this policy, the other members also acknowledge entries without a sync.
             out.int(0);
         }

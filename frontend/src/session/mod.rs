@@ -525,11 +525,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let notices = self.may_notify(Take::BeforeInvalidation);
         let group = self.shared.groups().of_call(&run.first());
         if mode == ReadMode::Local {
-            if self.state.has_read_ahead {
-                // Boxed, to keep the future of every session small.
-                self.state.written = Box::pin(group.latest_revision()).await?;
-                self.state.has_read_ahead = false;
-            }
             self.state.see_writes(group).await;
         }
         let cached = self.begin_read(group, run.iter().map(|permit| (db, permit)));
@@ -560,8 +555,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             || batch(proto, db, &admission, run),
         );
         let answered = self.socket.meanwhile(notices, reading).await;
-        self.state.has_read_ahead |=
-            self.wanted_read_mode() == ReadMode::Local && (mode != ReadMode::Local || group.engine().is_fed());
         let seen = answered.as_ref().ok().map(|answered| answered.revision);
         let commands = match answered {
             Ok(answered) => {
@@ -576,13 +569,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Without a replica, local reads go to the leader too.
     fn read_mode(&self) -> ReadMode {
-        match self.wanted_read_mode() {
-            ReadMode::Local if self.shared.ready().is_some_and(|all| all.main().engine().is_fed()) => ReadMode::Lease,
-            mode => mode,
-        }
-    }
-
-    fn wanted_read_mode(&self) -> ReadMode {
         let settings = &self.shared.settings;
         if self.state.read_only && !settings.linearizable_readonly() { ReadMode::Local } else { settings.read_mode() }
     }

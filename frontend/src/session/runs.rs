@@ -97,7 +97,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 let args = slices(call.request);
                 let keys = spec::keys_of(call.entry.meta, &args).unwrap_or_default();
                 bytes += keys.iter().map(|(key, _)| keyspace.string_len(db, args[*key])).sum::<usize>();
-                if count > 0 && (bytes > ANSWER_BYTES || count >= UNIT_VALUES) {
+                // A member without a replica knows no sizes.
+                if count > 0 && (bytes > ANSWER_BYTES || count >= UNIT_VALUES || engine.is_fed()) {
                     return nth;
                 }
             }

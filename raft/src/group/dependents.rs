@@ -84,9 +84,9 @@ impl Group {
     /// about to be removed.
     pub fn keeps_replica(&self) -> bool {
         let is_kept = |replica: &Replica| {
-            let is_wanted = replica.placement.lock().wants(replica.me.member, replica.number());
             !replica.is_dependent()
-                || replica.is_listed(&replica.consensus.metrics()) && (is_wanted || replica.consensus.raft.is_leader())
+                || replica.is_listed(&replica.consensus.metrics())
+                    && (replica.is_wanted() || replica.consensus.raft.is_leader())
         };
         self.handle.with(is_kept).unwrap_or(false)
     }
@@ -146,8 +146,8 @@ impl Replica {
             return Ok(());
         }
         Err(ChangeError::Refused(format!(
-            "{} tenants still need member {id}, among them that with group {}: try again when 'quorate tenant list' shows all \
-             of them as ok, and new members are ready; delete a tenant whose restore was interrupted",
+            "{} tenants still need member {id} or have no leader, among them that with group {}: try again when 'quorate shard \
+             list' shows all of them as ok; delete a tenant that has lost its majority or whose restore was interrupted",
             late.len(),
             late[0]
         )))

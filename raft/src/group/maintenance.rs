@@ -57,6 +57,9 @@ pub(super) struct Maintenance {
 }
 
 /// Throttles the log lines about failed tasks, which run again until they succeed.
+/// The log relocates entries in memory, and as one batch.
+const RELOCATION_BYTES: u64 = 1 << 30;
+
 type Failures = Mutex<Throttle<Discriminant<MaintenanceTask>>>;
 
 /// A change that the group waits for. One runs at a time, in the background.
@@ -126,6 +129,7 @@ impl Maintenance {
         self.mark();
         self.checkpoint(metrics);
         self.purge(metrics);
+        self.relocate(metrics);
         self.start_task(metrics, leader);
     }
 
@@ -222,6 +226,24 @@ impl Maintenance {
         tokio::spawn(async move {
             let _ = raft.trigger().purge_log(upto).await;
         });
+    }
+
+    /// Without a majority, the last entries are never committed, so no purge removes them. Other groups go on writing.
+    fn relocate(&self, metrics: &Metrics) {
+        let (consensus, applied) = (&self.replica.consensus, metrics.last_applied.map(|id| id.index()));
+        let is_stuck = consensus.log.first_index() > applied && self.pins_log() && consensus.log.has_room();
+        if is_stuck
+            && consensus.log.bytes() < RELOCATION_BYTES.min(consensus.log.pinned_bytes() / 4)
+            && let Ok(turn) = self.replica.siblings.checkpoint_turns.clone().try_acquire_owned()
+        {
+            let (log, id) = (consensus.log.clone(), self.replica.id);
+            tokio::spawn(async move {
+                if let Err(error) = runtime::blocking(move || log.relocate()).await.and_then(|moved| moved) {
+                    tracing::warn!(group = id, %error, "cannot move old entries to the end of the log");
+                }
+                drop(turn);
+            });
+        }
     }
 
     /// Starts the next task.

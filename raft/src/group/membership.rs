@@ -12,13 +12,14 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::MutexGuard;
 use uuid::Uuid;
 
 use super::Group;
 use super::majority::{majority_stays, no_majority};
 use super::messages::{Request, SERVICE, outcome};
 use super::replica::{CAUGHT_UP, Replica};
+use super::seat::Seat;
 use crate::codec::system::SystemCommand;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::{Instant, random_u128};
@@ -77,8 +78,9 @@ impl Group {
     }
 
     /// Waits for the membership change in progress. No other one begins on this leader while the result exists.
-    pub async fn keep_members(&self) -> Result<OwnedMutexGuard<()>, ChangeError> {
-        self.leading_replica()?.lock_changes().await
+    pub async fn keep_members(&self) -> Result<MutexGuard<'_, ()>, ChangeError> {
+        self.leading_replica()?;
+        self.handle.lock_changes().await
     }
 
     /// Makes a learner a voter: now if it has caught up, otherwise as soon as it has. Leader only.
@@ -115,12 +117,14 @@ impl Group {
     }
 }
 
-impl Replica {
+impl Seat {
     /// Waits for the change before this one. The changes that a leader makes by itself are short.
-    async fn lock_changes(&self) -> Result<OwnedMutexGuard<()>, ChangeError> {
-        tokio::time::timeout(TURN_TIMEOUT, self.changing.clone().lock_owned()).await.map_err(|_| ChangeError::Busy)
+    async fn lock_changes(&self) -> Result<MutexGuard<'_, ()>, ChangeError> {
+        tokio::time::timeout(TURN_TIMEOUT, self.changing.lock()).await.map_err(|_| ChangeError::Busy)
     }
+}
 
+impl Replica {
     fn joined(&self, id: MemberId, incarnation: Uuid) -> Joined {
         let metrics = self.consensus.metrics();
         let mut members: Vec<_> = metrics.membership_config.nodes().map(|(id, member)| (*id, member.clone())).collect();

@@ -63,7 +63,14 @@ impl Handle {
     #[inline]
     pub(crate) fn is_informed(&self, replica: &Replica) -> bool {
         let heard = self.hearsay.term.load(SeqCst);
-        heard == 0 || heard <= replica.leader.lock().term
+        if heard == 0 {
+            return true;
+        }
+        let (term, knows_leader) = {
+            let own = replica.leader.lock();
+            (own.term, own.leader.is_some())
+        };
+        heard <= term && (knows_leader || !self.is_dependent() || replica.is_wanted())
     }
 
     pub(crate) fn leader(&self) -> Option<(MemberId, Member)> {
@@ -98,8 +105,6 @@ pub(crate) struct Replica {
     pub(crate) clocks: Clocks,
     pub(crate) leader: Mutex<LeaderInfo>,
     pub(crate) cut_off: CutOff,
-    /// Held during each change of the membership or the leadership, so that there is one at a time.
-    pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
     /// Ends the task that watches openraft's metrics.
     pub(crate) stop: Notify,
 }
@@ -129,6 +134,11 @@ impl Replica {
 
     pub(crate) fn known_leader(&self) -> Option<(MemberId, Member)> {
         self.leader.lock().leader.clone()
+    }
+
+    /// Returns whether the placement lists this replica of a dependent group.
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.placement.lock().wants(self.me.member, self.number())
     }
 
     /// Returns the leader unless this member is the last known one.

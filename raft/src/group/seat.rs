@@ -38,6 +38,8 @@ pub(crate) struct Seat {
     /// See [`super::Group::transfers`].
     pub(crate) transfers: AtomicU64,
     pub(crate) removed: AtomicBool,
+    /// Held during each change of the membership or the leadership, so that there is one at a time.
+    pub(crate) changing: tokio::sync::Mutex<()>,
     /// The last refusal by a peer.
     pub(crate) refused: Mutex<Option<Event>>,
 }
@@ -73,6 +75,7 @@ impl Seat {
             events: event_channel(),
             transfers: 0.into(),
             removed: AtomicBool::new(false),
+            changing: tokio::sync::Mutex::default(),
             refused: Mutex::new(None),
         }
     }

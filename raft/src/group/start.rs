@@ -38,7 +38,6 @@ impl Handle {
             clocks: Clocks::new(config.clock.clone()),
             leader: Mutex::new(LeaderInfo::default()),
             cut_off: CutOff::default(),
-            changing: Arc::default(),
             stop: Notify::new(),
         });
         let memberships = replica.consensus.raft.with_raft_state(|state| {

@@ -142,7 +142,7 @@ impl Cut {
     pub fn into_source(self, group_uuid: [u8; 16], member: u64, taken_ms: u64) -> Source {
         let label = Label { group_uuid, member, taken_ms };
         let part = |state| match state {
-            State::Here(state) => Part::Here(Source::labelled(label, state)),
+            State::Here(state) => Part::Here(Box::new(Source::labelled(label, state))),
             State::Elsewhere(held) => Part::Elsewhere(held.puller, label),
         };
         let others = self.tenants.into_iter().map(|(tenant, state)| (tenant, part(state))).collect();

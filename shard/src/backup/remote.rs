@@ -36,11 +36,12 @@ enum Request {
 }
 
 type Asked = (Request, oneshot::Sender<Bytes>);
-
 /// The held states, by the member that has asked and its token.
+type Held = BTreeMap<(MemberId, u64), mpsc::Sender<Asked>>;
+
 struct Holder {
     executor: Weak<Executor>,
-    held: Arc<Mutex<BTreeMap<(MemberId, u64), mpsc::Sender<Asked>>>>,
+    held: Arc<Mutex<Held>>,
 }
 
 /// Starts to hold states for other members.

@@ -26,7 +26,7 @@ pub(super) type Puller = mpsc::Sender<(Label, oneshot::Sender<Bytes>)>;
 
 /// A further backup of a bundle.
 pub(super) enum Part {
-    Here(Source),
+    Here(Box<Source>),
     Elsewhere(Puller, Label),
 }
 
@@ -116,7 +116,7 @@ impl Iterator for Source {
         }
         while self.head.is_none() && self.encoder.is_none() {
             match self.others.pop_front()? {
-                Part::Here(next) => *self = Self { others: std::mem::take(&mut self.others), ..next },
+                Part::Here(next) => *self = Self { others: std::mem::take(&mut self.others), ..*next },
                 Part::Elsewhere(puller, label) => {
                     let (done, piece) = oneshot::channel();
                     let Some(piece) =

@@ -206,13 +206,14 @@ impl Engine {
         let is_older = |known: &Summary| known.outline.revision() > summary.outline.revision();
         if !self.feed.summary.read().as_ref().is_some_and(is_older) {
             let redefines = from.is_none() || self.known(definitions) != definitions(&summary.outline);
+            let skips_users = from.is_none() || summary.outline.users().version > self.known(definitions).1 + 1;
             self.clock.observe(summary.outline.now_ms());
             self.level.fetch_max(summary.outline.level(), SeqCst);
             self.lacks_data.store(lacks_data(&summary.outline), SeqCst);
             self.metrics.set_fed_room(Some(summary.room));
             *self.feed.summary.write() = Some(summary);
             if redefines {
-                self.share_settings(true);
+                self.share_settings(skips_users || restart.is_some());
             }
         }
         if let Some(report) = &restart {

@@ -14,8 +14,10 @@ use tokio::time::Instant;
 
 /// How long a record stays.
 pub(crate) const KEPT_FOR: Duration = Duration::from_secs(10);
-/// Maximum size of the records of all groups in a process.
+/// Maximum size of the records of all groups in a process. Recent ones may take as much again.
 const PROCESS_BYTES: usize = 64 << 20;
+/// A member that is connected has fetched a record after this time.
+const RECENT: Duration = Duration::from_secs(2);
 /// A group keeps this much in any case, so that a busy one cannot take all.
 const OWN_BYTES: usize = 1 << 20;
 /// A longer reply is left out. It matters only if the leader's response is lost, and then the write gets `-UNKNOWN`.
@@ -80,15 +82,20 @@ impl History {
         let (applied_at, bytes) = (Instant::now(), start..start + bytes);
         self.process_bytes.fetch_add(bytes.len(), Relaxed);
         self.records.push_back(Arc::new(Record { at, effects, redefines, applied_at, bytes }));
+        self.trim_at(applied_at);
+    }
+
+    fn trim_at(&mut self, now: Instant) {
         self.trim(|history, oldest| {
-            history.bytes() > OWN_BYTES && history.process_bytes.load(Relaxed) > PROCESS_BYTES
-                || applied_at - oldest.applied_at > KEPT_FOR
+            let (age, own, all) = (now - oldest.applied_at, history.bytes(), history.process_bytes.load(Relaxed));
+            let limit = if age < RECENT && own < PROCESS_BYTES { 2 * PROCESS_BYTES } else { PROCESS_BYTES };
+            own > OWN_BYTES && all > limit || age > KEPT_FOR
         });
     }
 
     /// Drops old records of a group that has become idle.
     pub(crate) fn expire(&mut self) {
-        self.trim(|_, oldest| oldest.applied_at.elapsed() > KEPT_FOR);
+        self.trim_at(Instant::now());
         if self.records.is_empty() {
             self.records = VecDeque::new();
         }
@@ -180,8 +187,9 @@ mod tests {
         calm.share_limit(shared.clone());
         (1..=100).for_each(|index| add(&mut busy, index, 1 << 20));
         (1..=100).for_each(|index| add(&mut calm, index, 1000));
+        add(&mut calm, 101, 2 << 20);
         assert!(busy.after(30).is_none() && busy.is_crowded_after(50) && !busy.is_crowded_after(90));
-        assert_eq!((busy.after(40).unwrap().len(), calm.after(0).unwrap().len()), (60, 100));
+        assert_eq!((busy.after(40).unwrap().len(), calm.after(0).unwrap().len()), (60, 101));
         drop((busy, calm));
         assert_eq!(shared.load(Relaxed), 0);
     }

@@ -1,18 +1,19 @@
 //! Follows the feed of the leader while this member has no usable replica, and changes between the two sources.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
+use quorate_common::metrics::memory::Room;
 use quorate_keyspace::{Interests, View, level};
 use quorate_raft::{MemberId, Signal};
 use tokio::time::{sleep, timeout};
 
 use super::feed_wire::{Poll, Request, SERVICE, code, decode_update};
 use super::peers::NO_TIMEOUT;
-use super::{Executor, RETRY_PAUSE};
+use super::{ExecError, Executor, RETRY_PAUSE};
 use crate::engine::Position;
 
 /// A replica that lacks fewer entries is about to reach the feed. It always learns of commits later, so the feed waits for it.
@@ -33,6 +34,14 @@ pub(super) struct Fed {
     polled: Signal,
     /// Signals that this member's listeners may have new interests.
     interested: Signal,
+    /// The number of local reads that the leader has answered, until this member's replica is as far.
+    read_ahead: AtomicU64,
+}
+
+impl Fed {
+    pub(super) fn note_read_ahead(&self) {
+        self.read_ahead.fetch_add(1, SeqCst);
+    }
 }
 
 enum Polled {
@@ -100,6 +109,22 @@ impl Executor {
         returns
     }
 
+    /// Whether the replica may answer local reads, which must never go back in time.
+    #[inline]
+    pub(super) fn may_read_locally(&self) -> bool {
+        !self.engine.is_fed() && self.fed.read_ahead.load(SeqCst) == 0
+    }
+
+    /// Waits a while until the replica has all that the leader has shown to local reads.
+    pub(super) async fn catch_up_with_reads(&self) -> Result<(), ExecError> {
+        let (reads, revision) = (self.fed.read_ahead.load(SeqCst), self.latest_revision().await?);
+        self.until_applied(revision).await;
+        if !self.engine.is_fed() && self.engine.applied() >= revision {
+            let _ = self.fed.read_ahead.compare_exchange(reads, 0, SeqCst, SeqCst);
+        }
+        Ok(())
+    }
+
     /// Returns the present interests. Meanwhile none counts as confirmed, so that a new listener cannot rely on one that ends.
     fn drop_ended_interests(&self) -> Interests {
         let (before, interests) = (self.fed.confirmed.swap(0, SeqCst), self.engine.interests());
@@ -165,6 +190,7 @@ impl Executor {
             seen: engine.calls().seen(),
             wanted: Interests::from_bits(confirmed.bits() & interests.bits()),
             at,
+            room: self.metrics.fed_room().unwrap_or(Room::Enough),
         };
         let request = Request { interests: interests.and(Interests::ALL_OWNERS), poll: Some(poll) };
         let mut answer = if source == group.member_id() {
@@ -224,7 +250,10 @@ impl Executor {
             told.extend(answers.into_iter().flatten());
             told.retain(|_, (_, known)| *known != Some(Interests::NONE));
             // Only tenants lose their replicas. A member of an earlier version never confirms a request.
-            if !group.is_dependent() && !engine.is_fed() && (told.is_empty() || engine.level() < level::TENANTS) {
+            if !group.is_dependent()
+                && interests == Interests::NONE
+                && (told.is_empty() || engine.level() < level::TENANTS)
+            {
                 return;
             }
             tokio::select! {

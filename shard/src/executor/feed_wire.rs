@@ -40,6 +40,8 @@ pub(super) struct Poll {
     pub(super) wanted: Interests,
     /// Asks for the update as soon as the replica has this revision. Otherwise it comes when it is urgent, or after a while.
     pub(super) at: Option<u64>,
+    /// The room that it assumes.
+    pub(super) room: Room,
 }
 
 /// The codes of an answer.
@@ -127,12 +129,13 @@ impl Request {
         let mut out = BytesMut::new();
         out.put_u32(self.interests.bits());
         out.put_u8(self.poll.is_some().into());
-        if let Some(Poll { owner, after, outline, seen, wanted, at }) = self.poll {
+        if let Some(Poll { owner, after, outline, seen, wanted, at, room }) = self.poll {
             out.put_u128(owner);
             put_maybe(&mut out, after);
             put_numbers(&mut out, [outline, seen]);
             out.put_u32(wanted.bits());
             put_maybe(&mut out, at);
+            out.put_u8(room as u8);
         }
         out.freeze()
     }
@@ -146,6 +149,7 @@ impl Request {
                 seen: from.number()?,
                 wanted: from.interests()?,
                 at: from.maybe(Reader::number)?,
+                room: Room::of(from.byte()?).ok_or(Malformed)?,
             })
         };
         let mut from = Reader(bytes);
@@ -312,7 +316,7 @@ mod tests {
         ];
         effects.extend(outcomes.map(|outcome| Effect::Call { number: 12, outcome }));
         let (view, wanted) = (Keyspace::new(3, [1, 2]).view(), Interests::MESSAGES);
-        let poll = Poll { owner: 13, after: Some(14), outline: 0, seen: 15, wanted, at: None };
+        let poll = Poll { owner: 13, after: Some(14), outline: 0, seen: 15, wanted, at: None, room: Room::Evicting };
         let request = Request { interests: wanted, poll: Some(poll) };
         assert_eq!(Request::decode(request.encode()).unwrap(), request);
 

@@ -14,7 +14,7 @@ use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{Interests, View, level};
 use quorate_raft::{BoxFuture, MemberId, Pieces, Service};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use super::Executor;
 use super::feed_wire::{Poll, Request, SERVICE, code, encode_update};
@@ -22,8 +22,8 @@ use crate::engine::{KEPT_FOR, Summary, Update, is_urgent, share_of};
 
 /// How long effects that are not urgent wait.
 const DELAY: Duration = Duration::from_secs(1);
-/// The same while clients of the fed member wait for memory, which can become free without an entry.
-const DELAY_WITHOUT_ROOM: Duration = Duration::from_millis(50);
+/// How often the room is checked while there are writes, or while clients wait for memory, which can become free without an entry.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// The members for which this one collects effects. Each may have said so with a poll, and without.
 #[derive(Default)]
@@ -45,6 +45,10 @@ impl Service for Feeding {
     fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         // Not in the future, because the requests of a member must take effect in their order.
         let accepted = self.0.upgrade().zip(Request::decode(body).ok());
+        // While the group is upgraded, its leader would collect for a poll that it cannot answer.
+        let accepted = accepted.filter(|(executor, request)| {
+            request.poll.is_none() || executor.group.is_dependent() || executor.engine.level() >= level::TENANTS
+        });
         let accepted = accepted.map(|(executor, request)| (executor.accept(from, request), executor, request.poll));
         Box::pin(async move {
             vec![match accepted {
@@ -126,6 +130,7 @@ impl Executor {
             };
             let Some(records) = records else { return answer(code::GAP) };
             let mut is_due = poll.after.is_none() || is_crowded || poll.at.is_some_and(|at| last.revision >= at);
+            is_due |= self.metrics.room() != poll.room;
             for record in records {
                 let effects = share_of(&record.effects, poll.owner, poll.wanted);
                 is_due |= record.redefines || effects.iter().any(is_urgent);
@@ -134,16 +139,14 @@ impl Executor {
             read = read.map(|read| read.max(last.index));
             let lacks_changes = poll.wanted.meets(Interests::CHANGES) && !has_changes;
             let is_ready = last.index >= after && engine.level() >= level::TENANTS;
-            if is_ready && (is_due || lacks_changes || due_at.is_some_and(|at| at <= Instant::now())) {
+            if is_ready && (is_due || lacks_changes || due_at.is_some_and(|at: Instant| at <= Instant::now())) {
                 break (last, lacks_changes);
             }
             if !is_ready && !self.group.is_leader() {
                 return answer(code::NOT_NOW);
             }
-            let has_room = self.metrics.room() == Room::Enough;
-            if last.index > after || !has_room || !is_ready {
-                let at = Instant::now() + if has_room && is_ready { DELAY } else { DELAY_WITHOUT_ROOM };
-                due_at = Some(due_at.filter(|_| is_ready).map_or(at, |before: Instant| before.min(at)));
+            if last.index > after && is_ready {
+                due_at.get_or_insert_with(|| Instant::now() + DELAY);
             }
             tokio::select! {
                 biased;
@@ -151,7 +154,7 @@ impl Executor {
                 () = urgent => {}
                 () = leadership => {}
                 () = progress, if due_at.is_none() || poll.at.is_some() || !is_ready => {}
-                () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
+                () = sleep(CHECK_EVERY), if due_at.is_some() || poll.room != Room::Enough || !is_ready => {}
             }
         };
         // A long entry delays only a restart. The view is taken last, so it includes the position.

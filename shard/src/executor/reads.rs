@@ -51,11 +51,15 @@ impl Executor {
         if mode == ReadMode::Local && !self.engine.is_fed() && !self.group.caught_up().await && !self.engine.is_fed() {
             return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
         }
+        if mode == ReadMode::Local && !self.may_read_locally() && !self.engine.is_fed() {
+            // Boxed, to keep the future of every session small.
+            Box::pin(self.catch_up_with_reads()).await?;
+        }
         let (mark, start) = (out.mark(), out.bytes().len());
         let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
         loop {
-            let is_fed = self.engine.is_fed();
-            let mode = if is_fed && mode == ReadMode::Local { ReadMode::Lease } else { mode };
+            let (is_fed, reads_ahead) = (self.engine.is_fed(), mode == ReadMode::Local && !self.may_read_locally());
+            let mode = if reads_ahead { ReadMode::Lease } else { mode };
             reads.mode = mode;
             let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
             let attempt = match leader {
@@ -72,6 +76,9 @@ impl Executor {
                     }
                 }
             };
+            if reads_ahead {
+                self.fed.note_read_ahead();
+            }
             match attempt {
                 // The replica may have been deleted meanwhile.
                 Attempt::Done(_) if mode == ReadMode::Local && self.engine.is_fed() => reads.out.truncate(mark),

@@ -125,7 +125,6 @@ impl ProcessCx {
             tenant: Some(Tenancy { name, member: self.clone(), span, record: Mutex::new(record.clone()) }),
             users: Arc::new(Users::of_tenant(settings.clone())),
             clock: self.clock.clone(),
-            history_bytes: self.history_bytes.clone(),
             long_reads: Arc::new(self.long_reads.for_tenant()),
             ..Self::with_metrics(
                 settings,

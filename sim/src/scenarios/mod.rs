@@ -159,6 +159,11 @@ pub const ALL: &[Scenario] = &[
         plan.use_tenant();
         (plan.latency_ms, plan.tuning.election_ms, plan.tuning.write_timeout_ms) = ((5, 5), 400, 10_000);
     }),
+    scenario!(placement::a_tenant_without_a_majority_does_not_keep_the_log_from_shrinking, |plan| {
+        plan.use_tenant();
+        plan.tuning.checkpoint_log_bytes = 64 << 10;
+    }),
+    scenario!(placement::a_leader_that_was_replaced_while_cut_off_serves_and_deletes_its_replica, Plan::use_tenant),
     scenario!(placement::a_member_that_loads_serves_its_clients, |plan| plan.tuning.load_ms = 4000),
 ];
 

@@ -5,13 +5,20 @@ use std::time::Duration;
 use quorate::admin::api::{Request, ShardRequest};
 
 use super::script::{ScenarioResult, Stage, expect, say};
-use crate::plan::TENANT;
+use crate::plan::{Plan, TENANT};
 use crate::record::history::Outcome;
+use crate::workloads::client::Connection;
 
 /// The machines with a replica of the tenant, and the others.
 fn holders(s: &Stage) -> (Vec<usize>, Vec<usize>) {
     let tenant = |number: &usize| s.machine(*number).ok()?.tenant(TENANT)?.group().replica_number();
     s.numbers().into_iter().partition(|number| tenant(number).is_some())
+}
+
+fn leader_and_followers(s: &Stage) -> Result<(usize, Vec<usize>), String> {
+    let leads = |number: &usize| s.machine(*number).is_ok_and(|machine| machine.leads_tenant());
+    let (leader, followers): (Vec<usize>, Vec<usize>) = holders(s).0.into_iter().partition(leads);
+    Ok((*leader.first().ok_or("the tenant has no leader")?, followers))
 }
 
 fn no_client_got_an_error(s: &Stage) -> ScenarioResult {
@@ -40,9 +47,7 @@ pub async fn replicas_move_back_and_forth_and_no_client_notices(s: Stage) -> Sce
 
 /// The first one to block is served first, although a new leader has to feed its member.
 pub async fn blocked_clients_of_a_member_without_a_replica_keep_their_place(s: Stage) -> ScenarioResult {
-    let (holders, others) = holders(&s);
-    let leads = |number: &usize| s.machine(*number).is_ok_and(|machine| machine.leads_tenant());
-    let (leader, followers): (Vec<usize>, Vec<usize>) = holders.into_iter().partition(leads);
+    let ((leader, followers), (_, others)) = (leader_and_followers(&s)?, holders(&s));
     let mut blocked = Vec::new();
     for number in [others[0], followers[0]] {
         let mut connection = s.connection(number).await?;
@@ -50,7 +55,7 @@ pub async fn blocked_clients_of_a_member_without_a_replica_keep_their_place(s: S
         s.wait(100).await;
         blocked.push(connection);
     }
-    s.machine(*leader.first().ok_or("the tenant has no leader")?)?.kill(false);
+    s.machine(leader)?.kill(false);
     s.wait(3000).await;
     say(&mut s.connection(others[0]).await?, &["RPUSH", "jobs", "first", "second"]).await?;
     for (connection, element) in blocked.iter_mut().zip(["first", "second"]) {
@@ -81,6 +86,45 @@ pub async fn a_write_is_not_repeated_after_a_gap_in_the_feed(s: Stage) -> Scenar
     s.mend()?;
     let reply = fed.reply(Duration::from_secs(10)).await?;
     expect(reply.error().is_some_and(|error| error.starts_with(b"UNKNOWN")), format!("INCR returned {reply:?}"))
+}
+
+/// The last replica has an entry that is never committed.
+pub async fn a_tenant_without_a_majority_does_not_keep_the_log_from_shrinking(s: Stage) -> ScenarioResult {
+    let (leader, followers) = leader_and_followers(&s)?;
+    let mut stuck = s.connection(leader).await?;
+    say(&mut stuck, &["SET", "k", "committed"]).await?;
+    for number in followers {
+        s.machine(number)?.kill(false);
+    }
+    stuck.send(&[["SET", "k", "stuck"].map(str::to_owned).to_vec()]).await?;
+    s.wait(2000).await;
+    let of_default = Plan { has_tenant: false, ..s.run.plan.clone() };
+    let mut busy = Connection::open(&of_default, leader, Duration::from_secs(1)).await.ok_or("no connection")?;
+    let value = "x".repeat(4 << 10);
+    for _ in 0..400 {
+        expect(say(&mut busy, &["SET", "k", &value]).await?.error().is_none(), "default takes no write")?;
+    }
+    let machine = s.machine(leader)?;
+    s.until("the log is shorter than half of what was written", || machine.used_bytes() < 800 << 10).await
+}
+
+/// It has stepped down in the term of its successor, and nobody sends it entries.
+pub async fn a_leader_that_was_replaced_while_cut_off_serves_and_deletes_its_replica(s: Stage) -> ScenarioResult {
+    let (leader, _) = leader_and_followers(&s)?;
+    let (id, others) = (s.id(leader)?, s.others(leader));
+    s.cut(&[leader], &others)?;
+    s.wait(3000).await;
+    s.admin(others[0], Request::Shards(ShardRequest::Drain { id, drains: true })).await?;
+    let lacks_it = |number: &usize| {
+        let tenant =
+            s.machine(*number).ok().filter(|machine| machine.leads_tenant()).and_then(|one| one.tenant(TENANT));
+        tenant.is_some_and(|tenant| !tenant.group().voters().contains(&id))
+    };
+    s.until("the tenant has removed it", || others.iter().any(lacks_it)).await?;
+    s.mend()?;
+    s.until("it has deleted its replica", || !holders(&s).0.contains(&leader)).await?;
+    let reply = say(&mut s.connection(leader).await?, &["SET", "k", "v"]).await?;
+    expect(reply.error().is_none(), format!("SET returned {reply:?}"))
 }
 
 /// Its clients write and read as soon as it has found the leader.

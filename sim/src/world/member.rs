@@ -5,7 +5,7 @@
 
 use std::future::ready;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -102,6 +102,12 @@ impl MemberEnvironment for SimWorld {
     ) -> BoxFuture<Result<CheckpointStore, NodeError>> {
         let rows = self.0.tenant_rows.lock().entry(dir).or_default().clone();
         Box::pin(ready(Ok(CheckpointStore::over(Arc::new(rows)))))
+    }
+
+    fn replicas_in(&self, dir: &Path) -> Vec<u32> {
+        let stores = self.0.tenant_rows.lock();
+        let inside = stores.keys().filter_map(|store| store.strip_prefix(dir).ok()?.iter().next());
+        inside.filter_map(|name| name.to_str()?.parse().ok()).collect()
     }
 
     fn remove_dir(&self, dir: PathBuf) -> BoxFuture<io::Result<()>> {

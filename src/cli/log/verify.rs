@@ -59,7 +59,7 @@ impl Verify {
         report.damage.extend(offline::problems(&dir)?);
         let log = read_log(&dir)?;
         report.take_log(&log);
-        let has_files = offline::tenant_replicas(dir.path())
+        let has_files = offline::tenant_replicas(dir.path())?
             .into_iter()
             .map(|id| id.key())
             .filter(|id| !log.groups.contains_key(id));

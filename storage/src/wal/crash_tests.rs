@@ -102,6 +102,7 @@ enum Step {
         group: u64,
         share: u64,
     },
+    Relocate(u64),
     Write,
     Idle,
     /// Fills the disk, or frees it again.
@@ -117,6 +118,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => group.clone().prop_map(|group| Step::Vote { group }),
         2 => group.clone().prop_map(|group| Step::Committed { group }),
         1 => (group.clone(), 0u64..6).prop_map(|(group, back)| Step::Truncate { group, back }),
+        1 => group.clone().prop_map(Step::Relocate),
         2 => (group, 0u64..11).prop_map(|(group, share)| Step::Purge { group, share }),
         6 => Just(Step::Write),
         1 => Just(Step::Idle),
@@ -262,6 +264,8 @@ impl Run {
                     }
                 });
             }
+            // A read fails after a power cut.
+            Step::Relocate(group) => drop(self.wal.group(*group).relocate()),
             Step::Write => {
                 self.driver.run_once();
             }

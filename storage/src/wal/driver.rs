@@ -313,7 +313,7 @@ impl WalDriver {
                 };
                 return entries.iter().map(place).collect();
             }
-            Action::Truncate { from } => self.builder.push(Kind::Truncate, group, *from, &[]),
+            Action::Truncate { from, .. } => self.builder.push(Kind::Truncate, group, *from, &[]),
             Action::Sync => return Vec::new(),
             Action::Vote(vote) => {
                 marks.vote = Some(vote.clone());

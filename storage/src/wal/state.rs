@@ -77,6 +77,8 @@ pub(super) enum Action {
     Append(Vec<(u64, Bytes)>),
     Truncate {
         from: u64,
+        /// The next operation appends the same entries, and must be in the same batch.
+        is_refilled: bool,
     },
     Vote(Bytes),
     Committed(Bytes),
@@ -151,6 +153,11 @@ impl GroupState {
 
     pub(super) fn last_index(&self) -> Option<u64> {
         self.first_index().map(|first| first + self.slots.len() as u64 - 1)
+    }
+
+    /// A value that changes whenever the entries do.
+    pub(super) fn version(&self) -> Option<(u64, usize, u64)> {
+        Some((self.first, self.slots.len(), self.slots.back()?.op))
     }
 
     /// The index that the next entry must have, if known.
@@ -294,11 +301,12 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn truncate(&mut self, group: u64, from: u64, done: Done) {
+    /// Without `done`, the caller must append the same entries at once, in one piece.
+    pub(super) fn truncate(&mut self, group: u64, from: u64, done: Option<Done>) {
         let state = self.groups.entry(group).or_default();
         let mut releases = Releases::new();
         self.cache_bytes -= state.truncate(from, &mut releases);
-        self.push(group, Action::Truncate { from }, releases, Some(done));
+        self.push(group, Action::Truncate { from, is_refilled: done.is_none() }, releases, done);
     }
 
     pub(super) fn purge(&mut self, group: u64, upto: u64, mark: Bytes, done: Done) {
@@ -351,7 +359,8 @@ impl State {
         let mut ops: Vec<Op> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.queue.front() {
-            if !ops.is_empty() && bytes + next.bytes > limit {
+            let may_end = |last: &Op| !matches!(last.what, Action::Truncate { is_refilled: true, .. });
+            if ops.last().is_some_and(may_end) && bytes + next.bytes > limit {
                 break;
             }
             bytes += next.bytes;
