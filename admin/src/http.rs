@@ -559,6 +559,15 @@ fn no_skips() -> ApiError {
 }
 
 async fn skips(Extension(app): Extension<App>) -> Response {
+    // A replica that is leaving may have applied the entry.
+    let has_log = app.service.backend().local().main().is_some_and(|main| {
+        let (node, group) = (main.node(), main.group().id());
+        node.replicas().into_iter().any(|id| id.group == group && !node.is_deleted(id))
+    });
+    if app.service.is_elsewhere() && !has_log {
+        let hint = "use a member that has one: see 'quorate shard list'";
+        return refuse(ApiError::new(409, "no_replica", "this member has no replica of the tenant", hint));
+    }
     answer(app.service.backend().skips().map(|(skips, group)| json!(skips.view(group))).ok_or_else(no_skips))
 }
 

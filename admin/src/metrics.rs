@@ -21,7 +21,7 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     );
     let Some(main) = process.router().map(Router::main) else { return };
     let (now, node) = (main.engine().now_ms(), main.node());
-    let databases = main.engine().with(|keyspace| {
+    let databases = main.engine().known(|keyspace| {
         let all = 0..keyspace.databases();
         all.map(|db| (db, keyspace.keyspace_info(db, now))).filter(|(_, info)| info.keys > 0).collect::<Vec<_>>()
     });
@@ -30,7 +30,7 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     page.gauges("quorate_db_keys", "Number of keys in a database.", keys);
     let expiring = databases.iter().map(|(db, info)| (label(db), info.expires as f64));
     page.gauges("quorate_db_keys_expiring", "Number of keys in a database that have a TTL.", expiring);
-    let link = main.engine().with(|keyspace| keyspace.link().filter(|link| link.follows).cloned());
+    let link = main.engine().known(|keyspace| keyspace.link().filter(|link| link.follows).cloned());
     let stopped = f64::from(link.as_ref().is_some_and(|link| !link.error.is_empty()));
     page.gauge("quorate_link_stopped", "1 if the group follows a source, and its link waits for an operator.", stopped);
     let age = link.map_or(0, |link| now.saturating_sub(link.changed_ms)) as f64 / 1e3;

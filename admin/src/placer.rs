@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use quorate_raft::{GroupId, MemberId};
+use tokio::time::Instant;
 
 /// The memory of an empty replica.
 const REPLICA_BYTES: u64 = 3 << 20;
@@ -50,6 +51,19 @@ pub(crate) struct Host {
     pub(crate) limit: u64,
     pub(crate) priority: u32,
 }
+
+/// What the placer remembers of a member while it leads.
+#[derive(Clone)]
+pub(crate) struct Sighting {
+    pub(crate) zone: Option<String>,
+    pub(crate) answered_at: Instant,
+    pub(crate) unfit_at: Option<Instant>,
+    /// When it last had no room for a copy.
+    pub(crate) full_at: Option<Instant>,
+}
+
+/// The term of the leader that has seen the members, and what it has seen.
+pub(crate) type Sightings = (u64, BTreeMap<MemberId, Sighting>);
 
 /// A group with its placement, and what its leader reports.
 #[derive(Clone, Debug, Default)]
@@ -256,14 +270,14 @@ impl<'a> Placer<'a> {
             let (is_down, is_full) = (self.hosts[id].health != Health::Up, !self.has_room(*id, shard, FULL_PERCENT));
             (is_source(id), self.neighbours(shard, *id, from), is_down, is_full, self.loads[id].bytes)
         };
-        let candidates = || self.others(shard).filter(is_there).filter(|id| may_use_source || !is_source(id));
-        let to = candidates().filter(|id| self.has_room(*id, shard, percent)).min_by_key(rank);
+        let candidates = self.others(shard).filter(is_there).filter(|id| may_use_source || !is_source(id));
+        let to = candidates.filter(|id| self.has_room(*id, shard, percent)).min_by_key(rank);
         let lacks = match to {
             Some(to) if self.hosts[&to].health != Health::Up => format!("member {to} is down"),
             Some(to) if self.loads[&to].incoming >= INCOMING => format!("member {to} receives other replicas first"),
             Some(_) => return self.decide(group, from, to, why),
             None if from.is_some_and(|id| !self.hosts.contains_key(&id)) => return self.decide(group, from, None, why),
-            None if candidates().next().is_some() => "no other member has enough room".to_owned(),
+            None if self.others(shard).any(|id| is_there(&id)) => "no other member has enough room".to_owned(),
             None => "no other member is up".to_owned(),
         };
         self.plan.stuck.insert(group, format!("{why}, but {lacks}"));

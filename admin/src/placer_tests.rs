@@ -170,7 +170,7 @@ fn a_copy_that_fails_goes_elsewhere_but_never_replaces_its_source() {
     cluster.host(4).health = Health::Down;
     assert_eq!(cluster.plan(), Plan::default());
     (cluster.host(4).health, cluster.host(4).lacks_disk) = (Health::Up, true);
-    assert_eq!(cluster.plan().stuck[&2], "member 4 has no room on its disk, but no other member is up");
+    assert_eq!(cluster.plan().stuck[&2], "member 4 has no room on its disk, but no other member has enough room");
     cluster.join("-");
     assert_eq!(cluster.plan().moves[&2].to, Some(5));
 }

@@ -55,7 +55,7 @@ pub struct AdminService {
     /// Serializes additions, so that two requests cannot add the same address.
     adding: tokio::sync::Mutex<()>,
     links: OnceLock<Arc<Links>>,
-    pub(super) sightings: parking_lot::Mutex<crate::shards::Sightings>,
+    pub(super) sightings: parking_lot::Mutex<crate::placer::Sightings>,
 }
 
 /// A response between peers.

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{ApiError, HostView, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView};
-use crate::placer::{Health, Host, Move, Placer, Plan, Shard};
+use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting};
 use crate::service::{AdminService, progress_view};
 
 /// The pause between two rounds while replicas move, and at other times.
@@ -65,19 +65,6 @@ struct Listed {
     lacks_disk: bool,
     progress: Option<ProgressView>,
 }
-
-/// What the placer remembers of a member while it leads.
-#[derive(Clone)]
-pub(crate) struct Sighting {
-    zone: Option<String>,
-    answered_at: Instant,
-    unfit_at: Option<Instant>,
-    /// When it last had no room for a copy.
-    full_at: Option<Instant>,
-}
-
-/// The term of the leader that has seen the members, and what it has seen.
-pub(crate) type Sightings = (u64, BTreeMap<MemberId, Sighting>);
 
 /// The cluster at one moment.
 pub(crate) struct Survey {

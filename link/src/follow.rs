@@ -59,7 +59,8 @@ async fn attend(links: &Links, leads: bool) {
             let _changing = links.changing.lock().await;
             // This member may lag, or replay its log.
             let latest = links.executor.latest_revision().await;
-            if latest.is_ok_and(|latest| latest <= links.executor.revision()) && is_unused() {
+            let known = links.executor.engine().known(|view| view.revision());
+            if latest.is_ok_and(|latest| latest <= known) && is_unused() {
                 let _ = links.credentials.set(None).await;
             }
         }

@@ -3,7 +3,7 @@
 //! The members keep the state of this procedure on their disks ([`quorate_raft::Skips`]). The command only derives the next
 //! steps from that state, so it can be interrupted and run again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -156,9 +156,13 @@ impl Skip {
         start: &SkipView,
         clients: &mut BTreeMap<MemberId, Client>,
     ) -> Result<BTreeMap<MemberId, Result<SkipView, String>>, Problem> {
-        let mut views = BTreeMap::new();
-        while let Some((&id, client)) = clients.iter().find(|(id, _)| !views.contains_key(*id)) {
-            let view = ask(client).map_err(|problem| problem.to_string()).and_then(|view| {
+        let (mut views, mut asked) = (BTreeMap::new(), BTreeSet::new());
+        while let Some((&id, client)) = clients.iter().find(|(id, _)| asked.insert(**id)) {
+            let view = ask(client);
+            if matches!(&view, Err(Problem::Refused(error)) if error.code == "no_replica") {
+                continue;
+            }
+            let view = view.map_err(|problem| problem.to_string()).and_then(|view| {
                 let is_expected = view.id == id && view.group == start.group;
                 if is_expected { Ok(view) } else { Err(format!("another member responds at {}", client.base())) }
             });

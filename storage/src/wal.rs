@@ -23,7 +23,7 @@
 //!
 //! A purge removes entries. Segments without live entries are reused, oldest first. Before that, the log rewrites the
 //! votes and marks of all groups at its end, together with the number of the oldest live segment (the base), and syncs
-//! them. Recovery reads from the base on.
+//! them. Recovery reads from the base on. A caller can also move entries that it cannot purge to the end.
 //!
 //! Invariant: this module never interprets an entry, and never runs a callback under its lock.
 
@@ -429,12 +429,13 @@ impl GroupLog {
     }
 
     /// Moves all entries to the end of the log in one batch, so that their segments can be reused. Does nothing if they change
-    /// meanwhile. May block on the disk.
+    /// meanwhile, or exceed half a segment: the disk may have no room for a larger one. May block on the disk.
     ///
     /// # Errors
     /// As [`GroupLog::read`].
     pub fn relocate(&self) -> io::Result<()> {
-        let Some(version) = self.with(GroupState::version) else { return Ok(()) };
+        let fits = |group: &GroupState| group.bytes <= self.handle.shared.config.segment_bytes / 2;
+        let Some(version) = self.with(|group| group.version().filter(|_| fits(group))) else { return Ok(()) };
         // A slice would keep the whole buffer of the read in the cache.
         let entries =
             self.read(..)?.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry))).collect();

@@ -1,8 +1,8 @@
 //! A restarted member opens its port while it loads. It serves through a leader, or replies -LOADING as Redis does.
 
-use crate::BINARY;
+use crate::{BINARY, ok};
 use quorate_testkit::resp::{Conn, encode_into};
-use quorate_testkit::{Cluster, ClusterOptions, Value, http, wait_for, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, http, wait_for, wait_until};
 use std::time::Duration;
 
 const KEYS: usize = 150_000;
@@ -117,6 +117,8 @@ fn a_loading_member_serves_through_the_leader() {
         })
     });
     assert_eq!(conn.cmd("GET key:7:7").unwrap(), Value::bulk(format!("{:0>100}", 7)));
+    ok(&mut conn, "READONLY");
+    assert_eq!(conn.cmd("EXISTS key:7:7").unwrap(), Value::Int(1));
     subscriber.cmd("SUBSCRIBE news").unwrap();
     blocked.send(&["BLPOP", "jobs", "0"]).unwrap();
     assert!(http::get(member.admin, "/readyz").unwrap().body.contains("loading"), "it has loaded too soon");
@@ -130,6 +132,9 @@ fn a_loading_member_serves_through_the_leader() {
     }
     other.cmd("RPUSH jobs one").unwrap();
     assert_eq!(blocked.read().unwrap().items()[1], Value::bulk("one"));
+    assert_eq!(conn.cmd("EXISTS key:7:7").unwrap(), Value::Int(1));
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    assert_eq!(conn.cmd("EXISTS key:7:7").unwrap(), Value::Int(1), "local reads need no leader again");
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn replicas_on_disk(member: &Member) -> usize {
 }
 
 /// Four members with the tenant `shop`. Returns the index of the one without a replica, and that of another.
-fn with_proxy(options: &str) -> (Cluster, usize, usize) {
+pub fn with_proxy(options: &str) -> (Cluster, usize, usize) {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
     create(&cluster.members[0], format!("shop {options}").trim());
     let hosts = hosts_of(&settled(&cluster, 0)[0]);
@@ -89,7 +89,13 @@ fn a_member_without_a_replica_serves_a_tenant_like_any_other() {
     ok(&mut there, "ACL SETUSER ann -set");
     fails(&mut waiting, "SET k 4", "NOPERM");
 
-    assert!(shown(&mut here, "SYNC").contains("replica"));
+    ["READONLY", "SET k 5"].iter().for_each(|line| ok(&mut here, line));
+    has(&mut here, "k", "5");
+    assert!(here.cmd("MEMORY USAGE k").unwrap().as_int() > Some(0));
+    wait_until("it counts the key", || {
+        proxy.ask("/v1/tenants/shop/metrics").ok().filter(|page| page.body.contains("quorate_db_keys{"))
+    });
+    ["BGSAVE", "SYNC"].iter().for_each(|line| assert!(shown(&mut here, line).contains("replica"), "{line}"));
     assert_eq!((replicas_on_disk(proxy), replicas_on_disk(host)), (0, 1));
 }
 
@@ -232,4 +238,23 @@ fn a_tenant_that_has_lost_its_majority_is_rebuilt_from_its_last_replica() {
     ok(&mut conn, "SET k new");
     let verified = quorate(&["log", "verify", "--dir", cluster.members[lost[0]].dir.to_str().unwrap()]);
     assert!(verified.status.success(), "{}", said(&verified));
+}
+
+#[test]
+fn a_tenant_serves_while_default_has_no_majority() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
+    create(&cluster.members[0], "shop");
+    let shard = &settled(&cluster, 0)[0];
+    let kept: Vec<usize> = hosts_of(shard).into_iter().filter(|at| *at != index_of(&shard["leader"])).collect();
+    (0..5).filter(|at| !kept.contains(at)).for_each(|at| cluster.members[at].kill());
+    fails(&mut cluster.members[kept[0]].conn(), "GET k", "CLUSTERDOWN");
+    ok(&mut log_in(&cluster.members[kept[0]], "shop"), "SET k v");
+
+    cluster.members[kept[1]].kill();
+    cluster.members[kept[1]].start();
+    wait_until("its port is open", || Conn::open(cluster.members[kept[1]].client).ok());
+    let mut conn = log_in(&cluster.members[kept[1]], "shop");
+    wait_until("it has a leader", || conn.cmd("GET k").ok().filter(|reply| *reply == Value::bulk("v")));
+    ok(&mut conn, "SET brief v PX 50");
+    wait_until("time goes on", || conn.cmd("GET brief").ok().filter(|reply| *reply == Value::Null));
 }

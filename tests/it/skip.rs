@@ -109,6 +109,15 @@ fn a_member_gets_past_an_entry_that_hangs() {
 }
 
 #[test]
+fn members_without_a_replica_take_no_part_in_a_skip() {
+    let (mut cluster, proxy, host) = crate::placement::with_proxy("");
+    let (_, said) = skip(&mut cluster, host, &["1000", "--tenant", "shop"]);
+    assert!(said.contains("no member has crashed"), "{said}");
+    let (_, said) = skip(&mut cluster, proxy, &["1000", "--tenant", "shop"]);
+    assert!(said.contains("no replica"), "{said}");
+}
+
+#[test]
 fn a_member_gets_past_an_entry_of_a_tenant_that_hangs() {
     let options = ClusterOptions::new(BINARY).members(1).args("--script-work-limit 100000 --write-timeout 400ms");
     let mut cluster = Cluster::start(options);

@@ -71,6 +71,7 @@ fn save<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
 fn bgsave(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     args.keyword("schedule");
     args.end()?;
+    cx.executor()?.check_replica()?;
     let group = cx.executor()?.group().clone();
     tokio::spawn(async move { group.checkpoint_soon().await });
     out.simple("Background saving started");

@@ -567,7 +567,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         commands
     }
 
-    /// Without a replica, local reads go to the leader too.
+    /// Whether commands that read keys outside of a unit run on the leader.
+    fn asks_leader(&self) -> bool {
+        self.read_mode() != ReadMode::Local || self.shared.ready().is_some_and(|all| all.main().engine().is_fed())
+    }
+
     fn read_mode(&self) -> ReadMode {
         let settings = &self.shared.settings;
         if self.state.read_only && !settings.linearizable_readonly() { ReadMode::Local } else { settings.read_mode() }
@@ -617,7 +621,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     async fn server_command(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
-        if permit.place() == Place::Leader && self.shared.is_loaded() && self.read_mode() != ReadMode::Local {
+        if permit.place() == Place::Leader && self.shared.is_loaded() && self.asks_leader() {
             let (proto, db) = (self.state.proto, self.state.db);
             match self.shared.groups().of_call(&permit).run_on_leader(proto, db, permit.request.args()).await {
                 Ok(None) => {}

@@ -87,8 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let entry = call.entry;
         let is_outdated = self.shared.users.is_outdated() && self.relies_on_copy(entry);
         // These read keys without a unit that could name its user.
-        let reads_keys = entry.session_op() == Some(SessionOp::Migrate)
-            || entry.runs_on_leader() && self.read_mode() != ReadMode::Local;
+        let reads_keys = entry.session_op() == Some(SessionOp::Migrate) || entry.runs_on_leader() && self.asks_leader();
         let shows_users = entry.has(flag::ADMIN)
             && (entry.full_name.starts_with("acl|") && entry.meta.name != "log"
                 || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass")));

@@ -57,9 +57,6 @@ pub(super) struct Maintenance {
 }
 
 /// Throttles the log lines about failed tasks, which run again until they succeed.
-/// The log relocates entries in memory, and as one batch.
-const RELOCATION_BYTES: u64 = 1 << 30;
-
 type Failures = Mutex<Throttle<Discriminant<MaintenanceTask>>>;
 
 /// A change that the group waits for. One runs at a time, in the background.
@@ -233,7 +230,7 @@ impl Maintenance {
         let (consensus, applied) = (&self.replica.consensus, metrics.last_applied.map(|id| id.index()));
         let is_stuck = consensus.log.first_index() > applied && self.pins_log() && consensus.log.has_room();
         if is_stuck
-            && consensus.log.bytes() < RELOCATION_BYTES.min(consensus.log.pinned_bytes() / 4)
+            && consensus.log.bytes() < consensus.log.pinned_bytes() / 4
             && let Ok(turn) = self.replica.siblings.checkpoint_turns.clone().try_acquire_owned()
         {
             let (log, id) = (consensus.log.clone(), self.replica.id);

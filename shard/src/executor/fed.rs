@@ -1,7 +1,7 @@
 //! Follows the feed of the leader while this member has no usable replica, and changes between the two sources.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -34,13 +34,24 @@ pub(super) struct Fed {
     polled: Signal,
     /// Signals that this member's listeners may have new interests.
     interested: Signal,
-    /// The number of local reads that the leader has answered, until this member's replica is as far.
-    read_ahead: AtomicU64,
+    /// The leader has answered a local read, and this member's replica may not be as far yet.
+    has_read_ahead: AtomicBool,
+    /// Signals that this has changed.
+    reads_changed: Signal,
 }
 
 impl Fed {
-    pub(super) fn note_read_ahead(&self) {
-        self.read_ahead.fetch_add(1, SeqCst);
+    /// Call this before the leader answers a local read. Drop its answer if this member is no longer fed by then.
+    pub(super) fn read_ahead(&self) {
+        if !self.has_read_ahead.swap(true, SeqCst) {
+            self.reads_changed.notify();
+        }
+    }
+
+    /// Whether a local read on the replica could go back in time.
+    #[inline]
+    pub(super) fn has_read_ahead(&self) -> bool {
+        self.has_read_ahead.load(SeqCst)
     }
 }
 
@@ -57,8 +68,13 @@ impl Executor {
         loop {
             if !engine.is_fed() {
                 self.update_collection();
-                group.leadership().until(|| !group.keeps_replica()).await;
+                tokio::select! {
+                    biased;
+                    () = group.leadership().until(|| !group.keeps_replica()) => {}
+                    () = self.catch_up_with_reads() => {}
+                }
                 self.leave_replica();
+                self.fed.reads_changed.notify();
             }
             let from = engine.fed_up_to();
             let catch_up = || async {
@@ -109,20 +125,24 @@ impl Executor {
         returns
     }
 
-    /// Whether the replica may answer local reads, which must never go back in time.
-    #[inline]
-    pub(super) fn may_read_locally(&self) -> bool {
-        !self.engine.is_fed() && self.fed.read_ahead.load(SeqCst) == 0
+    /// Notes when the replica has all that the leader has shown to local reads. Never returns.
+    async fn catch_up_with_reads(&self) {
+        loop {
+            self.fed.reads_changed.until(|| self.fed.has_read_ahead()).await;
+            let Ok(revision) = self.latest_revision().await else {
+                sleep(FAILURE_PAUSE).await;
+                continue;
+            };
+            self.engine.progress().until(|| self.engine.applied() >= revision).await;
+            self.fed.has_read_ahead.store(self.engine.is_fed(), SeqCst);
+            self.fed.reads_changed.notify();
+        }
     }
 
-    /// Waits a while until the replica has all that the leader has shown to local reads.
-    pub(super) async fn catch_up_with_reads(&self) -> Result<(), ExecError> {
-        let (reads, revision) = (self.fed.read_ahead.load(SeqCst), self.latest_revision().await?);
-        self.until_applied(revision).await;
-        if !self.engine.is_fed() && self.engine.applied() >= revision {
-            let _ = self.fed.read_ahead.compare_exchange(reads, 0, SeqCst, SeqCst);
-        }
-        Ok(())
+    /// Waits for [`Executor::catch_up_with_reads`].
+    pub(super) async fn until_reads_are_level(&self) -> Result<(), ExecError> {
+        let level = self.fed.reads_changed.until(|| !self.fed.has_read_ahead() || self.engine.is_fed());
+        self.within(self.begin()?, level).await.ok_or_else(|| self.too_late())
     }
 
     /// Returns the present interests. Meanwhile none counts as confirmed, so that a new listener cannot rely on one that ends.

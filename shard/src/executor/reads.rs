@@ -51,15 +51,17 @@ impl Executor {
         if mode == ReadMode::Local && !self.engine.is_fed() && !self.group.caught_up().await && !self.engine.is_fed() {
             return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
         }
-        if mode == ReadMode::Local && !self.may_read_locally() && !self.engine.is_fed() {
-            // Boxed, to keep the future of every session small.
-            Box::pin(self.catch_up_with_reads()).await?;
-        }
         let (mark, start) = (out.mark(), out.bytes().len());
         let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
         loop {
-            let (is_fed, reads_ahead) = (self.engine.is_fed(), mode == ReadMode::Local && !self.may_read_locally());
-            let mode = if reads_ahead { ReadMode::Lease } else { mode };
+            let (is_fed, is_local) = (self.engine.is_fed(), mode == ReadMode::Local);
+            if is_local && is_fed {
+                self.fed.read_ahead();
+            } else if is_local && self.fed.has_read_ahead() {
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.until_reads_are_level()).await?;
+            }
+            let mode = if is_local && is_fed { ReadMode::Lease } else { mode };
             reads.mode = mode;
             let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
             let attempt = match leader {
@@ -76,12 +78,9 @@ impl Executor {
                     }
                 }
             };
-            if reads_ahead {
-                self.fed.note_read_ahead();
-            }
             match attempt {
-                // The replica may have been deleted meanwhile.
-                Attempt::Done(_) if mode == ReadMode::Local && self.engine.is_fed() => reads.out.truncate(mark),
+                // The replica may have come or gone meanwhile.
+                Attempt::Done(_) if is_local && self.engine.is_fed() != is_fed => reads.out.truncate(mark),
                 Attempt::Done(Ok(_)) if reads.out.bytes().get(start..) == Some(USERS_CHANGED) => {
                     reads.out.truncate(mark);
                     return Err(ExecError::USERS_CHANGED);
