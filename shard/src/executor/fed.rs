@@ -97,9 +97,16 @@ impl Executor {
             let (is_level, interests) = (lag() == Some(0), self.drop_ended_interests());
             let is_new = !self.confirmed().covers(interests);
             let at = if is_level || is_new { Some(0) } else { engine.demanded() };
+            let poll = async {
+                self.poll_leader(from, interests, at).await;
+                // Such polls are answered at once, and a leader's own without a wait for the network.
+                if engine.fed_up_to() == from && (is_level || group.is_leader()) {
+                    sleep(RETRY_PAUSE).await;
+                }
+            };
             tokio::select! {
                 biased;
-                () = self.poll_leader(from, interests, at) => {}
+                () = poll => {}
                 () = catch_up(), if !is_level => {}
                 _ = engine.demand().find(|| engine.demanded()), if at.is_none() => {}
                 () = self.fed.interested.until(|| !interests.covers(engine.interests())) => {}
