@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use quorate_testkit::cluster::{hosts_of, index_of};
-use quorate_testkit::{Cluster, ClusterOptions};
+use quorate_testkit::{Cluster, ClusterOptions, Conn};
 
 use crate::failover::{Gaps, Route, Writers};
 use crate::load::{self, GET, Keys, Mix, Plan, SET, Wait};
@@ -50,6 +50,8 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         writeln!(out, "| {name} | {with:.0}/s | {without:.0}/s | {ratio:.2} |")?;
     }
 
+    // The writers count in the same keys.
+    Conn::open(addr(leader))?.cmd("FLUSHALL")?;
     let (writers, mut gaps) = (Writers::start(CLIENTS, &[addr(proxy)], Route::Direct), Gaps::default());
     for number in 1..=options.kills {
         let (leader, before) =

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use balancer::Balancer;
 use quorate_testkit::cluster::{hosts_of, index_of};
-use quorate_testkit::{Cluster, ClusterOptions, TIMEOUT, http, wait_for, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, http, wait_for, wait_until};
 use serde_json::json;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
@@ -205,6 +205,11 @@ fn queues_notice_nothing_while_a_cluster_grows_drains_a_member_and_loses_a_zone(
     cluster.wait_placed(0, |_, shards| shards.iter().flat_map(hosts_of).all(|at| at % 3 != zone));
     Program::all_progress(&mut programs);
     programs.into_iter().for_each(Program::finish);
+    // A library could hide these.
+    for port in ports[0] {
+        let errors = Conn::open(("127.0.0.1", port)).unwrap().cmd("INFO errorstats").unwrap().as_text().unwrap();
+        assert!(!["CLUSTERDOWN", "UNKNOWN", "LOADING"].iter().any(|word| errors.contains(word)), "{errors}");
+    }
 }
 
 #[test]
