@@ -69,7 +69,9 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
         return;
     }
     // Groups that open together take turns.
-    let Some(turn) = group.upgrade().map(|replica| (replica.id.wrapping_sub(1) * 97 % 256) as u32) else { return };
+    let Some(turn) = group.upgrade().map(|replica| (replica.id.wrapping_sub(1) % 256 * 97 % 256) as u32) else {
+        return;
+    };
     let mut last = Instant::now() + every / 256 * turn;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
