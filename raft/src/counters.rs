@@ -141,7 +141,6 @@ impl Counters {
     }
 
     pub(crate) fn snapshot_installed(&self, index: u64, bytes: u64) {
-        self.snapshots_received.fetch_add(1, Relaxed);
         *self.snapshot_refused.lock() = None;
         *self.snapshot_throttle.lock() = Throttle::default();
         self.emit(Event::SnapshotInstalled { index, bytes });

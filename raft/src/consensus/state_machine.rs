@@ -449,6 +449,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         self.shared.checkpoints.installing.store(false, SeqCst);
         let mut contents = written?;
         let (shared, meta_here) = (self.shared.clone(), meta.clone());
+        // Before the state, so that no status shows that without its snapshot.
+        let is_received = snapshot.received_bytes.is_some() && meta.last_log_id.is_some();
+        shared.checkpoints.counters.snapshots_received.fetch_add(is_received.into(), SeqCst);
         // Both steps walk through all keys.
         let installed = runtime::blocking(move || {
             shared.machine.install_at(meta_here.last_log_id.map_or(0, |id| id.index()), view);
