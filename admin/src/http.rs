@@ -4,14 +4,15 @@
 //! else needs the token, if one is set. Without a token the port listens on loopback only, and requests that a foreign web
 //! page could have sent are rejected.
 
+mod access;
+mod connection;
 mod dashboard;
 mod data;
 mod tenants;
 
 use std::future::Future;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use axum::Router;
@@ -22,27 +23,23 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, delete, get, patch, post};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
-use parking_lot::Mutex;
 use quorate_common::acl::Attempts;
-use quorate_common::tls::{self, Tls};
+use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
-use quorate_raft::{Pending, Throttle, Unauthenticated};
+use quorate_raft::{Throttle, Unauthenticated};
 use quorate_shard::backup::{Cut, Source};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use self::access::{check_origin, check_token, direct_host, foreign_origin, too_many_attempts};
+use self::connection::Connection;
 use crate::api::{AddMember, ApiError, LinkRequest, Request, ShardRequest, TenantRequest, TransferTo};
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
-
-/// A connection past its maximum duration is closed once it has taken no data of a backup for this time.
-const STALLED: Duration = Duration::from_secs(60);
 
 /// Limits and the token.
 #[derive(Clone)]
@@ -313,7 +310,7 @@ pub async fn serve(
                 Ok((stream, address)) => {
                     let (pending, replaced) = others.enter(address.ip(), limit);
                     let state = Connection::new(address, pending);
-                    let served = connection(stream, tls.clone(), state, router.clone(), head, lifetime);
+                    let served = connection::serve(stream, tls.clone(), state, router.clone(), head, lifetime);
                     open.spawn(async move {
                         tokio::select! {
                             biased;
@@ -335,86 +332,6 @@ pub async fn serve(
     drop(listener);
     let ended = async { while open.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(Duration::from_secs(1), ended).await;
-}
-
-async fn connection(
-    stream: TcpStream,
-    tls: Option<Arc<dyn Tls>>,
-    state: Connection,
-    router: Router,
-    head: Duration,
-    lifetime: Duration,
-) {
-    let _ = stream.set_nodelay(true);
-    let Ok(stream) = tls::accept_admin(tls.as_ref(), stream).await else { return };
-    let state = Arc::new(state);
-    let router = router.layer(Extension(state.clone()));
-    let served = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        // A client that has closed its sending side (`nc -N`) still gets its response.
-        .half_close(true)
-        .header_read_timeout(head)
-        .max_buf_size(64 << 10)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    // Errors here are caused by the client (invalid bytes, a closed connection, slowness) and affect no other
-    // connection.
-    tokio::select! {
-        biased;
-        served = served => {
-            if let Err(error) = served {
-                tracing::debug!(%error, "an admin connection ended");
-            }
-        }
-        () = outlived(&state, lifetime) => {}
-    }
-}
-
-/// The part of a connection's state that handlers see.
-#[derive(Debug)]
-struct Connection {
-    address: IpAddr,
-    place: Mutex<Place>,
-    /// Number of pieces of a backup that it has taken.
-    pieces: AtomicU64,
-}
-
-/// Which limit a connection counts against.
-#[derive(Debug)]
-enum Place {
-    Other { _pending: Pending },
-    Authorized { _permit: OwnedSemaphorePermit },
-}
-
-impl Connection {
-    fn new(address: SocketAddr, pending: Pending) -> Self {
-        let place = Mutex::new(Place::Other { _pending: pending });
-        Self { address: address.ip(), place, pieces: AtomicU64::new(0) }
-    }
-
-    /// Other connections cannot replace this one from now on.
-    fn authorize(&self, authorized: &Arc<Semaphore>) -> Result<(), ApiError> {
-        let mut place = self.place.lock();
-        if matches!(*place, Place::Other { .. }) {
-            let busy = || ApiError::new(503, "busy", "too many connections to the admin port", "try again in a moment");
-            let permit = authorized.clone().try_acquire_owned().map_err(|_| busy())?;
-            *place = Place::Authorized { _permit: permit };
-        }
-        Ok(())
-    }
-}
-
-/// Returns when the connection has exceeded its maximum duration. A backup may exceed it while data flows.
-async fn outlived(connection: &Connection, lifetime: Duration) {
-    tokio::time::sleep(lifetime).await;
-    let mut before = 0;
-    loop {
-        let now = connection.pieces.load(Relaxed);
-        if now == before {
-            return;
-        }
-        before = now;
-        tokio::time::sleep(STALLED).await;
-    }
 }
 
 /// The ends of the paths whose duration depends on the amount of data, and the factor for their timeout.
@@ -459,70 +376,6 @@ async fn guard(
         Ok(response) => response,
         Err(_) => refuse(ApiError::unknown_outcome("the request timed out")),
     }
-}
-
-fn too_many_attempts() -> ApiError {
-    ApiError::new(
-        429,
-        "too_many_attempts",
-        "too many requests from this address had a missing or wrong admin token",
-        "use the right token, and try again in a few seconds",
-    )
-}
-
-fn check_token(headers: &HeaderMap, token: &str) -> Result<(), ApiError> {
-    let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes()).and_then(|value| {
-        let (scheme, token) = value.split_at_checked(7)?;
-        scheme.eq_ignore_ascii_case(b"bearer ").then_some(token.trim_ascii())
-    });
-    match given {
-        Some(given) if same(given, token.as_bytes()) => Ok(()),
-        _ => Err(ApiError::new(
-            401,
-            "unauthorized",
-            "missing or wrong admin token",
-            "send Authorization: Bearer TOKEN; on the command line, pass --token or set QUORATE_ADMIN_TOKEN",
-        )),
-    }
-}
-
-/// Compares in constant time, so that the duration reveals nothing about the token.
-fn same(given: &[u8], wanted: &[u8]) -> bool {
-    let mut differ = u8::from(given.len() != wanted.len());
-    for (at, byte) in given.iter().enumerate() {
-        differ |= byte ^ wanted.get(at % wanted.len().max(1)).copied().unwrap_or(0);
-    }
-    std::hint::black_box(differ) == 0
-}
-
-/// A web page in a local browser can reach loopback, too. Its requests name another site in `Origin` or `Sec-Fetch-Site`,
-/// or, after DNS rebinding, have a host name in `Host`.
-fn check_origin(headers: &HeaderMap) -> Result<(), ApiError> {
-    let host = direct_host(headers).ok_or_else(foreign_origin)?;
-    let is_own = |origin: &str| ["http://", "https://"].iter().any(|scheme| origin.strip_prefix(scheme) == Some(host));
-    let own_origin = headers.get(header::ORIGIN).is_none_or(|origin| origin.to_str().is_ok_and(is_own));
-    let own_site = headers.get("sec-fetch-site").is_none_or(|site| site == "none" || site == "same-origin");
-    (own_origin && own_site).then_some(()).ok_or_else(foreign_origin)
-}
-
-/// The `Host` header, if it names an IP address or localhost.
-fn direct_host(headers: &HeaderMap) -> Option<&str> {
-    let host = headers.get(header::HOST).and_then(|h| h.to_str().ok()).unwrap_or("localhost");
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let name = name.trim_start_matches('[').trim_end_matches(']');
-    (name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()).then_some(host)
-}
-
-fn foreign_origin() -> ApiError {
-    ApiError::new(
-        403,
-        "foreign_origin",
-        "without an admin token, requests must go to an IP address or localhost and must not come from another web page",
-        "set admin-token to allow other requests",
-    )
 }
 
 async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
