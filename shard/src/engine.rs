@@ -5,6 +5,7 @@
 //! The lock is held only briefly, except for a long entry. A separate thread applies such an entry, and reads see the
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
 
+mod apply;
 mod calls;
 mod feed;
 mod freeing;
@@ -15,56 +16,41 @@ mod scripts;
 #[cfg(test)]
 mod tests;
 mod uses;
+mod views;
 
-use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate_common::acl::Users;
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::effects::event;
-use quorate_keyspace::entry::{Stamp, encode_entry_at, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
-use quorate_keyspace::work::EntryWork;
-use quorate_keyspace::{
-    ApplyOptions, Budget, CallOwner, Corrupt, Effect, Event, Evictor, Interests, Keyspace, Level, LocalFailure, Moment,
-    ShowView,
-};
-use quorate_raft::{ApplyError, Applying, Change, GroupClock, Restore, Signal, StateMachine, View};
+use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShowView};
+use quorate_raft::{Applying, GroupClock, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use tokio::time::Instant;
 
 pub use self::calls::{CallOutcome, Calls, Fate, SentWrite, Step, Ticket, UndeliveredReply};
 use self::feed::Feed;
 pub(crate) use self::feed::{Summary, Update, is_urgent, share_of};
-use self::freeing::FreedInBackground;
 pub(crate) use self::history::{KEPT_FOR, Position};
 pub use self::scripts::RunningScripts;
 pub use self::uses::Uses;
+pub(crate) use self::views::keyspace_of;
+pub use self::views::{keys_by_database, state_of};
 use crate::changes::ChangeLog;
 
-fn failed(error: Corrupt) -> ApplyError {
-    ApplyError { words: error.to_string(), of_other_version: error.is_of_other_version(), panicked: false }
-}
-
-/// An entry estimated to take longer is not applied on the consensus thread, which also sends heartbeats.
-const LONG_ENTRY: Duration = Duration::from_millis(3);
 /// A read estimated to take longer does not run under the lock.
 const LONG_READ: Duration = Duration::from_micros(250);
 /// Nor does a read with a longer reply.
 const LONG_REPLY: usize = 1 << 20;
 /// How long the consensus thread or a session waits for the lock before it uses an alternative.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(1);
-/// Cost of an argument, and of a kilobyte of an entry, in addition to the estimated steps.
-const ARGUMENT_NS: u64 = 170;
-const KILOBYTE_NS: u64 = 100;
 
 /// The keyspace and its lock.
 pub struct Engine {
@@ -419,333 +405,8 @@ impl Engine {
     }
 }
 
-/// A view of the keyspace as the state of a group.
-pub fn state_of(view: keyspace_view::View) -> Arc<dyn View> {
-    Arc::new(KeyspaceView(FreedInBackground::new(view), None))
-}
-
-/// The argument of [`Engine::note_data`].
-fn data_of(keyspace: &Keyspace) -> (u64, bool, bool) {
-    (keyspace.footprint(), keyspace.settings().policy().is_some(), keyspace.has_evictable_keys())
-}
-
-/// The estimated duration of applying an entry.
-struct Estimate {
-    whole: Duration,
-    /// At least one command takes long enough to delay other clients.
-    long_command: bool,
-}
-
-impl Engine {
-    fn estimate(&self, entry: &[u8], work: EntryWork) -> Estimate {
-        let arguments = |count: u64| Duration::from_nanos(count.saturating_mul(ARGUMENT_NS));
-        let steps = self.time_of(work.steps);
-        let scripts = if work.runs_script { Duration::MAX } else { Duration::ZERO };
-        let bytes = Duration::from_nanos(entry.len() as u64 / 1024 * KILOBYTE_NS);
-        Estimate {
-            whole: steps.saturating_add(arguments(work.arguments)).saturating_add(bytes).saturating_add(scripts),
-            long_command: steps.max(arguments(work.most_arguments)) > LONG_ENTRY,
-        }
-    }
-
-    /// Applies an entry. With `timeout`, returns `None` and changes nothing if the entry is long, or if the lock is not
-    /// available in time.
-    fn apply_within(
-        &self,
-        entry: &Bytes,
-        replies: bool,
-        timeout: Option<Duration>,
-        guard: bool,
-    ) -> Option<Result<Vec<Bytes>, ApplyError>> {
-        let began = Instant::now();
-        let mut keyspace = match timeout {
-            Some(timeout) => self.keyspace.try_write_for(timeout)?,
-            None => self.keyspace.write(),
-        };
-        let (wanted, collected) = (self.interests(), self.feed.collected());
-        let effects = wanted.and(collected);
-        let awaits = |number| self.calls.awaits(number);
-        let (owner, show) = (self.calls.owner(), Some(&self.show));
-        let (index, recorded) = (self.applying.index(), keyspace.change_position());
-        let options =
-            ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None, index };
-        // Damaged bytes are reported when they are applied.
-        let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
-        let estimate = self.estimate(entry, work);
-        if timeout.is_some() && estimate.whole > LONG_ENTRY {
-            return None;
-        }
-        let options = if estimate.long_command {
-            (self.show)(keyspace.for_readers());
-            ApplyOptions { show: None, ..options }
-        } else {
-            options
-        };
-        let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
-        let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
-        let settings = (keyspace.is_created(), keyspace.settings().clone());
-        let writing = work.runs_script.then(|| self.scripts.write());
-        let before_unit = |unit| {
-            self.applying.begin_unit(unit);
-            #[cfg(madsim)]
-            if work.runs_script {
-                self.env.map_script_memory();
-            }
-        };
-        let options = ApplyOptions { before_unit: Some(&before_unit), ..options };
-        let applied = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options)));
-        self.applying.end_entry(matches!(applied, Ok(Ok(_))));
-        let applied = match applied {
-            Ok(applied) => applied,
-            Err(panic) => {
-                // Never release the lock of a half-applied state: the process is about to end.
-                std::mem::forget(keyspace);
-                if let Some(LocalFailure(reason)) = panic.downcast_ref() {
-                    self.env.stop(reason);
-                    return Some(Err(ApplyError::new(reason)));
-                }
-                return Some(Err(ApplyError::panicked()));
-            }
-        };
-        drop(writing);
-        let has_new_link = self.note_link(&keyspace);
-        if let Some(applied) = applied.as_ref().ok().filter(|_| keyspace.change_position() != recorded) {
-            self.changes.add(keyspace.change_position(), keyspace.now_ms(), applied.changes.clone());
-        }
-        self.clock.observe(keyspace.now_ms());
-        self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
-        let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
-        self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
-        self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
-        self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
-        let has_new_settings =
-            (settings.0, &settings.1, users) != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
-        // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
-        let shown = self.before.lock().take();
-        drop(keyspace);
-        if let Some(shown) = shown {
-            freeing::free_replaced(shown);
-        }
-        if has_new_link {
-            self.reconfigured.notify();
-        }
-        if let Some(garbage) = garbage {
-            freeing::free_values(garbage, self.metrics.clone());
-        }
-        self.note_data(data);
-        if timeout.is_some() {
-            self.worked(work.steps);
-        }
-        self.metrics.apply.record(began.elapsed().as_nanos() as u64);
-        let applied = match applied {
-            Ok(applied) => applied,
-            Err(error) => return Some(Err(failed(error))),
-        };
-        let source = self.record(Position { index, revision }, effects, &applied.effects, has_new_settings);
-        if !self.is_fed() {
-            if has_new_settings {
-                self.share_settings(false);
-            }
-            self.report(&applied.effects, wanted, effects.meets(Interests::ALL_OWNERS).then_some(replies), revision);
-        }
-        drop(source);
-        self.progress.notify();
-        if applied.panicked > 0 {
-            self.metrics.panics.add(applied.panicked as u64);
-            tracing::error!(
-                units = applied.panicked,
-                "commands that caused a panic were not applied: please report this bug"
-            );
-        }
-        Some(Ok(applied.replies))
-    }
-
-    /// Hands the effects of an entry to the listeners, once reads see the entry and before any reply leaves. `for_all`: they
-    /// include those for other members, and whether this one leads.
-    fn report(&self, effects: &[Effect], wanted: Interests, for_all: Option<bool>, revision: u64) {
-        if let Some(leads) = for_all {
-            let mut own = share_of(effects, self.calls.owner().unwrap_or_default(), wanted);
-            if leads {
-                // The leader counts the calls of all scripts.
-                let is_script = |effect: &Effect| matches!(effect, Effect::Script(_));
-                own.retain(|effect| !is_script(effect));
-                own.extend(effects.iter().filter(|effect| is_script(effect)).cloned());
-            }
-            self.tell_listeners(&own, wanted, revision);
-        } else {
-            self.tell_listeners(effects, wanted, revision);
-        }
-        self.applied.store(revision, Ordering::Release);
-    }
-
-    fn tell_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64) {
-        for effect in effects {
-            if let Effect::Script(script) = effect {
-                self.report_script(script);
-            }
-        }
-        if let Some(hub) = self.hub.get() {
-            self.calls.apply(effects, revision);
-            self.metrics.messages_lost.add(hub.publish(effects, wanted, revision) as u64);
-        }
-    }
-}
-
-impl StateMachine for Engine {
-    fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
-        let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
-        encode_entry_at(self.level(), stamp, units, out);
-    }
-
-    fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_within(entry, want_replies, None, false).expect("it does not give up")
-    }
-
-    fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
-        #[cfg(madsim)]
-        if mutants::on(Mutant::SlowWorkInline) {
-            let options = ApplyOptions { replies: want_replies, ..ApplyOptions::default() };
-            let work = self.keyspace.read().work_of_entry(entry, options).unwrap_or_default();
-            self.worked(work.steps);
-            return Some(self.apply(entry, want_replies));
-        }
-        self.apply_within(entry, want_replies, Some(LOCK_TIMEOUT), false)
-    }
-
-    fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_within(entry, want_replies, None, true).expect("it does not give up")
-    }
-
-    fn without_unit(&self, entry: &Bytes, unit: usize) -> Bytes {
-        // Damaged bytes are reported when they are applied.
-        without_unit(entry, unit).unwrap_or_else(|_| entry.clone())
-    }
-
-    fn view(&self) -> Arc<dyn View> {
-        // No entry is being applied: consensus does one thing after the other.
-        Arc::new(KeyspaceView(FreedInBackground::new(self.keyspace.read().view()), Some(self.changes.clone())))
-    }
-
-    fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
-        let restore = keyspace_view::Restore::with_known_level(self.known_level, header).map_err(failed)?;
-        // The simulator has only one thread.
-        #[cfg(not(madsim))]
-        if fast {
-            return loader::restore(restore);
-        }
-        let _ = fast;
-        Ok(Box::new(KeyspaceRestore(FreedInBackground::new(restore))))
-    }
-
-    fn install(&self, view: Arc<dyn View>) {
-        self.install_at(0, view);
-    }
-
-    fn install_at(&self, index: u64, view: Arc<dyn View>) {
-        let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
-        let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
-        self.clock.observe(keyspace.now_ms());
-        self.note_data(data_of(&keyspace));
-        self.note_link(&keyspace);
-        self.changes.add(keyspace.change_position(), 0, Bytes::new());
-        // Freeing millions of keys takes a while.
-        let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
-        freeing::free(old);
-        let source = self.restart_history(Position { index, revision: view.0.revision() });
-        let level = self.level.fetch_max(view.0.level(), Ordering::Relaxed);
-        if !self.is_fed() {
-            // The former level shows whether the skipped entries have kept their outcomes.
-            self.calls.replaced(&view.0, level);
-            if let Some(hub) = self.hub.get() {
-                hub.everything_changed();
-                hub.skip(view.0.revision());
-            }
-            self.share_settings(true);
-            self.applied.store(view.0.revision(), Ordering::Release);
-        }
-        drop(source);
-        self.reconfigured.notify();
-        self.progress.notify();
-    }
-}
-
-/// The number of keys in each database of an engine's view.
-pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
-    keyspace_of(view).map_or_else(Vec::new, |view| view.keys_by_database().collect())
-}
-
 /// [`Engine::lacks_data`] for one view.
 #[inline]
 pub(crate) fn lacks_data(view: &keyspace_view::View) -> bool {
     view.link().is_some_and(|link| link.follows && !link.has_loaded)
-}
-
-/// The keyspace in an engine's view.
-pub(crate) fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
-    view.as_any().downcast_ref::<KeyspaceView>().map(|view| &*view.0)
-}
-
-/// A view in the form that consensus uses.
-pub(crate) struct KeyspaceView(pub(crate) FreedInBackground<keyspace_view::View>, Option<Arc<ChangeLog>>);
-
-impl KeyspaceView {
-    pub(crate) fn new(view: keyspace_view::View) -> Self {
-        Self(FreedInBackground::new(view), None)
-    }
-}
-
-impl View for KeyspaceView {
-    fn header(&self) -> Vec<u8> {
-        self.0.header()
-    }
-
-    fn chunks(&self) -> Box<dyn Iterator<Item = (u128, u64)> + '_> {
-        Box::new(self.0.chunks())
-    }
-
-    fn revision(&self) -> u64 {
-        self.0.revision()
-    }
-
-    fn writes(&self) -> u64 {
-        self.0.writes()
-    }
-
-    fn changes(&self, since: u64) -> Box<dyn Iterator<Item = Change> + '_> {
-        Box::new(self.0.changes(since).map(|change| Change { ids: change.ids, chunks: change.chunks }))
-    }
-
-    fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
-        self.0.encode(chunk, out);
-    }
-
-    fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
-        self.0.encode(chunk, buffer);
-        keyspace_view::digest_of(buffer)
-    }
-
-    fn before_checkpoint(&self) {
-        self.1.as_ref().inspect(|changes| changes.flush(true));
-    }
-
-    fn release(&mut self, upto: u128) {
-        self.0.release(upto);
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
-    }
-}
-
-struct KeyspaceRestore(FreedInBackground<keyspace_view::Restore>);
-
-impl Restore for KeyspaceRestore {
-    fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
-        self.0.add(chunk, bytes).map_err(failed)
-    }
-
-    fn finish(self: Box<Self>) -> Result<Arc<dyn View>, ApplyError> {
-        let view = self.0.into_inner().finish().map_err(failed)?;
-        Ok(Arc::new(KeyspaceView::new(view)))
-    }
 }

@@ -391,14 +391,13 @@ pub fn utc(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use quorate_keyspace::{Keyspace, Proto, Stamp, UnitHead, UnitKind, encode_create_unit, encode_entry, encode_unit};
     use quorate_raft::Capture;
 
     use super::super::Source;
     use super::*;
-    use crate::engine::KeyspaceView;
+    use crate::engine::state_of;
 
     fn source(keys: usize) -> Source {
         let mut keyspace = Keyspace::new(1, [0, 0]);
@@ -414,7 +413,7 @@ mod tests {
         let mut entry = bytes::BytesMut::new();
         encode_entry(Stamp { time_ms: 5, seed: 6 }, &units, &mut entry);
         keyspace.apply(&entry, false).unwrap();
-        let view = Arc::new(KeyspaceView::new(keyspace.view()));
+        let view = state_of(keyspace.view());
         Source::new([3; 16], 2, 1_763_697_401_000, Capture { index: 9, term: 4, leader: 1, view })
     }
 

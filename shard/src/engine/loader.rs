@@ -11,7 +11,7 @@ use quorate_keyspace::Corrupt;
 use quorate_keyspace::snapshot::{self, Decoded, Decoder};
 use quorate_raft::{ApplyError, Restore, View};
 
-use super::{KeyspaceView, failed};
+use super::views::{KeyspaceView, failed};
 
 /// Maximum number of chunks in a worker's queue.
 const WAITING: usize = 32;

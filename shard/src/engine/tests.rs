@@ -1,11 +1,13 @@
 //! What an engine reports to the rest of the process.
 
+use bytes::BytesMut;
 use quorate_common::config::Settings;
 use quorate_common::env::SystemEnv;
 use quorate_common::hub::{Mailbox, Take};
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_unit};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::{encode_create_unit, encode_setting_unit};
+use quorate_raft::StateMachine;
 
 use super::*;
 

@@ -1,0 +1,94 @@
+//! Views of the keyspace in the form that consensus uses for checkpoints and snapshots.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use quorate_keyspace::{Corrupt, snapshot as keyspace_view};
+use quorate_raft::{ApplyError, Change, Restore, View};
+
+use super::freeing::FreedInBackground;
+use crate::changes::ChangeLog;
+
+pub(super) fn failed(error: Corrupt) -> ApplyError {
+    ApplyError { words: error.to_string(), of_other_version: error.is_of_other_version(), panicked: false }
+}
+
+/// A view of the keyspace as the state of a group.
+pub fn state_of(view: keyspace_view::View) -> Arc<dyn View> {
+    Arc::new(KeyspaceView::new(view))
+}
+
+/// The number of keys in each database of an engine's view.
+pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
+    keyspace_of(view).map_or_else(Vec::new, |view| view.keys_by_database().collect())
+}
+
+/// The keyspace in an engine's view.
+pub(crate) fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
+    view.as_any().downcast_ref::<KeyspaceView>().map(|view| &*view.0)
+}
+
+/// A view in the form that consensus uses.
+pub(crate) struct KeyspaceView(pub(crate) FreedInBackground<keyspace_view::View>, pub(super) Option<Arc<ChangeLog>>);
+
+impl KeyspaceView {
+    pub(crate) fn new(view: keyspace_view::View) -> Self {
+        Self(FreedInBackground::new(view), None)
+    }
+}
+
+impl View for KeyspaceView {
+    fn header(&self) -> Vec<u8> {
+        self.0.header()
+    }
+
+    fn chunks(&self) -> Box<dyn Iterator<Item = (u128, u64)> + '_> {
+        Box::new(self.0.chunks())
+    }
+
+    fn revision(&self) -> u64 {
+        self.0.revision()
+    }
+
+    fn writes(&self) -> u64 {
+        self.0.writes()
+    }
+
+    fn changes(&self, since: u64) -> Box<dyn Iterator<Item = Change> + '_> {
+        Box::new(self.0.changes(since).map(|change| Change { ids: change.ids, chunks: change.chunks }))
+    }
+
+    fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
+        self.0.encode(chunk, out);
+    }
+
+    fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
+        self.0.encode(chunk, buffer);
+        keyspace_view::digest_of(buffer)
+    }
+
+    fn before_checkpoint(&self) {
+        self.1.as_ref().inspect(|changes| changes.flush(true));
+    }
+
+    fn release(&mut self, upto: u128) {
+        self.0.release(upto);
+    }
+
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}
+
+pub(super) struct KeyspaceRestore(pub(super) FreedInBackground<keyspace_view::Restore>);
+
+impl Restore for KeyspaceRestore {
+    fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
+        self.0.add(chunk, bytes).map_err(failed)
+    }
+
+    fn finish(self: Box<Self>) -> Result<Arc<dyn View>, ApplyError> {
+        let view = self.0.into_inner().finish().map_err(failed)?;
+        Ok(Arc::new(KeyspaceView::new(view)))
+    }
+}
