@@ -105,8 +105,8 @@ impl AdminService {
         let tenants: Vec<_> = list(process).into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
         let warning = self.had_all_tenants.load(Relaxed);
         let main = self.backend().local().main()?.group();
-        let (catalog, voters) = (main.catalog(), main.voters());
-        let hosts = voters.iter().filter(|id| !catalog.draining.contains(id)).count();
+        let voters = main.voters();
+        let hosts = main.catalog().hosts(&voters).len();
         // A replica that is still being copied does not count. Without a replica, only the leader knows which ones vote.
         let lacks_replicas = async |tenant: &TenantView, service: &AdminService| {
             let mut voting = tenant.voters.clone();

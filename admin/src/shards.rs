@@ -114,9 +114,12 @@ impl AdminService {
                 let members = self.cluster()?.1.group().members();
                 self.change_catalog(|catalog, voters| {
                     members.iter().find(|(member, ..)| *member == id).ok_or(ChangeError::NoSuchMember(id))?;
-                    let others = voters.iter().filter(|other| **other != id && !catalog.draining.contains(other));
                     if drains {
-                        check_drain(catalog, id, others.count())?;
+                        check_drain(
+                            catalog,
+                            id,
+                            catalog.hosts(&voters).into_iter().filter(|other| *other != id).count(),
+                        )?;
                     }
                     Ok(CatalogChange::Draining(id, drains))
                 })

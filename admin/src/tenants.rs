@@ -73,7 +73,7 @@ fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
 
 /// Checks that the cluster has members for the replicas that a request asks for.
 fn check_replicas(options: &TenantOptions, catalog: &Catalog, voters: &[MemberId]) -> Result<(), ApiError> {
-    let hosts = voters.iter().filter(|id| !catalog.draining.contains(id)).count();
+    let hosts = catalog.hosts(voters).len();
     let Some(replicas) = Some(options.replicas.unwrap_or(1)).filter(|replicas| *replicas > hosts) else {
         return Ok(());
     };

@@ -55,6 +55,11 @@ impl Catalog {
         FIRST_ID..=self.next_id() - 1
     }
 
+    /// Returns those voters of the main group that may hold replicas.
+    pub fn hosts(&self, voters: &[MemberId]) -> BTreeSet<MemberId> {
+        voters.iter().copied().filter(|id| !self.draining.contains(id)).collect()
+    }
+
     /// Applies a change.
     pub fn apply(&mut self, change: &CatalogChange) {
         let next_id = self.next_id();

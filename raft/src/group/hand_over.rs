@@ -127,7 +127,7 @@ impl Replica {
         Err(stays(to.map_or_else(|| "no other voter responds".into(), |id| format!("member {id} does not respond"))))
     }
 
-    /// Whether a member says that its replica is not open.
+    /// Whether a member says that its replica is not open. Released builds say that only in words.
     async fn is_loading(&self, id: MemberId) -> bool {
         let answer = self.transport.call(id, SERVICE, Request::Room.encode(self.id), self.timings.election_min).await;
         answer.is_ok_and(|answer| answer.get(1..) == Some(NOT_OPEN))

@@ -252,7 +252,7 @@ impl Executor {
     pub(crate) async fn spread_interests(&self) {
         let (engine, group) = (&self.engine, &self.group);
         // The run of each member's process, and what it has confirmed.
-        let mut told: BTreeMap<MemberId, (u128, Option<Interests>)> = BTreeMap::new();
+        let mut announced: BTreeMap<MemberId, (u128, Option<Interests>)> = BTreeMap::new();
         let mut connections = group.connection_changes();
         loop {
             let (interested, leadership) = (self.fed.interested.next(), group.leadership().next());
@@ -263,23 +263,24 @@ impl Executor {
             };
             // A member forgets the interests of one that was not connected for a while.
             let repeats = std::mem::replace(&mut connections, group.connection_changes()) != connections;
-            let members = if interests == Interests::NONE && told.is_empty() { Vec::new() } else { group.members() };
+            let members =
+                if interests == Interests::NONE && announced.is_empty() { Vec::new() } else { group.members() };
             let is_same = |id: &MemberId, run: u128| group.connected_run(*id).is_none_or(|now| now == run);
-            told.retain(|id, (run, _)| members.iter().any(|(member, ..)| member == id) && is_same(id, *run));
+            announced.retain(|id, (run, _)| members.iter().any(|(member, ..)| member == id) && is_same(id, *run));
             let tell = async |id: MemberId| {
                 let (run, known) =
-                    (group.connected_run(id)?, told.get(&id).map_or(Some(Interests::NONE), |told| told.1));
+                    (group.connected_run(id)?, announced.get(&id).map_or(Some(Interests::NONE), |(_, known)| *known));
                 let request = (known != Some(interests) || repeats).then_some(Request { interests, poll: None })?;
                 let answer = self.node.call(id, group.service(SERVICE), request.encode(), TIMEOUT).await;
                 Some((id, (run, answer.ok().map(|_| interests))))
             };
             let answers = join_all(members.iter().map(|(id, ..)| tell(*id)).collect::<Vec<_>>()).await;
-            told.extend(answers.into_iter().flatten());
-            told.retain(|_, (_, known)| *known != Some(Interests::NONE));
+            announced.extend(answers.into_iter().flatten());
+            announced.retain(|_, (_, known)| *known != Some(Interests::NONE));
             // Only tenants lose their replicas. A member of an earlier version never confirms a request.
             if !group.is_dependent()
                 && interests == Interests::NONE
-                && (told.is_empty() || engine.level() < level::TENANTS)
+                && (announced.is_empty() || engine.level() < level::TENANTS)
             {
                 return;
             }
@@ -287,7 +288,7 @@ impl Executor {
                 biased;
                 () = interested => {}
                 () = leadership => {}
-                () = sleep(TIMEOUT), if interests != Interests::NONE || !told.is_empty() => {}
+                () = sleep(TIMEOUT), if interests != Interests::NONE || !announced.is_empty() => {}
             }
         }
     }
