@@ -22,6 +22,7 @@ use crate::portable::Portable;
 use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script, flag};
 use crate::state::db::Place;
+use crate::state::prefetch;
 use crate::state::programs::LONG_SOURCE;
 use crate::state::script_account::Loads;
 use crate::state::users::StoredUser;
@@ -30,6 +31,9 @@ use crate::types::stream::Stream;
 use crate::types::string::Str;
 use crate::types::value::Variant;
 use crate::work::steps_of_arguments;
+
+/// A prefetch looks at commands before the budget does, so it is only for units up to this size.
+const PREFETCHED_BYTES: usize = 64 << 10;
 
 /// Set in a watched revision that ignores changes to the consumer groups of a stream. Without it, every change counts.
 const WITHOUT_GROUPS: u64 = 1 << 63;
@@ -142,7 +146,11 @@ impl View {
         let mut args = Vec::with_capacity(16);
         let mut run = ReadRun::begin(budget, out);
         run.whole = commands.transaction;
+        let is_prefetched = all > 1 && unit.len() <= PREFETCHED_BYTES;
         while run.allows(commands.next_arguments()?) {
+            if is_prefetched && (run.answered as usize).is_multiple_of(prefetch::BATCH) {
+                self.prefetch(commands.clone(), &mut args);
+            }
             let Some(db) = commands.next_command(&mut args)? else { break };
             let done = match commands::lookup_full(&args) {
                 Ok((command, at)) => run.read(self, moment, db, command, Args::new(&args, at), out),

@@ -23,6 +23,7 @@ mod once;
 mod outcomes;
 mod peers;
 mod portable;
+mod read_batches;
 mod reads;
 mod reply_memory;
 mod router;
@@ -77,6 +78,7 @@ pub struct Executor {
     acknowledged: AtomicU64,
     lag: Lag,
     follower_reads: follower_reads::FollowerReads,
+    read_batches: read_batches::Queue,
     /// The origin of the ticks at which blocking calls time out.
     created: Instant,
     backlog: Backlog,
@@ -154,6 +156,7 @@ impl Executor {
             acknowledged: AtomicU64::new(0),
             lag: Lag::default(),
             follower_reads: follower_reads::FollowerReads::default(),
+            read_batches: read_batches::Queue::new(),
             created: Instant::now(),
             backlog: Backlog::default(),
             forwarded: tokio::sync::Semaphore::new(FORWARDED),

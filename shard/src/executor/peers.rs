@@ -7,13 +7,11 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::{Budget, Moment, View};
 use quorate_raft::{BoxFuture, CallError, MemberId, Pieces, Service};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
-use super::reads::Reads;
-use super::unit::Unit;
+use super::reads::{Reads, reads_of_unit};
 use super::wire::{self, Request, Response};
 use super::{Attempt, Executor, ReadReplies};
 
@@ -114,22 +112,16 @@ impl Executor {
             Request::Read { unit, quorum, revision, no_memory } => {
                 let seen = if revision { self.revision() } else { 0 };
                 let mut out = ReplyBuf::new(Proto::Resp2);
-                let mut reads = Reads {
-                    mode: if quorum { ReadMode::Quorum } else { ReadMode::Lease },
-                    may_need_memory: !no_memory,
-                    out: &mut out,
-                    // A malformed unit counts as a long read, which reports it.
-                    run: |keyspace: &View, moment: &Moment, budget: Budget, out: &mut ReplyBuf| {
-                        keyspace.read_unit_into(moment, &unit, budget, out).unwrap_or(0)
-                    },
-                    unit: || Unit::of_member(unit.clone()),
-                    deadline: Some(deadline),
-                };
-                respond(self.read_here(&mut reads).await, |ReadReplies { commands, replies, .. }| {
+                let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
+                let mut reads = Reads { mode, deadline: Some(deadline), ..reads_of_unit(&unit, !no_memory, &mut out) };
+                let attempt = self.read_here(&mut reads).await;
+                drop(reads);
+                respond(attempt, |ReadReplies { commands, replies, .. }| {
                     let replies = if replies.is_empty() { vec![out.take()] } else { replies };
                     Response::Done { answered: commands, revision: seen, replies }
                 })
             }
+            Request::Reads(units) => self.answer_read_batch(units).await,
             Request::Evict { seen, bytes } => respond(self.evict_here(seen, bytes, deadline).await, Response::done),
             Request::Users { by_lease } => respond(self.users_here(by_lease, deadline).await, Response::done),
             Request::Revisions(keys) => respond(self.revisions_here(&keys, deadline).await, Response::done),

@@ -33,6 +33,18 @@ pub(super) struct Reads<'a, R, U> {
     pub(super) deadline: Option<Instant>,
 }
 
+/// The reads of another member, under the lease. A malformed unit counts as a long read, which reports it.
+pub(super) fn reads_of_unit<'a>(
+    unit: &'a Bytes,
+    may_need_memory: bool,
+    out: &'a mut ReplyBuf,
+) -> Reads<'a, impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32, impl Fn() -> Unit> {
+    let run = |keyspace: &View, moment: &Moment, budget: Budget, out: &mut ReplyBuf| {
+        keyspace.read_unit_into(moment, unit, budget, out).unwrap_or(0)
+    };
+    Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit: || Unit::of_member(unit.clone()), deadline: None }
+}
+
 impl Executor {
     /// Runs the first of several reads, at least one. Replies of quick reads go to `out`, others are returned.
     ///
@@ -68,13 +80,13 @@ impl Executor {
                 None => self.read_here(&mut reads).await,
                 Some(leader) => {
                     let reading = self.follower_reads.enter();
-                    let is_current =
-                        mode == ReadMode::Lease && !is_fed && !reading.is_alone && self.catch_up_for_read(leader).await;
+                    let may_share = mode == ReadMode::Lease && !reading.is_alone;
+                    let is_current = may_share && !is_fed && self.catch_up_for_read(leader).await;
                     let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
                     match is_current.then(|| self.read_quickly(&mut reads, is_whole)) {
                         Some(Ok(answer)) => Attempt::Done(Ok(answer)),
                         // Boxed, to keep the future of every session small.
-                        _ => Box::pin(self.forward_reads(leader, &mut reads)).await?,
+                        _ => Box::pin(self.forward_reads(leader, may_share && is_fed, &mut reads)).await?,
                     }
                 }
             };
@@ -104,16 +116,18 @@ impl Executor {
     async fn forward_reads<R, U: Fn() -> Unit>(
         &self,
         leader: MemberId,
+        in_batch: bool,
         reads: &mut Reads<'_, R, U>,
     ) -> Result<Attempt<ReadReplies>, ExecError> {
-        let has_scripts = self.engine.level() >= SCRIPTS;
-        let request = Request::Read {
-            unit: (reads.unit)().bytes,
-            quorum: reads.mode == ReadMode::Quorum,
-            revision: has_scripts,
-            no_memory: has_scripts && !reads.may_need_memory,
-        };
-        Ok(match self.ask(leader, request.encode(), self.deadline_of(reads)?, NO_GRACE).await {
+        let (has_scripts, unit, deadline) =
+            (self.engine.level() >= SCRIPTS, (reads.unit)().bytes, self.deadline_of(reads)?);
+        let (quorum, no_memory) = (reads.mode == ReadMode::Quorum, has_scripts && !reads.may_need_memory);
+        if in_batch && let Some(answer) = self.read_in_batch(&unit, no_memory).await {
+            return Ok(Attempt::Done(self.keep(answer)));
+        }
+        let request = Request::Read { unit, quorum, revision: has_scripts, no_memory };
+        // Boxed, because most reads of a busy member do not need it.
+        Ok(match Box::pin(self.ask(leader, request.encode(), deadline, NO_GRACE)).await {
             Attempt::Done(Ok(answer)) => Attempt::Done(self.keep(answer)),
             attempt => attempt,
         })
@@ -133,7 +147,7 @@ impl Executor {
     }
 
     /// Runs reads now, and keeps their replies if `is_current` holds afterwards. The error says whether the first read is long.
-    fn read_quickly<R, U>(
+    pub(super) fn read_quickly<R, U>(
         &self,
         reads: &mut Reads<'_, R, U>,
         is_current: impl FnOnce(&Moment) -> bool,
@@ -151,6 +165,11 @@ impl Executor {
         Err(answered == 0)
     }
 
+    /// Whether reads that have just run need no barrier.
+    pub(super) fn is_leased(&self, moment: &Moment) -> bool {
+        self.group.lease_ready() && moment.hidden() == 0
+    }
+
     /// One attempt on this member: under the lease, else after a barrier, or as a long read.
     pub(super) async fn read_here<R, U>(&self, reads: &mut Reads<'_, R, U>) -> Attempt<ReadReplies>
     where
@@ -158,7 +177,7 @@ impl Executor {
         U: Fn() -> Unit,
     {
         let (mode, mark) = (reads.mode, reads.out.mark());
-        let is_current = |moment: &Moment| mode == ReadMode::Local || self.group.lease_ready() && moment.hidden() == 0;
+        let is_current = |moment: &Moment| mode == ReadMode::Local || self.is_leased(moment);
         let is_long = match if mode == ReadMode::Quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
             Ok(answer) => return Attempt::Done(Ok(answer)),
             Err(is_long) => is_long,

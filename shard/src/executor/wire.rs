@@ -75,6 +75,9 @@ pub enum Request {
     },
     /// The index that a follower must apply before it reads, and group time, as big-endian numbers. Needs the lease.
     ReadIndex,
+    /// Units of reads from several clients, each with the flag `no_memory` of [`Request::Read`]. `executor::read_batches` has
+    /// the response.
+    Reads(Vec<(Bytes, bool)>),
 }
 
 /// The response.
@@ -144,6 +147,13 @@ impl Request {
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
             Request::ReadIndex => out.put_u8(10),
+            Request::Reads(units) => {
+                out.put_u8(11);
+                for (unit, no_memory) in units {
+                    put_bytes(&mut out, unit);
+                    out.put_u8(u8::from(*no_memory));
+                }
+            }
             Request::Users { by_lease } => out.put_slice(&[9, u8::from(*by_lease)]),
             Request::Evict { seen, bytes } => {
                 out.put_u8(8);
@@ -205,6 +215,13 @@ impl Request {
             8 if bytes.len() == 16 => Ok(Request::Evict { seen: bytes.get_u64(), bytes: bytes.get_u64() }),
             9 if bytes.len() == 1 => Ok(Request::Users { by_lease: bytes.get_u8() != 0 }),
             10 if bytes.is_empty() => Ok(Request::ReadIndex),
+            11 => {
+                let mut units = Vec::new();
+                while bytes.has_remaining() {
+                    units.push((get_bytes(&mut bytes)?, get_u8(&mut bytes)? != 0));
+                }
+                Ok(Request::Reads(units))
+            }
             _ => Err(Malformed),
         }
     }
@@ -288,6 +305,7 @@ mod tests {
             Request::Level,
             Request::Position,
             Request::ReadIndex,
+            Request::Reads(vec![(Bytes::from_static(b"unit"), true), (Bytes::new(), false)]),
             Request::Calls { owner: u128::MAX, seen: 7, is_relayed: true },
         ];
         for request in requests {
