@@ -53,6 +53,8 @@ pub struct ProcessCx {
     pub progress: Arc<LoadProgress>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
     pub active_expire: AtomicBool,
+    /// Held while the keyspace gets its seed, level, settings and users, which takes several entries.
+    pub(crate) initializing: tokio::sync::Mutex<()>,
     /// `maxmemory-policy` in the configuration. The group's replaces it in the settings.
     configured_policy: Arc<str>,
     facts: Mutex<Arc<ServerFacts>>,
@@ -102,6 +104,7 @@ impl ProcessCx {
             roster: Roster::new(settings.clone()),
             progress: Arc::default(),
             active_expire: AtomicBool::new(true),
+            initializing: tokio::sync::Mutex::default(),
             router: OnceLock::new(),
             is_ready: AtomicBool::new(false),
             settings,

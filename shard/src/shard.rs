@@ -86,6 +86,8 @@ impl Shard {
         changes: Option<Store>,
     ) -> Result<(), NodeError> {
         let (executor, creates) = (&self.executor, matches!(replica, Replica::Main(Start::Bootstrap(_))));
+        // The tasks run already. If one began to initialize the keyspace, clients would be served before it has finished.
+        let turn = if creates { Some(self.process.initializing.lock().await) } else { None };
         if let Some(store) = changes {
             executor.engine().changes().keep_in(store, self.process.settings.clone());
         }
@@ -104,9 +106,9 @@ impl Shard {
         executor.update_collection();
         executor.return_to_replica();
         executor.measure_overhead();
-        if creates {
+        if let Some(turn) = turn {
             // Before the first client is served, so that initial settings cannot overwrite a client's.
-            tasks::init_keyspace(&self.process, executor).await;
+            tasks::init_keyspace(&self.process, executor, turn).await;
         }
         Ok(())
     }

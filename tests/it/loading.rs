@@ -51,6 +51,21 @@ fn is_loading(value: &Value) -> bool {
 }
 
 #[test]
+fn a_new_group_is_ready_only_with_its_feature_level_and_settings() {
+    for _ in 0..10 {
+        let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args("--script-work-limit 77"));
+        let output =
+            wait_until("it says so", || Some(cluster.members[0].output()).filter(|text| text.contains(" ready ")));
+        let (before, _) = output.split_once(" ready ").unwrap();
+        assert!(before.contains("newer feature level"), "{output}");
+        assert_eq!(
+            cluster.members[0].conn().cmd("CONFIG GET script-work-limit").unwrap().items()[1],
+            Value::bulk("77")
+        );
+    }
+}
+
+#[test]
 fn a_loading_member_replies_as_redis_and_then_serves_the_same_connection() {
     let mut cluster = filled(1);
     let mut conn = early(&mut cluster);

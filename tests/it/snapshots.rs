@@ -1,8 +1,8 @@
 //! Snapshots to joining members: slow transfers, and transfers that lose their connection or their sender.
 
-use crate::BINARY;
 use crate::backup::{quorate, said};
 use crate::relay::Relay;
+use crate::{BINARY, fails};
 use quorate_testkit::{Cluster, ClusterOptions, Value, http, wait_until};
 use serde_json::{Value as Json, json};
 
@@ -77,6 +77,11 @@ fn a_slow_snapshot_shows_its_progress_and_is_consistent() {
     let (bytes, total) =
         wait_until("the leader tells how far it is", || progress(&cluster, 0, &peer).filter(|(bytes, _)| *bytes > 0));
     assert!(bytes < BYTES * 2 / 3 && bytes <= total, "{bytes} of {total} with the middle of it held");
+    // It does not know the group's feature level yet, so it must not call a command unknown.
+    let mut early = cluster.members[new].conn();
+    [("RPUSH list 1", "LOADING"), ("NONSENSE", "ERR unknown")]
+        .iter()
+        .for_each(|(line, code)| fails(&mut early, line, code));
     // Overwrite keys that were already sent, and keys that were not.
     let mut conn = cluster.members[0].conn();
     for n in 0..BYTES / 2000 {

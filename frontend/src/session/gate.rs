@@ -3,9 +3,9 @@
 use quorate_common::config::FollowerMode;
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
-use quorate_keyspace::View;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, flag};
+use quorate_keyspace::{LEVEL, View};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -47,6 +47,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn unfit_while_loading(&self, entry: &Entry) -> Option<CmdError> {
         let may = entry.has(flag::LOADING) && entry.class == Class::Server;
         (!may && !self.shared.is_loaded()).then_some(LOADING)
+    }
+
+    /// Whether a command is unknown only because this member has just joined, and does not have the group's feature level yet.
+    pub(super) fn may_know_later(&self, request: &Command) -> bool {
+        self.shared.ready().is_some_and(|groups| !groups.main().engine().known(View::is_created))
+            && catalog_of(&self.shared).call(request, LEVEL).is_ok()
     }
 
     /// Whether a command with any of these flags is queued for EXEC.

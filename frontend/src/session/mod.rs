@@ -367,6 +367,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let (resolved, entry) = match call {
             Ok(call) => (call, call.entry),
             Err(_) if is_of_http(&request[0]) => return self.hang_up(),
+            Err(_) if self.may_know_later(request) => return self.refuse(request, &LOADING, None),
             Err(error) => return self.refuse(request, error, None),
         };
         if let Err(error) = self.update_users(resolved).await {

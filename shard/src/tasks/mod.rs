@@ -13,6 +13,7 @@ use std::time::Duration;
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::{Admission, View, encode_create_unit, encode_level_unit, encode_setting_unit};
 use quorate_raft::{NodeError, Spawner};
+use tokio::sync::MutexGuard;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::Instrument;
@@ -26,6 +27,8 @@ const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which the leader checks whether every member supports a newer feature level, until the group has reached
 /// the leader's level.
 const LEVEL_EVERY: Duration = Duration::from_secs(1);
+/// The pause after a step of a new group's initialization has failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A task that is aborted when this is dropped.
 pub struct Task<T>(JoinHandle<T>);
@@ -76,6 +79,7 @@ pub(crate) fn start(
         Task::on(&runtime, profiles::follow_priority(process.clone(), group())),
         Task::on(&runtime, method!(follow_feed)),
         Task::on(&runtime, method!(spread_interests)),
+        Task::on(&runtime, method!(send_read_batches)),
         Task::on(&runtime, method!(cancel_calls)),
         Task::on(&runtime, method!(undo_pops)),
         Task::on(&runtime, method!(sweep_calls)),
@@ -92,7 +96,7 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
     loop {
         executor.group().leadership().until(|| executor.group().is_leader()).await;
         // The member that has created the group may have failed before this step.
-        init_keyspace(&process, &executor).await;
+        init_keyspace(&process, &executor, process.initializing.lock().await).await;
         if process.active_expire.load(Relaxed) {
             executor.expire().await;
         }
@@ -101,11 +105,14 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
 }
 
 /// Gives a new group its secret hash seed, its databases, and the users and settings of this member.
-pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor) {
-    if !executor.engine().with(View::is_created)
-        && let Err(error) = create_keyspace(process, executor).await
-    {
-        return tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
+pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor, _turn: MutexGuard<'_, ()>) {
+    if !executor.engine().with(View::is_created) {
+        // First, because the defaults of the new keyspace replace them.
+        let settings = process.settings.replicated();
+        while let Err(error) = create_keyspace(process, executor, &settings).await {
+            tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
+            sleep(RETRY_PAUSE).await;
+        }
     }
     if let Some(users) = process.users.initial_users.get().filter(|_| process.users.awaits_seeding())
         && let Err(error) = executor.change_users(&Admission::MEMBER, NewUsers::replacing(Some(0), users)).await
@@ -114,19 +121,23 @@ pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor) {
     }
 }
 
-async fn create_keyspace(process: &ProcessCx, executor: &Executor) -> Result<(), ExecError> {
-    // First, because the defaults of the new keyspace replace them.
-    let settings = process.settings.replicated();
+/// Repeating it changes nothing that has been done.
+async fn create_keyspace(
+    process: &ProcessCx,
+    executor: &Executor,
+    settings: &[(&str, String)],
+) -> Result<(), ExecError> {
     // Zero means that the keyspace is not initialized.
     let seed = [process.env.random() | 1, process.env.random()];
     executor.write(Unit::of_member(encode_create_unit(process.settings.databases(), seed))).await?;
     // A single-member group starts with the newest level.
     next_level(process, executor).await?;
     let level = executor.engine().level();
-    for (name, text) in settings.into_iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
-        let value = process.settings.replicated_number(name, &text);
-        if let Some(value) = value.filter(|value| executor.engine().with(|view| view.get_setting(name)) != Some(*value))
-        {
+    for (name, text) in settings.iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
+        let (default, value) = (GroupSettings::default().by_name(name), process.settings.replicated_number(name, text));
+        // Another member may have stored a client's value already.
+        let is_untouched = executor.engine().with(|view| view.get_setting(name)) == default;
+        if let Some(value) = value.filter(|_| is_untouched && value != default) {
             executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
         }
     }
@@ -145,6 +156,9 @@ async fn next_level(process: &ProcessCx, executor: &Executor) -> Result<(), Exec
 
 /// Returns when the group has reached the level that this member supports.
 async fn raise_level(process: Arc<ProcessCx>, executor: Arc<Executor>) {
+    // A member that creates the group raises the level itself.
+    executor.group().leadership().until(|| executor.group().is_leader()).await;
+    drop(process.initializing.lock().await);
     while executor.engine().level() < executor.engine().known_level() {
         if executor.group().is_leader()
             && let Err(error) = next_level(&process, &executor).await
