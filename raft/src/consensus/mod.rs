@@ -164,6 +164,7 @@ impl Consensus {
             raft: raft.clone(),
             log: log.clone(),
             votes_from,
+            is_released: false.into(),
             catch_up: catch_up.clone(),
             successor: successor.clone(),
             snapshots,

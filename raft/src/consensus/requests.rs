@@ -1,8 +1,10 @@
 //! Answers the requests that other members send to this group: entries, votes, transfers and snapshots.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use futures_util::StreamExt;
+use openraft::async_runtime::WatchReceiver;
 use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
@@ -23,6 +25,8 @@ pub(crate) struct Requests {
     pub(crate) activity: Arc<Activity>,
     /// This member does not vote before: a lease that it granted before its restart may still run.
     pub(crate) votes_from: Instant,
+    /// The leader has ended its lease with a transfer, so this member votes at once.
+    pub(crate) is_released: AtomicBool,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
     pub(crate) snapshots: SnapshotReceiver,
@@ -103,7 +107,12 @@ impl RequestHandler for Requests {
 
     fn elect(self: Arc<Self>, request: Election, answers: Answers) -> BoxFuture<()> {
         Box::pin(async move {
-            if Instant::now() < self.votes_from {
+            if let Election::Transfer(transfer) = &request
+                && *transfer.from_leader() == self.raft.metrics().borrow_watched().vote
+            {
+                self.is_released.store(true, SeqCst);
+            }
+            if Instant::now() < self.votes_from && !self.is_released.load(SeqCst) {
                 answers.fail(code::GUARD, "this member has just started and does not vote yet");
                 return;
             }
