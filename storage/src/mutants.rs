@@ -85,6 +85,8 @@ pub enum Mutant {
     SweepsFedMembers,
     /// A member gives a new replica the id of one that it has deleted.
     ReplicaIdReused,
+    /// A member deletes a replica as soon as its catalog no longer lists it.
+    CatalogDeletesReplica,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -93,6 +93,10 @@ impl Group {
 
     /// Waits until the leader confirms that the group does not have this member's replica with that placement number.
     pub async fn until_released(&self, number: u32) {
+        #[cfg(madsim)]
+        if quorate_storage::mutants::on(quorate_storage::mutants::Mutant::CatalogDeletesReplica) {
+            return;
+        }
         self.handle.until_absent(self.member_id(), Some(number)).await;
     }
 }

@@ -27,8 +27,8 @@ pub type Process = (usize, u64);
 #[derive(Default)]
 pub struct Elections {
     leader_ids: Mutex<BTreeMap<LeaderId, Process>>,
-    /// The vote in each machine's log: term, member, and whether it was elected (`raft/src/codec/wire.rs`).
-    votes: Mutex<BTreeMap<usize, Vec<u8>>>,
+    /// The vote in the log of each machine and placement number: term, member, and whether it was elected (`raft/src/codec/wire.rs`).
+    votes: Mutex<BTreeMap<(usize, u32), Vec<u8>>>,
     /// The term in each machine's log when its process started.
     promised: Mutex<BTreeMap<usize, u64>>,
 }
@@ -45,8 +45,13 @@ impl Elections {
 
     /// Records the vote in a machine's log.
     pub fn voted(&self, machine: usize, vote: &[u8], trace: &Trace) {
+        self.replica_voted(machine, 0, vote, trace);
+    }
+
+    /// The same for the replica with that placement number. A later replica knows nothing of its vote.
+    pub fn replica_voted(&self, machine: usize, replica: u32, vote: &[u8], trace: &Trace) {
         // The numbers are big endian, so the byte order is the order of votes.
-        let before = self.votes.lock().insert(machine, vote.to_vec());
+        let before = self.votes.lock().insert((machine, replica), vote.to_vec());
         if let Some(before) = before.filter(|before| &before[..] > vote) {
             trace.violation(NAME, format!("the vote of machine {machine} changed from {before:02x?} to {vote:02x?}"));
         }
@@ -73,7 +78,7 @@ impl Elections {
 
     /// Forgets a machine that gets an empty disk and a new id.
     pub fn forget(&self, machine: usize) {
-        self.votes.lock().remove(&machine);
+        self.votes.lock().retain(|(voter, _), _| *voter != machine);
     }
 
     /// Checks two adjacent committed entries.

@@ -28,8 +28,8 @@ pub struct Logs {
     committed: BTreeMap<u64, (u128, LeaderId)>,
     /// Digest of every entry seen, committed or not.
     seen: BTreeMap<(u64, LeaderId), u128>,
-    /// The first index of a member's log that was not compared yet, by machine and process.
-    compared: BTreeMap<(usize, u64), u64>,
+    /// The first index of a member's log that was not compared yet, by machine, process and replica.
+    compared: BTreeMap<(usize, u64, u32), u64>,
 }
 
 /// Reads term and leader from an encoded entry (`raft/src/codec/entry.rs`).
@@ -43,6 +43,8 @@ pub struct MemberLog {
     pub machine: usize,
     /// The number of the process on that machine.
     pub life: u64,
+    /// The placement number.
+    pub replica: u32,
     pub log: GroupLog,
     pub disk: MemDisk,
 }
@@ -57,8 +59,8 @@ impl MemberLog {
 impl Logs {
     /// The configurations in the part of a member's log that was not compared yet.
     pub fn changes(&self, member: &MemberLog) -> Vec<(u64, LeaderId)> {
-        let MemberLog { machine, life, log, .. } = member;
-        let from = self.compared.get(&(*machine, *life)).copied().unwrap_or(0);
+        let MemberLog { machine, life, replica, log, .. } = member;
+        let from = self.compared.get(&(*machine, *life, *replica)).copied().unwrap_or(0);
         let Some(last) = log.last_index().filter(|last| *last >= from) else { return Vec::new() };
         let entries = member.read(from..=last).unwrap_or_default();
         let changes = entries.iter().filter(|(_, bytes)| configuration(bytes).is_some());
@@ -74,8 +76,8 @@ impl Logs {
         members: &mut Members,
         trace: &Trace,
     ) {
-        let MemberLog { machine, life, log, .. } = member;
-        let from = self.compared.get(&(*machine, *life)).copied().unwrap_or(0);
+        let MemberLog { machine, life, replica, log, .. } = member;
+        let from = self.compared.get(&(*machine, *life, *replica)).copied().unwrap_or(0);
         let last = log.last_index().unwrap_or(committed).max(committed);
         // While a snapshot is being installed, its index already counts as committed, but the log may still hold an
         // uncommitted tail below it.
@@ -99,7 +101,7 @@ impl Logs {
             if known != digest {
                 trace.violation(NAME, format!("machine {machine} has another entry at committed index {index}"));
             }
-            self.compared.insert((*machine, *life), index + 1);
+            self.compared.insert((*machine, *life, *replica), index + 1);
         }
     }
 

@@ -5,7 +5,8 @@
 //! * Adjacent committed configurations differ by one step: into a joint configuration that changes one voter, out of it
 //!   (or on to the next one over the shared set), or without a change of voters.
 //! * A leader's log never holds more than one uncommitted configuration of its own term.
-//! * Once a member's removal is committed, it is never elected in a later term, and no entry of it is committed there.
+//! * Once a member's removal is committed, it is never elected in a later term, and no entry of it is committed there. A
+//!   tenant may add it again with a new replica.
 //!
 //! The steps are checked at the end, in log order, from the committed entries seen on any member.
 
@@ -74,6 +75,8 @@ pub fn configuration(entry: &[u8]) -> Option<Configuration> {
 /// All committed entries seen: their leader and, if any, their configuration.
 #[derive(Default)]
 pub struct Members {
+    /// Whether a removed member can be added again.
+    pub may_return: bool,
     committed: BTreeMap<u64, (LeaderId, Option<Configuration>)>,
     /// For each configuration, the last leader at the time when it was first seen to be committed.
     leader_at_commit: BTreeMap<u64, LeaderId>,
@@ -124,6 +127,7 @@ impl Members {
             if last.is_some_and(|last| last + 1 != *index) {
                 // Some entries were purged before they were seen.
                 before = None;
+                removed.retain(|_, _| !self.may_return);
             }
             last = Some(*index);
             if let Some((at, by)) = removed.get(&leader_id.1)
@@ -138,6 +142,7 @@ impl Members {
                     removed.insert(*id, (*index, *leader_id));
                 }
             }
+            removed.retain(|id, _| !(self.may_return && now.members.contains(id)));
             before = Some(now);
         }
         for leader_id in elected {

@@ -23,9 +23,15 @@ impl Text {
 
     /// Appends a text.
     fn then(mut self, text: &str) -> Self {
-        for byte in text.bytes() {
-            self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        // A polynomial in `BASE`, so that it does not matter where a text is split, and eight bytes take one step.
+        const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
+        let extend = |hash: u64, byte: &u8| hash.wrapping_mul(BASE).wrapping_add(u64::from(*byte));
+        let (words, rest) = text.as_bytes().as_chunks::<8>();
+        for word in words {
+            let shifted = self.hash.wrapping_mul(const { BASE.wrapping_pow(8) });
+            self.hash = shifted.wrapping_add(word.iter().fold(0, extend));
         }
+        self.hash = rest.iter().fold(self.hash, extend);
         self.len += text.len() as u64;
         self
     }

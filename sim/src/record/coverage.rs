@@ -27,6 +27,7 @@ pub const CACHED: &str = "uses of cached values";
 pub const HEARD: &str = "messages received";
 pub const REPEATED: &str = "writes repeated after their reply";
 pub const DENIED: &str = "commands after a revocation";
+pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -39,6 +40,7 @@ const CHIEF: &[(u64, &str)] = &[
     (20, ENDLESS),
     (30, CACHED),
     (40, HEARD),
+    (40, TENANT_LEADERS),
     (30, REPEATED),
     (50, DENIED),
     (200, FULL),

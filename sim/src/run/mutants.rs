@@ -583,6 +583,13 @@ pub const ROWS: &[MutantSpec] = &[
             play(plan, "replicas_move_back_and_forth_and_no_client_notices");
         },
     ),
+    scripted(
+        Mutant::Inside(Inside::CatalogDeletesReplica),
+        "a member deletes a replica on the catalog's word",
+        |plan| {
+            play(plan, "a_replica_that_should_move_stays_until_it_is_replaced");
+        },
+    ),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -1,5 +1,6 @@
 //! Checks that the group recovers after the faults have ended.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,7 +42,16 @@ pub async fn check(run: &Arc<Run>) {
     if run.plan.has_tenant
         && let Err(why) = placement_stays(run).await
     {
-        run.trace.violation(convergence::PLACEMENT, why);
+        return run.trace.violation(convergence::PLACEMENT, why);
+    }
+    let deadline = run.trace.now() + convergence::BACK;
+    let applied =
+        || run.machines().iter().filter_map(|one| one.tenant_group()?.applied_index()).collect::<BTreeSet<_>>();
+    while applied().len() > 1 {
+        if run.trace.now() > deadline {
+            return run.trace.violation(convergence::NAME, format!("the tenant's replicas are at {:?}", applied()));
+        }
+        sleep(Duration::from_millis(50)).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_raft::Role;
+use quorate_raft::{Group, GroupStatus, Role};
 use tokio::time::sleep;
 
 use crate::invariants::{
@@ -15,6 +15,8 @@ use crate::record::coverage;
 use crate::record::history::{Op, Outcome};
 use crate::run::report::Figures;
 use crate::workloads::caches;
+use crate::world::context::GroupOracles;
+use crate::world::machine::Machine;
 use crate::world::run::Run;
 
 /// Runs the oracles that observe members during the run.
@@ -27,21 +29,27 @@ pub async fn run_live_oracles(run: Arc<Run>) {
 
 pub async fn look(run: &Run) {
     for machine in run.machines() {
-        let Some(group) = machine.group() else { continue };
-        let changes = machine.log().map(|log| run.oracles.logs.lock().changes(&log)).unwrap_or_default();
-        let status = group.status().await;
-        run.oracles.known_members.look(machine.number, &status, &run.trace);
-        if let Some(committed) = status.committed {
-            let mut logs = run.oracles.logs.lock();
-            let mut members = run.oracles.members.lock();
-            if status.role == Role::Leader {
-                members.under_way(machine.number, &changes, committed, (status.term, status.id), &run.trace);
-            }
-            if let Some(log) = machine.log() {
-                logs.look(&log, committed, &run.oracles.elections, &mut members, &run.trace);
-            }
+        if let Some(group) = machine.group() {
+            let status = look_at(run, &machine, &group, &run.oracles.main).await;
+            run.oracles.known_members.look(machine.number, &status, &run.trace);
+        }
+        if let Some(group) = machine.tenant_group() {
+            look_at(run, &machine, &group, &run.oracles.tenant).await;
         }
     }
+}
+
+async fn look_at(run: &Run, machine: &Machine, group: &Group, oracles: &GroupOracles) -> GroupStatus {
+    let changes = machine.log(group).map(|log| oracles.logs.lock().changes(&log)).unwrap_or_default();
+    let status = group.status().await;
+    if let Some((committed, log)) = status.committed.zip(machine.log(group)) {
+        let mut members = oracles.members.lock();
+        if status.role == Role::Leader {
+            members.under_way(machine.number, &changes, committed, (status.term, status.id), &run.trace);
+        }
+        oracles.logs.lock().look(&log, committed, &oracles.elections, &mut members, &run.trace);
+    }
+    status
 }
 
 /// How exactly keys must expire in this run.
@@ -94,13 +102,15 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     (0..served).for_each(|_| run.cover(coverage::SERVED));
     transactions::check(&ops, &run.trace);
     let not_judged = linearizability::check(&ops, &run.trace);
-    run.oracles.members.lock().check(&run.oracles.elections.leader_ids(), &run.trace);
+    for group in [&run.oracles.main, &run.oracles.tenant] {
+        group.members.lock().check(&group.elections.leader_ids(), &run.trace);
+    }
     ops.extend(local_reads.into_iter().map(|(_, op)| op));
     definite_errors::check(&ops, &run.trace);
     memory::check(&ops, &run.trace);
     expiry::check(&ops, precision(run), &run.trace);
     if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms {
-        calm::check(&ops, run.oracles.elections.count(), &run.trace);
+        calm::check(&ops, run.oracles.main.elections.count(), &run.trace);
     }
     let count = |wanted: fn(&Outcome) -> bool| ops.iter().filter(|op| wanted(&op.outcome)).count();
     let figures = Figures {
@@ -108,7 +118,7 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
         unknown: count(|o| matches!(o, Outcome::Unknown(_))),
         failed: count(|o| matches!(o, Outcome::Failed(_))),
         applied: run.oracles.states.lock().len(),
-        leaders: run.oracles.elections.count(),
+        leaders: run.oracles.main.elections.count(),
         not_judged,
         seen: run.seen.lock().clone(),
     };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate::admin::api::{Request, TransferTo};
 use quorate::resp::Reply;
 
 use crate::record::history::{Act, Outcome};
@@ -44,10 +45,22 @@ pub async fn a_group_that_was_killed_comes_back_and_stays_calm(s: Stage) -> Scen
         s.client(2).must_find(NOTES, std::slice::from_ref(&kept)).await?;
     }
     s.wait(1000).await;
-    let before = s.run.oracles.elections.count();
+    let before = s.run.oracles.main.elections.count();
     s.wait(5000).await;
-    let after = s.run.oracles.elections.count();
+    let after = s.run.oracles.main.elections.count();
     expect(before == after, format!("{} elections were won although nothing was broken", after - before))
+}
+
+/// As in a quick rolling restart. Otherwise such a member takes no part in elections for a while.
+pub async fn a_member_that_has_just_restarted_accepts_a_transfer(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let next = s.others(leader)[0];
+    s.kill(next)?;
+    s.start(next)?;
+    s.serves(next).await?;
+    s.wait(200).await;
+    s.admin(leader, Request::Transfer(TransferTo { to: Some(s.id(next)?) })).await?;
+    expect(s.machine(next)?.leads(), "it does not lead")
 }
 
 /// An isolated leader keeps entries that no other member has. They must be replaced, on its disk too.
@@ -119,7 +132,7 @@ pub async fn a_leader_that_hangs_is_not_waited_for(s: Stage) -> ScenarioResult {
 /// election timeout. Others keep writing, and the leader stays.
 pub async fn slow_commands_unseat_no_leader(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
-    let before = s.run.oracles.elections.count();
+    let before = s.run.oracles.main.elections.count();
     let (mut reader, mut writer) = (s.connection(leader).await?, s.connection(leader).await?);
     let keys = vec!["KEYS".to_owned(), "nomatch*".to_owned()];
     reader.send(&vec![keys.clone(); 64]).await?;
@@ -140,7 +153,7 @@ pub async fn slow_commands_unseat_no_leader(s: Stage) -> ScenarioResult {
         let reply = writer.reply(Duration::from_secs(30)).await?;
         expect(reply.error().is_none(), format!("the transaction answered {reply:?}"))?;
     }
-    let after = s.run.oracles.elections.count();
+    let after = s.run.oracles.main.elections.count();
     expect(before == after, format!("{} elections were won because of slow commands", after - before))
 }
 

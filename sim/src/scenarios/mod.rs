@@ -69,6 +69,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(clients::a_redirected_client_finds_the_leader, |plan| plan.tuning.follower_mode = "redirect"),
     scenario!(leaders::after_the_leaders_death_the_others_serve_everything),
     scenario!(leaders::a_group_that_was_killed_comes_back_and_stays_calm, |plan| plan.clients = 4),
+    scenario!(leaders::a_member_that_has_just_restarted_accepts_a_transfer, |plan| plan.tuning.election_ms = 600),
     scenario!(leaders::a_leader_cut_off_and_killed_forks_no_history),
     scenario!(leaders::a_leader_that_hangs_is_not_waited_for, |plan| plan.clients = 0),
     scenario!(leaders::slow_commands_unseat_no_leader, |plan| {
@@ -165,6 +166,14 @@ pub const ALL: &[Scenario] = &[
     }),
     scenario!(placement::a_leader_that_was_replaced_while_cut_off_serves_and_deletes_its_replica, Plan::use_tenant),
     scenario!(placement::a_member_that_loads_serves_its_clients, |plan| plan.tuning.load_ms = 4000),
+    scenario!(placement::a_member_that_loads_a_tenant_serves_its_clients, |plan| {
+        plan.use_tenant();
+        plan.tuning.load_ms = 3000;
+    }),
+    scenario!(placement::a_replica_that_should_move_stays_until_it_is_replaced, |plan| {
+        plan.use_tenant();
+        plan.latency_ms = (5, 5);
+    }),
 ];
 
 /// The row of [`ALL`] with this name.

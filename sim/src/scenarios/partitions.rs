@@ -260,10 +260,10 @@ pub async fn a_late_successor_does_not_unseat_the_leader(s: Stage) -> ScenarioRe
         let group = s.machine(late)?.group().ok_or("it does not serve")?;
         s.until("it follows the leader", || group.leader().is_some()).await?;
         s.cut(&[leader], &[late])?;
-        let before = s.run.oracles.elections.count();
+        let before = s.run.oracles.main.elections.count();
         group.ask_for_votes_as_successor().await;
         s.wait(100).await;
-        let after = s.run.oracles.elections.count();
+        let after = s.run.oracles.main.elections.count();
         expect(before == after, format!("machine {late} leads, and the voters had promised not to elect it"))?;
         s.client(leader).write(NOTES).await?;
         s.mend()?;

@@ -45,6 +45,22 @@ pub async fn replicas_move_back_and_forth_and_no_client_notices(s: Stage) -> Sce
     no_client_got_an_error(&s)
 }
 
+/// The new replica is not copied, so the tenant needs the old one when it loses another.
+pub async fn a_replica_that_should_move_stays_until_it_is_replaced(s: Stage) -> ScenarioResult {
+    let ((leader, followers), (holders, others)) = (leader_and_followers(&s)?, holders(&s));
+    let (id, tenant) = (s.id(followers[0])?, s.machine(leader)?.tenant_group().ok_or("the tenant is not open")?);
+    s.admin(leader, Request::Shards(ShardRequest::Drain { id, drains: true })).await?;
+    for _ in (0..10_000).take_while(|_| tenant.placement().replicas.contains_key(&id)) {
+        s.wait(1).await;
+    }
+    s.cut(&others, &holders)?;
+    s.wait(3000).await;
+    expect(!tenant.placement().replicas.contains_key(&id), "the replica is not meant to move")?;
+    s.machine(followers[1])?.kill(false);
+    let reply = say(&mut s.connection(leader).await?, &["SET", "k", "v"]).await?;
+    expect(reply.error().is_none(), format!("SET returned {reply:?}"))
+}
+
 /// The first one to block is served first, although a new leader has to feed its member.
 pub async fn blocked_clients_of_a_member_without_a_replica_keep_their_place(s: Stage) -> ScenarioResult {
     let ((leader, followers), (_, others)) = (leader_and_followers(&s)?, holders(&s));
@@ -130,6 +146,16 @@ pub async fn a_leader_that_was_replaced_while_cut_off_serves_and_deletes_its_rep
 /// Its clients write and read as soon as it has found the leader.
 pub async fn a_member_that_loads_serves_its_clients(s: Stage) -> ScenarioResult {
     let follower = s.others(s.leader().await?)[0];
+    serves_while_it_loads(s, follower).await
+}
+
+pub async fn a_member_that_loads_a_tenant_serves_its_clients(s: Stage) -> ScenarioResult {
+    let (main, (_, followers)) = (s.leader().await?, leader_and_followers(&s)?);
+    let follower = followers.into_iter().find(|number| *number != main).ok_or("the tenant has no follower")?;
+    serves_while_it_loads(s, follower).await
+}
+
+async fn serves_while_it_loads(s: Stage, follower: usize) -> ScenarioResult {
     s.machine(follower)?.kill(false);
     s.machine(follower)?.start();
     s.wait(500).await;

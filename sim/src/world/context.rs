@@ -10,13 +10,21 @@ use crate::plan::Plan;
 use crate::record::coverage::Coverage;
 use crate::record::trace::{Kind, Lane, Trace};
 
+/// The oracles of one Raft group.
+#[derive(Default)]
+pub struct GroupOracles {
+    pub elections: election_safety::Elections,
+    pub logs: Mutex<log_matching::Logs>,
+    pub members: Mutex<membership::Members>,
+}
+
 /// The oracles that observe the run while it is in progress.
 #[derive(Default)]
 pub struct Oracles {
-    pub elections: election_safety::Elections,
+    pub main: GroupOracles,
+    /// For the tenant of the plan.
+    pub tenant: GroupOracles,
     pub states: Mutex<state_machine::CanonicalHistory>,
-    pub logs: Mutex<log_matching::Logs>,
-    pub members: Mutex<membership::Members>,
     pub known_members: known_members::CommittedMembers,
     pub memory: Mutex<memory::Memory>,
     pub queues: Mutex<queues::Log>,
@@ -38,10 +46,12 @@ impl Context {
     pub fn new(plan: Plan) -> Self {
         let trace = Trace::begin();
         trace.record(Lane::Run, Kind::Note, format!("{plan:?}"));
+        let oracles = Oracles::default();
+        oracles.tenant.members.lock().may_return = true;
         Self {
             plan,
             trace,
-            oracles: Oracles::default(),
+            oracles,
             seen: Mutex::default(),
             machine_count: AtomicUsize::new(0),
             healed: AtomicBool::new(false),

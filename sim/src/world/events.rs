@@ -6,8 +6,30 @@ use quorate_raft::{Event, Group};
 
 use crate::record::coverage;
 use crate::record::trace::{Kind, Lane, Mark};
-use crate::world::context::Context;
+use crate::world::context::{Context, GroupOracles};
 use crate::world::machine::Machine;
+
+fn check_leader(machine: &Machine, oracles: &GroupOracles, group: &Group, term: u64) {
+    let (leader_id, trace) = ((term, group.member_id()), &machine.context.trace);
+    oracles.elections.leads(leader_id, (machine.number, machine.life()), trace);
+    if let Some(log) = machine.log(group) {
+        oracles.logs.lock().leads(&log, leader_id, trace);
+    }
+}
+
+/// Call this before the tenant has a replica on the machine.
+pub fn watch_tenant(machine: Arc<Machine>, group: Group) -> impl Future<Output = ()> {
+    let mut events = group.events();
+    async move {
+        while let Some(event) = events.next().await {
+            if let Event::BecameLeader { term } = event {
+                machine.record(Kind::Raft, format!("leads the tenant in term {term}"));
+                machine.context.cover(coverage::TENANT_LEADERS);
+                check_leader(&machine, &machine.context.oracles.tenant, &group, term);
+            }
+        }
+    }
+}
 
 pub async fn watch(machine: Arc<Machine>, group: Group) {
     let mut events = group.events();
@@ -18,19 +40,16 @@ pub async fn watch(machine: Arc<Machine>, group: Group) {
     if group.is_leader() {
         let term = group.status().await.term;
         trace.mark(lane, Mark::Leads(term));
-        oracles.elections.leads((term, group.member_id()), life, trace);
+        oracles.main.elections.leads((term, group.member_id()), life, trace);
     }
     while let Some(event) = events.next().await {
         if let Event::BecameLeader { term } | Event::LostLeadership { term } | Event::LeaderIs { term, .. } = &event {
-            oracles.elections.acts(machine.number, *term, trace);
+            oracles.main.elections.acts(machine.number, *term, trace);
         }
         match &event {
             Event::BecameLeader { term } => {
                 trace.mark(lane, Mark::Leads(*term));
-                oracles.elections.leads((*term, group.member_id()), life, trace);
-                if let Some(log) = machine.log() {
-                    oracles.logs.lock().leads(&log, (*term, group.member_id()), trace);
-                }
+                check_leader(&machine, &oracles.main, &group, *term);
             }
             Event::Failed(why) => machine.note_failure(why),
             Event::SnapshotInstalled { .. } => machine.context.cover(coverage::SNAPSHOTS),

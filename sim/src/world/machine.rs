@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quorate::executor::Executor;
 use quorate::node::{Stop, StopRequest};
 use quorate_keyspace::LEVEL;
-use quorate_raft::{Group, Node};
+use quorate_raft::{Group, Node, ReplicaId};
 use quorate_shard::process::ProcessCx;
 use quorate_storage::checkpoint::MemRows;
 use quorate_storage::disk::Disk;
@@ -194,10 +194,16 @@ impl Machine {
         self.tenant(TENANT).is_some_and(|tenant| tenant.group().is_leader())
     }
 
-    /// The log of the current process, once it is open.
-    pub fn log(&self) -> Option<MemberLog> {
-        let log = self.wal.lock().as_ref()?.group(1);
-        Some(MemberLog { machine: self.number, life: self.life(), log, disk: self.disk.lock().clone() })
+    /// The log of this machine's replica of a group, while that is open.
+    pub fn log(&self, group: &Group) -> Option<MemberLog> {
+        let replica = group.replica_number()?;
+        let log = self.wal.lock().as_ref()?.group(ReplicaId { group: group.id(), number: replica }.key());
+        Some(MemberLog { machine: self.number, life: self.life(), replica, log, disk: self.disk.lock().clone() })
+    }
+
+    /// The group of the plan's tenant, if it is open.
+    pub fn tenant_group(&self) -> Option<Group> {
+        self.tenant(TENANT).filter(|_| self.context.plan.has_tenant).map(|tenant| tenant.group().clone())
     }
 
     /// Number of processes that ran on this machine.
@@ -333,7 +339,8 @@ impl Machine {
     pub fn empty_disk(&self) {
         let keeps_command_line = self.tuning().forms && self.context.plan.scenario.is_some();
         self.begins.fetch_and(keeps_command_line, Relaxed);
-        self.context.oracles.elections.forget(self.number);
+        self.context.oracles.main.elections.forget(self.number);
+        self.context.oracles.tenant.elections.forget(self.number);
         self.faulty_disk.store(false, Relaxed);
         self.flipped.store(false, Relaxed);
         *self.disk.lock() = MemDisk::new();

@@ -29,6 +29,7 @@ use crate::plan::TENANT;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::{Kind, Lane, Mark};
+use crate::world::context::Context;
 use crate::world::engine::CheckedEngine;
 use crate::world::env::{SimEnv, restart_after};
 use crate::world::lying_disk::{LyingDisk, LyingRows};
@@ -84,7 +85,7 @@ impl MemberEnvironment for SimWorld {
                 machine.record(Kind::Process, format!("truncated a torn write in its log: {file} at {offset}"));
             }
             let (vote, trace) = (wal.group(1).vote(), &machine.context.trace);
-            machine.context.oracles.elections.wakes(machine.number, vote.as_deref(), trace);
+            machine.context.oracles.main.elections.wakes(machine.number, vote.as_deref(), trace);
             *machine.wal.lock() = Some(wal.clone());
             tokio::spawn(drive(machine.clone(), wal.clone(), driver, work));
             let rows = machine.rows.lock().clone();
@@ -119,6 +120,9 @@ impl MemberEnvironment for SimWorld {
     fn tenant_up(&self, tenant: &Arc<ProcessCx>) {
         self.0.record(Kind::Process, format!("opened the tenant {}", tenant.tenant_name()));
         self.0.tenants.lock().insert(tenant.tenant_name().to_owned(), Arc::downgrade(tenant));
+        if let Some(group) = self.0.tenant_group().filter(|_| tenant.tenant_name() == TENANT) {
+            tokio::spawn(events::watch_tenant(self.0.clone(), group));
+        }
     }
 
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
@@ -178,7 +182,13 @@ async fn drive(machine: Arc<Machine>, wal: Wal, mut driver: WalDriver, work: Arc
         sleep(machine.sync_time()).await;
         while driver.run_once() {}
         if let Some(vote) = wal.group(1).vote().filter(|_| wal.failed().is_none()) {
-            machine.context.oracles.elections.voted(machine.number, &vote, &machine.context.trace);
+            machine.context.oracles.main.elections.voted(machine.number, &vote, &machine.context.trace);
+        }
+        if let Some(log) = machine.tenant_group().and_then(|group| machine.log(&group))
+            && let Some(vote) = log.log.vote().filter(|_| wal.failed().is_none())
+        {
+            let Context { oracles, trace, .. } = &*machine.context;
+            oracles.tenant.elections.replica_voted(machine.number, log.replica, &vote, trace);
         }
     }
 }
