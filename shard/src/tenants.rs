@@ -137,3 +137,15 @@ impl<T> Registry<T> {
         self.0.read().values().filter_map(Weak::upgrade).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A renamed field would silently get its default.
+    #[test]
+    fn a_stored_record_is_read_and_written_unchanged() {
+        let stored = include_str!("../../tests/formats/tenant-v1.json").trim_end();
+        assert_eq!(Tenant::decode(stored.as_bytes()).encode(), stored);
+    }
+}

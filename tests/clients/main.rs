@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use balancer::Balancer;
 use quorate_testkit::cluster::{hosts_of, index_of};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, http, wait_for, wait_until};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
 const KILLS: usize = 10;
@@ -196,10 +196,13 @@ fn queues_notice_nothing_while_a_cluster_grows_drains_a_member_and_loses_a_zone(
     cluster.wait_placed(0, |members, _| members[3..].iter().any(|member| member["replicas"] != 0));
     Program::all_progress(&mut programs);
     assert!(http::post(cluster.members[1].admin, "/v1/members/1/drain", &json!({})).unwrap().is_ok());
-    let shards = cluster.wait_placed(0, |members, _| members[0]["state"] == "drained");
+    let other_zone =
+        |shards: &[Json]| shards.iter().map(|shard| index_of(&shard["leader"]) % 3).find(|zone| *zone != 0);
+    let shards =
+        cluster.wait_placed(0, |members, shards| members[0]["state"] == "drained" && other_zone(shards).is_some());
     Program::all_progress(&mut programs);
 
-    let zone = [index_of(&shards[0]["leader"]) % 3, 1].into_iter().find(|zone| *zone != 0).unwrap();
+    let zone = other_zone(&shards).unwrap();
     [zone, zone + 3].into_iter().for_each(|at| cluster.members[at].kill());
     Program::all_progress(&mut programs);
     cluster.wait_placed(0, |_, shards| shards.iter().flat_map(hosts_of).all(|at| at % 3 != zone));

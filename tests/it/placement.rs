@@ -100,6 +100,35 @@ fn a_member_without_a_replica_serves_a_tenant_like_any_other() {
 }
 
 #[test]
+fn many_clients_of_a_member_without_a_replica_read_their_own_latest_values() {
+    let (cluster, proxy, host) = with_proxy("");
+    let conns = [(); 12].map(|()| [proxy, host].map(|at| log_in(&cluster.members[at], "shop")));
+    std::thread::scope(|scope| {
+        for (number, [mut here, mut there]) in conns.into_iter().enumerate() {
+            scope.spawn(move || {
+                // Replies that share a request, that exceed its size together, and that are long reads.
+                let (key, padding) = (format!("key{number}"), "x".repeat([0, 600_000, 1_100_000][number % 3]));
+                let absent = if number % 2 == 0 { "$-1\r\n" } else { "_\r\n" };
+                here.cmd(&format!("HELLO {}", 2 + number % 2)).unwrap();
+                for round in 0..20 {
+                    let value = format!("{number} {round} {padding}");
+                    assert_eq!(there.call(&["SET", &key, &value]).unwrap(), Value::ok());
+                    for _ in 0..5 {
+                        here.send_bytes(format!("GET none\r\nGET {key}\r\nLLEN {key}\r\n").as_bytes()).unwrap();
+                        assert_eq!(here.read_raw().unwrap(), absent.as_bytes());
+                        assert!(here.read().unwrap() == Value::bulk(&value), "client {number}, round {round}");
+                        assert!(here.read().unwrap().error().is_some_and(|error| error.starts_with("WRONGTYPE")));
+                    }
+                    here.send_bytes(format!("MULTI\r\nGET {key}\r\nGET {key}\r\nEXEC\r\n").as_bytes()).unwrap();
+                    let [.., executed] = [(); 4].map(|()| here.read().unwrap());
+                    assert!(executed.items() == [Value::bulk(&value), Value::bulk(&value)], "client {number}");
+                }
+            });
+        }
+    });
+}
+
+#[test]
 fn writes_through_a_member_without_a_replica_run_once_while_leaders_die() {
     let (mut cluster, proxy, _) = with_proxy("");
     let conns = [(); 4].map(|()| log_in(&cluster.members[proxy], "shop"));
@@ -200,6 +229,55 @@ fn replicas_spread_over_zones_and_leave_members_that_are_drained_or_lost() {
     });
     write_to_all();
     names.iter().for_each(|name| drop(run(&cluster.members[0], &format!("check --tenant {name}"))));
+}
+
+#[test]
+fn a_drain_shows_what_moves_and_why_it_waits() {
+    let mut cluster =
+        Cluster::start(ClusterOptions::new(BINARY).members(4).args("--keep-log-bytes 0 --snapshot-rate 1mb"));
+    create(&cluster.members[0], "shop");
+    let shard = settled(&cluster, 0).remove(0);
+    let (hosts, leader) = (hosts_of(&shard), index_of(&shard["leader"]));
+    let (spare, drained) =
+        ((0..4).find(|at| !hosts.contains(at)).unwrap(), *hosts.iter().rfind(|at| **at != leader).unwrap());
+    let (mut conn, value) = (log_in(&cluster.members[leader], "shop"), "x".repeat(1 << 20));
+    (0..8).for_each(|key| assert_eq!(conn.call(&["SET", &key.to_string(), &value]).unwrap(), Value::ok()));
+    hosts.iter().for_each(|at| drop(run(&cluster.members[*at], "snapshot --tenant shop")));
+
+    cluster.members[spare].kill();
+    let shows = |cluster: &Cluster, words: &[&str]| {
+        let shows_all = |listed: &String| words.iter().all(|word| listed.contains(word));
+        wait_until(&format!("{words:?} are listed"), || {
+            try_run(&cluster.members[leader], "shard list").ok().filter(shows_all)
+        });
+    };
+    shows(&cluster, &[&format!("{} (down)", spare + 1)]);
+    let said = try_run(&cluster.members[leader], &format!("member drain {} --wait 1", drained + 1)).unwrap_err();
+    assert!(said.contains("1 replicas with") && said.contains("the drain goes on"), "{said}");
+    shows(&cluster, &["waiting", "draining"]);
+    cluster.members[spare].start();
+    let (copying, leaving) = (format!("{} (copying ", spare + 1), format!("{} (leaving)", drained + 1));
+    shows(&cluster, &["moving", &copying, " %)", &leaving, "is drained"]);
+    assert!(
+        hosts_of(&cluster.wait_placed(leader, |members, _| members[drained]["state"] == "drained")[0]).contains(&spare)
+    );
+}
+
+#[test]
+fn files_and_links_reach_a_tenant_through_a_member_without_a_replica() {
+    let (cluster, proxy, _) = with_proxy("");
+    let (proxy, rdb) = (&cluster.members[proxy], cluster.root().join("shop.rdb").display().to_string());
+    let (mut source, mut copy) = (proxy.conn(), log_in(proxy, "shop"));
+    ["CONFIG SET change-log yes", "SET k 1", "SELECT 5", "SET k 5"].iter().for_each(|line| ok(&mut source, line));
+    run(proxy, &format!("follow start redis://{} --tenant shop", proxy.client));
+    wait_until("the copy has it", || (copy.cmd("GET k").unwrap() == Value::bulk("1")).then_some(()));
+    run(proxy, "follow promote --tenant shop");
+    run(proxy, &format!("export {rdb} --tenant shop"));
+    ok(&mut copy, "FLUSHALL");
+    run(proxy, &format!("import {rdb} --tenant shop"));
+    has(&mut copy, "k", "1");
+    ok(&mut copy, "SELECT 5");
+    has(&mut copy, "k", "5");
 }
 
 #[test]

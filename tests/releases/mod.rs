@@ -3,8 +3,9 @@
 mod data;
 mod interface;
 
-use crate::BINARY;
-use quorate_testkit::{Cluster, ClusterOptions, wait_until};
+use crate::tenants::{create, has, log_in, try_run};
+use crate::{BINARY, ok};
+use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -62,6 +63,34 @@ fn the_data_directory_of_every_release_opens_with_all_contents() {
 #[test]
 fn the_backup_of_every_release_is_restored_with_all_contents() {
     releases().iter().for_each(|release| data::check_backup(release));
+}
+
+#[test]
+#[ignore = "needs the binary of a release: see README.md"]
+fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
+    let released = std::env::var("RELEASE_BINARY").expect("set RELEASE_BINARY");
+    let mut cluster = Cluster::start(ClusterOptions::new(released).members(3));
+    let mut count = 0;
+    for upgraded in [2, 1, 0] {
+        let mut conn = cluster.members[(upgraded + 1) % 3].conn();
+        let refusal = try_run(&cluster.members[2], "tenant create early").unwrap_err();
+        assert!(upgraded == 2 || refusal.contains("not all members run"), "{refusal}");
+        std::thread::scope(|scope| {
+            let upgrade = scope.spawn(|| {
+                assert!(cluster.members[upgraded].stop().success());
+                cluster.members[upgraded].start_as(Path::new(BINARY));
+                cluster.wait_settled();
+            });
+            while !upgrade.is_finished() {
+                count += 1;
+                assert_eq!(conn.cmd("INCR count").unwrap(), Value::Int(count));
+            }
+        });
+    }
+    create(&cluster.members[0], "shop");
+    ok(&mut log_in(&cluster.members[1], "shop"), "SET count 0");
+    cluster.members.iter().for_each(|member| has(&mut member.conn(), "count", &count.to_string()));
+    try_run(&cluster.members[0], "check").unwrap();
 }
 
 #[test]

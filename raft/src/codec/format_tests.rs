@@ -113,17 +113,24 @@ fn the_catalog_is_read_and_written_unchanged() {
         ("delete", CatalogChange::Delete(7)),
         ("leaving", CatalogChange::Leaving(Some(2))),
     ];
-    for (name, change) in changes {
+    let apply = |system: &mut SystemState, (name, change): (&str, CatalogChange)| {
         let follows = system.catalog.version;
         system.catalog.apply(&change);
         let command = SystemCommand::Catalog { follows, change };
         assert_eq!(SystemCommand::decode(command.encode()).unwrap(), command);
-        files.push((name.to_owned(), command.encode().to_vec()));
-    }
+        (name.to_owned(), command.encode().to_vec())
+    };
+    files.extend(changes.map(|change| apply(&mut system, change)));
     let manifest = encode_manifest(&meta(), &system, b"header");
     files.push(("manifest".to_owned(), manifest.to_vec()));
-    golden::check("the catalog", CATALOG_V1, &files);
     assert_eq!(decode_manifest(manifest).unwrap().1, system);
+    let drains = [("drain", CatalogChange::Draining(3, true)), ("end-drain", CatalogChange::Draining(1, false))];
+    files.extend(drains.map(|change| apply(&mut system, change)));
+    let mut catalog = BytesMut::new();
+    system.catalog.put_last(&mut catalog);
+    files.push(("catalog".to_owned(), catalog.to_vec()));
+    golden::check("the catalog", CATALOG_V1, &files);
+    assert_eq!(decode_manifest(encode_manifest(&meta(), &system, b"header")).unwrap().1, system);
 }
 
 fn snapshot_files() -> Files {

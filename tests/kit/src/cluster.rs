@@ -143,6 +143,12 @@ impl Member {
         self.process = Some(process.unwrap_or_else(|error| panic!("{}: {error}", self.binary.display())));
     }
 
+    /// Starts another build with the same arguments, now and at later starts.
+    pub fn start_as(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
+        self.start();
+    }
+
     /// Starts it through another program, which gets the server and its arguments appended to its own.
     pub fn start_through(&mut self, program: &Path, args: &[&str]) {
         let server = std::mem::replace(&mut self.binary, program.to_path_buf());
