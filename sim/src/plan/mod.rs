@@ -358,6 +358,10 @@ impl Plan {
         if plan.clocks_outvoted && plan.faults.contains(&Fault::Clock) {
             plan.retriers = 0;
         }
+        // Without faults no write may time out, so the log must take more than a few writes in each round trip.
+        if plan.faults.is_empty() {
+            plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
+        }
         // See `LEAST_MAXMEMORY`. Only a new group takes its policy from the configuration.
         let is_slow = plan.think.as_millis() >= 15 && (plan.workers == 0 || plan.push_every.as_millis() >= 70);
         if is_slow && plan.padding == 0 && preload == 0 && plan.tuning.known_level == LEVEL {
