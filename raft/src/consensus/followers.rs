@@ -41,6 +41,8 @@ pub enum Trouble {
 /// How far a member's log is known to match, and the leadership under which it was confirmed.
 struct Matched {
     vote: Vote,
+    /// The placement number of the replica that has confirmed it.
+    replica: u32,
     index: u64,
     /// The member has lost acknowledged entries, and this was reported.
     lost_data: bool,
@@ -117,19 +119,24 @@ impl Followers {
         full.throttle.is_due(())
     }
 
-    /// Records that a member's log matches this one up to `index`.
-    pub(crate) fn matches(&self, id: MemberId, vote: Vote, index: u64) {
+    /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still answer.
+    pub(crate) fn matches(&self, id: MemberId, replica: u32, vote: Vote, index: u64) {
         let mut all = self.matched.lock();
-        if all.get(&id).is_none_or(|matched| matched.vote != vote || matched.index < index) {
-            all.insert(id, Matched { vote, index, lost_data: false });
+        if all
+            .get(&id)
+            .is_none_or(|matched| matched.vote != vote || (matched.replica, matched.index) < (replica, index))
+        {
+            all.insert(id, Matched { vote, replica, index, lost_data: false });
         }
     }
 
-    /// A member's log conflicts at `index`. Returns `None` if that is normal. Otherwise the member had acknowledged
+    /// A member's log conflicts at `index`. Returns `None` if that is normal. Otherwise this replica had acknowledged
     /// this entry under the same leadership, so it has lost data: returns whether this is reported for the first time.
-    pub(crate) fn conflicts(&self, id: MemberId, vote: Vote, index: u64) -> Option<bool> {
+    pub(crate) fn conflicts(&self, id: MemberId, replica: u32, vote: Vote, index: u64) -> Option<bool> {
         let mut all = self.matched.lock();
-        let matched = all.get_mut(&id).filter(|matched| matched.vote == vote && matched.index >= index)?;
+        let matched = all
+            .get_mut(&id)
+            .filter(|matched| (matched.vote, matched.replica) == (vote, replica) && matched.index >= index)?;
         Some(!std::mem::replace(&mut matched.lost_data, true))
     }
 
@@ -203,12 +210,23 @@ mod tests {
     fn a_member_is_spare_only_if_other_voters_have_a_majority_and_it_serves_nobody() {
         let (followers, vote) = (Followers::default(), Vote::new(2, 1));
         followers.set_voters([1, 2, 3, 4, 5].into());
-        [2, 3, 6].into_iter().for_each(|id| followers.matches(id, vote, 10));
-        followers.matches(4, Vote::new(1, 1), 10);
+        [2, 3, 6].into_iter().for_each(|id| followers.matches(id, 0, vote, 10));
+        followers.matches(4, 0, Vote::new(1, 1), 10);
         assert!(!followers.is_spare(2, vote, 10), "neither a learner nor an earlier term counts");
         assert!(followers.is_spare(5, vote, 10) && followers.is_spare(6, vote, 10) && !followers.is_spare(5, vote, 11));
         followers.served.lock().insert(5, Instant::now() + Duration::from_secs(3600));
         assert!(!followers.is_spare(5, vote, 10));
+    }
+
+    #[test]
+    fn a_new_replica_has_not_lost_what_its_predecessor_has_acknowledged() {
+        let (followers, vote) = (Followers::default(), Vote::new(2, 1));
+        followers.forget_all_but(|id| id != 3);
+        followers.matches(3, 0, vote, 200);
+        assert_eq!(followers.conflicts(3, 10, vote, 119), None);
+        followers.matches(3, 10, vote, 50);
+        followers.matches(3, 0, vote, 201);
+        assert_eq!([119, 50].map(|index| followers.conflicts(3, 10, vote, index)), [None, Some(true)]);
     }
 
     #[test]
@@ -222,12 +240,12 @@ mod tests {
         sending[..2].iter_mut().for_each(Sending::installed);
         drop(sending);
         assert_eq!(followers.purgeable(90), 40, "the fourth member is lost");
-        followers.matches(2, vote, 50);
-        followers.matches(3, vote, 70);
+        followers.matches(2, 0, vote, 50);
+        followers.matches(3, 0, vote, 70);
         assert_eq!(followers.purgeable(90), 50, "the second one lacks the entries behind its snapshot");
-        followers.matches(2, vote, 95);
+        followers.matches(2, 0, vote, 95);
         assert_eq!(followers.purgeable(90), 70);
-        followers.matches(3, vote, 90);
+        followers.matches(3, 0, vote, 90);
         assert_eq!(followers.purgeable(90), 90);
     }
 }

@@ -76,6 +76,13 @@ pub(crate) struct Network {
     pub(crate) snapshot_rate: u64,
 }
 
+impl Network {
+    /// The placement number in [`Network::group`].
+    fn replica(&self) -> u32 {
+        ReplicaId::of_key(self.group).number
+    }
+}
+
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
@@ -233,13 +240,14 @@ impl<S> AppendStream<S> {
         }
         match &answer {
             Ok(Some(id)) => {
-                self.network.followers.matches(self.target, vote, id.index());
+                self.network.followers.matches(self.target, self.network.replica(), vote, id.index());
                 self.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
             }
             Err(StreamAppendError::Conflict(at)) => {
                 // With another policy a power failure may take acknowledged entries.
                 if self.network.log.sync_policy() == SyncPolicy::Always
-                    && let Some(is_news) = self.network.followers.conflicts(self.target, vote, at.index())
+                    && let Some(is_news) =
+                        self.network.followers.conflicts(self.target, self.network.replica(), vote, at.index())
                 {
                     let reason = format!(
                         "member {} no longer has entry {} that it had acknowledged: its disk has lost data; remove \
@@ -367,7 +375,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             Ok(response) => {
                 sending.installed();
                 if let Some(last) = last.filter(|_| response.vote == vote) {
-                    network.followers.matches(target, vote, last.index());
+                    network.followers.matches(target, network.replica(), vote, last.index());
                 }
                 network.counters.snapshots_sent.fetch_add(1, Relaxed);
                 network.counters.emit(Event::SnapshotSent { to: target, bytes });
