@@ -146,6 +146,8 @@ fn writes_through_a_member_without_a_replica_run_once_while_leaders_die() {
             });
         }
         let killer = scope.spawn(|| {
+            // A member's first writes wait only briefly for its epoch, without which their outcome can be unknown.
+            wait_until("writes have begun", || (written.load(Relaxed) > 20).then_some(()));
             for _ in 0..3 {
                 let (leader, before) = (index_of(&settled(&cluster, proxy)[0]["leader"]), written.load(Relaxed));
                 cluster.members[leader].kill();
