@@ -125,7 +125,11 @@ impl StateMachine for CheckedEngine {
     }
 
     fn install(&self, view: Arc<dyn View>) {
-        self.engine.install(view);
+        self.install_at(0, view);
+    }
+
+    fn install_at(&self, index: u64, view: Arc<dyn View>) {
+        self.engine.install_at(index, view);
         self.replica.installed(&self.machine.context.oracles.states.lock());
     }
 }
