@@ -332,7 +332,7 @@ async fn hand_over(process: &ProcessCx, executor: &Executor) {
         return;
     }
     let preferred = process.roster.successor(executor, &group.status().await).map(|member| member.status.id);
-    let transferred = match group.transfer(preferred).await {
+    let transferred = match group.transfer_preferring(preferred).await {
         Err(_) if preferred.is_some() && group.is_leader() => group.transfer(None).await,
         transferred => transferred,
     };

@@ -341,7 +341,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        if self.network.stand_back.withholds_request(rpc.vote.leader_id().term, Instant::now()) {
+        let Network { log, machine, stand_back, .. } = &self.network;
+        let backlog = log.last_index().unwrap_or(0).saturating_sub(machine.applied_index().unwrap_or(0));
+        if stand_back.withholds_request(rpc.vote.leader_id().term, backlog, Instant::now()) {
             return Err(RPCError::Network(NetworkError::from_string("this member lets the others try first")));
         }
         self.ask_vote(Kind::PreVote, &rpc, &option).await

@@ -1,4 +1,4 @@
-//! Members that should lead only if no other member can.
+//! Members that should lead only if no other member can: those with priority 0, and those with many entries to apply.
 //!
 //! Such a member withholds its pre-vote requests for a while, so that any other voter that can win does so first. It
 //! votes as usual, and accepts a transfer that names it. Safety: a withheld request is the same as a lost one.
@@ -15,6 +15,8 @@ use crate::types::MemberId;
 const DELAY: u32 = 3;
 /// A request after this many timeouts without one begins a new campaign. openraft repeats its requests within three.
 const PAUSE: u32 = 20;
+/// A member stands back with more entries to apply, because it could answer no write before them.
+const BACKLOG: u64 = 256;
 
 /// This member's attempts to be elected in one term.
 #[derive(Clone, Copy)]
@@ -50,9 +52,10 @@ impl StandBack {
         self.members.lock().contains(&id)
     }
 
-    /// Records that this member wants to request pre-votes for `term`, and returns whether it must not do so yet.
-    pub(crate) fn withholds_request(&self, term: u64, now: Instant) -> bool {
-        if !self.contains(self.me) {
+    /// Records that this member wants to request pre-votes for `term`, and returns whether it must not do so yet. `backlog`: the
+    /// entries that it has not applied.
+    pub(crate) fn withholds_request(&self, term: u64, backlog: u64, now: Instant) -> bool {
+        if !self.contains(self.me) && backlog <= BACKLOG {
             return false;
         }
         let mut campaign = self.campaign.lock();
@@ -71,7 +74,7 @@ mod tests {
     #[test]
     fn each_campaign_begins_with_a_delay() {
         let (start, stand_back) = (Instant::now(), StandBack::new(1, Duration::from_millis(100)));
-        let withholds = |term, ms| stand_back.withholds_request(term, start + Duration::from_millis(ms));
+        let withholds = |term, ms| stand_back.withholds_request(term, 0, start + Duration::from_millis(ms));
         stand_back.set(2, true);
         assert!(!withholds(5, 0), "only another member stands back");
         stand_back.set(1, true);
@@ -80,5 +83,6 @@ mod tests {
         assert!(withholds(6, 9400), "another term");
         stand_back.set(1, false);
         assert!(!withholds(6, 9401));
+        assert!(stand_back.withholds_request(7, BACKLOG + 1, start));
     }
 }

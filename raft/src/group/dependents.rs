@@ -207,7 +207,7 @@ impl Replica {
         let is_needed = || !self.is_stopping() && self.consensus.log.vote().is_none();
         tokio::time::sleep(FOUNDER_TIMEOUT * rank as u32).await;
         // An election that begins too early is repeated only after a timeout.
-        let (deadline, request) = (Instant::now() + FOUNDER_TIMEOUT, Request::Room.encode(self.id));
+        let (deadline, request) = (Instant::now() + FOUNDER_TIMEOUT, Request::Fit(0).encode(self.id));
         while is_needed() && Instant::now() < deadline {
             let others = founders.iter().filter(|id| **id != self.me.member && self.transport.is_connected(**id));
             let answers =

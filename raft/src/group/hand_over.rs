@@ -2,11 +2,13 @@
 //! full.
 //!
 //! Writes continue until the successor lacks only the last few entries. Only then new writes wait, for at most one
-//! election timeout. So a successor that hangs or has just died does not affect the group.
+//! election timeout. So a successor that hangs or has just died does not affect the group. A successor must also have
+//! applied its log, because it answers no write before that.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use bytes::Bytes;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -35,13 +37,21 @@ fn stays(why: impl std::fmt::Display) -> ChangeError {
     ChangeError::Refused(format!("{why}; leadership stays with this member"))
 }
 
+/// Who may follow the leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Target {
+    Only(MemberId),
+    /// The best voter. This one is asked first.
+    Any(Option<MemberId>),
+}
+
 impl Replica {
-    /// Hands leadership to `to`, or to the best successor, and returns the new leader.
+    /// Hands leadership over, and returns the new leader.
     ///
     /// [`ChangeError::Unknown`]: another member leads, or none. With any other error nothing has changed.
-    pub(crate) async fn hand_over(&self, to: Option<MemberId>) -> Result<MemberId, ChangeError> {
+    pub(crate) async fn hand_over(&self, to: Target) -> Result<MemberId, ChangeError> {
         let metrics = self.leading()?;
-        if to == Some(self.me.member) {
+        if to == Target::Only(self.me.member) {
             return Ok(self.me.member);
         }
         self.wake();
@@ -65,7 +75,9 @@ impl Replica {
             .map_err(|_| late())?;
         let last = self.consensus.log.last_index();
         self.consensus.wait_for(deadline, |m| !leads(m) || matched(m, target) >= last).await.ok_or_else(late)?;
-        self.leading()?;
+        if !leads(&self.leading()?) {
+            return Err(stays("there was an election meanwhile"));
+        }
 
         // From here on the followers may elect the successor at any moment, so lease reads end.
         self.consensus.lease.revoke(term);
@@ -93,62 +105,84 @@ impl Replica {
         self.step_down(term, Some(successor)).await;
     }
 
-    /// Sorts successors: first those that have caught up, do not stand back and will stay, and then by the length of their logs.
-    fn rank(&self, candidates: &mut [MemberId], metrics: &Metrics) {
+    /// The other voters that answer: first those that have caught up, do not stand back and will stay, and then by the length of
+    /// their logs.
+    fn successors(&self, metrics: &Metrics) -> Vec<MemberId> {
+        let mut candidates: Vec<_> = self.answering(metrics).into_iter().filter(|id| *id != self.me.member).collect();
         candidates.sort_by_key(|id| {
             let stays = !self.is_dependent() || self.placement.lock().replicas.contains_key(id);
             let is_preferred = has_caught_up(metrics, *id) && !self.stand_back.contains(*id) && stays;
             std::cmp::Reverse((is_preferred, matched(metrics, *id)))
         });
+        candidates
     }
 
     /// Chooses a voter that answers right now. A hanging one still counts as healthy for a while.
-    async fn choose_successor(&self, to: Option<MemberId>, metrics: &Metrics) -> Result<MemberId, ChangeError> {
-        let mut candidates: Vec<MemberId> = match to {
-            Some(id) if !metrics.membership_config.voter_ids().any(|voter| voter == id) => {
-                return Err(match metrics.membership_config.get_node(&id) {
-                    Some(_) => ChangeError::Refused(format!("member {id} does not vote, so it can't lead")),
-                    None => ChangeError::NoSuchMember(id),
-                });
-            }
-            Some(id) => vec![id],
-            None => self.answering(metrics).into_iter().filter(|id| *id != self.me.member).collect(),
+    async fn choose_successor(&self, to: Target, metrics: &Metrics) -> Result<MemberId, ChangeError> {
+        let preferred = match to {
+            Target::Only(id) => return self.await_successor(id, metrics).await.map(|()| id),
+            Target::Any(preferred) => preferred,
         };
-        self.rank(&mut candidates, metrics);
+        let (mut candidates, mut unfit) = (self.successors(metrics), None);
+        candidates.sort_by_key(|id| Some(*id) != preferred);
         for id in candidates {
-            #[cfg(madsim)]
-            if mutants::on(Mutant::SuccessorNotProbed) {
-                return Ok(id);
-            }
-            if self.transport.answers(id, self.timings.election_min).await && !self.is_loading(id).await {
-                return Ok(id);
+            match self.probe(id).await {
+                Some(outcome::DONE) => return Ok(id),
+                answer => unfit = unfit.or(answer.map(|_| id)),
             }
         }
-        Err(stays(to.map_or_else(|| "no other voter responds".into(), |id| format!("member {id} does not respond"))))
+        unfit.ok_or_else(|| stays("no other voter responds"))
     }
 
-    /// Whether a member says that its replica is not open. Released builds say that only in words.
-    async fn is_loading(&self, id: MemberId) -> bool {
-        let answer = self.transport.call(id, SERVICE, Request::Room.encode(self.id), self.timings.election_min).await;
-        answer.is_ok_and(|answer| answer.get(1..) == Some(NOT_OPEN))
+    /// Waits until a member that was named can follow.
+    async fn await_successor(&self, id: MemberId, metrics: &Metrics) -> Result<(), ChangeError> {
+        if !metrics.membership_config.voter_ids().any(|voter| voter == id) {
+            return Err(match metrics.membership_config.get_node(&id) {
+                Some(_) => ChangeError::Refused(format!("member {id} does not vote, so it can't lead")),
+                None => ChangeError::NoSuchMember(id),
+            });
+        }
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        while self.probe(id).await.ok_or_else(|| stays(format_args!("member {id} does not respond")))?
+            == outcome::NOT_YET
+        {
+            if Instant::now() >= deadline {
+                return Err(stays(format_args!("member {id} did not catch up in time")));
+            }
+        }
+        Ok(())
+    }
+
+    /// The [`outcome`] of asking whether a member is fit to lead now. `None` if it is silent, or its replica is not open.
+    async fn probe(&self, id: MemberId) -> Option<u8> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::SuccessorNotProbed) {
+            return Some(outcome::DONE);
+        }
+        self.transport.answers(id, self.timings.election_min).await.then_some(())?;
+        let index = self.consensus.machine.applied_index().unwrap_or(0).saturating_sub(CAUGHT_UP);
+        match self.ask_if_fit(id, index, self.timings.election_min * 2).await.split_first() {
+            // Released builds say this only in words.
+            Some((_, NOT_OPEN)) => None,
+            answer => Some(answer.map_or(outcome::NOT_YET, |(code, _)| *code)),
+        }
+    }
+
+    /// A member's answer to [`Request::Fit`]; empty if there is none.
+    async fn ask_if_fit(&self, id: MemberId, index: u64, timeout: Duration) -> Bytes {
+        self.transport.call(id, SERVICE, Request::Fit(index).encode(self.id), timeout).await.unwrap_or_default()
     }
 
     /// Hands leadership to a member whose disk has room, because this one's is full.
     pub(crate) async fn hand_over_for_room(&self) -> Result<(), ChangeError> {
-        let metrics = self.leading()?;
-        let mut others: Vec<MemberId> =
-            self.answering(&metrics).into_iter().filter(|id| *id != self.me.member).collect();
-        self.rank(&mut others, &metrics);
-        for id in others {
-            let body = Request::Room.encode(self.id);
-            let answer = self.transport.call(id, SERVICE, body, ROOM_TIMEOUT).await;
-            if answer.is_ok_and(|answer| answer.first() == Some(&outcome::DONE)) {
+        for id in self.successors(&self.leading()?) {
+            if self.ask_if_fit(id, 0, ROOM_TIMEOUT).await.first() == Some(&outcome::DONE) {
                 tracing::warn!(
                     group = self.id,
                     to = id,
                     "the disk is full: transferring leadership to a member with free space"
                 );
-                return self.hand_over(Some(id)).await.map(drop);
+                return self.hand_over(Target::Any(Some(id))).await.map(drop);
             }
         }
         Err(ChangeError::Refused("no other voter has free disk space".into()))

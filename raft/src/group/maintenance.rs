@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use quorate_storage::mutants::{self, Mutant};
 
 use super::dependents::Adjustment;
+use super::hand_over::Target;
 use super::replica::{CAUGHT_UP, LeaderInfo, Replica};
 use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
@@ -354,7 +355,7 @@ impl Replica {
                 tracing::info!(group = self.id, "completing an interrupted membership change");
                 self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await
             }
-            MaintenanceTask::HandOver => self.hand_over(None).await.map(drop),
+            MaintenanceTask::HandOver => self.hand_over(Target::Any(None)).await.map(drop),
             MaintenanceTask::SeekRoom => {
                 if let Err(error) = self.hand_over_for_room().await {
                     tracing::warn!(group = self.id, %error, "the leader's disk is full, and leadership cannot be transferred: free disk space");

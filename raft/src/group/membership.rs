@@ -16,6 +16,7 @@ use tokio::sync::MutexGuard;
 use uuid::Uuid;
 
 use super::Group;
+use super::hand_over::Target;
 use super::majority::{majority_stays, no_majority};
 use super::messages::{Request, SERVICE, outcome};
 use super::replica::{CAUGHT_UP, Replica};
@@ -111,6 +112,15 @@ impl Group {
     /// Hands leadership to a member, by default to the voter with the most complete log. Returns the new leader. Leader
     /// only.
     pub async fn transfer(&self, to: Option<MemberId>) -> Result<MemberId, ChangeError> {
+        self.transfer_to(to.map_or(Target::Any(None), Target::Only)).await
+    }
+
+    /// Like [`Group::transfer`], but chooses another voter instead of waiting for this one.
+    pub async fn transfer_preferring(&self, preferred: Option<MemberId>) -> Result<MemberId, ChangeError> {
+        self.transfer_to(Target::Any(preferred)).await
+    }
+
+    async fn transfer_to(&self, to: Target) -> Result<MemberId, ChangeError> {
         let replica = self.leading_replica()?;
         let _one = replica.lock_changes().await?;
         replica.hand_over(to).await
@@ -281,7 +291,7 @@ impl Replica {
             enough(&self.consensus.metrics()).map_err(ChangeError::Refused)?;
         }
         if id == self.me.member {
-            let leader = self.hand_over(None).await?;
+            let leader = self.hand_over(Target::Any(None)).await?;
             let asked = self.ask_leader(leader, &Request::Remove(id)).await;
             if asked.is_err() && self.learns_of_its_removal().await {
                 return Ok(());

@@ -30,8 +30,9 @@ pub(crate) enum Request {
     Digest(u64),
     /// Tells a member that differs what the majority has at that position.
     Verdict(u64, Digest),
-    /// Asks whether a member's disk has room to lead.
-    Room,
+    /// Asks whether a member is fit to lead: its disk has room, and it has applied this index, or soon does. Released builds ignore
+    /// the index.
+    Fit(u64),
     /// Asks a member to pause the writes of all its groups. It answers with the id and the last index of those that it leads.
     Pause,
     /// Ends that pause.
@@ -62,7 +63,10 @@ impl Request {
                 out.put_u64(*index);
                 out.put_slice(digest);
             }
-            Request::Room => out.put_u8(5),
+            Request::Fit(index) => {
+                out.put_u8(5);
+                out.put_u64(*index);
+            }
             Request::Pause => out.put_u8(6),
             Request::Resume => out.put_u8(7),
             Request::Lacks(id, number) => {
@@ -82,7 +86,7 @@ impl Request {
             2 => Request::Addresses(reader.member().ok()?),
             3 => Request::Digest(reader.u64().ok()?),
             4 => Request::Verdict(reader.u64().ok()?, reader.rest()[..].try_into().ok()?),
-            5 => Request::Room,
+            5 => Request::Fit(reader.u64().unwrap_or(0)),
             6 => Request::Pause,
             7 => Request::Resume,
             8 => Request::Lacks(reader.u64().ok()?, reader.u32().ok()),

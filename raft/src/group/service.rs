@@ -34,8 +34,12 @@ async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
     };
     let done = match request {
         Request::Remove(id) => replica.remove(id).await,
-        Request::Room if replica.consensus.log.has_room() => Ok(()),
-        Request::Room => Err(ChangeError::Refused("its disk is full".into())),
+        Request::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused("its disk is full".into())),
+        Request::Fit(0) => Ok(()),
+        Request::Fit(index) => {
+            let applied = replica.consensus.machine.until_applied(index);
+            tokio::time::timeout(replica.timings.election_min / 2, applied).await.map_err(|_| ChangeError::Busy)
+        }
         // Each member reports its addresses once after a start. They are rarely new.
         Request::Addresses(member) if replica.has_addresses(from, &member) => Ok(()),
         Request::Addresses(member) => match replica.changing.try_lock() {

@@ -1,6 +1,7 @@
 //! Changes of the membership: add, promote, transfer, remove.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -74,6 +75,27 @@ async fn leadership_can_be_transferred() {
     assert!(!group.lease_ready());
     assert_eq!(cluster.add("n", 1).await.unwrap(), 2);
     assert!(matches!(group.transfer(None).await, Err(ChangeError::NotLeader { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn leadership_avoids_a_member_that_has_not_applied_its_log() {
+    let cluster = Cluster::new(3).await;
+    cluster.add("n", 1).await.unwrap();
+    let leader = cluster.leader().await;
+    let others: Vec<_> = cluster.voters(leader).into_iter().filter(|id| *id != leader).collect();
+    let is_slow = &cluster.running[&others[0]].toy.is_slow;
+    is_slow.store(true, Relaxed);
+    for _ in 0..100 {
+        cluster.add("n", 1).await.unwrap();
+    }
+    let group = &cluster.running[&leader].group;
+    let refusal = group.transfer(Some(others[0])).await.unwrap_err().to_string();
+    assert!(refusal.contains("did not catch up in time"), "{refusal}");
+    assert_eq!(group.transfer_preferring(Some(others[0])).await.unwrap(), others[1]);
+    assert_eq!(cluster.add("n", 1).await.unwrap(), 102);
+    is_slow.store(false, Relaxed);
+    cluster.agree().await;
+    assert_eq!(cluster.running[&others[1]].group.transfer(Some(others[0])).await.unwrap(), others[0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

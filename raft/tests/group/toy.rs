@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -31,6 +31,8 @@ pub struct Toy {
     pub with_replies: Mutex<u64>,
     /// Number of chunks that its views have released.
     pub released: Arc<AtomicU64>,
+    /// Entries take until this is reset.
+    pub is_slow: AtomicBool,
 }
 
 fn chunk_of(name: &[u8]) -> u128 {
@@ -93,7 +95,15 @@ impl StateMachine for Toy {
         }
     }
 
+    fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        (!self.is_slow.load(Relaxed)).then(|| self.apply(entry, want_replies))
+    }
+
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
+        let began = std::time::Instant::now();
+        while self.is_slow.load(Relaxed) && began.elapsed() < crate::cluster::LONG {
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
         let mut rest = entry.clone();
         let mut replies = Vec::new();
         let mut state = self.state.lock();
