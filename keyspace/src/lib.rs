@@ -52,7 +52,7 @@ pub use base::level::{LEVEL, Level};
 pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
 pub use base::{args, error, eviction, glob, level, number, reply, settings};
-pub use commands::undo_pop;
+pub use commands::{is_pop, undo_pop};
 pub use cx::{Moment, ScriptSwitch};
 pub use effects::{ChangePosition, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};
 pub use entry::{

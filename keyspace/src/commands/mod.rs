@@ -44,4 +44,4 @@ mod undo_pop;
 
 pub(crate) use self::table::is_known;
 pub use self::table::{lookup, lookup_full, table};
-pub use self::undo_pop::undo_pop;
+pub use self::undo_pop::{is_pop, undo_pop};

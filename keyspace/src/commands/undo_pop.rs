@@ -15,11 +15,16 @@ pub fn undo_pop<'a>(call: &'a [u8], reply: &'a [u8]) -> Vec<DbCommand<'a>> {
     commands(call, reply).unwrap_or_default()
 }
 
-fn commands<'a>(call: &'a [u8], reply: &'a [u8]) -> Option<Vec<DbCommand<'a>>> {
-    let call = Call::read(call).ok()?;
+/// Whether a call pops, so that the group holds its elements until its member has seen the outcome.
+pub fn is_pop(call: &[u8]) -> bool {
+    Call::read(call).is_ok_and(|call| inverse(&call).is_some())
+}
+
+/// The first words of the command that undoes a call.
+fn inverse(call: &Call<'_>) -> Option<&'static [&'static [u8]]> {
     let name = call.args.first()?.to_ascii_lowercase();
     let right = |word: &&[u8]| word.eq_ignore_ascii_case(b"right");
-    let command: &'static [&'static [u8]] = match &name[..] {
+    Some(match &name[..] {
         b"blpop" => &[b"LPUSH"],
         b"brpop" => &[b"RPUSH"],
         // The end follows the keys.
@@ -29,7 +34,12 @@ fn commands<'a>(call: &'a [u8], reply: &'a [u8]) -> Option<Vec<DbCommand<'a>>> {
         },
         b"bzpopmin" | b"bzpopmax" | b"bzmpop" => &[b"ZADD", b"NX"],
         _ => return None,
-    };
+    })
+}
+
+fn commands<'a>(call: &'a [u8], reply: &'a [u8]) -> Option<Vec<DbCommand<'a>>> {
+    let call = Call::read(call).ok()?;
+    let command = inverse(&call)?;
     let mut popped = texts(reply).into_iter();
     let key = popped.next()?;
     let mut popped: Vec<&[u8]> = popped.collect();

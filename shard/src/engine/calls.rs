@@ -13,13 +13,14 @@ mod reports;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_keyspace::{CallId, Effect, Outcome};
+use quorate_keyspace::level::KEPT_OUTCOMES;
+use quorate_keyspace::{CallId, Effect, Level, Outcome, is_pop};
 use quorate_raft::Signal;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -97,6 +98,8 @@ struct Slot {
     is_read: bool,
     /// A revision by which the last proposal had begun to wait, according to the leader; 0 if unknown.
     waited_by: AtomicU64,
+    /// The group may no longer put its elements back, because this member has seen them or has cancelled the call.
+    may_be_final: AtomicBool,
     changed: Notify,
 }
 
@@ -237,8 +240,9 @@ impl Calls {
 
     /// Begins a call. `is_read`: it changes nothing.
     pub fn enter(self: &Arc<Self>, is_read: bool) -> Ticket {
-        let (phase, waited_by) = (Mutex::new(Phase::New), AtomicU64::new(0));
-        let slot = Arc::new(Slot { phase, call: OnceLock::new(), is_read, waited_by, changed: Notify::new() });
+        let (phase, waited_by, may_be_final) = (Mutex::new(Phase::New), AtomicU64::new(0), AtomicBool::new(false));
+        let (call, changed) = (OnceLock::new(), Notify::new());
+        let slot = Arc::new(Slot { phase, call, is_read, waited_by, may_be_final, changed });
         let mut state = self.state.lock();
         state.last_number += 1;
         let number = state.last_number;
@@ -306,6 +310,7 @@ impl Calls {
         };
         let slot = state.slots.get(&number).cloned();
         let Some(slot) = slot else { return self.unclaimed(state, number, outcome) };
+        slot.may_be_final.fetch_or(matches!(outcome, Outcome::Held), SeqCst);
         let mut phase = slot.phase.lock();
         *phase = match (&*phase, outcome) {
             (Phase::New | Phase::Proposed { .. }, Outcome::Waiting { timeout_ms, call }) => {
@@ -406,12 +411,22 @@ impl Calls {
     /// Ends all calls because this member was removed from its group, and will not learn their outcomes. Call it again
     /// for later calls.
     pub fn end(&self) {
+        self.end_at(0);
+    }
+
+    /// The same in a group with this feature level, which decides whether popped elements go back.
+    pub(crate) fn end_at(&self, level: Level) {
         let mut state = self.state.lock();
         state.to_cancel.clear();
         for slot in state.slots.values() {
             let phase = slot.phase.lock().clone();
-            if let Phase::Proposed { epoch, missed: false } = phase {
-                slot.set(Phase::Proposed { epoch, missed: true });
+            let is_put_back = level >= KEPT_OUTCOMES
+                && !slot.may_be_final.load(SeqCst)
+                && slot.call.get().is_some_and(|call| is_pop(call));
+            match phase {
+                Phase::Proposed { epoch, missed: false } => slot.set(Phase::Proposed { epoch, missed: true }),
+                Phase::Waiting(_) if !slot.is_read && !is_put_back => slot.set(Phase::Missed),
+                _ => {}
             }
         }
         state.settle_writes(u64::MAX, &Fate::Missed);
@@ -506,6 +521,11 @@ impl Ticket {
         matches!(*self.slot.phase.lock(), Phase::New | Phase::Cancelled)
     }
 
+    /// Whether the call may have changed something.
+    pub(crate) fn may_have_written(&self) -> bool {
+        !self.slot.is_read && !self.has_not_run()
+    }
+
     /// Records that the last proposal has not run and never will.
     pub fn rejected(&self) {
         let mut phase = self.slot.phase.lock();
@@ -516,6 +536,7 @@ impl Ticket {
 
     /// Requests the cancellation of the call. [`Ticket::settled`] returns whether it ran first.
     pub fn cancel(&self) {
+        self.slot.may_be_final.store(true, SeqCst);
         self.calls.cancel_later(vec![self.number]);
         self.calls.on_cancel.notify_one();
     }
@@ -689,5 +710,33 @@ mod tests {
         ticket.next();
         calls.end();
         assert_eq!(ticket.settled().await, CallOutcome::Lost);
+        assert!(ticket.may_have_written());
+    }
+
+    #[test]
+    fn a_removed_member_knows_only_of_an_unacknowledged_pop_that_it_has_no_effect() {
+        type Event = fn(&Calls, &Ticket);
+        let nothing: Event = |_, _| {};
+        let held: Event = |calls, _| calls.applied(&[Effect::Call { number: 1, outcome: Outcome::Held }]);
+        let cases = [
+            ("BLPOP a 0", KEPT_OUTCOMES, nothing, false),
+            ("BLPOP a 0", KEPT_OUTCOMES, held, true),
+            ("BLPOP a 0", KEPT_OUTCOMES, |_, ticket| ticket.cancel(), true),
+            ("BLPOP a 0", KEPT_OUTCOMES - 1, nothing, true),
+            ("BLMOVE a b LEFT LEFT 0", KEPT_OUTCOMES, nothing, true),
+        ];
+        for (line, level, happens, is_missed) in cases {
+            let (calls, epoch) = begun();
+            let ticket = calls.enter(false);
+            let Step::Propose(id) = ticket.next() else { panic!("it has an epoch") };
+            let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            let call = quorate_keyspace::entry::encode_call_unit(id, quorate_keyspace::Proto::Resp2, 0, &words);
+            let state = snapshot(&[quorate_keyspace::encode_open_unit(7, epoch, false), call]);
+            calls.replaced(&state, 3);
+            happens(&calls, &ticket);
+            assert_eq!(ticket.next(), Step::Wait(0));
+            calls.end_at(level);
+            assert_eq!(ticket.is_missed(), is_missed, "{line} at level {level}");
+        }
     }
 }

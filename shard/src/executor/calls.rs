@@ -114,7 +114,8 @@ impl Executor {
                 CallOutcome::Lost => {}
             }
             loop {
-                self.check_membership()?;
+                self.check_membership()
+                    .map_err(|gone| if ticket.may_have_written() { ExecError::missed() } else { gone })?;
                 match self.begin_call(ticket, &unit).await {
                     Ok(CallStart::Done(reply)) => return Ok(Some(reply)),
                     Ok(CallStart::Waiting(_)) => break,
@@ -216,7 +217,7 @@ impl Executor {
         loop {
             sleep(SWEEP_EVERY).await;
             if self.group.is_removed() {
-                calls.end();
+                calls.end_at(self.engine.level());
                 continue;
             }
             self.tidy_feeds();
