@@ -28,12 +28,12 @@ impl Memory {
         self.bytes = bytes;
         self.was_full |= bytes > LEAST_MAXMEMORY;
     }
+}
 
-    /// Checks the size in an idle group.
-    pub fn fits(&self, limit: u64, trace: &Trace) {
-        if self.bytes > limit {
-            trace.violation(NAME, format!("the data keeps {} bytes, but a voter's limit is {limit}", self.bytes));
-        }
+/// Checks a voter in an idle group. Sizes differ between members, because a snapshot has no spare capacity.
+pub fn fits(machine: usize, bytes: u64, limit: u64, trace: &Trace) {
+    if bytes > limit {
+        trace.violation(NAME, format!("the data keeps {bytes} bytes on machine {machine}, whose limit is {limit}"));
     }
 }
 

@@ -36,11 +36,11 @@ pub async fn close(run: &Run) {
         return;
     }
     sleep(Duration::from_secs(1)).await;
-    let voters = run.machines().into_iter().filter(|machine| machine.votes());
-    let limit = voters.map(|machine| run.plan.maxmemory(machine.number)).min();
-    let memory = run.oracles.memory.lock();
-    memory.fits(limit.unwrap_or(0), &run.trace);
-    if memory.was_full {
+    for machine in run.machines().into_iter().filter(|machine| machine.votes()) {
+        let engine = machine.engine.lock().upgrade().expect("a voter runs");
+        memory::fits(machine.number, engine.current().footprint(), run.plan.maxmemory(machine.number), &run.trace);
+    }
+    if run.oracles.memory.lock().was_full {
         run.cover(coverage::FULL);
     }
 }

@@ -28,6 +28,7 @@ pub struct CheckedEngine {
 
 impl CheckedEngine {
     pub fn new(engine: Arc<Engine>, machine: Arc<Machine>) -> Self {
+        *machine.engine.lock() = Arc::downgrade(&engine);
         let replica = Replica::new(engine.clone(), machine.number, machine.context.trace.clone());
         Self { engine, machine, replica, before: Mutex::new(None) }
     }

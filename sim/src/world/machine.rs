@@ -16,6 +16,7 @@ use quorate::executor::Executor;
 use quorate::node::{Stop, StopRequest};
 use quorate_keyspace::LEVEL;
 use quorate_raft::{Group, Node, ReplicaId};
+use quorate_shard::engine::Engine;
 use quorate_shard::process::ProcessCx;
 use quorate_storage::checkpoint::MemRows;
 use quorate_storage::disk::Disk;
@@ -70,6 +71,8 @@ pub struct Machine {
     pub tenant_rows: Mutex<BTreeMap<PathBuf, MemRows>>,
     /// The tenants that the current process has opened.
     pub tenants: Mutex<BTreeMap<String, Weak<ProcessCx>>>,
+    /// The engine that the oracles watch.
+    pub engine: Mutex<Weak<Engine>>,
     pub wal: Mutex<Option<Wal>>,
     pub live: Mutex<Option<RunningMember>>,
     pub power: Mutex<Power>,
@@ -110,6 +113,7 @@ impl Machine {
             rows: Mutex::new(MemRows::new()),
             tenant_rows: Mutex::default(),
             tenants: Mutex::default(),
+            engine: Mutex::default(),
             wal: Mutex::new(None),
             live: Mutex::new(None),
             power: Mutex::new(Power::Off),
