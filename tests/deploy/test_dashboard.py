@@ -142,8 +142,12 @@ class Dashboard(Case):
         self.addCleanup(client.close)
         client.set("cart", "full")
         expect(shop.locator("[data-label=Keys]")).to_have_text("1")
-        self.submit("Change: tenant shop", {"Quota in MB": "16"}, "Change", "Changed")
+        self.submit("Change: tenant shop", {"Eviction policy": "kind"}, "Change", "must be one of")
+        fields = {"Quota in MB": "16", "Eviction policy": "allkeys-lru", "New password": "sesame"}
+        self.submit("Change: tenant shop", fields, "Change", "Changed")
         expect(shop.locator("[data-label=Quota]")).to_have_text("16 MB")
+        with redis.Redis(here, 7001, username="shop.default", password="sesame") as renewed:
+            self.assertEqual(renewed.config_get("maxmemory-policy"), {"maxmemory-policy": "allkeys-lru"})
 
         expect(shop.locator("[data-label=Replicas]")).to_have_text("1, 2, 3")
         self.act("Drain: member 2", "move to the other members", "add a member first")

@@ -12,7 +12,7 @@
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
- *   used_memory: number, maxmemory: ?number, replicas: ?number}} Tenant
+ *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number}} Tenant
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica
  * @typedef {{tenant: string, state: string, why: ?string, replicas: Replica[]}} Shard
  * @typedef {{members: {id: number, state: string, replicas: number, leaders: number}[], shards: Shard[]}} Placement

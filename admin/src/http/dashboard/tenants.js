@@ -49,41 +49,49 @@ function number({ value }) {
 }
 
 /** @param {Partial<Tenant>} tenant @returns {{rows: Element[], read: () => object}} the fields for what an operator sets */
-function limits({ maxmemory, port, tls = false, allow_migrate = false, replicas }) {
+function options({ maxmemory, maxmemory_policy = 'noeviction', port, tls = false, allow_migrate = false, replicas }) {
   const quota = field('Quota in MB', { value: maxmemory ? `${maxmemory / MB}` : '', placeholder: 'none' });
+  const policy = field('Eviction policy', { value: maxmemory_policy });
   const own = field('Port', { value: `${port ?? ''}`, placeholder: 'none' });
   const copies = field('Replicas', { value: `${replicas ?? ''}`, placeholder: '3' });
   const secure = field('TLS on that port', { type: 'checkbox', checked: tls });
   const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
+  const password = field('New password', { type: 'password', autocomplete: 'new-password', placeholder: 'optional' });
   return {
-    rows: [quota, own, copies, secure, migrate].map(({ row }) => row),
+    rows: [quota, policy, own, copies, secure, migrate, password].map(({ row }) => row),
     read: () => ({
       maxmemory: Math.round(number(quota.input) * MB),
+      // The tenant's users may have changed it meanwhile.
+      maxmemory_policy: policy.input.value === maxmemory_policy ? undefined : policy.input.value.trim(),
       port: number(own.input),
       // A cluster may have fewer members than the present number.
       replicas: [0, replicas].includes(number(copies.input)) ? undefined : number(copies.input),
       tls: secure.input.checked,
       allow_migrate: migrate.input.checked,
+      password: password.input.value || undefined,
     }),
   };
 }
 
-/** @param {Promise<Response>} response @returns {Promise<string>} */
-async function welcome(response) {
+/** @param {Promise<Response>} response @param {string} otherwise its password, unless that is generated @returns {Promise<string>} */
+async function welcome(response, otherwise) {
   const { tenant, password } = await (await response).json();
   const login = `Clients log in as ${tenant.name}.default`;
-  return password ? `${login}. Its password is shown only this once: ${password}` : `${login}, with the password of the backup.`;
+  return password ? `${login}. Its password is shown only this once: ${password}` : `${login}, with ${otherwise}.`;
 }
 
 /** @returns {Action} */
 export function createTenant() {
-  const [name, { rows, read }] = [field('Name'), limits({})];
+  const [name, { rows, read }] = [field('Name'), options({})];
   return {
     question: 'Create a tenant?',
-    consequence: 'It is a complete Redis with its own data, users and channels, and gets a generated password.',
+    consequence: 'It is a complete Redis with its own data, users and channels. Unless you enter a password, it gets a generated one.',
     verb: 'Create',
     fields: [name.row, ...rows],
-    run: async () => welcome(request('POST', 'v1/tenants', { body: { name: name.input.value.trim(), ...read() } })),
+    run: async () => {
+      const body = { name: name.input.value.trim(), ...read() };
+      return welcome(request('POST', 'v1/tenants', { body }), 'your password');
+    },
   };
 }
 
@@ -100,7 +108,7 @@ export function restoreTenant() {
       const [body, target] = [file.input.files?.[0], encodeURIComponent(name.input.value.trim())];
       if (!body || !target) throw new Refusal(400, 'Choose a name and a backup.');
       const source = encodeURIComponent(from.input.value.trim()) || target;
-      return welcome(request('POST', `v1/tenants/${target}/restore?from=${source}`, { body }));
+      return welcome(request('POST', `v1/tenants/${target}/restore?from=${source}`, { body }), 'the password of the backup');
     },
   };
 }
@@ -108,7 +116,7 @@ export function restoreTenant() {
 /** @type {Record<string, (tenant: Tenant) => Action>} */
 export const TENANT_ACTIONS = {
   set: (tenant) => {
-    const { rows, read } = limits(tenant);
+    const { rows, read } = options(tenant);
     return {
       question: `Change ${tenant.name}?`,
       consequence: 'Above its quota, a tenant evicts keys or refuses writes, as its policy says.',
