@@ -31,9 +31,8 @@ pub async fn create(run: &Arc<Run>) {
         }
         for machine in asker.machines() {
             let mut connection = Connection::open(&asker.plan, machine.number, TIMEOUT).await.ok_or("no connection")?;
-            // The first machine changes the user, and the others apply that before they check the password.
-            for line in
-                ["AUTH default x", "ACL SETUSER default nopass"].into_iter().take(1 + usize::from(machine.number == 1))
+            // The first machine changes the user, and the others apply that before they list the users.
+            for line in ["AUTH default x", if machine.number == 1 { "ACL SETUSER default nopass" } else { "ACL USERS" }]
             {
                 connection.send(&[line.split(' ').map(str::to_owned).collect()]).await?;
                 let reply = connection.reply(TIMEOUT).await?;
