@@ -543,6 +543,8 @@ pub enum ShardRequest {
     Report,
     /// Transfer the leadership of these groups to these members.
     Lead { moves: Vec<(u64, u64)> },
+    /// Asks the leader of a group to make its adoption in a move permanent. It answers with the members that are not there yet.
+    Settle { group: u64, number: u64 },
 }
 
 /// `GET /v1/shards`.
@@ -552,6 +554,22 @@ pub struct ShardsView {
     pub members: Vec<HostView>,
     /// That of `default` first, and then by their tenants' names.
     pub shards: Vec<ShardView>,
+    /// The tenants that do not have their number of shards yet.
+    #[serde(default)]
+    pub resharding: Vec<ReshardingView>,
+}
+
+/// A tenant whose buckets are moving.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReshardingView {
+    /// Its name.
+    pub tenant: String,
+    /// The number of shards that it should have.
+    pub shards: usize,
+    /// How many of its 128 buckets have yet to move.
+    pub buckets_left: u32,
+    /// What happens now, in words.
+    pub state: String,
 }
 
 /// What a member holds, without `default`.
@@ -588,6 +606,9 @@ pub struct ShardView {
     pub bytes: u64,
     /// Ordered by their members.
     pub replicas: Vec<ReplicaView>,
+    /// How many of the tenant's 128 buckets it owns.
+    #[serde(default)]
+    pub buckets: u32,
 }
 
 /// One replica of a shard.
@@ -619,6 +640,10 @@ pub struct TenantOptions {
     pub password: Option<String>,
     /// Its number of replicas: 3 or 5.
     pub replicas: Option<usize>,
+    /// The number of its shards, from 1 to 128.
+    pub shards: Option<usize>,
+    /// Add shards even if recent requests would then fail.
+    pub force: Option<bool>,
 }
 
 /// One tenant, as the answering member sees it.
@@ -651,6 +676,9 @@ pub struct TenantView {
     pub tls: bool,
     /// Whether its users may run MIGRATE.
     pub allow_migrate: bool,
+    /// The number of shards that it has, or is getting.
+    #[serde(default)]
+    pub shards: usize,
 }
 
 /// A request about tenants.
@@ -673,6 +701,8 @@ pub enum TenantRequest {
     Probe { tenant: Tenant, is_new: bool },
     /// Wait until this member has followed this version of the catalog, and serves the named tenant if it exists.
     Follow { version: u64, name: String },
+    /// Asks a member for the recent requests of a tenant that several shards would refuse.
+    CrossSlot { name: String },
 }
 
 /// A request about the group's link.

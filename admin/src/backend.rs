@@ -11,7 +11,7 @@ use quorate_keyspace::Level;
 use quorate_raft::{
     CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, ReadError, Restart, Skips,
 };
-use quorate_shard::backup::Source;
+use quorate_shard::backup::{Cut, Source};
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
 use quorate_shard::roster::Listed;
@@ -90,7 +90,7 @@ impl Local for ProcessCx {
         self.facts().started
     }
     fn keys(&self) -> u64 {
-        self.main().map_or(0, |main| main.engine().known(quorate_keyspace::View::keys))
+        self.main().map_or(0, |main| main.totals().keys())
     }
     fn level(&self) -> Level {
         self.main().map_or(0, |main| main.engine().level())
@@ -222,7 +222,7 @@ impl Backend for LiveBackend {
     fn backup(&self, after: Option<u64>) -> BoxFuture<'_, Result<Source, ChangeError>> {
         Box::pin(async move {
             let group = self.group()?;
-            let state = group.capture(after, APPLY_TIMEOUT).await?;
+            let state = Cut::alone(group.capture(after, APPLY_TIMEOUT).await?)?.main;
             Ok(Source::new(*group.cluster().as_bytes(), group.member_id(), self.local.now_ms(), state))
         })
     }

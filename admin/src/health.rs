@@ -12,7 +12,7 @@ use crate::backend::BoxFuture;
 use crate::metrics::group_metrics;
 pub use crate::metrics::power_histogram;
 use crate::service::AdminService;
-use crate::tenants::list;
+use crate::tenants::list_groups;
 
 /// Timeout for the leader to confirm its leadership.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +102,8 @@ impl AdminService {
     /// tenant's trouble is only a warning, because the others still need the member.
     async fn check_tenants(&self, exclude: &[String]) -> Option<Check> {
         let process = self.backend().local().process().filter(|process| process.tenant.is_none())?;
-        let tenants: Vec<_> = list(process).into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
+        let tenants: Vec<_> =
+            list_groups(process).into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
         let warning = self.had_all_tenants.load(Relaxed);
         let main = self.backend().local().main()?.group();
         let voters = main.voters();

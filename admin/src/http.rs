@@ -26,6 +26,7 @@ use axum::routing::{MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
+use quorate_raft::ChangeError;
 use quorate_raft::{Throttle, Unauthenticated};
 use quorate_shard::backup::{Cut, Source};
 use serde::de::DeserializeOwned;
@@ -456,6 +457,18 @@ async fn backup(
                 return Ok(cut.into_source(
                     *main.group().cluster().as_bytes(),
                     main.group().member_id(),
+                    process.env.wall_ms(),
+                ));
+            }
+        }
+        if let Ok((process, home)) = app.service.cluster() {
+            if process.shard_of().is_some() {
+                return Err(ChangeError::Refused("a backup has all shards of a tenant: name the tenant".into()));
+            }
+            if let Some(cut) = Cut::of_tenant(home).await? {
+                return Ok(cut.into_source(
+                    *home.group().cluster().as_bytes(),
+                    home.group().member_id(),
                     process.env.wall_ms(),
                 ));
             }

@@ -25,6 +25,8 @@ mod metrics;
 pub mod moved;
 mod overview;
 mod placer;
+mod resharder;
+mod resharding;
 pub mod service;
 mod shards;
 pub mod skip;

@@ -29,7 +29,8 @@ impl AdminService {
         let tenants = self.backend().local().process().map(crate::tenants::list);
         // The leader itself waits for a member that hangs.
         let placement = async {
-            let leader = status.leader.filter(|_| tenants.as_ref().is_some_and(|all| all.len() > 1))?;
+            let groups = self.backend().local().process().map(crate::tenants::list_groups)?;
+            let leader = status.leader.filter(|_| groups.len() > 1)?;
             match (leader == status.id, Request::Shards(ShardRequest::List)) {
                 (true, request) => self.here(request).await.ok(),
                 (false, request) => self.ask(leader, &request, REPORT_TIMEOUT + TIMEOUT).await.ok(),

@@ -77,6 +77,8 @@ pub(crate) struct Shard {
     /// The members whose replicas are about to be removed.
     pub(crate) leaving: Vec<MemberId>,
     pub(crate) bytes: u64,
+    /// Its tenant is being resharded, so only rule 1 applies.
+    pub(crate) is_pinned: bool,
 }
 
 impl Shard {
@@ -208,7 +210,10 @@ impl<'a> Placer<'a> {
     }
 
     fn may_move(&self, group: GroupId, shard: &Shard) -> bool {
-        shard.is_settled() && !self.plan.moves.contains_key(&group) && !self.plan.stuck.contains_key(&group)
+        shard.is_settled()
+            && !shard.is_pinned
+            && !self.plan.moves.contains_key(&group)
+            && !self.plan.stuck.contains_key(&group)
     }
 
     fn decide(&mut self, group: GroupId, from: Option<MemberId>, to: Option<MemberId>, why: String) {

@@ -24,7 +24,8 @@ impl Cluster {
 
     fn create(&mut self, wanted: usize, bytes: u64) {
         let placed = Placer::new(&self.hosts, &self.shards).place(wanted, None);
-        let shard = Shard { wanted, leader: Some(placed[0]), voters: placed.clone(), placed, bytes, leaving: vec![] };
+        let shard =
+            Shard { wanted, leader: Some(placed[0]), voters: placed.clone(), placed, bytes, ..Shard::default() };
         self.shards.insert(self.shards.len() as u64 + 2, shard);
     }
 

@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{ApiError, HostView, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView};
 use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting};
+use crate::resharder::Ownership;
+use crate::resharding::ownership_of;
 use crate::service::{AdminService, progress_view};
 
 /// The pause between two rounds while replicas move, and at other times.
@@ -55,6 +57,8 @@ struct Lead {
     bytes: u64,
     is_changing: bool,
     replicas: Vec<Listed>,
+    #[serde(default)]
+    ownership: Ownership,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -69,7 +73,11 @@ struct Listed {
 /// The cluster at one moment.
 pub(crate) struct Survey {
     catalog: Catalog,
-    tenants: BTreeMap<GroupId, Tenant>,
+    /// The first group of `default`, and its record.
+    pub(crate) main: GroupId,
+    pub(crate) default: Tenant,
+    pub(crate) tenants: BTreeMap<GroupId, Tenant>,
+    pub(crate) reports: BTreeMap<GroupId, Ownership>,
     leads: BTreeMap<GroupId, (MemberId, Lead)>,
     /// The members that have not reported.
     silent: Vec<MemberId>,
@@ -92,6 +100,7 @@ async fn lead_of(tenant: &ProcessCx) -> Option<Lead> {
         term: status.term,
         bytes: executor.engine().with(View::footprint),
         is_changing: status.membership_changing,
+        ownership: executor.engine().with(ownership_of),
         replicas: status.members.iter().map(listed).collect(),
     })
 }
@@ -108,6 +117,7 @@ impl AdminService {
                 join_all(groups.iter().map(|(group, to)| group.transfer(Some(*to))).collect::<Vec<_>>()).await;
                 Ok(Value::Null)
             }
+            ShardRequest::Settle { group, number } => self.settle(group, number).await,
             ShardRequest::List => Ok(json!(self.survey().await?.view())),
             ShardRequest::Drain { id, drains } => {
                 self.supports_tenants()?;
@@ -197,9 +207,26 @@ impl AdminService {
                 }
             }
         }
-        let tenants = Tenant::all(&catalog);
-        let shards = tenants.iter().map(|(group, tenant)| (*group, shard_of(tenant, leads.get(group)))).collect();
-        Ok(Survey { catalog, tenants, leads, silent, hosts, shards })
+        let (default, tenants) = (Tenant::of_default(&catalog), Tenant::all(&catalog));
+        let replicas: BTreeMap<_, _> =
+            tenants.iter().chain([(&group.id(), &default)]).map(|(id, one)| (*id, one.replicas)).collect();
+        // The placer goes by the number of replicas of a shard's tenant.
+        let with_replicas = |one: &Tenant| Tenant {
+            replicas: one.shard_of.and_then(|home| replicas.get(&home).copied()).unwrap_or(one.replicas),
+            ..one.clone()
+        };
+        let shards = tenants
+            .iter()
+            .map(|(group, tenant)| (*group, shard_of(&with_replicas(tenant), leads.get(group))))
+            .collect();
+        let reports = leads.iter().map(|(group, (_, lead))| (*group, lead.ownership.clone())).collect();
+        let mut survey = Survey { catalog, main: group.id(), default, tenants, reports, leads, silent, hosts, shards };
+        let busy: Vec<GroupId> = survey.resharding().into_iter().map(|(home, ..)| home).collect();
+        for (group, shard) in &mut survey.shards {
+            shard.is_pinned = busy.contains(&survey.tenants[group].shard_of.unwrap_or(*group));
+            shard.wanted = shard.wanted.max(if shard.is_pinned { shard.placed.len() } else { 0 });
+        }
+        Ok(survey)
     }
 
     /// Runs the placer whenever this member leads a cluster with tenants.
@@ -209,7 +236,10 @@ impl AdminService {
             return;
         };
         loop {
-            group.catalog_changed().until(|| !group.catalog().records.is_empty()).await;
+            group
+                .catalog_changed()
+                .until(|| !group.catalog().records.is_empty() || !group.catalog().main.is_empty())
+                .await;
             group.leadership().until(|| group.is_leader()).await;
             let is_busy = self.place_once().await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot change the placement now");
@@ -223,7 +253,7 @@ impl AdminService {
         }
     }
 
-    /// Returns whether replicas are moving.
+    /// Returns whether replicas or buckets are moving.
     async fn place_once(&self) -> Result<bool, ApiError> {
         let survey = self.survey().await?;
         let Plan { moves, leaders, .. } = Placer::new(&survey.hosts, &survey.shards).plan();
@@ -253,7 +283,10 @@ impl AdminService {
             (false, request) => self.ask(leader, &request, TRANSFER_TIMEOUT).await,
         };
         join_all(by_leader.into_iter().map(transfer).collect::<Vec<_>>()).await;
-        Ok(has_steps || survey.shards.values().any(|shard| shard.leader.is_some() && !shard.is_settled()))
+        let is_resharding = self.reshard(&survey).await?;
+        Ok(has_steps
+            || is_resharding
+            || survey.shards.values().any(|shard| shard.leader.is_some() && !shard.is_settled()))
     }
 }
 
@@ -286,18 +319,23 @@ fn shard_of(tenant: &Tenant, lead: Option<&(MemberId, Lead)>) -> Shard {
         leaving: leaving.iter().map(|listed| listed.member).collect(),
         bytes: lead.bytes,
         placed,
+        is_pinned: false,
     }
 }
 
 impl Survey {
+    pub(crate) fn leader_of(&self, group: GroupId) -> Option<MemberId> {
+        self.leads.get(&group).map(|(id, _)| *id)
+    }
+
     fn view(&self) -> ShardsView {
         let stuck = Placer::new(&self.hosts, &self.shards).plan().stuck;
-        let default = Tenant { name: DEFAULT_TENANT.to_owned(), ..Tenant::default() };
         let main = self.leads.keys().next().filter(|group| !self.catalog.allocated().contains(group));
-        let all = main.map(|group| (group, &default)).into_iter().chain(&self.tenants);
+        let all = main.map(|group| (group, &self.default)).into_iter().chain(&self.tenants);
         let mut shards: Vec<ShardView> =
             all.map(|(group, tenant)| self.shard_view(*group, tenant, stuck.get(group))).collect();
-        shards.sort_by_key(|shard| (shard.tenant != DEFAULT_TENANT, shard.tenant.clone()));
+        let name_of = |shard: &ShardView| shard.tenant.split(':').next().unwrap_or_default().to_owned();
+        shards.sort_by_key(|shard| (name_of(shard) != DEFAULT_TENANT, name_of(shard), shard.group));
         let member = |(id, host): (&MemberId, &Host)| {
             let of_tenants = || shards.iter().filter(|shard| shard.tenant != DEFAULT_TENANT);
             let held = || of_tenants().filter(|shard| shard.replicas.iter().any(|replica| replica.member == *id));
@@ -317,7 +355,7 @@ impl Survey {
                 bytes: held().map(|shard| shard.bytes).sum(),
             }
         };
-        ShardsView { members: self.hosts.iter().map(member).collect(), shards }
+        ShardsView { members: self.hosts.iter().map(member).collect(), shards, resharding: self.resharding_views() }
     }
 
     fn shard_view(&self, group: GroupId, tenant: &Tenant, stuck: Option<&String>) -> ShardView {
@@ -348,7 +386,10 @@ impl Survey {
             None if replicas.iter().any(|replica| replica.state == "down") => ("degraded", None),
             None => ("ok", None),
         };
+        let home = tenant.shard_of.unwrap_or(group);
+        let owned = self.tenants.get(&home).unwrap_or(&self.default).sharding.buckets(home);
         ShardView {
+            buckets: owned.get(&group).map_or(0, |buckets| buckets.count_ones()),
             group,
             tenant: tenant.name.clone(),
             state: state.to_owned(),

@@ -10,8 +10,9 @@ use quorate_common::config::Settings;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{View, encode_setting_unit, level};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
-use quorate_shard::executor::{ExecError, Executor, Unit};
+use quorate_shard::executor::{ExecError, Executor, Router, Unit};
 use quorate_shard::process::ProcessCx;
+use quorate_shard::sharding::{MAX_SHARDS, Sharding};
 use quorate_shard::tenants::{DEFAULT_TENANT, MAX_TENANTS, Tenant, check_name};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -40,10 +41,26 @@ pub(crate) fn no_such_tenant(name: &str) -> ApiError {
 
 fn find(catalog: &Catalog, name: &str) -> Result<(GroupId, Tenant), ApiError> {
     if name == DEFAULT_TENANT {
-        let hint = "nothing was changed: the settings of the members configure it";
+        let hint = "nothing was changed: the settings of the members configure it, except for --shards and --replicas";
         return Err(ApiError::new(409, "refused", "the tenant 'default' cannot be changed or deleted here", hint));
     }
-    Tenant::all(catalog).into_iter().find(|(_, tenant)| tenant.name == name).ok_or_else(|| no_such_tenant(name))
+    let is_named = |tenant: &Tenant| tenant.name == name && tenant.shard_of.is_none();
+    Tenant::all(catalog).into_iter().find(|(_, tenant)| is_named(tenant)).ok_or_else(|| no_such_tenant(name))
+}
+
+/// The same for a change with these options. `default` has a record only for its shards.
+fn find_for(
+    catalog: &Catalog,
+    main: GroupId,
+    name: &str,
+    options: &TenantOptions,
+) -> Result<(GroupId, Tenant), ApiError> {
+    let TenantOptions { shards, replicas, force, .. } = *options;
+    match name == DEFAULT_TENANT && *options == (TenantOptions { shards, replicas, force, ..TenantOptions::default() })
+    {
+        true => Ok((main, Tenant::of_default(catalog))),
+        false => find(catalog, name),
+    }
 }
 
 /// Returns the record with the options, unless one of them is invalid.
@@ -61,7 +78,11 @@ fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
     if options.replicas.is_some_and(|replicas| ![3, 5].contains(&replicas)) {
         return invalid("a tenant has 3 or 5 replicas".to_owned());
     }
+    if options.shards.is_some_and(|shards| !(1..=MAX_SHARDS).contains(&shards)) {
+        return invalid(format!("a tenant has 1 to {MAX_SHARDS} shards"));
+    }
     Ok(Tenant {
+        sharding: Sharding { wanted: options.shards.unwrap_or(tenant.sharding.wanted), ..tenant.sharding },
         replicas: options.replicas.unwrap_or(tenant.replicas),
         maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
         port: options.port.unwrap_or(tenant.port),
@@ -103,10 +124,21 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
     let executor =
         open.and_then(|open| open.router()).map(|router| router.main()).filter(|main| main.group().id() == id);
     let leader = executor.and_then(|executor| executor.group().leader()).map(|(id, _)| id);
+    let router = open.and_then(ProcessCx::router).filter(|_| executor.is_some());
+    let groups = if tenant.shard_of.is_some() {
+        executor.into_iter().cloned().collect()
+    } else {
+        router.map_or_else(Vec::new, Router::groups)
+    };
+    let total = |of: fn(&View) -> u64| groups.iter().map(|group| group.engine().known(of)).sum();
     let state = match () {
         () if tenant.restoring_on.is_some() => "restoring",
         // Its creation was interrupted, unless it is still running.
-        () if leader.is_some() && open.is_some_and(|open| open.tenant.is_some() && open.users.version() == 0) => {
+        () if leader.is_some()
+            && open.is_some_and(|open| {
+                open.tenant.is_some() && open.shard_of().is_none() && open.users.version() == 0
+            }) =>
+        {
             "no password"
         }
         () if executor.is_none() || open.is_none_or(|open| open.ready().is_none()) => "loading",
@@ -119,8 +151,9 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
         leader,
         replicas: Some(tenant.replicas).filter(|_| tenant.name != DEFAULT_TENANT),
         voters: executor.map(|executor| executor.group().voters()).unwrap_or_default(),
-        keys: executor.map_or(0, |executor| executor.engine().known(View::keys)),
-        used_memory: executor.map_or(0, |executor| executor.engine().known(View::footprint)),
+        keys: total(View::keys),
+        shards: tenant.sharding.wanted,
+        used_memory: total(View::footprint),
         maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
         port: Some(tenant.port).filter(|port| *port != 0),
@@ -132,10 +165,20 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
 
 /// All tenants as a member sees them, `default` first.
 pub(crate) fn list(process: &ProcessCx) -> Vec<TenantView> {
+    list_where(process, |tenant| tenant.shard_of.is_none())
+}
+
+/// The same with each further shard, as if it were a tenant.
+pub(crate) fn list_groups(process: &ProcessCx) -> Vec<TenantView> {
+    list_where(process, |_| true)
+}
+
+fn list_where(process: &ProcessCx, is_listed: fn(&Tenant) -> bool) -> Vec<TenantView> {
     let Some(main) = process.router().map(|router| router.main().group()) else { return Vec::new() };
-    let mut tenants: Vec<_> = Tenant::all(&main.catalog()).into_iter().collect();
+    let mut tenants: Vec<_> =
+        Tenant::all(&main.catalog()).into_iter().filter(|(_, tenant)| is_listed(tenant)).collect();
     tenants.sort_by(|a, b| a.1.name.cmp(&b.1.name));
-    let default = Tenant { name: DEFAULT_TENANT.to_owned(), allow_migrate: true, ..Tenant::default() };
+    let default = Tenant::of_default(&main.catalog());
     let others = tenants.into_iter().map(|(id, tenant)| {
         let open = process.tenants.open.get(&tenant.name);
         view(id, tenant, open.as_deref())
@@ -173,6 +216,12 @@ impl AdminService {
                 let _ = timeout(FOLLOW_TIMEOUT, process.tenants.until_followed(version, &name)).await;
                 Ok(Value::Null)
             }
+            TenantRequest::CrossSlot { name } => {
+                let tenant = process.tenants.open.get(&name);
+                let metrics =
+                    tenant.as_deref().or((name == DEFAULT_TENANT).then_some(process)).map(|tenant| &tenant.metrics);
+                Ok(json!(metrics.map(|metrics| metrics.cross_slot.recent(process.env.wall_ms()))))
+            }
             TenantRequest::Create { name, options } => {
                 self.add_tenant(&name, &options, None).await?;
                 let generated = options.password.is_none().then(|| generate_password(process));
@@ -195,14 +244,17 @@ impl AdminService {
             }
             TenantRequest::Set { name, options } => {
                 main.group().read_index().await?;
-                let (_, before) = find(&main.group().catalog(), &name)?;
+                let (home, before) = find_for(&main.group().catalog(), main.group().id(), &name, &options)?;
                 let wanted = amend(before.clone(), &options)?;
+                if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
+                    self.check_split(home, &name, options.force == Some(true)).await?;
+                }
                 if (wanted.port, wanted.tls) != (before.port, before.tls) {
                     self.check_port(&wanted, wanted.port != before.port).await?;
                 }
                 self.change_catalog(|catalog, voters| {
                     check_replicas(&options, catalog, &voters)?;
-                    let (id, tenant) = find(catalog, &name)?;
+                    let (id, tenant) = find_for(catalog, main.group().id(), &name, &options)?;
                     let tenant = amend(tenant, &options)?;
                     check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
                 })
@@ -292,7 +344,7 @@ impl AdminService {
     }
 
     /// Asks each member that responds.
-    async fn ask_members(&self, request: TenantRequest) -> Result<Vec<Result<Value, ApiError>>, ApiError> {
+    pub(crate) async fn ask_members(&self, request: TenantRequest) -> Result<Vec<Result<Value, ApiError>>, ApiError> {
         let (group, request) = (self.cluster()?.1.group(), Request::Tenant(request));
         let ids = group.members().into_iter().map(|(id, ..)| id);
         let ids: Vec<_> = ids.filter(|id| *id == group.member_id() || group.connected_run(*id).is_some()).collect();
@@ -316,7 +368,7 @@ impl AdminService {
     }
 
     /// Waits until clients of all members see the catalog's latest change.
-    async fn until_members_follow(&self, name: &str) -> Result<(), ApiError> {
+    pub(crate) async fn until_members_follow(&self, name: &str) -> Result<(), ApiError> {
         let version = self.cluster()?.1.group().catalog().version;
         self.ask_members(TenantRequest::Follow { version, name: name.to_owned() }).await.map(drop)
     }
@@ -360,8 +412,9 @@ impl AdminService {
     async fn report(&self, name: &str, password: Option<String>) -> Result<Value, ApiError> {
         self.until_members_follow(name).await?;
         let (process, main) = self.cluster()?;
-        let (id, tenant) = find(&main.group().catalog(), name)?;
-        Ok(json!({ "tenant": view(id, tenant, process.tenants.open.get(name).as_deref()), "password": password }))
+        let (id, tenant) = find_for(&main.group().catalog(), main.group().id(), name, &TenantOptions::default())?;
+        let open = process.tenants.open.get(name);
+        Ok(json!({ "tenant": view(id, tenant, open.as_deref().or(Some(process))), "password": password }))
     }
 }
 

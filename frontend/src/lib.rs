@@ -21,4 +21,5 @@ pub mod revocation;
 mod sentinel;
 pub mod server;
 pub mod session;
+mod steering;
 mod tenants;

@@ -4,9 +4,12 @@
 //! them.
 
 pub(crate) mod memory;
+mod probe;
 mod read;
 mod scripts;
 
+pub(crate) use self::probe::PROBE;
+pub use self::probe::Probe;
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
 use crate::base::error::CmdError;
 use crate::base::eviction::Frequency;

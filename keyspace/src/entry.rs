@@ -15,6 +15,7 @@ use crate::state::link::LinkStep;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::users::UserChange;
 use crate::state::waiters::{Call, CallId};
+use crate::steps::{Adoption, STEP, Step};
 
 /// The version at feature level 0.
 const VERSION: u8 = 1;
@@ -174,7 +175,7 @@ pub struct Origin {
 impl Origin {
     /// Whether a unit can have an origin: clients have caused it, and it does not wait.
     pub fn fits(unit: &[u8]) -> bool {
-        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK)))
+        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK | STEP)))
     }
 
     /// The bytes that go before such a unit.
@@ -484,6 +485,33 @@ pub fn without_unit(bytes: &Bytes, unit: usize) -> Result<Bytes, Corrupt> {
     Ok(out.freeze())
 }
 
+/// Whether a unit changes what all shards of a tenant have in common.
+pub fn is_definition(unit: &[u8]) -> bool {
+    matches!(unit.first(), Some(&(SETTING | USERS | LINK)))
+}
+
+/// The [steps](Step) in an entry, not decoded. Damaged bytes end them.
+fn steps_of(entry: &[u8]) -> impl Iterator<Item = Reader<'_>> {
+    let mut units = Entry::open(entry, level::LEVEL).ok().map(|entry| entry.units);
+    std::iter::from_fn(move || units.as_mut()?.bytes().ok()).filter_map(|unit| {
+        let mut reader = Reader::new("unit", unit);
+        if unit.first() == Some(&ORIGIN) {
+            reader.u8().and_then(|_| Origin::read(&mut reader)).ok()?;
+        }
+        (reader.u8().ok()? == STEP).then_some(reader)
+    })
+}
+
+/// Whether other shards may rely on an entry.
+pub fn has_steps(entry: &[u8]) -> bool {
+    steps_of(entry).next().is_some()
+}
+
+/// The adoptions in an entry.
+pub fn adoptions_of(entry: &[u8]) -> impl Iterator<Item = Adoption<'_>> {
+    steps_of(entry).filter_map(Step::read_adoption)
+}
+
 /// Decodes a unit without an entry: reads that another member forwards.
 pub(crate) fn open_commands(unit: &[u8]) -> Result<Commands<'_>, Corrupt> {
     let mut reader = Reader::new("unit", unit);
@@ -531,6 +559,19 @@ impl<'a> Entry<'a> {
                 return Err(reader.corrupt("unknown kind"));
             }
         }
+        Ok(Some((origin, Unit::of_kind(kind, reader)?)))
+    }
+}
+
+impl<'a> Unit<'a> {
+    /// Decodes a unit without an origin.
+    pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("unit", bytes);
+        Self::of_kind(reader.u8()?, reader)
+    }
+
+    #[inline]
+    fn of_kind(kind: u8, mut reader: Reader<'a>) -> Result<Self, Corrupt> {
         let unit = match kind {
             BATCH | TRANSACTION => Unit::Commands(Commands::open(kind == TRANSACTION, reader)?),
             EXPIRE => {
@@ -597,6 +638,7 @@ impl<'a> Entry<'a> {
             }
             SUBSCRIBERS => Unit::Subscribers(read_subscribers(reader)?),
             LINK => Unit::Link { id: reader.u64()?, version: reader.u64()?, step: LinkStep::read(reader)? },
+            STEP => Unit::Step(Box::new(Step::read(reader)?)),
             PING => reader.end().map(|()| Unit::Ping)?,
             LEVEL => {
                 let level = reader.u8()?;
@@ -605,7 +647,7 @@ impl<'a> Entry<'a> {
             }
             _ => return Err(reader.corrupt("unknown kind")),
         };
-        Ok(Some((origin, unit)))
+        Ok(unit)
     }
 }
 
@@ -652,6 +694,7 @@ pub(crate) enum Unit<'a> {
         step: LinkStep<'a>,
     },
     Ping,
+    Step(Box<Step<'a>>),
 }
 
 impl Unit<'_> {
@@ -731,7 +774,7 @@ impl<'a> Commands<'a> {
         Ok(Some(watch))
     }
 
-    fn skip_watches(&mut self) -> Result<(), Corrupt> {
+    pub(crate) fn skip_watches(&mut self) -> Result<(), Corrupt> {
         while self.next_watch()?.is_some() {}
         Ok(())
     }

@@ -7,6 +7,7 @@ use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::entry::{Commands, Entry, KeyList, NO_COMMAND, Stamp, Unit};
 use crate::state::link::LinkStep;
+use crate::steps::Step;
 
 /// A command and its database.
 pub type CommandFacts = (u16, Vec<Vec<u8>>);
@@ -64,6 +65,8 @@ pub enum UnitFacts {
     Users(Vec<Vec<u8>>, bool),
     /// A step of a link, with the size of its commands.
     Link(&'static str, usize),
+    /// A step of a move, or of a transaction across shards, in words.
+    Step(String),
     /// A PING for the change log.
     Ping,
 }
@@ -131,6 +134,24 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             LinkStep::Commit(_) => UnitFacts::Link("commit", 0),
             LinkStep::End => UnitFacts::Link("end", 0),
         }),
+        Unit::Step(step) => Ok(UnitFacts::Step(match *step {
+            Step::Found(databases, ..) => format!("found a shard with {databases} databases"),
+            Step::Release(to) => {
+                format!("move {}: release {} buckets to group {}", to.number, to.buckets.count_ones(), to.to)
+            }
+            Step::Adopt(of) => {
+                format!("move {}: adopt {} buckets of group {}", of.number, of.buckets.count_ones(), of.from)
+            }
+            Step::Drop(number) => format!("move {number}: drop the released buckets"),
+            Step::Lock(id, lock, _) => match lock.slots {
+                Some(slots) => format!("transaction {id:032x}: lock {} slots", slots.len()),
+                None => format!("transaction {id:032x}: lock the shard"),
+            },
+            Step::Decide(id, ..) => format!("transaction {id:032x}: decide"),
+            Step::Commit(id, _) => format!("transaction {id:032x}: commit"),
+            Step::Abort(id) => format!("transaction {id:032x}: abort"),
+            Step::Forget(ids) => format!("forget {} decisions", ids.len()),
+        })),
         Unit::Ping => Ok(UnitFacts::Ping),
         Unit::Bug(..) => Ok(UnitFacts::Panic),
     }

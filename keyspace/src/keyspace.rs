@@ -6,7 +6,10 @@
 mod eviction;
 mod idempotency;
 mod link;
+mod moves;
+mod obstacles;
 mod scripts;
+mod transactions;
 mod units;
 mod users;
 mod waiting;
@@ -17,6 +20,7 @@ use std::ops::Deref;
 use bytes::{Bytes, BytesMut};
 
 pub use self::eviction::Evictor;
+pub use self::moves::Parcel;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
@@ -99,9 +103,9 @@ const EXPIRE_ELEMENTS: usize = 128;
 
 impl From<Keyspace> for Garbage {
     fn from(keyspace: Keyspace) -> Self {
-        let KeyspaceState { mut view, mut due, staged_due, record_index, .. } = keyspace.state;
-        view.dbs.extend(view.staged.into_iter().chain([view.records]));
-        due.extend(staged_due.into_iter().chain([record_index.due]));
+        let KeyspaceState { mut view, mut due, staged_due, released_due, record_index, .. } = keyspace.state;
+        view.dbs.extend(view.staged.into_iter().chain(view.released).chain([view.records]));
+        due.extend(staged_due.into_iter().chain(released_due).chain([record_index.due]));
         Garbage::databases(view.dbs, due)
     }
 }
@@ -190,6 +194,7 @@ impl Keyspace {
             }
         }
         self.replies = out.into_inner();
+        state.release_if_free()?;
         let is_on = state.settings.get(Setting::ChangeLog) != 0;
         let recorded = std::mem::take(&mut state.effects.recorder);
         let changes = state.change_position.advance(recorded, is_on, options.index, entry.stamp.seed);
@@ -225,7 +230,7 @@ impl Keyspace {
     /// The estimated work of applying an entry with these options. Reads in it run only if their replies are wanted. The
     /// estimate also prefetches the keys of short units, because the entry is applied next.
     pub fn work_of_entry(&self, entry: &[u8], options: ApplyOptions<'_>) -> Result<EntryWork, Corrupt> {
-        self.state.work_of_entry(entry, |origin| options.replies || options.awaited(origin).is_some())
+        self.state.work_of_entry(entry, &|origin| options.replies || options.awaited(origin).is_some())
     }
 
     /// The members with blocking calls.
@@ -247,6 +252,11 @@ impl Keyspace {
     /// Number of expired keys removed since the process started.
     pub fn expired_keys(&self) -> u64 {
         self.state.expired
+    }
+
+    /// Changes when an [`Obstacle`](crate::Obstacle) may have ended.
+    pub fn unlocks(&self) -> u64 {
+        self.state.unlocks
     }
 
     /// Number of keys evicted since the process started.
@@ -336,7 +346,25 @@ impl KeyspaceState {
     ) -> Result<(), Corrupt> {
         (self.account.user, self.account.no_touch) = (None, false);
         self.open_account();
+        if self.has_obstacles()
+            && let Some(obstacle) = self.obstacle(&unit, args)?
+        {
+            obstacle.put(out);
+            return Ok(());
+        }
+        self.run_permitted(unit, sender, args, out)
+    }
+
+    /// The same for a unit that has met no obstacle.
+    fn run_permitted<'e>(
+        &mut self,
+        unit: Unit<'e>,
+        sender: Option<(u128, u64)>,
+        args: &mut Vec<&'e [u8]>,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
         match unit {
+            Unit::Step(step) => return self.run_step(*step, sender, out),
             Unit::Commands(commands) => {
                 return match commands.admission.idempotency_key {
                     _ if !self.admit(&commands.admission, out) => Ok(()),
@@ -505,6 +533,9 @@ impl KeyspaceState {
             let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= now_ms) else {
                 continue;
             };
+            if self.locks.cover(place.slot) {
+                continue;
+            }
             if item.is_expired(now_ms) {
                 removed += i64::from(self.remove_expired(db, place));
             } else {

@@ -18,7 +18,7 @@
 //! | `cx` | the interface of command handlers to the keyspace |
 //! | `spec` | the description of a command |
 //! | `commands`, `types::*::commands` | the commands |
-//! | `scripts`, `keyspace`, `read`, `entry`, `snapshot`, `export`, `work` | running scripts, entries and reads; the bytes of the log and of snapshots |
+//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `snapshot`, `export`, `work` | running scripts, entries and reads; the bytes of the log and of snapshots |
 
 pub mod acl;
 pub mod base;
@@ -40,12 +40,14 @@ pub mod sequence;
 pub mod snapshot;
 pub mod spec;
 mod state;
+pub mod steps;
 pub mod trie;
 mod types;
 pub mod work;
 
 pub use base::admission::{Admission, USERS_CHANGED};
 pub use base::args::Args;
+pub use base::buckets::{ALL_BUCKETS, Buckets, Obstacle, bucket_of};
 pub use base::error::{CmdError, Corrupt};
 pub use base::hasher::slot_of;
 pub use base::level::{LEVEL, Level};
@@ -53,7 +55,7 @@ pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
 pub use base::{args, error, eviction, glob, level, number, reply, settings};
 pub use commands::{is_pop, undo_pop};
-pub use cx::{Moment, ScriptSwitch};
+pub use cx::{Moment, Probe, ScriptSwitch};
 pub use effects::{ChangePosition, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};
 pub use entry::{
     CallReply, Origin, Stamp, UnitHead, UnitKind, Watch, encode_call_unit, encode_cancel_unit, encode_close_unit,
@@ -61,14 +63,16 @@ pub use entry::{
     encode_panic_unit, encode_script_unit, encode_setting_unit, encode_suspend_unit, encode_unit,
     encode_waiting_call_unit,
 };
-pub use keyspace::{Applied, ApplyOptions, Evictor, Keyspace};
+pub use keyspace::{Applied, ApplyOptions, Evictor, Keyspace, Parcel};
 pub use portable::Portable;
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::{SERVER_COMMANDS, categories_in_scripts};
 pub use snapshot::Restore;
 pub use state::garbage::Garbage;
+pub use state::layout::{Layout, Move};
 pub use state::link::{Link, LinkPosition, LinkStep};
+pub use state::locks::{Decision, Lock, TransactionId};
 pub use state::prefetch::Prefetch;
 pub use state::subscribers::{SubscriberReport, TopicKind};
 pub use state::users::{StoredUser, StoredUsers, UserChange};

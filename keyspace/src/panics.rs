@@ -67,6 +67,7 @@ impl KeyspaceState {
                     guard,
                     account: self.account.renewed(),
                     evicted: self.evicted,
+                    parcel: self.parcel.take(),
                     memory_left,
                     calls_memory_left,
                     ..KeyspaceState::of(&before)

@@ -13,7 +13,7 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::{LARGEST, Mark, Overflow, Proto, ReplyBuf};
 use crate::commands;
-use crate::cx::{Moment, ReadCx};
+use crate::cx::{Moment, PROBE, Probe, ReadCx};
 use crate::effects::ScriptCalls;
 use crate::entry::{self, Watch};
 use crate::item::Item;
@@ -72,10 +72,14 @@ impl Budget {
 
 impl View {
     /// Begins the reads of a client. Returns false, with [`USERS_CHANGED`] as their only reply, if its user has changed since
-    /// their admission.
+    /// their admission. End them with [`Moment::is_obstructed`].
     #[inline]
     pub fn admit(&self, moment: &Moment, admission: &Admission<'_>, out: &mut ReplyBuf) -> bool {
         moment.no_touch.set(admission.no_touch);
+        if let Some(obstacle) = self.has_obstacles().then(|| self.obstacle_to_any()).flatten() {
+            moment.obstacle.set(Some(obstacle));
+            return false;
+        }
         match self.restricted_user(admission) {
             Ok(Some(user)) => _ = moment.user.set(user.clone()),
             Ok(None) => {}
@@ -123,6 +127,25 @@ impl View {
         budget: Budget,
         out: &mut ReplyBuf,
     ) -> Result<u32, Corrupt> {
+        let (mark, probed) = (out.mark(), unit.strip_prefix(&[PROBE]));
+        moment.probe.set(probed.map(|_| Probe {
+            buckets: self.layout.buckets,
+            revision: self.revision,
+            now_ms: moment.now_ms.max(self.now_ms),
+            changed_at: self.loaded_at,
+            due_ms: u64::MAX,
+        }));
+        let answered = self.read_commands(moment, probed.unwrap_or(unit), budget, out)?;
+        if moment.is_obstructed(mark, out) {
+            return Ok(1);
+        }
+        if let Some(probe) = moment.probe.take().filter(|_| answered > 0 && out.bytes() != USERS_CHANGED) {
+            out.raw(&probe.encode());
+        }
+        Ok(answered)
+    }
+
+    fn read_commands(&self, moment: &Moment, unit: &[u8], budget: Budget, out: &mut ReplyBuf) -> Result<u32, Corrupt> {
         let mut commands = entry::open_commands(unit)?;
         out.set_proto(commands.proto);
         if !self.admit(moment, &commands.admission, out) {

@@ -7,6 +7,7 @@
 //! From [`level::MEASURED_WORK`] on, a call costs the work that it did ([`crate::base::meter`]). Below that level, it costs
 //! its estimate ([`crate::work`]).
 
+mod scope;
 mod server_commands;
 
 use std::mem::replace;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use quorate_lua::{Call, Flags, Function, Halt, Host, Library, Program, Stop, declared_flags};
 
+use self::scope::Scope;
 pub use self::server_commands::{SERVER_COMMANDS, categories_in_scripts};
 use crate::acl::Request;
 use crate::base::args::{Args, is};
@@ -187,7 +189,9 @@ impl<'a> Invocation<'a> {
         let reply = ReplyBuf::new(Proto::Resp2);
         let no_memory = runner.has_no_memory() && !self.flags.is_some_and(|flags| flags.allow_oom);
         let (user, read_only) = (runner.user(), self.is_read_only());
-        let mut host = ScriptHost { runner, user, db, read_only, no_memory, left: budget, checks: 0, reply, end: None };
+        let scope = Scope::new(self.keys, runner.gathers());
+        let mut host =
+            ScriptHost { runner, user, scope, db, read_only, no_memory, left: budget, checks: 0, reply, end: None };
         let start = out.len();
         let done = match &self.code {
             Code::Script(program) => quorate_lua::run(program, &call, &mut host, out),
@@ -220,6 +224,10 @@ pub(crate) trait Runner {
     fn has_no_memory(&self) -> bool {
         false
     }
+    /// Whether it runs on copies of other shards' values.
+    fn gathers(&self) -> bool {
+        false
+    }
     /// Whether the script has to end.
     fn is_killed(&self) -> bool {
         false
@@ -237,6 +245,7 @@ pub(crate) trait Runner {
 struct ScriptHost<'h> {
     runner: &'h mut dyn Runner,
     user: Option<Arc<StoredUser>>,
+    scope: Scope<'h>,
     /// SELECT changes it for the rest of the script.
     db: u16,
     read_only: bool,
@@ -314,6 +323,12 @@ impl ScriptHost<'_> {
         if may_block(command, args) {
             let name = command.meta.name;
             return Err(CmdError::new(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
+        }
+        if !self.scope.allows(command, args) {
+            if self.runner.view().layout.is_sharded() {
+                return Err(scope::UNDECLARED);
+            }
+            self.runner.calls().note_undeclared();
         }
         Ok((command, at))
     }

@@ -6,19 +6,25 @@
 //!
 //! Below [`level::MEASURED_WORK`], scripts pay these estimates. So those of the commands of that level must not change.
 
+use bytes::{Bytes, BytesMut};
+
 use crate::base::args::is;
 use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::base::number::parse_int;
 use crate::base::resp::read_command;
+use crate::base::wire::Reader;
 use crate::commands;
-use crate::entry::{Commands, Entry, Origin, Unit};
+use crate::entry::{Commands, Entry, Origin, Unit, encode_entry_at};
 use crate::spec::{self, Command, Group, Handler, Work, key};
+use crate::state::db::Slots;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
+use crate::state::locks::Lock;
 use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
 use crate::state::view::View;
+use crate::steps::Step;
 
 /// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding them.
 const MANY_ARGUMENTS: usize = 20_000;
@@ -57,6 +63,13 @@ pub struct EntryWork {
 }
 
 impl EntryWork {
+    fn add(&mut self, other: Self) {
+        self.arguments += other.arguments;
+        self.most_arguments = self.most_arguments.max(other.most_arguments);
+        self.steps = self.steps.saturating_add(other.steps);
+        self.runs_script |= other.runs_script;
+    }
+
     /// Counts the arguments of a command, or the watched keys of a transaction. Returns false if they are too many to look at
     /// each: then the work is unknown.
     fn add_arguments(&mut self, count: usize) -> bool {
@@ -102,6 +115,24 @@ impl View {
 }
 
 impl KeyspaceState {
+    /// The steps of a step of a shard, without those of the part that it runs.
+    fn steps_of_step(&self, step: &Step<'_>) -> u64 {
+        let records = |slots: Option<&Slots>| 10 * slots.map_or(0, Slots::len);
+        let of_key = |key: &&[u8]| (0..self.databases()).map(|db| self.steps_of_value(db, key)).sum::<u64>();
+        match step {
+            Step::Lock(_, lock, keys) => keys.iter().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16,
+            // Commands can do much more with a value than to decode it.
+            Step::Decide(.., values) => values.iter().map(|values| values.len() as u64).sum(),
+            Step::Commit(_, decision) => decision.changes.len() as u64 / 8,
+            Step::Release(_) => records(Some(&self.records)) + 10 * self.waiting.len() as u64,
+            Step::Adopt(adoption) => {
+                let incoming = self.parcel.iter().flat_map(|(_, parts)| parts).last().map(|(records, _)| records);
+                records(incoming) + adoption.definitions.len() as u64
+            }
+            Step::Found(..) | Step::Drop(_) | Step::Abort(_) | Step::Forget(_) => 0,
+        }
+    }
+
     /// The steps of the blocking calls that run because of a write.
     fn steps_of_calls(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
         if self.waiters.is_empty() || !matches!(command.handler, Handler::Write(_)) {
@@ -155,7 +186,7 @@ impl KeyspaceState {
     pub(crate) fn work_of_entry(
         &self,
         entry: &[u8],
-        has_reader: impl Fn(Option<Origin>) -> bool,
+        has_reader: &dyn Fn(Option<Origin>) -> bool,
     ) -> Result<EntryWork, Corrupt> {
         let mut entry = Entry::open(entry, level::LEVEL)?;
         let mut work = EntryWork::default();
@@ -163,6 +194,15 @@ impl KeyspaceState {
         let mut args = Vec::with_capacity(16);
         let mut ahead = Prefetch::new(&self.view);
         while let Some((origin, unit)) = entry.next_unit()? {
+            if let Unit::Step(step) = unit {
+                work.steps = work.steps.saturating_add(self.steps_of_step(&step));
+                let (Step::Decide(id, ..) | Step::Commit(id, _)) = *step else { continue };
+                let Some(bytes) = self.lock_of(id) else { continue };
+                let (part, mut alone) = (Lock::read(&mut Reader::new("lock", &bytes))?.part, BytesMut::new());
+                encode_entry_at(self.level, entry.stamp, &[Bytes::copy_from_slice(part)], &mut alone);
+                work.add(self.work_of_entry(&alone, &|_| has_reader(origin))?);
+                continue;
+            }
             if let Unit::Script(_) = unit {
                 work.steps = work.steps.saturating_add(LOAD_STEPS);
             }

@@ -225,7 +225,9 @@ impl Links {
         loop {
             let link = self.following().await?;
             description.shards = Description::of(&link).shards;
-            if link.is_loading && !link.error.is_empty() {
+            // Shards stop at different commands.
+            let reloads = self.executor.routes().is_some() && !link.error.is_empty();
+            if link.is_loading && !link.error.is_empty() || reloads {
                 // Accept any history.
                 description.shards.clear();
             }
@@ -233,6 +235,7 @@ impl Links {
                 id: credentials_id,
                 error: String::new(),
                 skips: resume.skip,
+                is_loading: link.is_loading || reloads,
                 description: description.encode(),
                 ..link.clone()
             };

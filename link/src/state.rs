@@ -80,7 +80,10 @@ impl<'a> Writer<'a> {
 
     /// Writes a unit, and returns its reply ([`encode_link_unit`]).
     pub(crate) async fn attempt(&self, step: &LinkStep<'_>) -> Result<i64> {
-        if matches!(step, LinkStep::Commands { .. }) && !self.executor.engine().has_memory() {
+        let is_full = |group: &Executor| !group.engine().has_memory();
+        let has_full_shard =
+            self.executor.routes().is_some_and(|routes| routes.shards().iter().any(|(shard, _)| is_full(shard)));
+        if matches!(step, LinkStep::Commands { .. }) && (is_full(self.executor) || has_full_shard) {
             return Err(Error::Fatal("the group has reached maxmemory: raise it on all members".into()));
         }
         let reply = self.executor.write(Unit::of_member(encode_link_unit(self.id, self.version, step))).await?.concat();

@@ -65,6 +65,17 @@ pub trait StateMachine: Send + Sync + 'static {
         self.apply(entry, want_replies)
     }
 
+    /// Returns what has to happen before an entry can be applied, if it needs data from elsewhere. The group waits for it as long as
+    /// it takes, but not while it opens.
+    fn prepare(&self, _entry: &Bytes) -> Option<BoxFuture<()>> {
+        None
+    }
+
+    /// Returns whether other groups rely on an entry. Then it counts only once it is on disk, whatever the policy of the log.
+    fn must_sync(&self, _entry: &Bytes) -> bool {
+        false
+    }
+
     /// Returns the entry with a unit that does nothing in place of this one. A state machine that reports its units to
     /// [`Applying`](crate::Applying) must implement this.
     fn without_unit(&self, entry: &Bytes, _unit: usize) -> Bytes {

@@ -12,6 +12,7 @@ mod freeing;
 mod history;
 #[cfg(not(madsim))]
 mod loader;
+mod moves;
 mod scripts;
 #[cfg(test)]
 mod tests;
@@ -61,6 +62,10 @@ pub struct Engine {
     show: ShowView,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
+    /// Accounts for the data. A further shard has its own, and shares the other metrics with its tenant.
+    memory: Arc<Metrics>,
+    is_home: bool,
+    moves: moves::Moves,
     clock: Arc<GroupClock>,
     /// The group's feature level, readable without the lock.
     level: AtomicU8,
@@ -102,7 +107,10 @@ impl Engine {
             before,
             show: Arc::new(move |view| *shown.lock() = Some(view)),
             env,
+            memory: metrics.clone(),
             metrics,
+            is_home: true,
+            moves: moves::Moves::default(),
             clock,
             level,
             applied,
@@ -129,6 +137,37 @@ impl Engine {
         Self { clock, applying, ..self }
     }
 
+    /// Makes this the engine of a further shard, which owns nothing at first. The tenant's definitions come from its home.
+    #[must_use]
+    pub(crate) fn of_further_shard(self, memory: Arc<Metrics>) -> Self {
+        Self { keyspace: RwLock::new(self.keyspace.into_inner().without_buckets()), memory, is_home: false, ..self }
+    }
+
+    /// The metrics that account for the group's data.
+    pub fn memory(&self) -> &Arc<Metrics> {
+        &self.memory
+    }
+
+    /// Whether this is the tenant's first group.
+    pub fn is_home(&self) -> bool {
+        self.is_home
+    }
+
+    /// Adapts a keyspace that this engine is about to use.
+    fn adapt(&self, keyspace: Keyspace) -> Keyspace {
+        let keyspace = keyspace.with_known_level(self.known_level);
+        if self.is_home || keyspace.is_created() { keyspace } else { keyspace.without_buckets() }
+    }
+
+    /// Tells the hub that it has all effects up to a revision. It counts only those of the home.
+    fn skip_to(&self, revision: u64) {
+        self.hub.get().filter(|_| self.is_home).inspect(|hub| hub.skip(revision));
+    }
+
+    pub(crate) fn random(&self) -> u64 {
+        self.env.random()
+    }
+
     /// Copies the group's users to these, from [`Engine::report_to`] on.
     #[must_use]
     pub fn with_users(self, users: Arc<Users>) -> Self {
@@ -139,9 +178,9 @@ impl Engine {
     /// [`Engine::calls`]. `incarnation` is this member's.
     pub fn report_to(&self, hub: Arc<Hub>, incarnation: u128) {
         self.calls.begin(incarnation);
-        let hub = self.hub.get_or_init(|| hub);
+        self.hub.get_or_init(|| hub);
         // Without this, PUBLISH would wait for the effects of a transaction from before the restart.
-        hub.skip(self.with(keyspace_view::View::revision));
+        self.skip_to(self.with(keyspace_view::View::revision));
         self.share_settings(true);
     }
 
@@ -156,7 +195,7 @@ impl Engine {
     /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace is
     /// created, the process keeps its own settings, because they may become those of the group.
     fn share_settings(&self, is_snapshot: bool) {
-        let Some(hub) = self.hub.get().filter(|_| self.is_informed()) else { return };
+        let Some(hub) = self.hub.get().filter(|_| self.is_home && self.is_informed()) else { return };
         self.known(|keyspace| {
             if keyspace.is_created() {
                 hub.adopt_settings(keyspace);
@@ -167,11 +206,11 @@ impl Engine {
 
     /// Records the size of the data, and whether keys can be evicted. Invariant: see [`Metrics::note_data`].
     fn note_data(&self, (footprint, has_policy, has_evictable_keys): (u64, bool, bool)) {
-        self.metrics.note_data(footprint);
-        self.metrics.note_evictable(has_evictable_keys);
+        self.memory.note_data(footprint);
+        self.memory.note_evictable(has_evictable_keys);
         if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
-            self.metrics.overhead.set(if has_policy { self.metrics.fixed_overhead.get() } else { 0 });
-            if !self.metrics.is_of_tenant() {
+            self.memory.overhead.set(if has_policy { self.memory.fixed_overhead.get() } else { 0 });
+            if !self.memory.is_of_tenant() {
                 quorate_common::metrics::allocator::count_finely(has_policy);
             }
             self.reconfigured.notify();
@@ -307,7 +346,7 @@ impl Engine {
 
     /// Whether `maxmemory` lets this member's clients call commands that need memory.
     pub fn has_memory(&self) -> bool {
-        !self.metrics.is_memory_used_up()
+        !self.memory.is_memory_used_up()
     }
 
     /// The budget of reads that run together under the lock, with about `bytes` bytes of replies.
@@ -339,7 +378,7 @@ impl Engine {
         // A long entry may still hold the lock.
         let _ = quorate_raft::blocking(move || {
             let empty = Keyspace::new(engine.with(keyspace_view::View::databases), [0, 0]);
-            freeing::free(std::mem::replace(&mut *engine.keyspace.write(), empty.with_known_level(engine.known_level)));
+            freeing::free(std::mem::replace(&mut *engine.keyspace.write(), engine.adapt(empty)));
             drop(engine.restart_history(Position::default()));
             engine.note_data((0, false, false));
             engine.changes.close();

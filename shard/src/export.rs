@@ -9,7 +9,8 @@ use quorate_keyspace::{ChangePosition, export};
 use quorate_raft::blocking;
 use tokio::sync::mpsc;
 
-use crate::engine::keyspace_of;
+use crate::backup;
+use crate::engine::{keyspace_of, state_of};
 use crate::executor::{ExecError, Executor, Refusal};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's UUID,
@@ -36,13 +37,18 @@ impl Export {
     /// If no leader confirms it in time.
     pub async fn take(executor: &Executor, target: Target, has_keys: bool) -> Result<Self, ExecError> {
         let unavailable = |why: String| ExecError::NotDone(Refusal::Unavailable(why));
+        if let Some(view) = Box::pin(backup::joined(executor)).await? {
+            executor.check_data()?;
+            return Ok(Self { view: state_of(view), target, has_keys, position: ChangePosition::default() });
+        }
         executor.check_replica()?;
         let revision = executor.latest_revision().await?;
         executor.until_applied(revision).await;
         executor.check_data()?;
         let state = executor.group().capture(None, executor.write_timeout()).await;
         let view = state.map_err(|error| unavailable(error.to_string()))?.view;
-        let keyspace = keyspace_of(&*view).filter(|keyspace| keyspace.revision() >= revision);
+        let keyspace =
+            keyspace_of(&*view).filter(|keyspace| keyspace.revision() >= revision && !keyspace.layout().is_sharded());
         let position =
             keyspace.ok_or_else(|| unavailable("This member lags behind; use another one".into()))?.change_position();
         Ok(Self { view, target, has_keys, position })

@@ -84,9 +84,10 @@ impl ProcessCx {
         let metrics = Arc::new(metrics);
         metrics.note_start();
         metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
-        let (limits, wall) = (metrics.clone(), env.clone());
+        let (limits, wall) = (Arc::downgrade(&metrics), env.clone());
         let ids = [Id::SlowlogLogSlowerThan, Id::SlowlogMaxLen, Id::Maxmemory, Id::LatencyMonitorThreshold];
         settings.follow(&ids, move |settings| {
+            let Some(limits) = limits.upgrade() else { return };
             let threshold = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
             limits.slowlog.configure(threshold, settings.slowlog_max_len() as u64);
             limits.memory_limit.set(settings.maxmemory());

@@ -42,6 +42,8 @@ pub struct Profile {
     pub transfers: u64,
     /// Its `tenant-port-offset`.
     pub tenant_port_offset: i32,
+    /// Its `cluster-client-port`.
+    pub cluster_port: Option<u16>,
 }
 
 /// That of a member that has sent none, for example because it runs an earlier version.
@@ -56,6 +58,7 @@ impl Default for Profile {
             catching_up: false,
             transfers: 0,
             tenant_port_offset: 0,
+            cluster_port: None,
         }
     }
 }
@@ -126,6 +129,11 @@ impl Roster {
         self.others.lock().get(&id).map_or(0, |(_, profile)| profile.tenant_port_offset)
     }
 
+    /// The `cluster-client-port` of another member, as far as it is known.
+    pub fn cluster_port(&self, id: MemberId) -> Option<u16> {
+        self.others.lock().get(&id)?.1.cluster_port
+    }
+
     /// Resolves when the result of [`Roster::list`] may differ from that at the time of this call.
     pub fn next_change(&self, group: &Group) -> impl Future<Output = ()> {
         let (profiles, leadership) = (self.changed.next(), group.leadership().next());
@@ -166,6 +174,7 @@ impl Roster {
         let is_drained = || !group.is_dependent() && group.catalog().draining.contains(&status.id);
         Profile {
             sentinel: self.settings.advertise_sentinel(),
+            cluster_port: self.settings.cluster_client_port(),
             zone: self.settings.zone().map(|zone| zone.to_string()),
             priority: if status.no_room || is_drained() { 0 } else { self.settings.leader_priority() },
             maxmemory: self.settings.maxmemory(),

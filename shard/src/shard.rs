@@ -8,11 +8,11 @@ use quorate_keyspace::{Keyspace, Level};
 use quorate_raft::{Applying, Dependent, Group, Node, NodeError, ReplicaId, Spawner, Start, StateMachine};
 use quorate_storage::changes::Store;
 
-use crate::backup;
 use crate::engine::Engine;
 use crate::executor::{Executor, Router, ServerCommandRunner};
 use crate::process::ProcessCx;
 use crate::tasks::{self, Task};
+use crate::{backup, parcels};
 
 /// How a shard opens.
 pub struct ShardConfig {
@@ -49,14 +49,19 @@ impl Shard {
     pub fn open(process: &Arc<ProcessCx>, node: &Node, config: ShardConfig) -> Self {
         let ShardConfig { group, known_level, applying, consensus, runner } = config;
         let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
-        let engine = Engine::new(keyspace, process.env.clone(), process.metrics.clone());
+        let (tenant, home) =
+            (process.shard_of().unwrap_or(process), process.shard_of().and_then(|tenant| tenant.router()));
+        let engine = Engine::new(keyspace, process.env.clone(), tenant.metrics.clone());
         let engine = engine.sharing(process.clock.clone(), applying).with_users(process.users.clone());
+        let engine = if home.is_some() { engine.of_further_shard(process.metrics.clone()) } else { engine };
         let engine = Arc::new(engine.sharing_history_limit(process.metrics.feed_bytes().clone()));
         engine.begin_fed();
         engine.report_to(process.hub.clone(), group.incarnation().as_u128());
 
-        let executor =
-            Executor::sharing(node.clone(), group, engine, process.metrics.clone(), process.long_reads.clone());
+        let executor = match home {
+            Some(home) => home.main().for_shard(group, engine),
+            None => Executor::sharing(node.clone(), group, engine, process.metrics.clone(), process.long_reads.clone()),
+        };
         let limited = Arc::downgrade(&executor);
         process.settings.follow(&[Id::WriteTimeout, Id::ReplyMemoryLimit], move |settings| {
             limited
@@ -73,6 +78,7 @@ impl Shard {
         process.register(Router::new(executor.clone()));
         executor.set_command_runner(runner.clone());
         backup::serve_states(&executor);
+        parcels::supply(&executor);
         let running = tasks::start(process, &executor, runner);
         Self { process: process.clone(), executor, consensus, _tasks: running }
     }
@@ -133,5 +139,15 @@ impl Shard {
     pub async fn until_calls_end(&self, timeout: Duration) {
         // Otherwise the group would pop elements for disconnected clients.
         let _ = tokio::time::timeout(timeout, self.executor.engine().calls().finished()).await;
+    }
+}
+
+impl Drop for Shard {
+    fn drop(&mut self) {
+        match self.process.shard_of() {
+            // This member may not have seen the shard's last changes.
+            Some(tenant) => tenant.hub.everything_changed(),
+            None => self.executor.forget_routes(),
+        }
     }
 }

@@ -8,6 +8,8 @@ use parking_lot::RwLock;
 use quorate_raft::{Catalog, GroupId, MemberId, Placement};
 use serde::{Deserialize, Serialize};
 
+use crate::sharding::Sharding;
+
 /// The name of the tenant that every cluster has.
 pub const DEFAULT_TENANT: &str = "default";
 /// Maximum number of other tenants.
@@ -39,6 +41,13 @@ pub struct Tenant {
     pub placement: Vec<(MemberId, u32)>,
     /// The reason for the last change of the placement.
     pub moved_because: String,
+    /// Its shards.
+    #[serde(skip_serializing_if = "Sharding::is_default")]
+    pub sharding: Sharding,
+    /// Set if the record is not a tenant's, but that of a further shard of the tenant with this first group. Its name is that of
+    /// the tenant, a colon and its own group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shard_of: Option<GroupId>,
 }
 
 impl Default for Tenant {
@@ -54,6 +63,8 @@ impl Default for Tenant {
             replicas: 3,
             placement: Vec::new(),
             moved_because: String::new(),
+            sharding: Sharding::default(),
+            shard_of: None,
         }
     }
 }
@@ -79,7 +90,12 @@ impl Tenant {
         serde_json::from_slice(record).unwrap_or_default()
     }
 
-    /// All tenants of a catalog, by their groups.
+    /// The record of `default`. Only its shards and their number of replicas count.
+    pub fn of_default(catalog: &Catalog) -> Self {
+        Self { name: DEFAULT_TENANT.to_owned(), allow_migrate: true, ..Self::decode(&catalog.main) }
+    }
+
+    /// All other tenants of a catalog, and all further shards, by their groups.
     pub fn all(catalog: &Catalog) -> BTreeMap<GroupId, Self> {
         catalog.records.iter().map(|(id, record)| (*id, Self::decode(record))).collect()
     }

@@ -44,9 +44,10 @@ pub(super) struct Access {
     pub(super) tenant: Option<String>,
 }
 
-/// Parses the name of a tenant, which is then safe in a URL.
+/// Parses the name of a tenant or of one of its shards, which is then safe in a URL.
 pub(super) fn parse_tenant(text: &str) -> Result<String, String> {
-    check_name(text).map(|()| text.to_owned())
+    let shard = text.split_once(':').filter(|(_, group)| group.parse::<u64>().is_ok());
+    check_name(shard.map_or(text, |(tenant, _)| tenant)).map(|()| text.to_owned())
 }
 
 /// Why a request failed.

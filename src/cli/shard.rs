@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{ReplicaView, ShardView, ShardsView};
+use quorate_admin::api::{ReplicaView, ReshardingView, ShardView, ShardsView};
 
 use super::Target;
 use super::http::{self, Client, Problem, refused};
@@ -58,18 +58,59 @@ fn tables(view: &ShardsView) -> String {
     let shards = view.shards.iter().map(|shard| {
         let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
         let why = shard.why.clone().unwrap_or_default();
-        vec![shard.tenant.clone(), shard.state.clone(), leader, bytes(shard.bytes), replicas_text(shard), why]
+        vec![
+            shard.tenant.clone(),
+            shard.state.clone(),
+            leader,
+            bytes(shard.bytes),
+            shard.buckets.to_string(),
+            replicas_text(shard),
+            why,
+        ]
     });
     let members = view.members.iter().map(|member| {
         let (zone, state) = (member.zone.clone().unwrap_or_else(|| "-".to_owned()), member.state.clone());
         let counts = [member.replicas.to_string(), member.leaders.to_string(), bytes(member.bytes)];
         [member.id.to_string(), zone, state].into_iter().chain(counts).collect()
     });
+    let resharding: String = view.resharding.iter().map(|tenant| format!("\n{}\n", resharding_text(tenant))).collect();
     format!(
-        "{}\nWithout 'default', which every member holds:\n\n{}",
-        table(&["tenant", "state", "leader", "data", "replicas", "why"], &shards.collect::<Vec<_>>()),
+        "{}{resharding}\nWithout 'default', which every member holds:\n\n{}",
+        table(&["tenant", "state", "leader", "data", "buckets", "replicas", "why"], &shards.collect::<Vec<_>>()),
         table(&["member", "zone", "state", "replicas", "leaders", "data"], &members.collect::<Vec<_>>()),
     )
+}
+
+fn resharding_text(view: &ReshardingView) -> String {
+    format!(
+        "{} gets {} shard{}; {} of 128 buckets have yet to move; {}",
+        view.tenant,
+        view.shards,
+        if view.shards == 1 { "" } else { "s" },
+        view.buckets_left,
+        view.state
+    )
+}
+
+/// Shows the progress until a tenant has its number of shards. The moves go on if this is interrupted.
+pub(super) fn follow_resharding(client: &Client, name: &str) -> Result<(), Problem> {
+    let mut line = Line::new();
+    loop {
+        match client.get("/v1/shards") {
+            Ok(answer) => {
+                let view: ShardsView = http::view(client, answer)?;
+                let Some(tenant) = view.resharding.iter().find(|tenant| tenant.tenant == name) else {
+                    line.end("");
+                    return Ok(());
+                };
+                line.show(&resharding_text(tenant));
+            }
+            // The next leader continues.
+            Err(Problem::Refused(error)) if error.status >= 500 => {}
+            Err(problem) => return Err(problem),
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
 }
 
 /// Shows the progress of a drain until the member has no replica left.

@@ -77,6 +77,9 @@ struct Change {
     /// File with the password of its user 'default', who may then do everything
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
+    /// Add shards even if recent requests would then fail with -CROSSSLOT
+    #[arg(long, requires = "shards")]
+    force: bool,
 }
 
 /// What only the operator can change.
@@ -88,6 +91,9 @@ struct Limits {
     /// Number of members that hold its data [default: 3, or all members of a smaller cluster]
     #[arg(long, value_name = "3|5")]
     replicas: Option<usize>,
+    /// Number of Raft groups that share its keys; the command shows the progress of the moves
+    #[arg(long, value_name = "1-128")]
+    shards: Option<usize>,
     /// A port of its own on each member; 0 means none
     #[arg(long)]
     port: Option<u16>,
@@ -105,8 +111,8 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 impl Limits {
     fn options(&self) -> TenantOptions {
-        let Self { maxmemory, replicas, port, tls, allow_migrate } = *self;
-        TenantOptions { maxmemory, replicas, port, tls, allow_migrate, ..TenantOptions::default() }
+        let Self { maxmemory, replicas, shards, port, tls, allow_migrate } = *self;
+        TenantOptions { maxmemory, replicas, shards, port, tls, allow_migrate, ..TenantOptions::default() }
     }
 }
 
@@ -115,7 +121,12 @@ impl Change {
         let password = self.password_file.as_deref().map(read_secret).transpose();
         let password =
             password.map_err(|error| refused("bad_password_file", error.to_string(), "nothing was changed"))?;
-        Ok(TenantOptions { password, maxmemory_policy: self.maxmemory_policy.clone(), ..self.limits.options() })
+        Ok(TenantOptions {
+            password,
+            force: self.force.then_some(true),
+            maxmemory_policy: self.maxmemory_policy.clone(),
+            ..self.limits.options()
+        })
     }
 }
 
@@ -151,11 +162,25 @@ impl TenantCommand {
         };
         if self.target.json {
             http::print_json(&answer);
-            return Ok(());
+        } else {
+            Self::print(&client, &answer, &done)?;
         }
+        match &self.action {
+            Action::Create(Change { name, limits, .. })
+            | Action::Set(Change { name, limits, .. })
+            | Action::Restore { name, limits, .. }
+                if limits.shards.is_some() =>
+            {
+                super::shard::follow_resharding(&client, name)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn print(client: &Client, answer: &Value, done: &str) -> Result<(), Problem> {
         print!("{done}");
         if let Some(tenants) = answer.get("tenants").cloned().or_else(|| Some(json!([answer.get("tenant")?]))) {
-            print!("{}", tenants_table(&http::view::<Vec<TenantView>>(&client, tenants)?));
+            print!("{}", tenants_table(&http::view::<Vec<TenantView>>(client, tenants)?));
         }
         if let (Some(password), Some(name)) = (answer["password"].as_str(), answer["tenant"]["name"].as_str()) {
             println!("\nIts password is shown only this once:\n\n  {password}\n");
@@ -228,8 +253,9 @@ fn tenants_table(tenants: &[TenantView]) -> String {
             bytes(tenant.used_memory),
             or_none(tenant.maxmemory.map(bytes)),
             tenant.maxmemory_policy.clone(),
+            tenant.shards.max(1).to_string(),
         ]
     };
     let rows: Vec<_> = tenants.iter().map(row).collect();
-    table(&["name", "state", "leader", "port", "keys", "data", "quota", "eviction"], &rows)
+    table(&["name", "state", "leader", "port", "keys", "data", "quota", "eviction", "shards"], &rows)
 }

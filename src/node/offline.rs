@@ -207,6 +207,20 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     };
     let part = begin(dir, |node, part| {
         let mut catalog = Catalog { draining: BTreeSet::new(), ..survey.catalog().clone() };
+        let records = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant.clone(), data.is_some()));
+        let records: Vec<_> = records.chain([(FIRST_GROUP, Tenant::of_default(all.main.catalog()), true)]).collect();
+        for (home, tenant, _) in
+            records.iter().filter(|(id, ..)| records.iter().any(|(_, one, _)| one.shard_of == Some(*id)))
+        {
+            let own = || records.iter().filter(|(id, one, _)| id == home || one.shard_of == Some(*home));
+            let is_whole = own().all(|(.., is_here)| *is_here) && tenant.sharding.moving.is_none();
+            anyhow::ensure!(
+                is_whole || own().all(|(.., is_here)| !is_here),
+                "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
+                 use a member that holds all of them, or restore a backup",
+                tenant.name
+            );
+        }
         if dir.join(TENANTS).exists() {
             // So that the old one is set aside, even if no tenant is left.
             OsDisk.create_dir_all(&part.join(TENANTS))?;

@@ -114,6 +114,11 @@ async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, K
     let wanted = [
         (settings.port(), "port", Kind::Plain),
         (settings.tls_port(), "tls-port", Kind::Tls),
+        (
+            settings.cluster_client_port().unwrap_or(0),
+            "cluster-client-port",
+            if settings.port() == 0 { Kind::Tls } else { Kind::Plain },
+        ),
         (settings.sentinel_port(), "sentinel-port", Kind::Sentinel),
     ];
     for (port, setting, kind) in wanted.into_iter().filter(|(port, ..)| *port != 0) {

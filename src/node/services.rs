@@ -37,16 +37,22 @@ pub(super) fn start(
     admin: &Arc<AdminService>,
     executor: &Arc<Executor>,
 ) -> Vec<Task<()>> {
-    sessions.pubsub.serve_peers();
     executor.node().serve(executor.group().service(PEER_SERVICE), Arc::new(PeerService(admin.clone())));
-    let (links, runtime) = (Links::new(process.clone(), executor.clone()), Spawner::current());
+    let runtime = Spawner::current();
+    let compare =
+        Task::on(&runtime, compare_after_panics(process.shard_of().unwrap_or(process).clone(), admin.clone()));
+    if process.shard_of().is_some() {
+        return vec![compare];
+    }
+    sessions.pubsub.serve_peers();
+    let links = Links::new(process.clone(), executor.clone());
     admin.serve_links(links.clone());
     vec![
         Task::on(&runtime, follow::run(links)),
         Task::on(&runtime, process.hub.clone().run()),
         Task::on(&runtime, announce::transfers(sessions.clone())),
         Task::on(&runtime, revocation::follow_users(sessions.clone())),
-        Task::on(&runtime, compare_after_panics(process.clone(), admin.clone())),
+        compare,
     ]
 }
 

@@ -1,4 +1,6 @@
 //! Makes this member's tenants match the catalog. It serves the clients of each, and has replicas of some.
+//!
+//! A further shard of a tenant is opened like a tenant without clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +16,8 @@ use quorate_common::errors::with_causes;
 use quorate_frontend::announce;
 use quorate_frontend::server::Forwarded;
 use quorate_frontend::session::{self, Listener, Shared};
-use quorate_raft::{ClientAddress, GroupId, ReplicaId, Skips, Spawner, Throttle};
+use quorate_raft::{Catalog, ClientAddress, GroupId, ReplicaId, Skips, Spawner, Throttle};
+use quorate_shard::executor::Router;
 use quorate_shard::process::ProcessCx;
 use quorate_shard::tasks::Task;
 use quorate_shard::tenants::Tenant;
@@ -185,23 +188,44 @@ impl<'a> Tenants<'a> {
         let is_due = |id: &GroupId| {
             !catalog.records.contains_key(id) && (is_new(id) || self.problems.contains_key(&(*id, false)))
         };
-        for id in catalog.allocated().filter(is_due).collect::<Vec<_>>() {
+        let (due, records): (Vec<GroupId>, _) = (catalog.allocated().filter(is_due).collect(), Tenant::all(&catalog));
+        // First, so that requests to a shard that closes go to another.
+        self.follow_routes(&catalog, &records);
+        for id in due {
             self.close(id);
         }
         self.checked_below = self.checked_below.max(catalog.next_id());
-        let decode = |(id, record): (&GroupId, &bytes::Bytes)| (*id, Tenant::decode(record));
-        for (id, record) in
-            catalog.records.iter().map(decode).filter(|(id, _)| !self.deleted.contains_key(id)).collect::<Vec<_>>()
-        {
-            let followed = self.follow(id, record, catalog.version).await;
-            self.note(id, false, &followed);
+        for (id, record) in &records {
+            if !self.deleted.contains_key(id) {
+                let followed = self.follow(*id, record.clone(), catalog.version).await;
+                self.note(*id, false, &followed);
+            }
         }
+        self.follow_routes(&catalog, &records);
         let groups: Vec<GroupId> = self.open.keys().chain(self.deleted.keys()).copied().collect();
         groups.into_iter().for_each(|id| self.begin_job(id));
         self.version = Some(catalog.version);
     }
 
-    /// Ends a tenant that was deleted.
+    /// Tells each tenant which of the open groups own its buckets.
+    fn follow_routes(&self, catalog: &Catalog, records: &BTreeMap<GroupId, Tenant>) {
+        let (main, default) = (&self.replicas.main, Tenant::of_default(catalog));
+        let executor = |id: &GroupId| Some(self.open.get(id)?.home.shard.executor().clone());
+        let mut shards: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
+        records.iter().for_each(|(id, record)| {
+            record.shard_of.into_iter().for_each(|home| shards.entry(home).or_default().push(*id))
+        });
+        let tenants = records.iter().filter(|(_, record)| record.shard_of.is_none());
+        for (home, record) in
+            tenants.filter_map(|(id, record)| Some((executor(id)?, record))).chain([(main.clone(), &default)])
+        {
+            let shards = shards.remove(&home.group().id()).unwrap_or_default();
+            let unknown = shards.iter().copied().find(|id| !self.open.contains_key(id)).unwrap_or(catalog.next_id());
+            Router::new(home).follow(&record.sharding, shards.iter().filter_map(executor).collect(), unknown);
+        }
+    }
+
+    /// Ends a tenant that was deleted, or one of its shards.
     fn close(&mut self, id: GroupId) {
         let home = self.open.remove(&id).map(|tenant| {
             let name = &tenant.record.name;
@@ -310,8 +334,17 @@ impl<'a> Tenants<'a> {
         #[cfg(not(madsim))]
         super::process::allow_tenants();
         environment.disk().create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let process = member.for_tenant(id, record.clone());
-        process.settings.assign(Id::Dir, &dir.to_string_lossy());
+        let process = match record.shard_of {
+            None => {
+                let process = member.for_tenant(id, record.clone());
+                process.settings.assign(Id::Dir, &dir.to_string_lossy());
+                process
+            }
+            Some(home) if home == main.group().id() => member.for_shard(record.clone()),
+            Some(home) => {
+                self.open.get(&home).context("its tenant is not open")?.home.process.for_shard(record.clone())
+            }
+        };
         let sessions = Shared::new(process.clone());
         let skips = Arc::new(Skips::read(environment.disk(), &dir, id, Arc::default())?.of_tenant(&record.name));
         environment.watch(&skips, services::hang_timeout(&process.settings)).context("cannot start a thread")?;
@@ -333,7 +366,9 @@ impl<'a> Tenants<'a> {
         tasks.push(Task::on(&Spawner::current(), report_failure));
         tasks.push(Task::on(&Spawner::current(), process.clone().until_usable()));
         member.tenants.open.insert(&record.name, &process);
-        self.sessions.other_tenants.insert(&record.name, &sessions);
+        if record.shard_of.is_none() {
+            self.sessions.other_tenants.insert(&record.name, &sessions);
+        }
         self.admin.tenants.insert(&record.name, &admin);
         environment.tenant_up(&process);
         let (home, port, listeners) = (Arc::new(Home { process, shard, skips }), None, Vec::new());

@@ -87,6 +87,12 @@ pub enum Mutant {
     ReplicaIdReused,
     /// A member deletes a replica as soon as its catalog no longer lists it.
     CatalogDeletesReplica,
+    /// A read across shards does not check that its keys have stayed the same.
+    NoSecondRound,
+    /// A member commits the other parts of a transaction that its coordinator has aborted.
+    CommitAfterAbort,
+    /// A coordinator deletes its decision before the other shards have followed it.
+    DecisionForgottenEarly,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -46,6 +46,7 @@ mod relay;
 mod releases;
 mod scripts;
 mod sentinel;
+mod shards;
 mod skip;
 mod slow_commands;
 mod snapshots;

@@ -2,7 +2,7 @@
 //! themselves.
 
 use quorate_testkit::ports::PortBlock;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, wait_until};
 use std::net::SocketAddr;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
@@ -12,6 +12,8 @@ pub struct Pair {
     genuine: RedisServer,
     _ports: PortBlock,
     other: Other,
+    /// Ours has several shards.
+    pub is_sharded: bool,
 }
 
 enum Other {
@@ -25,7 +27,16 @@ impl Pair {
         let mut ports = PortBlock::take();
         let genuine = RedisServer::start(&mut ports, &[]);
         let other = Other::Ours(Cluster::start(ClusterOptions::new(BINARY).members(1)));
-        Pair { genuine, _ports: ports, other }
+        Pair { genuine, _ports: ports, other, is_sharded: false }
+    }
+
+    /// The same with four shards.
+    pub fn with_shards() -> Pair {
+        let pair = Pair::with_ours();
+        let Other::Ours(cluster) = &pair.other else { unreachable!() };
+        // The feature level rises shortly after the start.
+        wait_until("it has four shards", || crate::links::quorate(cluster, "tenant set default --shards 4").ok());
+        Pair { is_sharded: true, ..pair }
     }
 
     /// Two Redis servers.
@@ -33,7 +44,7 @@ impl Pair {
         let mut ports = PortBlock::take();
         let genuine = RedisServer::start(&mut ports, &[]);
         let other = Other::Genuine(RedisServer::start(&mut ports, &[]));
-        Pair { genuine, _ports: ports, other }
+        Pair { genuine, _ports: ports, other, is_sharded: false }
     }
 
     /// The addresses of Redis and of the other server.

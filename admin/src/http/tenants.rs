@@ -122,6 +122,7 @@ pub(super) struct RestoreQuery {
     tls: Option<bool>,
     allow_migrate: Option<bool>,
     replicas: Option<usize>,
+    shards: Option<usize>,
 }
 
 /// A request's body for a thread that may block.
@@ -159,7 +160,7 @@ pub(super) async fn restore(
     body: Body,
 ) -> Response {
     let restore = async {
-        let RestoreQuery { from, maxmemory, port, tls, allow_migrate, replicas } = read_query(query)?;
+        let RestoreQuery { from, maxmemory, port, tls, allow_migrate, replicas, shards } = read_query(query)?;
         app.service.supports_tenants()?;
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
         let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.0.metrics.clone());
@@ -175,6 +176,7 @@ pub(super) async fn restore(
             tls,
             allow_migrate,
             replicas,
+            shards,
             ..TenantOptions::default()
         };
         let service = app.service.clone();

@@ -26,12 +26,13 @@ impl Settings {
         let ports = [
             ("port", self.client_port()),
             ("tls-port", if self.port() == 0 { 0 } else { self.tls_port() }),
+            ("cluster-client-port", self.cluster_client_port().unwrap_or(0)),
             ("sentinel-port", self.sentinel_port()),
             ("peer", peer_at.map_or(0, |at| at.1)),
             ("admin", admin_at.map_or(0, |at| at.1)),
         ];
         for (index, (first, port)) in ports.iter().enumerate() {
-            if *port == 0 && matches!(*first, "tls-port" | "sentinel-port") {
+            if *port == 0 && matches!(*first, "tls-port" | "cluster-client-port" | "sentinel-port") {
                 continue;
             }
             if *port == 0 {

@@ -106,6 +106,8 @@ settings! {
         "Whether admin HTTP requires HTTPS; optional: accept both";
 
     ["Sentinel and Cluster clients"]
+    ClusterClientPort "cluster-client-port", Kind::Int(0, 65535), "0", PINNED,
+        "Port for cluster clients, which go directly to the leader of each shard; with TLS if port is 0; 0: none";
     SentinelPort "sentinel-port", Kind::Int(0, 65535), "0", PINNED, "Port for the Sentinel API; 0: none";
     AdvertiseSentinel "advertise-sentinel", Kind::Shaped(shapes::address), "", PINNED,
         "HOST:PORT at which clients reach the Sentinel port [default: the host of 'advertise-client']";

@@ -233,6 +233,12 @@ impl Settings {
         self.number(Id::TenantPortOffset) as i32
     }
 
+    /// `cluster-client-port`.
+    #[inline]
+    pub fn cluster_client_port(&self) -> Option<u16> {
+        Some(self.natural(Id::ClusterClientPort) as u16).filter(|port| *port != 0)
+    }
+
     /// `sentinel-port`; 0: none.
     pub fn sentinel_port(&self) -> u16 {
         self.natural(Id::SentinelPort) as u16

@@ -325,7 +325,7 @@ impl Caches {
                 tracker.invalidate(Some([key.1.clone()].into()), post);
                 holder.revision = NO_VALUE;
             }
-            holder.changed = revision;
+            holder.changed = holder.changed.max(revision);
             let keep = holder.is_reading || holder.revision != NO_VALUE;
             if !keep {
                 *values -= 1;

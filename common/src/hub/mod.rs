@@ -610,6 +610,12 @@ impl Hub {
     /// [`Hub::interests`] from before the entry was applied, and `revision` that of the keyspace afterwards. Returns the
     /// number of messages and events that are lost because too many wait.
     pub fn publish(&self, effects: &[Effect], wanted: Interests, revision: u64) -> usize {
+        self.invalidate_changes(effects, wanted, revision);
+        self.announce(effects, revision)
+    }
+
+    /// The first half of [`Hub::publish`].
+    pub fn invalidate_changes(&self, effects: &[Effect], wanted: Interests, revision: u64) {
         if wanted.meets(Interests::CHANGES) {
             self.invalidate(effects, revision);
         } else if self.interests().meets(Interests::CHANGES) {
@@ -617,10 +623,9 @@ impl Hub {
             // changed key.
             self.everything_changed();
         }
-        self.announce(effects, revision)
     }
 
-    /// Queues events and messages. See [`Hub::publish`]; `revision` is 0 if they belong to no entry.
+    /// Queues events and messages. See [`Hub::publish`]; `revision` is 0 if they belong to no entry of the tenant's first group.
     pub fn announce(&self, effects: &[Effect], revision: u64) -> usize {
         let is_queued = |effect: &&Effect| matches!(effect, Effect::Event { .. } | Effect::Message { .. });
         self.deliveries.push(effects.iter().filter(is_queued).cloned().collect(), revision)

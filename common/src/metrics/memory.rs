@@ -86,6 +86,10 @@ pub(super) struct Accounting {
     correction: AtomicI64,
     /// The group's policy allows to evict some key.
     has_evictable_keys: AtomicBool,
+    /// These are of a shard of `default`, whose limit is the member's.
+    shares_limit: bool,
+    /// For a member: how many such shards can evict a key.
+    evictable_shards: AtomicU64,
     /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
     fed_room: AtomicU8,
     /// Only voters cause evictions.
@@ -142,7 +146,34 @@ impl Metrics {
 
     /// Records whether the group's policy allows to evict any key.
     pub fn note_evictable(&self, has_keys: bool) {
-        self.accounting.has_evictable_keys.store(has_keys, Relaxed);
+        if self.accounting.has_evictable_keys.swap(has_keys, Relaxed) != has_keys
+            && let Some(member) = self.limiting_member()
+        {
+            member.accounting.evictable_shards.fetch_add(if has_keys { 1 } else { u64::MAX }, Relaxed);
+        }
+    }
+
+    /// Metrics that account for the memory of a further shard of this tenant.
+    #[must_use]
+    pub fn for_shard(self: &Arc<Self>) -> Self {
+        let mut shard = self.member.as_ref().unwrap_or(self).for_tenant();
+        shard.accounting.shares_limit = self.member.is_none();
+        shard
+    }
+
+    fn limiting_member(&self) -> Option<&Self> {
+        self.member.as_deref().filter(|_| self.accounting.shares_limit)
+    }
+
+    /// Whether this group, or for a member any shard of `default`, can evict a key.
+    fn has_evictable_keys(&self) -> bool {
+        self.accounting.has_evictable_keys.load(Relaxed) || self.accounting.evictable_shards.load(Relaxed) > 0
+    }
+
+    /// Whether the member could allocate this many more bytes below `maxmemory`.
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        let member = self.member.as_deref().unwrap_or(self);
+        bytes == 0 || !(1..member.allocated_bytes() + bytes).contains(&member.memory_limit.get())
     }
 
     /// Records whether this member votes.
@@ -157,6 +188,9 @@ impl Metrics {
 
     /// The bytes that count beyond `maxmemory`.
     fn beyond_limit(&self) -> u64 {
+        if let Some(member) = self.limiting_member() {
+            return member.beyond_limit();
+        }
         match self.memory_limit.get() {
             0 => 0,
             limit => self.counted_memory(self.allocated_bytes()).saturating_sub(limit),
@@ -166,7 +200,8 @@ impl Metrics {
     /// The bytes that eviction should free; 0 if there is room, or no key to evict.
     pub fn excess_memory(&self) -> u64 {
         let beyond = if self.evicts() { self.beyond_limit() } else { 0 };
-        if beyond == 0 { 0 } else { beyond + self.memory_limit.get() / AHEAD_PARTS }
+        let shards = self.limiting_member().map_or(1, |member| member.accounting.evictable_shards.load(Relaxed).max(1));
+        if beyond == 0 { 0 } else { (beyond + self.memory_limit.get() / AHEAD_PARTS).div_ceil(shards) }
     }
 
     /// Whether commands that need memory have to wait for eviction.
@@ -230,7 +265,7 @@ impl Metrics {
         }
         let Accounting { data, rest, sampled_data, .. } = &self.accounting;
         let (data, mut rest, sampled) = (data.load(SeqCst), rest.load(Relaxed), sampled_data.load(Relaxed));
-        if self.evicts() && data < sampled && rest > 0 {
+        if self.has_evictable_keys() && !self.accounting.is_learner.load(Relaxed) && data < sampled && rest > 0 {
             // A part of it belongs to keys that are gone. If that counted, eviction could remove all the others.
             rest = (rest as f64 * data as f64 / sampled as f64) as i64;
         }
@@ -243,7 +278,7 @@ impl Metrics {
     }
 
     fn exceeds_limits(&self) -> bool {
-        let is_used_up = !self.accounting.has_evictable_keys.load(Relaxed) && self.beyond_limit() > 0;
+        let is_used_up = !self.accounting.shares_limit && !self.has_evictable_keys() && self.beyond_limit() > 0;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
         }
@@ -253,7 +288,7 @@ impl Metrics {
     /// A warning for operators, if this member is at or near `maxmemory`.
     pub fn memory_warning(&self) -> Option<String> {
         let (used, limit) = (self.counted_memory(self.allocated_bytes()), self.memory_limit.get());
-        if limit == 0 || self.accounting.has_evictable_keys.load(Relaxed) || used <= limit / 100 * NEAR_PERCENT {
+        if limit == 0 || self.has_evictable_keys() || used <= limit / 100 * NEAR_PERCENT {
             return None;
         }
         let (state, effect) = if used > limit { ("has reached", "rejects") } else { ("is near", "will reject") };

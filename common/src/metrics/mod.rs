@@ -6,6 +6,7 @@
 pub mod allocator;
 pub mod backups;
 pub mod commands;
+pub mod cross_slot;
 pub mod histogram;
 pub mod history;
 pub mod latency;
@@ -50,6 +51,8 @@ pub struct Metrics {
     pub history: History,
     /// Latency spikes.
     pub latency: LatencyMonitor,
+    /// The requests that several shards would refuse.
+    pub cross_slot: cross_slot::CrossSlot,
 
     /// Connections accepted.
     pub connections: Counter,
@@ -151,6 +154,7 @@ impl Metrics {
             names,
             slowlog: SlowLog::default(),
             history: History::default(),
+            cross_slot: Default::default(),
             latency: LatencyMonitor::default(),
             connections: Counter::new(),
             connections_rejected: Counter::new(),

@@ -128,16 +128,46 @@ impl std::ops::Deref for ServerCx<'_> {
 
 impl<'a> ServerCx<'a> {
     /// The context of a command.
-    pub fn new<'c>(shared: &'a Shared, caller: Option<&'a Client>, db: u16, call: &impl ClientCommand<'c>) -> Self {
+    pub fn new<'c>(shared: &'a Shared, caller: Option<&'a Client>, db: u16, _call: &impl ClientCommand<'c>) -> Self {
         let router = if caller.is_some() { shared.ready() } else { shared.router() };
         Self {
             shared,
             caller,
             db,
-            executor: router.map(|router| router.of_call(call)),
+            executor: router.map(|router| router.main()),
             #[cfg(test)]
             shown: None,
         }
+    }
+
+    /// Makes the command concern the shard of its key, instead of the tenant's first group.
+    #[must_use]
+    pub(crate) fn in_shard(self, shard: Option<&'a Arc<Executor>>) -> Self {
+        Self { executor: shard.or(self.executor), ..self }
+    }
+
+    /// The groups that hold the tenant's keys. A command that another member has forwarded concerns only its own.
+    pub(crate) fn shards(&self) -> Result<Vec<Arc<Executor>>, CmdError> {
+        let own = self.executor()?;
+        let routes = own.routes().filter(|_| self.caller.is_some());
+        Ok(routes.map_or_else(
+            || vec![own.clone()],
+            |routes| routes.shards().into_iter().map(|(shard, _)| shard.clone()).collect(),
+        ))
+    }
+
+    /// Whether the caller sees this member as a master. In a cluster with several shards, all are.
+    pub(crate) fn is_master(&self, leads: bool) -> bool {
+        if self.redirects() {
+            leads || self.executor.is_some_and(|group| group.routes().is_some())
+        } else {
+            self.settings.is_master(leads)
+        }
+    }
+
+    /// Whether the caller may use CLUSTER.
+    pub(crate) fn cluster_enabled(&self) -> bool {
+        self.settings.cluster_enabled() || self.redirects()
     }
 
     /// The group that the command concerns, or the error for a member that is loading.
@@ -168,7 +198,7 @@ impl<'a> ServerCx<'a> {
     /// The keyspace as this member knows it, for statistics. It may lack the keys. Reading it blocks nothing.
     pub fn keyspace(&self) -> View {
         let empty = || Keyspace::new(self.settings.databases(), [0, 0]).view();
-        self.executor.map_or_else(empty, |executor| executor.engine().known(View::clone))
+        self.executor.map_or_else(empty, |executor| executor.totals())
     }
 
     /// Facts about the log and the checkpoint.
@@ -182,7 +212,7 @@ impl<'a> ServerCx<'a> {
 
     /// Whether followers reply with `-MOVED` instead of forwarding to the leader, so that clients see a cluster.
     pub fn redirects(&self) -> bool {
-        self.settings.follower_mode() == quorate_common::config::FollowerMode::Redirect
+        self.shared.redirects(self.caller)
     }
 }
 

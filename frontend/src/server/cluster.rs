@@ -1,27 +1,30 @@
-//! CLUSTER: shows the group as a cluster of one shard.
+//! CLUSTER: shows a tenant with one shard as a primary with replicas. With several, each member is the master of the buckets that it
+//! leads, and has no replicas, because clients expect one role for each address.
 //!
-//! Only with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like Redis without cluster support,
+//! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like Redis without cluster support,
 //! because some plain clients probe with CLUSTER NODES.
 
 use quorate_keyspace::args::Args;
+use quorate_keyspace::base::buckets::slot_ranges;
 use quorate_keyspace::cx::ReadCx;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::slot_of;
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, flag};
 use quorate_keyspace::trie::Keyed;
+use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
 use quorate_raft::GroupStatus;
 use quorate_shard::roster::{Listed, Presence};
 
 use crate::context::LOADING;
 use crate::dispatch::facts::{host_port, node_id, shard_id};
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
+use crate::steering::master_of;
 
 /// The number of hash slots.
 const SLOTS: i64 = 16_384;
 
 fn enabled(cx: &ServerCx<'_>) -> Result<(), CmdError> {
-    if cx.settings.cluster_enabled() {
+    if cx.cluster_enabled() {
         return Ok(());
     }
     Err(CmdError::fixed("ERR This instance has cluster support disabled"))
@@ -31,10 +34,15 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
     Box::pin(async move {
         enabled(cx)?;
         let status = cx.group().await;
-        let (state, served) = if status.leader.is_some() { ("ok", SLOTS) } else { ("fail", 0) };
+        let routes = cx.executor().ok().and_then(|home| home.routes());
+        let has_leaders = routes.map_or(status.leader.is_some(), |routes| {
+            routes.shards().iter().all(|(shard, _)| shard.group().leader().is_some())
+        });
+        let size = Nodes::list(cx).await.buckets.iter().filter(|buckets| **buckets != 0).count().max(1);
+        let (state, served) = if has_leaders { ("ok", SLOTS) } else { ("fail", 0) };
         let text = format!(
             "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{served}\r\n\
-             cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:1\r\n\
+             cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\n\
              cluster_current_epoch:{term}\r\ncluster_my_epoch:{term}\r\ncluster_stats_messages_sent:0\r\n\
              cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
             SLOTS - served,
@@ -63,6 +71,8 @@ struct Nodes {
     status: GroupStatus,
     /// The primary comes first. Other members that stop are left out.
     members: Vec<Listed>,
+    /// The buckets of each master. The members after these are replicas of the first.
+    buckets: Vec<Buckets>,
     group: String,
 }
 
@@ -72,8 +82,25 @@ impl Nodes {
     async fn of(cx: &ServerCx<'_>) -> Result<Self, CmdError> {
         enabled(cx)?;
         cx.caller.inspect(|client| client.update(|view| view.knows_cluster = true));
-        let status = cx.group().await;
+        Ok(Self::list(cx).await)
+    }
+
+    async fn list(cx: &ServerCx<'_>) -> Self {
+        let (status, group) = (cx.group().await, cx.facts().group.clone());
         let mut members = cx.members(&status);
+        for Listed { status, .. } in &mut members {
+            status.member.client = cx.address_for(cx.caller, status.id, &status.member.client);
+        }
+        // Other clients may send each command to any member.
+        if let Some(routes) = cx.executor().ok().and_then(|home| home.routes()).filter(|_| cx.redirects()) {
+            let masters: Vec<_> =
+                routes.shards().into_iter().map(|(shard, buckets)| (master_of(shard), buckets)).collect();
+            let led = |member: &Listed| {
+                masters.iter().filter(|(id, _)| *id == member.status.id).fold(0, |all, (_, more)| all | more)
+            };
+            members.retain(|member| member.serves() || led(member) != 0 || member.status.id == status.id);
+            return Self { buckets: members.iter().map(led).collect(), status, members, group };
+        }
         let leads = |member: &Listed| status.leader == Some(member.status.id) && member.presence != Presence::Down;
         members
             .retain(|member| member.presence != Presence::Stopping || leads(member) || member.status.id == status.id);
@@ -81,29 +108,36 @@ impl Nodes {
         if let Some(primary) = primary {
             members[..=primary].rotate_right(1);
         }
-        Ok(Self { status, members, group: cx.facts().group.clone() })
+        Self { status, members, buckets: vec![ALL_BUCKETS], group }
     }
 
     fn id(&self, member: &Listed) -> String {
         node_id(&self.group, member.status.id)
     }
 
+    /// The master at this position, and its replicas.
+    fn shard(&self, at: usize) -> impl Iterator<Item = &Listed> {
+        self.members.get(at).into_iter().chain(self.members.iter().skip(self.buckets.len()))
+    }
+
     /// The line of the member at this position in CLUSTER NODES.
     fn line(&self, at: usize) -> String {
         let member = &self.members[at];
-        let is_down = member.presence == Presence::Down;
+        let (is_down, buckets) = (member.presence == Presence::Down, self.buckets.get(at));
+        let ranges =
+            slot_ranges(buckets.copied().unwrap_or(0)).map(|range| format!(" {}-{}", range.start(), range.end()));
         format!(
             "{} {}@{} {}{}{} {} 0 0 {} {}{}",
             self.id(member),
             member.status.member.client,
             host_port(&member.status.member.peer).1,
             if member.status.id == self.status.id { "myself," } else { "" },
-            if at == 0 { "master" } else { "slave" },
+            if buckets.is_some() { "master" } else { "slave" },
             if is_down { ",fail" } else { "" },
-            if at == 0 { "-".to_owned() } else { self.id(&self.members[0]) },
+            if buckets.is_some() { "-".to_owned() } else { self.id(&self.members[0]) },
             self.status.term,
             if is_down { "disconnected" } else { "connected" },
-            if at == 0 { " 0-16383" } else { "" },
+            ranges.collect::<String>(),
         )
     }
 }
@@ -111,19 +145,29 @@ impl Nodes {
 fn slots<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let nodes = Nodes::of(cx).await?;
-        let (primary, replicas) = nodes.members.split_first().ok_or(LOADING)?;
-        let members: Vec<&Listed> = [primary].into_iter().chain(replicas.iter().filter(|m| m.serves())).collect();
-        out.array(1);
-        out.array(2 + members.len());
-        out.int(0);
-        out.int(SLOTS - 1);
-        for member in members {
-            let (host, port) = host_port(&member.status.member.client);
-            out.array(4);
-            out.bulk(host.as_bytes());
-            out.int(i64::from(port));
-            out.bulk(nodes.id(member).as_bytes());
-            out.array(0);
+        nodes.members.first().ok_or(LOADING)?;
+        let ranges = nodes
+            .buckets
+            .iter()
+            .enumerate()
+            .flat_map(|(at, buckets)| slot_ranges(*buckets).map(move |range| (range, at)));
+        let mut ranges: Vec<_> = ranges.collect();
+        ranges.sort_by_key(|(range, _)| *range.start());
+        out.array(ranges.len());
+        for (range, at) in ranges {
+            let members: Vec<_> =
+                nodes.shard(at).enumerate().filter(|(nth, member)| *nth == 0 || member.serves()).collect();
+            out.array(2 + members.len());
+            out.int(i64::from(*range.start()));
+            out.int(i64::from(*range.end()));
+            for (_, member) in members {
+                let (host, port) = host_port(&member.status.member.client);
+                out.array(4);
+                out.bulk(host.as_bytes());
+                out.int(i64::from(port));
+                out.bulk(nodes.id(member).as_bytes());
+                out.array(0);
+            }
         }
         Ok(())
     })
@@ -132,16 +176,17 @@ fn slots<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> 
 fn shards<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let nodes = Nodes::of(cx).await?;
-        out.array(1);
-        out.map(2);
-        out.bulk(b"slots");
-        out.array(2);
-        out.int(0);
-        out.int(SLOTS - 1);
-        out.bulk(b"nodes");
-        out.array(nodes.members.len());
-        for (at, member) in nodes.members.iter().enumerate() {
-            write_shard_node(&nodes, member, at == 0, out);
+        out.array(nodes.buckets.len());
+        for (at, buckets) in nodes.buckets.iter().enumerate() {
+            out.map(2);
+            out.bulk(b"slots");
+            out.array(2 * slot_ranges(*buckets).count());
+            slot_ranges(*buckets)
+                .flat_map(|range| [*range.start(), *range.end()])
+                .for_each(|slot| out.int(slot.into()));
+            out.bulk(b"nodes");
+            out.array(nodes.shard(at).count());
+            nodes.shard(at).enumerate().for_each(|(nth, member)| write_shard_node(&nodes, member, nth == 0, out));
         }
         Ok(())
     })
@@ -187,10 +232,12 @@ fn replicas<'a>(
         let nodes = Nodes::of(cx).await?;
         match nodes.members.iter().position(|member| nodes.id(member).as_bytes() == args[2]) {
             None => return Err(CmdError::new(format!("ERR Unknown node {}", args[2].escape_ascii()))),
-            Some(1..) => return Err(CmdError::fixed("ERR The specified node is not a master")),
-            Some(0) => out.array(nodes.members.len() - 1),
+            Some(at) if at >= nodes.buckets.len() => {
+                return Err(CmdError::fixed("ERR The specified node is not a master"));
+            }
+            Some(_) => out.array(nodes.members.len() - nodes.buckets.len()),
         }
-        (1..nodes.members.len()).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
+        (nodes.buckets.len()..nodes.members.len()).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
         Ok(())
     })
 }

@@ -6,12 +6,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_common::config::Appendfsync;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
+use quorate_shard::executor::Executor;
 use tokio::time::Instant;
 
 use super::group::refused;
@@ -22,7 +24,16 @@ const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// Takes a checkpoint and waits until it is on disk.
 pub(super) async fn checkpoint(cx: &ServerCx<'_>) -> Result<(), CmdError> {
-    cx.executor()?.group().checkpoint().await.map(drop).map_err(refused)
+    for group in replicas(cx)? {
+        group.checkpoint().await.map_err(refused)?;
+    }
+    Ok(())
+}
+
+/// The tenant's first group, and its other shards of which this member has a replica.
+fn replicas(cx: &ServerCx<'_>) -> Result<Vec<quorate_raft::Group>, CmdError> {
+    let others = cx.shards()?.into_iter().filter(|shard| !shard.engine().is_home() && !shard.engine().is_fed());
+    Ok([cx.executor()?.clone()].into_iter().chain(others).map(|shard| shard.group().clone()).collect())
 }
 
 /// Waits until `voters` other voters have this connection's writes on disk, or until the timeout (`None`: no limit).
@@ -36,7 +47,12 @@ async fn wait_replicated(cx: &ServerCx<'_>, voters: u64, timeout: Option<Duratio
     let longest = if may_wait { cx.settings.write_timeout() / 2 } else { Duration::ZERO };
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let held = wait_on_leader(cx, voters, left.min(longest)).await?;
+        let shards = cx.shards()?;
+        let counts = join_all(
+            shards.iter().map(|shard| wait_on_leader(cx, shard, voters, left.min(longest))).collect::<Vec<_>>(),
+        )
+        .await;
+        let held = counts.into_iter().try_fold(u64::MAX, |least, count| count.map(|count| least.min(count)))?;
         if held >= voters || !repeats || left <= longest {
             return Ok(held);
         }
@@ -44,8 +60,12 @@ async fn wait_replicated(cx: &ServerCx<'_>, voters: u64, timeout: Option<Duratio
 }
 
 /// Asks the leader how many other voters have all writes of now, and lets it wait for `voters` of them.
-async fn wait_on_leader(cx: &ServerCx<'_>, voters: u64, timeout: Duration) -> Result<u64, CmdError> {
-    let executor = cx.executor()?;
+async fn wait_on_leader(
+    cx: &ServerCx<'_>,
+    executor: &Executor,
+    voters: u64,
+    timeout: Duration,
+) -> Result<u64, CmdError> {
     // A forwarded command is on the leader already. At least 1 ms, because 0 stands for no limit.
     if cx.caller.is_some() {
         let args = ["WAIT".to_owned(), voters.to_string(), timeout.as_millis().max(1).to_string()].map(Bytes::from);
@@ -72,8 +92,9 @@ fn bgsave(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     args.keyword("schedule");
     args.end()?;
     cx.executor()?.check_replica()?;
-    let group = cx.executor()?.group().clone();
-    tokio::spawn(async move { group.checkpoint_soon().await });
+    for group in replicas(cx)? {
+        tokio::spawn(async move { group.checkpoint_soon().await });
+    }
     out.simple("Background saving started");
     Ok(())
 }
@@ -123,7 +144,7 @@ fn waitaof<'a>(
             out.int(held as i64);
         } else {
             let sync = tokio::time::timeout(timeout.unwrap_or(FOREVER).min(FOREVER), cx.executor()?.node().sync_log());
-            let has_log = !cx.executor()?.engine().is_fed();
+            let has_log = cx.shards()?.iter().all(|shard| !shard.engine().is_fed());
             out.int(i64::from(local == 1 && has_log && matches!(sync.await, Ok(Ok(())))));
             // With this policy, the other members also acknowledge entries without a sync.
             out.int(0);

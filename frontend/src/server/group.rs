@@ -14,7 +14,7 @@ use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 fn role<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let status = cx.group().await;
-        if cx.settings.is_master(status.role == Role::Leader) {
+        if cx.is_master(status.role == Role::Leader) {
             role_of_master(&status, out);
         } else {
             role_of_replica(&status, out);

@@ -373,7 +373,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
 fn replication(facts: &Facts<'_>, out: &mut String) {
     let group = &facts.group;
     let offset = group.applied.unwrap_or(0);
-    let master = facts.cx.settings.is_master(group.role == Role::Leader);
+    let master = facts.cx.is_master(group.role == Role::Leader);
     fields!(out, "role" => if master { "master" } else { "slave" });
     if !master {
         let leader = group.members.iter().find(|m| Some(m.id) == group.leader);
@@ -544,7 +544,7 @@ fn latencystats(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn cluster(facts: &Facts<'_>, out: &mut String) {
-    fields!(out, "cluster_enabled" => u8::from(facts.cx.settings.cluster_enabled()));
+    fields!(out, "cluster_enabled" => u8::from(facts.cx.cluster_enabled()));
 }
 
 fn keyspace(facts: &Facts<'_>, out: &mut String) {

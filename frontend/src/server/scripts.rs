@@ -1,18 +1,38 @@
 //! The subcommands of SCRIPT and FUNCTION that concern running scripts. The keyspace has the others.
 
+use bytes::Bytes;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SCRIPTS;
-use quorate_keyspace::reply::ReplyBuf;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, acl, flag};
 
-use crate::dispatch::{Place, ServerCx, ServerHandler};
+use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
-/// Stops the scripts that run on this member.
-fn kill(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    cx.executor()?.engine().scripts().kill()?;
-    out.ok();
-    Ok(())
+/// Stops the scripts of this group. The home also asks the leaders of the other shards.
+fn kill<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+    Box::pin(async move {
+        let own = cx.executor()?;
+        let mut outcomes = vec![own.engine().scripts().kill()];
+        let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
+        let routes = own.routes().filter(|_| own.engine().is_home());
+        let shards = routes.iter().flat_map(|routes| routes.shards()).map(|(shard, _)| shard.clone());
+        for shard in shards.filter(|shard| !shard.engine().is_home()).collect::<Vec<_>>() {
+            let reply =
+                if shard.group().is_leader() { None } else { shard.run_on_leader(Proto::Resp2, 0, &args).await? };
+            outcomes.push(match reply.as_ref().map(|reply| reply.trim_ascii_end()) {
+                None => shard.engine().scripts().kill(),
+                Some([b'-', error @ ..]) => Err(CmdError::new(String::from_utf8_lossy(error))),
+                Some(_) => Ok(()),
+            });
+        }
+        // A script that cannot be stopped matters more than a shard without one.
+        let rank =
+            |outcome: &Result<(), CmdError>| outcome.as_ref().err().map(|error| error.text().starts_with("NOTBUSY"));
+        outcomes.into_iter().min_by_key(rank).unwrap_or(Ok(()))?;
+        out.ok();
+        Ok(())
+    })
 }
 
 fn function_stats(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -49,7 +69,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
         &[sub(
             "kill",
             "Stops the running scripts that have not written anything.",
-            ServerHandler::Now(Place::Leader, kill),
+            ServerHandler::Later(Place::Leader, kill),
             Meta { since: "2.6.0", ..KILL },
         )],
     ),
@@ -59,7 +79,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             sub(
                 "kill",
                 "Stops the running functions that have not written anything.",
-                ServerHandler::Now(Place::Leader, kill),
+                ServerHandler::Later(Place::Leader, kill),
                 Meta { since: "7.0.0", ..KILL },
             ),
             sub(

@@ -5,19 +5,23 @@
 //! disconnected. It parses the received data after the command.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_common::hub::Take;
+use quorate_keyspace::commands::Reach;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, CallId};
 use quorate_raft::Pieces;
-use quorate_shard::engine::CallOutcome;
-use quorate_shard::executor::{CallStart, ExecError, Executor, Unit};
+use quorate_shard::engine::{CallOutcome, Ticket};
+use quorate_shard::executor::{CallStart, ExecError, Executor, Retries, Unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
+use super::routing::reach_of;
 use super::{READ_BYTES, Session};
 use crate::connection::registry::Client;
 use crate::dispatch::{Admitted, Call, Class, Permit, ServerCx};
@@ -57,14 +61,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return;
         }
         let (proto, db, client) = (self.state.proto, self.state.db, self.client.clone());
-        let group = self.shared.groups().of_call(&permit).clone();
+        let group = self.route.group(&self.shared).clone();
         let Admission { user, version, .. } = self.state.admission();
         let user = user.map(<[u8]>::to_vec);
         let admission = Admission { user: user.as_deref(), version, ..Admission::DEFAULT };
         let unit = |id| Unit::admitted_call(id, proto, &admission, db, permit);
         let reads = permit.entry.class == Class::Read;
         let cached = self.begin_read(&group, std::iter::once((db, permit)));
-        let end = self.unless_closed(run(&group, &client, reads, unit)).await;
+        let (shared, slot) =
+            (self.shared.clone(), || if let Reach::Slot(slot) = reach_of(&permit).0 { Some(slot) } else { None });
+        let owner = || slot().map(|slot| shared.groups().of_slot(slot));
+        let end = self.unless_closed(follow_moves(group.clone(), owner, &client, reads, unit)).await;
         self.state.written = group.acknowledged();
         let end = end.map(|end| match end {
             End::Reply(reply) => ExecError::unless_outdated(reply).map_or_else(End::Failed, End::Reply),
@@ -162,10 +169,41 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 }
 
-async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallId) -> Unit) -> End {
-    let began = Instant::now();
-    let ticket = group.engine().calls().enter(reads);
-    let limit = match group.begin_call(&ticket, &unit).await {
+/// Runs a call, and proposes it to the next `owner` of its keys when they move. It keeps its timeout and what it waits for.
+async fn follow_moves(
+    mut group: Arc<Executor>,
+    owner: impl Fn() -> Option<Arc<Executor>>,
+    client: &Client,
+    reads: bool,
+    unit: impl Fn(CallId) -> Unit,
+) -> End {
+    let (began, mut waited, mut retries) = (Instant::now(), None::<Bytes>, Retries::default());
+    loop {
+        let ticket = group.engine().calls().enter(reads);
+        waited.iter().for_each(|call| ticket.resume(call.clone()));
+        match run(&group, &ticket, began, client, reads, &unit).await {
+            End::Reply(reply) if group.was_moved(&reply) => retries = Retries::default(),
+            End::Failed(error) if error == ExecError::MOVED => {}
+            end => return end,
+        }
+        waited = ticket.call().cloned();
+        drop(ticket);
+        // The session dispatches a call again that has not waited yet, or that several shards refuse.
+        let may_go_on = waited.is_some() && retries.pause(group.write_timeout()).await;
+        let Some(next) = owner().filter(|_| may_go_on) else { return End::Failed(ExecError::MOVED) };
+        group = next;
+    }
+}
+
+async fn run(
+    group: &Executor,
+    ticket: &Ticket,
+    began: Instant,
+    client: &Client,
+    reads: bool,
+    unit: impl Fn(CallId) -> Unit,
+) -> End {
+    let limit = match group.begin_call(ticket, &unit).await {
         Ok(CallStart::Done(reply)) => return End::Reply(reply),
         Ok(CallStart::Waiting(limit)) => limit,
         Err(error) => return End::Failed(error),
@@ -173,7 +211,7 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
     let blocked = client.blocking.begin(limit.is_some());
     let request = tokio::select! {
         biased;
-        ended = group.end_call(&ticket, &unit) => return match ended {
+        ended = group.end_call(ticket, &unit) => return match ended {
             Ok(reply) => reply.map_or(End::Timeout, End::Reply),
             Err(error) => End::Failed(error),
         },
@@ -182,9 +220,10 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
         () = sleep_until(group.timeout_of_call(began, limit.unwrap_or(LONGEST).min(LONGEST))) => None,
     };
     ticket.cancel();
-    let reply = match group.within_timeout(ticket.settled()).await {
-        Some(CallOutcome::Done(reply)) => Some(reply),
-        _ => None,
+    let (reply, was_moved) = match group.within_timeout(ticket.settled()).await {
+        Some(CallOutcome::Done(reply)) if group.was_moved(std::slice::from_ref(&reply)) => (None, true),
+        Some(CallOutcome::Done(reply)) => (Some(reply), false),
+        _ => (None, false),
     };
     let with_error = request.as_ref().is_some_and(|request| request.with_error);
     if let Some(request) = request {
@@ -194,7 +233,7 @@ async fn run(group: &Executor, client: &Client, reads: bool, unit: impl Fn(CallI
         Some(reply) => End::Reply(vec![reply]),
         // The group may have served the call, and this member does not know it yet. So do not reply as after a timeout,
         // which would mean that the call took nothing.
-        None if !reads && !ticket.has_not_run() => End::Failed(ExecError::unsettled()),
+        None if !reads && !was_moved && !ticket.has_not_run() => End::Failed(ExecError::unsettled()),
         None if with_error => End::Unblocked,
         None if client.must_leave() => End::Dismissed,
         None => End::Timeout,

@@ -1,6 +1,5 @@
 //! Conditions that delay, reject or redirect a command: CLIENT PAUSE, `maxmemory`, and `follower-mode redirect`.
 
-use quorate_common::config::FollowerMode;
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
 use quorate_keyspace::error::CmdError;
@@ -115,7 +114,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !permit.entry.runs_script || !self.shared.is_loaded() {
             return permit.entry.flags;
         }
-        let view = self.shared.groups().of_call(&permit).engine().known(View::clone);
+        let view = self.shared.groups().main().engine().known(View::clone);
         view.flags_of_call(permit.keyspace(), &slices(permit.request))
     }
 
@@ -128,17 +127,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             })
     }
 
-    /// Whether to redirect the client to the leader (`follower-mode redirect`, CLIENT CAPA redirect).
+    /// Whether the client sees a cluster.
+    #[inline]
+    pub(super) fn redirects(&self) -> bool {
+        self.shared.redirects(Some(&self.client))
+    }
+
+    /// Whether to redirect the client to the leader (`follower-mode redirect`, `cluster-client-port`, CLIENT CAPA redirect).
     pub(super) fn must_redirect(&self, run: Admitted<'_>) -> bool {
-        let first = run.first();
+        let (first, group) = (run.first(), || self.route.group(&self.shared).group());
         // During an election, it is better to forward the command of a client that only can follow redirections.
-        let knows_leader =
-            || self.shared.is_loaded() && self.shared.groups().of_call(&first).group().leader().is_some();
-        (self.shared.settings.follower_mode() == FollowerMode::Redirect
-            || self.state.follows_redirects && knows_leader())
+        let knows_leader = || self.shared.is_loaded() && self.route.routes.is_none() && group().leader().is_some();
+        // Other members may not know of a move yet, and would send the client back.
+        let has_master =
+            || self.route.routes.is_none() || self.route.shard().is_some() && !self.route.retries.have_begun();
+        (self.redirects() || self.state.follows_redirects && knows_leader())
             && !(self.state.read_only && first.entry.class != Class::Write)
             && self.shared.is_loaded()
-            && !self.shared.groups().of_call(&first).group().is_leader()
+            && has_master()
+            && !group().is_leader()
     }
 
     /// Replies with `-MOVED` if the client must go to the leader, which aborts an open transaction. Returns whether it
@@ -158,15 +165,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Delays a command that needs memory while eviction is far behind, at most for `write-timeout`. As in Redis, it then runs.
     pub(super) async fn await_eviction(&mut self, call: &Resolved<'_>) {
-        let Some(call) = call.as_ref().ok().filter(|call| self.may_need_memory(call)) else { return };
-        self.shared.groups().of_call(call).await_room(Metrics::is_eviction_behind).await;
+        if call.as_ref().is_ok_and(|call| self.may_need_memory(call)) {
+            self.route.group(&self.shared).await_room(Metrics::is_eviction_behind).await;
+        }
     }
 
     /// Waits until this member has applied all acknowledged writes, if `maxmemory` may reject the call: a follower may
     /// be over its limit only because it has not applied a deletion yet.
     pub(super) async fn see_deletions(&mut self, call: &Resolved<'_>) {
-        let Some(call) = call.as_ref().ok().filter(|call| self.may_need_memory(call)) else { return };
-        let group = self.shared.groups().of_call(call);
+        if !call.as_ref().is_ok_and(|call| self.may_need_memory(call)) {
+            return;
+        }
+        let group = self.route.group(&self.shared);
         if !group.group().is_leader()
             && let Ok(revision) = group.latest_revision().await
         {
@@ -189,7 +199,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     pub(super) fn memory_is_used_up(&self) -> bool {
-        self.shared.metrics.is_memory_used_up()
+        self.memory().is_memory_used_up()
+    }
+
+    /// The metrics that account for the memory of the present command's shard.
+    #[inline]
+    pub(super) fn memory(&self) -> &Metrics {
+        self.route.shard().map_or(&self.shared.metrics, |shard| shard.engine().memory())
     }
 
     /// Replies with `-MOVED` to each command that names a key. Returns false if none does: then the leader must serve
@@ -206,11 +222,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         for (key, permit) in keys.into_iter().zip(run.iter()) {
             self.shared.metrics.commands.rejected(permit.entry.index);
-            let line = match (self.shared.groups().of_call(&permit).group().leader(), key) {
-                (Some((_, leader)), _) if self.shared.settings.follower_mode() != FollowerMode::Redirect => {
+            let line = match (self.route.group(&self.shared).group().leader(), key) {
+                (Some((_, leader)), _) if !self.redirects() => {
                     format!("REDIRECT {}", leader.client)
                 }
-                (Some((_, leader)), slot) => format!("MOVED {} {}", slot.unwrap_or(0), leader.client),
+                (Some((id, leader)), slot) => {
+                    format!(
+                        "MOVED {} {}",
+                        slot.unwrap_or(0),
+                        self.shared.address_for(Some(&self.client), id, &leader.client)
+                    )
+                }
                 (None, _) => "CLUSTERDOWN No leader is known; nothing was done".into(),
             };
             self.out.error(&line);

@@ -22,6 +22,7 @@ mod notice_tests;
 mod ops;
 mod output;
 mod replica;
+mod routing;
 mod runs;
 mod scripts;
 mod socket;
@@ -33,6 +34,7 @@ mod users;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::resp::{Command, Limits, Parser, skip_reply};
@@ -43,7 +45,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, Prefetch, ReadRun};
-use quorate_shard::executor::{ANSWER_BYTES, ExecError, Unit};
+use quorate_shard::executor::{ANSWER_BYTES, ExecError, Retries, Unit};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -59,6 +61,7 @@ use blocking::may_block;
 use gate::is_of_http;
 use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
 use listener::Open;
+use routing::{Route, Target};
 use socket::{READ_BYTES, Socket};
 use subscribe::{ends_subscriptions, is_confirmed};
 
@@ -90,6 +93,7 @@ struct Session<S> {
     socket: Socket<S>,
     client: Arc<Client>,
     state: State,
+    route: Route,
     out: ReplyBuf,
     /// Unparsed bytes in the input buffer: before the current batch was removed, and after it.
     unread: [usize; 2],
@@ -118,6 +122,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             socket,
             client,
             state,
+            route: Route::default(),
             out,
             unread: [0; 2],
             unanswered: 0,
@@ -142,6 +147,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         while self.read(Pause::Idle).await? && Box::pin(self.run_until_idle()).await? {
             self.socket.stream.free_input();
             self.out = ReplyBuf::new(self.state.proto);
+            // An idle connection must not keep a deleted shard.
+            self.route = Route::default();
         }
         Ok(())
     }
@@ -261,7 +268,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 // subscription come before its end.
                 self.flush().await?;
             }
-            if self.shared.metrics.is_eviction_behind() {
+            self.steer(&calls[at]);
+            if self.memory().is_eviction_behind() {
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.await_eviction(&calls[at])).await;
             }
@@ -287,6 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 continue;
             }
             at += answered;
+            self.route.retries = Retries::default();
             if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
                 self.state.caching = false;
             }
@@ -335,11 +344,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !plain || class == Class::Server || self.is_restricted() || self.state.monitor {
             return None;
         }
+        if matches!(self.route.target, Target::Nowhere(_)) {
+            return None;
+        }
         if self.state.idempotency_key.is_some() || self.relies_on_copy(entry) && self.shared.users.is_outdated() {
             return None;
         }
         // CLIENT CACHING applies to exactly one command.
-        let end = if self.state.caching { 1 } else { self.run_end(calls, class) };
+        let end = if self.state.caching { 1 } else { self.run_end(self.within_shard(calls), class) };
         admit(self.state.user.as_deref(), &calls[..end]).ok()
     }
 
@@ -410,10 +422,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if self.state.multi.is_some() && !entry.runs_in_multi() {
             return self.queue(admitted);
         }
+        if let Target::Nowhere(error) = self.route.target.clone() {
+            return self.refuse(request, &error, Some(entry));
+        }
         match entry.class {
             // MEMORY USAGE and WATCH have keys, too.
             Class::Server if self.sends_away(admitted) => {}
-            Class::Server => self.local(admitted).await,
+            Class::Server => {
+                if entry.session_op() == Some(SessionOp::Migrate) {
+                    self.note_unfit(admitted);
+                }
+                self.local(admitted).await;
+            }
             _ => self.keyspace_run(admitted).await,
         }
     }
@@ -437,7 +457,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let mut began = Instant::now();
         let start = self.out.bytes().len();
-        if has_key {
+        if self.route.routes.is_some() {
+            // Boxed, to keep the future of every session small.
+            Box::pin(self.spread_scripts(run.iter())).await;
+        } else {
+            self.note_unfit(run);
+        }
+        if self.route.target == Target::Across {
+            Box::pin(self.across(run)).await;
+        } else if has_key {
             self.writes(run).await;
         } else if run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await {
             // The script has written nothing, and its reply is in the output.
@@ -468,7 +496,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if publishes {
             self.report_own_subscriptions().await;
         }
-        let group = self.shared.groups().of_call(&run.first());
+        let group = self.route.group(&self.shared);
         let unit = batch(self.state.proto, self.state.db, &self.write_admission(run.iter()), run)
             .sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.
@@ -498,7 +526,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     at += done;
                     cut_short = at < end;
                 }
-                Err(error) if error == ExecError::USERS_CHANGED => return self.fail(error, run.len() - at).await,
+                Err(error) if [ExecError::USERS_CHANGED, ExecError::MOVED].contains(&error) => {
+                    return self.fail(error, run.len() - at).await;
+                }
                 Err(error) => {
                     for _ in at..end {
                         self.out.error(&error.to_string());
@@ -524,7 +554,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let db = self.state.db;
         let (mode, proto) = (self.read_mode(), self.state.proto);
         let notices = self.may_notify(Take::BeforeInvalidation);
-        let group = self.shared.groups().of_call(&run.first());
+        let group = self.route.group(&self.shared);
         if mode == ReadMode::Local {
             self.state.see_writes(group).await;
         }
@@ -570,7 +600,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Whether commands that read keys outside of a unit run on the leader.
     fn asks_leader(&self) -> bool {
-        self.read_mode() != ReadMode::Local || self.shared.ready().is_some_and(|all| all.main().engine().is_fed())
+        self.read_mode() != ReadMode::Local
+            || self.shared.is_loaded() && self.route.group(&self.shared).engine().is_fed()
     }
 
     fn read_mode(&self) -> ReadMode {
@@ -615,7 +646,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         if let Some(groups) = self.shared.ready() {
             // The reply to SUBSCRIBE, CLIENT TRACKING and the like promises that the client misses nothing.
-            groups.main().await_interests().await;
+            match &self.route.routes {
+                Some(_) => {
+                    _ = Box::pin(join_all(
+                        groups.groups().iter().map(|group| group.await_interests()).collect::<Vec<_>>(),
+                    ))
+                    .await
+                }
+                None => groups.main().await_interests().await,
+            }
         }
         let start = start.min(self.out.bytes().len());
         self.account(call, began, start);
@@ -624,8 +663,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn server_command(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         if permit.place() == Place::Leader && self.shared.is_loaded() && self.asks_leader() {
             let (proto, db) = (self.state.proto, self.state.db);
-            match self.shared.groups().of_call(&permit).run_on_leader(proto, db, permit.request.args()).await {
+            match self.route.group(&self.shared).run_on_leader(proto, db, permit.request.args()).await {
                 Ok(None) => {}
+                Ok(Some(reply)) if reply.starts_with(b"-TRYAGAIN") => return Err(ExecError::MOVED.into()),
                 Ok(Some(reply)) => {
                     self.out.raw(&reply);
                     return Ok(());
@@ -635,11 +675,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         // INFO and others report this member's state, which must include the writes of all its clients.
         if self.shared.is_loaded() && !permit.entry.has(flag::FAST) {
-            let group = self.shared.groups().of_call(&permit);
-            group.until_applied(group.acknowledged()).await;
+            for group in self.shared.groups().groups() {
+                group.until_applied(group.acknowledged()).await;
+            }
         }
-        let (shared, client) = (self.shared.clone(), self.client.clone());
-        let cx = ServerCx::new(&shared, Some(&client), self.state.db, &permit);
+        let (shared, client, shard) = (self.shared.clone(), self.client.clone(), self.route.shard().cloned());
+        let cx = ServerCx::new(&shared, Some(&client), self.state.db, &permit).in_shard(shard.as_ref());
         let notices = self.may_notify(Take::All);
         // Some commands have a long reply to each argument.
         self.out.bound(self.out.written().saturating_add(LARGEST));

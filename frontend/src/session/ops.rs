@@ -1,7 +1,6 @@
 //! Commands that concern the connection itself.
 
 use bytes::Bytes;
-use quorate_common::config::FollowerMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::Admission;
 use quorate_keyspace::error::CmdError;
@@ -109,8 +108,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let (shared, client) = (self.shared.clone(), self.client.clone());
         let Admission { user, version, .. } = self.state.admission();
         let user = user.map(<[u8]>::to_vec);
-        let mut migration = Migration::new(shared.groups().of_call(&permit), shared.tls.as_ref(), self.state.db, &plan)
-            .admitted(Admission { user: user.as_deref(), version, ..Admission::DEFAULT });
+        let group = self.route.group(&shared).clone();
+        let mut migration = Migration::new(&group, shared.tls.as_ref(), self.state.db, &plan).admitted(Admission {
+            user: user.as_deref(),
+            version,
+            ..Admission::DEFAULT
+        });
         let sent = async {
             tokio::select! {
                 biased;
@@ -127,7 +130,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return Ok(());
         }
         let finished = migration.finish().await;
-        self.state.written = shared.groups().of_call(&permit).acknowledged();
+        self.state.written = group.acknowledged();
         match finished? {
             Outcome::Moved => self.out.ok(),
             Outcome::NoKey => self.out.simple("NOKEY"),
@@ -206,6 +209,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     fn hello_reply(&mut self) {
         let settings = &self.shared.settings;
         let leads = self.shared.is_loaded() && self.shared.groups().main().group().is_leader();
+        let redirects = self.redirects();
+        let is_master = if redirects { leads || self.route.routes.is_some() } else { settings.is_master(leads) };
         let out = &mut self.out;
         let (is_sentinel, zone) = (self.shared.watched.is_some(), settings.zone());
         out.map(7 - usize::from(is_sentinel) + usize::from(zone.is_some()));
@@ -221,9 +226,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if is_sentinel {
             out.bulk(b"sentinel");
         } else {
-            out.bulk(if settings.follower_mode() == FollowerMode::Redirect { b"cluster" } else { b"standalone" });
+            out.bulk(if redirects { b"cluster" } else { b"standalone" });
             out.bulk(b"role");
-            out.bulk(if settings.is_master(leads) { b"master" } else { b"replica" });
+            out.bulk(if is_master { b"master" } else { b"replica" });
         }
         out.bulk(b"modules");
         out.array(0);

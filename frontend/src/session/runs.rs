@@ -31,9 +31,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Returns the end of the run that starts with the first call: the next command of another class. A few quick reads
     /// between writes run together with the writes, because each switch between reads and writes costs a log round
     /// trip.
-    ///
-    /// All commands of a run belong to one group. With several groups, a run also ends at the next command whose keys
-    /// another group holds.
     pub(super) fn run_end(&self, calls: &[Resolved<'_>], class: Class) -> usize {
         // Monitors see a script before the commands that it calls.
         let is_shown = |call: &Call<'_>| call.entry.runs_script && self.shared.hub.is_monitored();
@@ -88,8 +85,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if value_calls().nth(1).is_none() {
             return run.len();
         }
-        let Some(Ok(first)) = run.first() else { return run.len() };
-        let engine = self.shared.groups().of_call(first).engine();
+        let engine = self.route.group(&self.shared).engine();
         let db = self.state.db;
         engine.with(|keyspace| {
             let mut bytes = 0;

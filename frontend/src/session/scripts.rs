@@ -4,6 +4,7 @@
 //! When it calls a write, it stops before anything has changed, and runs again through the log. From then on, it runs
 //! through the log at once.
 
+use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::Group;
@@ -51,13 +52,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         true
     }
 
+    /// Caches the scripts that are new to this member in all shards, so that EVALSHA finds them for any key.
+    pub(super) async fn spread_scripts<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>) {
+        for call in calls.filter(|call| call.entry.runs_script).collect::<Vec<_>>() {
+            let (Some(routes), args) = (self.route.routes.clone(), slices(call.request)) else { return };
+            let (home, groups) = (routes.home(), routes.defined());
+            let source = home.engine().known(|view| view.uncached_script(call.keyspace(), &args));
+            let Some(unit) = source.filter(|_| self.read_mode() != ReadMode::Local).map(encode_script_unit) else {
+                continue;
+            };
+            // If one fails, EVALSHA returns NOSCRIPT there. The home comes last, because it says that the others have the script.
+            let spread = async {
+                join_all(
+                    groups[1..].iter().map(|group| group.write(Unit::of_member(unit.clone()))).collect::<Vec<_>>(),
+                )
+                .await;
+                let _ = home.write(Unit::of_member(unit.clone())).await;
+                home.until_applied(home.acknowledged()).await;
+            };
+            let notices = self.may_notify(Take::Nothing);
+            self.socket.meanwhile(notices, spread).await;
+        }
+    }
+
     /// Adds the script of an EVAL or EVAL_RO to the cache after it has run as a read.
     async fn cache_script(&mut self, call: Permit<'_>) {
         // A local read must not wait for a group that may be out of reach.
         if self.read_mode() == ReadMode::Local && call.entry.class == Class::Read {
             return;
         }
-        let group = self.shared.groups().of_call(&call);
+        let group = self.route.group(&self.shared);
         let args = slices(call.request);
         let source = group.engine().known(|view| view.uncached_script(call.keyspace(), &args));
         if let Some(source) = source {

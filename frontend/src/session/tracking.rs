@@ -1,14 +1,16 @@
 //! Client-side caching: the keys that a client reads after CLIENT TRACKING.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::hub::caches::{NOT_CACHING, Reading, Tracking};
-use quorate_keyspace::View;
+use quorate_keyspace::commands::named_keys;
 use quorate_keyspace::spec::keys_of;
-use quorate_shard::executor::Executor;
+use quorate_keyspace::{View, slot_of};
+use quorate_raft::GroupId;
+use quorate_shard::executor::{Executor, Joined, Routes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
@@ -22,7 +24,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return;
         }
         let notices = self.may_notify(Take::All);
-        for group in self.shared.groups().all() {
+        for group in self.shared.groups().groups() {
             self.socket.meanwhile(notices, group.until_applied(group.acknowledged())).await;
         }
     }
@@ -64,6 +66,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn end_read(&self, reading: Option<Reading>, seen: Option<Option<u64>>) {
         if let Some(reading) = reading {
             self.shared.hub.end_read(self.client.id, reading, seen);
+        }
+    }
+
+    /// Like [`Session::begin_read`], for commands on several shards.
+    pub(super) fn begin_reads_across(&self, routes: &Routes, calls: &[(u16, Permit<'_>)]) -> Vec<(GroupId, Reading)> {
+        let mut keys: BTreeMap<GroupId, BTreeSet<(u16, Bytes)>> = BTreeMap::new();
+        for (db, permit) in calls.iter().filter(|(_, permit)| self.caching().is_some() && may_read(permit)) {
+            for key in named_keys(permit.keyspace(), &slices(permit.request)) {
+                keys.entry(routes.owner(slot_of(key))).or_default().insert((*db, Bytes::copy_from_slice(key)));
+            }
+        }
+        let revision = |id| routes.group(id).map_or(0, |group| group.engine().known(View::revision));
+        keys.into_iter()
+            .map(|(id, keys)| (id, self.shared.hub.begin_read(self.client.id, keys, || revision(id))))
+            .collect()
+    }
+
+    /// Like [`Session::end_read`]. Reads that have run in the log are tracked there, unless one shard has read for others.
+    pub(super) fn end_reads_across(&self, readings: Vec<(GroupId, Reading)>, joined: Option<&Joined>) {
+        for (id, reading) in readings {
+            let shown = |joined: &Joined| {
+                joined.revisions.iter().find(|(group, _)| *group == id).map(|(_, revision)| *revision)
+            };
+            // Revision 0 invalidates the values at once.
+            let seen = joined.and_then(|joined| shown(joined).or(joined.has_gathered.then_some(0)));
+            self.end_read(Some(reading), seen.map(Some));
         }
     }
 

@@ -4,6 +4,7 @@
 //! commands in between. WATCH stores the revisions of keys. They are compared when the transaction is applied, so a
 //! change of the leader does not matter. A read-only transaction runs under the shared lock, without the log.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,13 +14,15 @@ use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::slot_of;
 use quorate_keyspace::spec::flag;
 use quorate_raft::Pieces;
-use quorate_shard::executor::{ExecError, Unit};
+use quorate_shard::executor::{ExecError, Router, Unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::idempotency::sets_key;
+use super::routing::Target;
 use super::{Session, split_replies};
 use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit, slices};
@@ -44,6 +47,19 @@ fn denied_since(denial: &CmdError) -> CmdError {
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no \
          longer allowed for the following reason: {reason}"
     ))
+}
+
+/// The revisions of keys, each from its shard.
+async fn revisions(router: &Router, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
+    let Some(routes) = router.routes() else { return router.main().revisions(keys).await };
+    let (owners, mut found): (Vec<_>, _) =
+        (keys.iter().map(|(_, key)| routes.owner(slot_of(key))).collect(), vec![0; keys.len()]);
+    for group in BTreeSet::from_iter(&owners).into_iter().filter_map(|id| routes.group(*id)) {
+        let places: Vec<usize> = (0..keys.len()).filter(|at| owners[*at] == group.group().id()).collect();
+        let own: Vec<_> = places.iter().map(|at| keys[*at].clone()).collect();
+        places.into_iter().zip(group.revisions(&own).await?).for_each(|(at, revision)| found[at] = revision);
+    }
+    Ok(found)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -101,11 +117,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             // Copy the keys, because slices would keep the whole request in memory.
             let fresh: Vec<(u16, Bytes)> = fresh.map(|key| (db, Bytes::copy_from_slice(key))).collect();
             let revisions = if self.shared.is_loaded() && !fresh.is_empty() {
-                // All watched keys belong to the group that runs the transaction.
-                let group = self.shared.groups().of_key(&keys[0]);
                 let notices = self.may_notify(Take::All);
-                let revisions = self.socket.meanwhile(notices, group.revisions(&fresh)).await;
-                revisions?
+                self.socket.meanwhile(notices, revisions(self.shared.groups(), &fresh)).await?
             } else {
                 vec![UNKNOWN_REVISION; fresh.len()]
             };
@@ -211,10 +224,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn run_plan(&mut self, plan: &Plan<'_>, out: &mut ReplyBuf) -> Result<Pieces, ExecError> {
         let proto = out.proto();
         let head = UnitHead { kind: UnitKind::Transaction, proto, watches: plan.watches };
-        let group = match plan.keyspace().next() {
-            Some((_, permit)) => self.shared.groups().of_call(&permit),
-            None => self.shared.groups().main(),
-        };
+        let permits = || plan.keyspace().map(|(_, permit)| permit);
+        self.steer_transaction(permits(), plan.watches);
+        if self.route.routes.is_some() {
+            self.refusal_of_shard(permits()).map_or(Ok(()), Err)?;
+            // Boxed, to keep the future of every session small.
+            Box::pin(self.spread_scripts(permits())).await;
+        }
+        if self.route.target == Target::Across {
+            let reply = Box::pin(self.run_across(plan.keyspace().collect(), plan.watches, proto, plan.notices)).await?;
+            return Ok(vec![reply]);
+        }
+        let group = &self.route.group(&self.shared).clone();
         let needs_log = plan
             .keyspace()
             .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
@@ -223,7 +244,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.state.has_published = true;
                 self.report_own_subscriptions().await;
             }
-            let permits = || plan.keyspace().map(|(_, permit)| permit);
             let unit =
                 Unit::admitted(head, &self.write_admission(permits()), plan.keyspace()).sent_by(self.sender(permits()));
             let replies = self.socket.meanwhile(plan.notices, group.write(unit)).await;
@@ -301,6 +321,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if !self.follow_users() || self.client.is_killed() {
                 return self.out.error("ERR the connection is being closed, so this command has not run");
             }
+            self.steer(call);
             match self.admit_queued(call) {
                 Ok(admitted) => self.local(admitted).await,
                 Err(denied) => self.out.fail(&denied),

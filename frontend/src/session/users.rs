@@ -122,12 +122,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         catch_up(&self.shared).await
     }
 
-    /// Handles the error of a unit. Returns `Ok` if the users have changed, and this member has got the new ones: then its
+    /// Handles the error of a unit. Returns `Ok` if its keys have moved, or this member has got new users: then its
     /// commands must be checked again.
     ///
     /// # Errors
     /// The reply to each command.
     pub(super) async fn readmit(&mut self, error: CmdError) -> Result<(), CmdError> {
+        if error == ExecError::MOVED.into() {
+            return if Box::pin(self.route.retries.pause(self.shared.settings.write_timeout())).await {
+                Ok(())
+            } else {
+                Err(error)
+            };
+        }
         if error != ExecError::USERS_CHANGED.into() {
             return Err(error);
         }

@@ -74,3 +74,6 @@ pub const LINKS: Level = 4;
 
 /// From this level on, a group can have a catalog of tenants.
 pub const TENANTS: Level = 4;
+
+/// From this level on, a tenant can have several shards.
+pub const SHARDS: Level = 4;

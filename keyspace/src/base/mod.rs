@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod args;
+pub mod buckets;
 pub(crate) mod buffer;
 pub mod deferred;
 pub mod error;

@@ -159,6 +159,16 @@ impl<'a> Reader<'a> {
         self.take(usize::try_from(len).unwrap_or(usize::MAX))
     }
 
+    /// Reads elements up to the end.
+    pub(crate) fn rest<T>(&mut self, mut read: impl FnMut(&mut Self) -> Result<T, Corrupt>) -> Result<Vec<T>, Corrupt> {
+        std::iter::from_fn(|| (!self.rest.is_empty()).then(|| read(self))).collect()
+    }
+
+    /// The number of bytes that were not read yet.
+    pub(crate) fn left(&self) -> usize {
+        self.rest.len()
+    }
+
     pub(crate) fn end(&self) -> Result<(), Corrupt> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.corrupt("bytes left over")) }
     }

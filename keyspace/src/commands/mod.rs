@@ -34,6 +34,7 @@ pub(crate) mod load;
 pub mod object;
 mod publish;
 pub(crate) mod random;
+mod reach;
 pub(crate) mod record;
 pub mod scan;
 pub mod scripting;
@@ -42,6 +43,8 @@ pub mod sort;
 mod table;
 mod undo_pop;
 
+pub(crate) use self::reach::only_key;
+pub use self::reach::{Reach, SORT_SPANS_SLOTS, named_keys, reach};
 pub(crate) use self::table::is_known;
 pub use self::table::{lookup, lookup_full, table};
 pub use self::undo_pop::{is_pop, undo_pop};

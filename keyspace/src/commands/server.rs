@@ -9,6 +9,7 @@ use crate::cx::{ReadCx, WriteCx};
 use crate::spec::{Arg, Command, Group, Handler, Meta, Work, acl, flag};
 
 fn dbsize(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    cx.enter_all();
     out.int(cx.len() as i64);
     Ok(())
 }

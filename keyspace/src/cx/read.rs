@@ -6,8 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use super::Probe;
+use crate::base::buckets::{BUCKET_SLOTS, Obstacle};
 use crate::base::error::CmdError;
-use crate::base::hasher::{Hasher, Rng};
+use crate::base::hasher::{Hasher, Rng, SLOTS};
+use crate::base::reply::{Mark, ReplyBuf};
 use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
 use crate::item::Item;
@@ -65,6 +68,10 @@ pub struct Moment {
     /// CLIENT NO-TOUCH.
     pub(crate) no_touch: Cell<bool>,
     uses: RefCell<Vec<KeyUse>>,
+    /// The first obstacle that the reads have met. Then their replies are wrong.
+    pub(crate) obstacle: Cell<Option<Obstacle>>,
+    /// Set if the reads are one shard's part of a read across shards.
+    pub(crate) probe: Cell<Option<Probe>>,
 }
 
 impl Moment {
@@ -72,7 +79,7 @@ impl Moment {
     pub fn new(now_ms: u64, seed: u64) -> Self {
         let [hits, misses, hidden, steps] = [const { Cell::new(0) }; 4];
         let (switch, missed, scripts) = (None, None, RefCell::default());
-        let (user, no_touch, uses) = Default::default();
+        let (user, no_touch, uses, obstacle, probe) = Default::default();
         Self {
             now_ms,
             seed,
@@ -87,6 +94,8 @@ impl Moment {
             user,
             no_touch,
             uses,
+            obstacle,
+            probe,
         }
     }
 
@@ -131,6 +140,21 @@ impl Moment {
     /// Takes the keys that were missed, each with its database, if they are collected.
     pub fn take_missed(&self) -> Vec<(u16, Bytes)> {
         self.missed.as_ref().map(RefCell::take).unwrap_or_default()
+    }
+
+    /// Call this after reads that began at `mark`. If they have met an obstacle, replaces their replies with it.
+    #[inline]
+    pub fn is_obstructed(&self, mark: Mark, out: &mut ReplyBuf) -> bool {
+        let Some(obstacle) = self.obstacle.take() else { return false };
+        self.reset([0; 3]);
+        out.truncate(mark);
+        obstacle.put(out);
+        true
+    }
+
+    /// The obstacle that a look at keys has met, if any.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.obstacle.get()
     }
 
     /// The number of look-ups that found a key.
@@ -313,15 +337,40 @@ impl<'a> ReadCx<'a> {
         }
     }
 
+    /// Invariant: each look at a slot passes here or [`ReadCx::enter_all`], so no read outside the log can miss an obstacle.
+    #[inline]
+    fn enter(&self, slot: u16, item: Option<&Item>) {
+        if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() || moment.probe.get().is_some()) {
+            moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_at(slot)));
+            moment.probe.update(|probe| {
+                let (probe, slots) = (probe?, self.slots());
+                let changed_at = slots.slot(slot).map_or(0, |keys| keys.changed_at()).max(slots.floor_of(slot));
+                let due_ms = item.filter(|item| !item.is_expired(self.now_ms)).map_or(u64::MAX, Item::due_at);
+                Some(Probe { changed_at: probe.changed_at.max(changed_at), due_ms: probe.due_ms.min(due_ms), ..probe })
+            });
+        }
+    }
+
+    /// Call this before a look at the whole database.
+    pub(crate) fn enter_all(&self) {
+        if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() && moment.probe.get().is_none()) {
+            moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_to_all()));
+        }
+    }
+
     /// The item of a key, without counting a hit or a miss.
     pub(crate) fn peek(&self, key: &[u8]) -> Option<&'a Item> {
-        self.slots().get(Place::of(&self.view.hasher, key)).filter(|item| self.shows(item))
+        let place = Place::of(&self.view.hasher, key);
+        let item = self.slots().get(place);
+        self.enter(place.slot, item);
+        item.filter(|item| self.shows(item))
     }
 
     /// The item of a key. An expired key always counts as hidden: as in Redis, an access removes it.
     pub fn get(&self, key: &[u8]) -> Option<&'a Item> {
         let place = Place::of(&self.view.hasher, key);
         let item = self.slots().get(place);
+        self.enter(place.slot, item);
         let expired = item.is_some_and(|item| item.is_expired(self.now_ms));
         if expired {
             self.hide();
@@ -363,11 +412,13 @@ impl<'a> ReadCx<'a> {
 
     /// The n-th item (below [`ReadCx::len`]) in the group's order; `None` if it has expired.
     pub fn nth(&self, n: u64) -> Option<&'a Item> {
+        self.enter_all();
         self.slots().nth(n).filter(|item| self.shows(item))
     }
 
     /// All items that have not expired, in the group's order. [`Keyed::key`](crate::trie::Keyed::key) returns the key of an item.
     pub fn iter(&self) -> impl Iterator<Item = &'a Item> + use<'a> {
+        self.enter_all();
         let cx = *self;
         self.slots().iter().filter(move |item| cx.shows(item))
     }
@@ -375,6 +426,7 @@ impl<'a> ReadCx<'a> {
     /// The items of one slot that have not expired.
     pub fn iter_slot(&self, slot: u16) -> impl Iterator<Item = &'a Item> + use<'a> {
         let cx = *self;
+        self.enter(slot, None);
         let keys = self.slots().slot(slot).map(|slot| slot.iter());
         keys.into_iter().flatten().map(|(_, item)| item).filter(move |item| cx.shows(item))
     }
@@ -382,7 +434,12 @@ impl<'a> ReadCx<'a> {
     /// Passes about `count` items from `cursor` on to `each`, and returns the next cursor, 0 at the end. A scan finds every
     /// key that exists from its beginning to its end.
     pub fn scan(&self, cursor: u64, count: usize, mut each: impl FnMut(&'a Item)) -> u64 {
-        self.slots().scan_page(cursor, count, |item| {
+        let Some(slot) = u16::try_from(cursor >> 32).ok().filter(|slot| usize::from(*slot) < SLOTS) else { return 0 };
+        self.enter(slot, None);
+        // Another shard continues at the first bucket that this one does not own.
+        let bucket = u32::from(slot / BUCKET_SLOTS);
+        let end = (bucket + (self.view.layout.buckets >> bucket).trailing_ones()) as usize * usize::from(BUCKET_SLOTS);
+        self.slots().scan_before(end, cursor, count, |item| {
             if self.shows(item) {
                 each(item);
             }

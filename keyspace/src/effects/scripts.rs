@@ -46,6 +46,7 @@ pub struct ScriptCalls {
     pub messages: Vec<(u8, String)>,
     /// The calls that were denied.
     pub denied: Vec<DeniedCall>,
+    has_undeclared_keys: bool,
     is_wanted: bool,
     is_monitored: bool,
     room: usize,
@@ -68,6 +69,15 @@ impl ScriptCalls {
     pub fn bytes(&self) -> usize {
         let (nodes, texts) = (self.counts.len() + self.errors.len(), SHOWN_BYTES.saturating_sub(self.room));
         size_of::<Self>() + nodes.next_multiple_of(11) * SHOWN_HEAD + texts
+    }
+
+    pub(crate) fn note_undeclared(&mut self) {
+        self.has_undeclared_keys = self.is_wanted;
+    }
+
+    /// Whether the script has used a key that it could not use in a tenant with several shards.
+    pub fn has_undeclared_keys(&self) -> bool {
+        self.has_undeclared_keys
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -121,7 +121,7 @@ impl KeyspaceState {
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
             // The policy may have changed, too.
             let may_go = |item: &Item| policy.is_some_and(|policy| !policy.is_volatile || item.expire_at().is_some());
-            if !item.is_some_and(|item| item.revision() <= chosen_at && may_go(item)) {
+            if !item.is_some_and(|item| item.revision() <= chosen_at && may_go(item)) || self.locks.cover(place.slot) {
                 continue;
             }
             let item = self.database(db).remove(place, revision);

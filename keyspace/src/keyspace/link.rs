@@ -1,17 +1,23 @@
 //! Applies the units of a link ([`crate::state::link`]).
+//!
+//! In a tenant with several shards, each unit is a transaction on all of them, and each runs the commands on its own keys. A
+//! command that fails stops only its shard's part of the unit, so the link can then continue only with a new full copy.
 
 use std::collections::BTreeSet;
 use std::mem::{replace, swap, take};
 
 use crate::base::args::{Args, is};
+use crate::base::buckets::bucket_of;
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::hasher::slot_of;
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::base::resp::{put_command, read_command};
 use crate::base::settings::Setting;
-use crate::commands::{self, load};
+use crate::commands::{self, Reach, load, named_keys, reach};
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::{Head, Item, NEVER};
+use crate::spec::{Command, Handler};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::{Link, LinkPosition, LinkStep};
@@ -22,6 +28,11 @@ use crate::state::view::View;
 /// end of a load.
 const PARTIAL: &[u8] = b"partial";
 const FUNCTIONS: &[u8] = b"functions";
+/// The databases for which a load has keys of other shards, two bytes each.
+const ELSEWHERE: &[u8] = b"elsewhere";
+
+const SPANS_SHARDS: CmdError =
+    CmdError::fixed("ERR its keys are in several shards: follow with one shard, and add others later");
 
 /// Commands in the stream of a source that change no data here.
 const IGNORED: [&str; 8] = ["ping", "replconf", "multi", "exec", "pfcount", "xcfgset", "xidmprecord", "debug"];
@@ -74,10 +85,29 @@ impl KeyspaceState {
         self.serve_ready()
     }
 
-    fn set_link(&mut self, link: Link) -> Result<Option<Link>, CmdError> {
-        if link.follows && !link.replaces && !link.has_loaded && self.keys() > 0 {
-            return Err(CmdError::fixed("ERR the group is not empty: to discard its keys, pass --replace"));
+    /// Why this shard would refuse a step that other shards may accept.
+    pub(super) fn link_refusal(&self, id: u64, step: &LinkStep<'_>) -> Option<CmdError> {
+        let current = self.link().filter(|link| link.id == id);
+        let stopped =
+            current.filter(|link| !link.error.is_empty()).map(|link| CmdError::new(format!("ERR {}", link.error)));
+        match step {
+            LinkStep::Set(link) => {
+                stopped.filter(|_| link.error.is_empty() && !link.is_loading).or_else(|| self.in_the_way(link))
+            }
+            LinkStep::Commands { .. } => stopped,
+            LinkStep::Commit(_) => stopped.or_else(|| self.overwritten(current.filter(|link| link.is_loading)?)),
+            LinkStep::End => None,
         }
+    }
+
+    /// The error if a new link would discard keys although it may not.
+    fn in_the_way(&self, link: &Link) -> Option<CmdError> {
+        let error = CmdError::fixed("ERR the group is not empty: to discard its keys, pass --replace");
+        (link.follows && !link.replaces && !link.has_loaded && self.keys() > 0).then_some(error)
+    }
+
+    fn set_link(&mut self, link: Link) -> Result<Option<Link>, CmdError> {
+        self.in_the_way(&link).map_or(Ok(()), Err)?;
         self.discard_load();
         if link.is_loading {
             self.view.staged.resize_with(self.view.dbs.len(), Slots::default);
@@ -93,7 +123,7 @@ impl KeyspaceState {
             self.garbage.database((take(slots), take(due)));
             slots.moved(self.view.revision);
         }
-        [PARTIAL, FUNCTIONS].into_iter().for_each(|name| drop(self.take_aside(name)));
+        [PARTIAL, FUNCTIONS, ELSEWHERE].into_iter().for_each(|name| drop(self.take_aside(name)));
     }
 
     fn put_aside(&mut self, name: &[u8], bytes: &[u8]) {
@@ -157,9 +187,10 @@ impl KeyspaceState {
             (memory, work) = (memory + (limit - self.memory_left) + self.account.bytes, work + self.unit_work());
         }
         let is_cut = !rest.is_empty() && link.error.is_empty();
-        if is_cut && link.is_loading {
+        if is_cut && (link.is_loading || self.layout.is_sharded()) {
             link.error = "a megabyte of commands exceeds write-memory-limit or script-work-limit".into();
         }
+        link.failed_shard *= u64::from(!self.layout.is_sharded());
         self.in_link = false;
         self.effects.recorder.end_atomic(start);
         self.swap_staged(link.is_loading);
@@ -172,7 +203,7 @@ impl KeyspaceState {
         if link.error.is_empty() && link.is_loading {
             link.error = self.overwritten(&link).map(|error| reason(&error).to_owned()).unwrap_or_default();
         }
-        Ok((link, is_cut))
+        Ok((link, is_cut && !self.layout.is_sharded()))
     }
 
     fn swap_staged(&mut self, is_loading: bool) {
@@ -196,6 +227,10 @@ impl KeyspaceState {
                 at.db,
                 self.databases()
             ))),
+            [b"LOAD" | b"EXTEND", key, ..] if is_loading && !self.owns(key) => {
+                self.note_elsewhere(at.db);
+                Ok(())
+            }
             [b"LOAD", key, expiry, value] if is_loading => {
                 load::load(&mut WriteCx::new(self, self.now_ms, at.db), key, number(expiry)?, value)
             }
@@ -216,11 +251,59 @@ impl KeyspaceState {
         }
     }
 
+    fn owns(&self, key: &[u8]) -> bool {
+        !self.layout.is_sharded() || self.layout.buckets & bucket_of(slot_of(key)) != 0
+    }
+
+    /// Whether the load has keys in a database, in this shard or in another.
+    fn has_staged(&self, db: u16) -> bool {
+        let elsewhere = self.link_items.get(self.hasher.hash(ELSEWHERE), ELSEWHERE).and_then(Item::as_str);
+        elsewhere.is_some_and(|dbs| dbs.whole().as_chunks().0.contains(&db.to_le_bytes()))
+            || !self.in_link && self.staged[usize::from(db)].len() > 0
+    }
+
+    fn note_elsewhere(&mut self, db: u16) {
+        if self.link().is_some_and(|link| link.is_loading) && !self.has_staged(db) {
+            self.put_aside(ELSEWHERE, &db.to_le_bytes());
+        }
+    }
+
+    /// This shard's part of a command: none if it has no arguments.
+    fn own_part<'a>(
+        &mut self,
+        db: u16,
+        command: &Command<Handler>,
+        args: &[&'a [u8]],
+    ) -> Result<Vec<&'a [u8]>, CmdError> {
+        let keys = named_keys(command, args);
+        let own = keys.iter().filter(|key| self.owns(key)).count();
+        // Also for its own keys, which may be gone again at the end.
+        if !keys.is_empty() {
+            self.note_elsewhere(db);
+        }
+        let width = match (reach(command, args), command.meta.name) {
+            (Reach::Nothing, _) if !self.layout.is_home => return Ok(Vec::new()),
+            (Reach::Unknown, _) => return Err(SPANS_SHARDS),
+            _ if own == keys.len() => return Ok(args.to_vec()),
+            _ if own == 0 => return Ok(Vec::new()),
+            (_, "del" | "unlink") => 1,
+            (_, "mset" | "msetnx") => 2,
+            _ => return Err(SPANS_SHARDS),
+        };
+        let kept = args[1..].chunks(width).filter(|group| self.owns(group[0]));
+        Ok([args[0]].into_iter().chain(kept.flatten().copied()).collect())
+    }
+
     /// Runs a command that no member has checked.
     fn run_foreign(&mut self, db: u16, args: &[&[u8]]) -> Result<(), CmdError> {
         // The same error on all members, whether they know a later level's command or not.
         let known = commands::lookup_full(args).ok().filter(|(command, _)| command.meta.level <= self.level);
         let (command, at) = known.ok_or(CmdError::fixed("ERR the command is not supported, or has wrong arguments"))?;
+        let own = self.layout.is_sharded().then(|| self.own_part(db, command, args)).transpose()?;
+        let args = own.as_deref().unwrap_or(args);
+        if args.is_empty() {
+            return Ok(());
+        }
         let done = self.run_handler(db, command, &mut Args::new(args, at), &mut ReplyBuf::muted(), false);
         self.wait = None;
         done
@@ -232,8 +315,8 @@ impl KeyspaceState {
 
     /// The error if a load would replace keys although it may not.
     fn overwritten(&self, link: &Link) -> Option<CmdError> {
-        let is_lost = |(old, new): (&Slots, &Slots)| old.len() > 0 && new.len() > 0;
-        let db = self.dbs.iter().zip(&self.staged).position(is_lost).filter(|_| !link.replaces && !link.follows)?;
+        let is_lost = |db: &u16| self.dbsize(*db) > 0 && self.has_staged(*db);
+        let db = (0..self.databases()).find(is_lost).filter(|_| !link.replaces && !link.follows)?;
         Some(CmdError::new(format!("ERR database {db} of the group is not empty: to discard its keys, pass --replace")))
     }
 
@@ -268,8 +351,8 @@ impl KeyspaceState {
         }
         self.revision += 1;
         for db in 0..self.databases() {
-            let (view, at) = (&mut self.view, usize::from(db));
-            if link.follows || view.staged[at].len() > 0 {
+            if link.follows || self.has_staged(db) {
+                let (view, at) = (&mut self.view, usize::from(db));
                 view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
                 swap(&mut self.due[at], &mut self.staged_due[at]);
                 view.dbs[at].moved(view.revision);

@@ -160,6 +160,10 @@ impl Runner for Writing<'_> {
         self.is_trial
     }
 
+    fn gathers(&self) -> bool {
+        self.state.account.gathers
+    }
+
     fn run(
         &mut self,
         db: u16,

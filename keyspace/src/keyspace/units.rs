@@ -20,6 +20,7 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::prefetch;
 use crate::state::script_account::NO_WORK_LEFT;
 use crate::state::scripts::ScriptUse;
+use crate::steps::TOO_MUCH_TO_GATHER;
 use crate::work::SHORT_UNIT;
 
 /// The member and the client that have sent a unit, if the log names them.
@@ -27,11 +28,13 @@ pub(super) type Sender = Option<(u128, u64)>;
 
 /// Why a transaction is rolled back.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Abort {
+pub(super) enum Abort {
     Work,
     Memory,
     /// It takes long, so readers get the state before it, and it runs again.
     Long,
+    /// Its changes to the keys of other shards are too large.
+    Changes,
 }
 
 impl Abort {
@@ -70,7 +73,7 @@ impl KeyspaceState {
         }
         if commands.transaction && self.level >= level::MEASURED_WORK {
             let start = self.effects.recorder.begin_atomic();
-            self.run_transaction(&commands, sender, args, out)?;
+            self.run_transaction(&commands, sender, args, out, &mut |_| true)?;
             self.effects.recorder.end_atomic(start);
         } else {
             self.run_commands(&mut commands, sender, args, out)?;
@@ -79,19 +82,21 @@ impl KeyspaceState {
         self.serve_ready()
     }
 
-    /// Runs all commands of a transaction, or none.
-    fn run_transaction<'e>(
+    /// Runs all commands of a transaction, or none. `fits` says whether other shards can get its changes.
+    pub(super) fn run_transaction<'e>(
         &mut self,
         commands: &Commands<'e>,
         sender: Sender,
         args: &mut Vec<&'e [u8]>,
         out: &mut ReplyBuf,
+        fits: &mut dyn FnMut(&Self) -> bool,
     ) -> Result<(), Corrupt> {
         let (mark, rng, script_us, scripts) = (out.mark(), self.rng.clone(), self.script_us, self.scripts.clone());
         self.account.is_atomic = true;
         self.keep_changes();
         let mut rest = commands.clone();
-        let abort = self.run_commands(&mut rest, sender, args, out)?;
+        let abort =
+            self.run_commands(&mut rest, sender, args, out)?.or_else(|| (!fits(self)).then_some(Abort::Changes));
         self.stop_keeping(abort.is_none());
         let Some(abort) = abort else { return Ok(()) };
         self.script_use = ScriptUse::of(&scripts)?;
@@ -105,7 +110,11 @@ impl KeyspaceState {
                 self.rng = rng;
                 self.show_state();
                 out.truncate(mark);
-                return self.run_transaction(commands, sender, args, out);
+                return self.run_transaction(commands, sender, args, out, fits);
+            }
+            Abort::Changes => {
+                out.replace(mark, &TOO_MUCH_TO_GATHER);
+                return Ok(());
             }
         };
         let nth = commands.len() - rest.len();
@@ -118,7 +127,7 @@ impl KeyspaceState {
     }
 
     /// Runs commands until a pipeline has to end, or a transaction has to be rolled back.
-    fn run_commands<'e>(
+    pub(super) fn run_commands<'e>(
         &mut self,
         commands: &mut Commands<'e>,
         sender: Sender,

@@ -59,18 +59,31 @@ impl KeyspaceState {
                 self.remove_user(name);
                 continue;
             }
-            let new = if *name == DEFAULT.as_bytes() { 0 } else { self.revision + 1 };
-            let mut value = Vec::with_capacity(definition.len() + 24);
-            wire::put_u64(&mut value, self.users.by_name.get(*name).map_or(new, |user| user.created));
-            wire::put_u64(&mut value, self.now_ms);
-            wire::put_bytes(&mut value, definition);
-            self.put_user(name, &value)?;
+            let new = if *name == DEFAULT.as_bytes() { 0 } else { self.users_version.unwrap_or(self.revision + 1) };
+            let created = self.users.by_name.get(*name).map_or(new, |user| user.created);
+            self.put_user(name, value_of(created, self.now_ms, definition), self.users_version)?;
         }
-        self.put_user(MARK, &[u8::from(self.users.were_loaded || change.replaces)]).map(|()| true)
+        self.put_user(MARK, vec![u8::from(self.users.were_loaded || change.replaces)], self.users_version)?;
+        Ok(true)
     }
 
-    fn put_user(&mut self, name: &[u8], value: &[u8]) -> Result<(), Corrupt> {
-        let item = self.put_system_item(|view| &mut view.user_items, name, value);
+    /// Replaces the users with those of another shard.
+    pub(super) fn copy_users(&mut self, users: &StoredUsers) -> Result<(), Corrupt> {
+        self.users.by_name.keys().cloned().collect::<Vec<_>>().iter().for_each(|name| self.remove_user(name));
+        for (name, user) in &users.by_name {
+            let value = value_of(user.created, user.changed_at_ms, &user.definition.encode());
+            self.put_user(name, value, Some(user.revision))?;
+        }
+        if users.version > 0 {
+            self.put_user(MARK, vec![users.were_loaded.into()], Some(users.version))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn put_user(&mut self, name: &[u8], mut value: Vec<u8>, version: Option<u64>) -> Result<(), Corrupt> {
+        version.inspect(|version| wire::put_u64(&mut value, *version));
+        let item = self.put_system_item(|view| &mut view.user_items, name, &value);
         Arc::make_mut(&mut self.view.users).add(&item)
     }
 
@@ -78,4 +91,11 @@ impl KeyspaceState {
         self.take_system_item(|view| &mut view.user_items, name);
         Arc::make_mut(&mut self.view.users).by_name.remove(name);
     }
+}
+
+fn value_of(created: u64, changed_at_ms: u64, definition: &[u8]) -> Vec<u8> {
+    let mut value = Vec::with_capacity(definition.len() + 32);
+    [created, changed_at_ms].into_iter().for_each(|field| wire::put_u64(&mut value, field));
+    wire::put_bytes(&mut value, definition);
+    value
 }

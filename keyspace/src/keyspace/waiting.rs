@@ -6,6 +6,7 @@
 
 use crate::base::admission::USERS_CHANGED;
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::hasher::slot_of;
 use crate::base::level;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::base::settings::Setting;
@@ -124,6 +125,10 @@ impl KeyspaceState {
     pub(super) fn serve_ready(&mut self) -> Result<(), Corrupt> {
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
         while let Some((db, key)) = self.waiters.next_ready() {
+            if !self.locks.is_empty() && self.locks.cover(slot_of(&key)) {
+                self.layout.has_delayed_calls = true;
+                continue;
+            }
             let mut last = 0;
             while let Some(call) = self.waiters.next_call(db, &key, self.kind_of(db, &key), last) {
                 last = call.revision();
@@ -157,7 +162,7 @@ impl KeyspaceState {
     }
 
     /// Removes a call and reports its outcome. `keeps`: see [`KeyspaceState::keeps_outcome_of`].
-    fn served(&mut self, item: &Item, mut reply: ReplyBuf, keeps: bool) {
+    pub(super) fn served(&mut self, item: &Item, mut reply: ReplyBuf, keeps: bool) {
         let (owner, number) = waiters::id_of(item);
         self.remove_call(owner, number);
         if !keeps && !self.effects.is_owner(owner) {
@@ -227,6 +232,7 @@ impl KeyspaceState {
     /// Makes an outcome final, if it is held.
     fn hand_over(&mut self, held: OutcomeKey) -> Result<(), Corrupt> {
         if let Some(outcome) = self.take_outcome(held)? {
+            self.unlocks += u64::from(self.layout.is_sharded());
             let key = OutcomeKey { is_held: false, ..held };
             self.keep_outcome(key, &outcome);
             self.report_outcome(key, outcome);

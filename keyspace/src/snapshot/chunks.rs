@@ -13,6 +13,7 @@ use crate::chunking::{self, Address, Change, ChangeCollector};
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
+use crate::state::layout::{Layout, RELEASED};
 use crate::state::link::STAGED;
 use crate::state::records::RECORDS;
 use crate::state::view::View;
@@ -23,13 +24,14 @@ pub(super) const HEADER_VERSION: u8 = 2;
 
 /// The number of the database in the ids of chunks with items that are no keys. No database has it.
 pub(super) const SYSTEM: u16 = u16::MAX;
-/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, users, and the link.
+/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, users, the link, and locks.
 pub(super) const WAITING: u16 = 0;
 pub(super) const SCRIPTS: u16 = 1;
 pub(super) const CHANNELS: u16 = 2;
 pub(super) const PATTERNS: u16 = 3;
 pub(super) const USERS: u16 = 4;
 pub(super) const LINK: u16 = 5;
+pub(super) const LOCKS: u16 = 6;
 
 impl View {
     /// Everything that is not in chunks, for [`Restore::new`](super::Restore::new). It contains the group's secret hash
@@ -65,9 +67,17 @@ impl View {
             wire::put_len(&mut out, self.user_items.len());
             wire::put_u64(&mut out, self.records.len());
         }
-        if self.link.is_some() || self.change_position.id != 0 {
+        let has_layout = self.level >= level::SHARDS && (self.layout != Layout::default() || self.has_obstacles());
+        if self.link.is_some() || self.change_position.id != 0 || has_layout {
             let ChangePosition { id, index, offset, checksum } = self.change_position;
             [id, index, offset, checksum].into_iter().for_each(|field| wire::put_u64(&mut out, field));
+        }
+        if has_layout {
+            self.layout.put(&mut out);
+            wire::put_len(&mut out, self.lock_items.len());
+            for db in self.layout.released().into_iter().flat_map(|_| 0..=self.dbs.len()) {
+                wire::put_u64(&mut out, self.released.get(db).map_or(0, Slots::len));
+            }
         }
         if let Some(link) = &self.link {
             link.put(&mut out);
@@ -79,21 +89,22 @@ impl View {
 
     /// All databases with their numbers, including the hidden ones.
     fn numbered(&self) -> impl Iterator<Item = (u16, &Slots)> {
-        (0..).zip(&self.dbs).chain((STAGED..).zip(&self.staged)).chain([(RECORDS, &self.records)])
+        let hidden = (STAGED..).zip(&self.staged).chain((RELEASED..).zip(&self.released));
+        (0..).zip(&self.dbs).chain(hidden).chain([(RECORDS, &self.records)])
     }
 
     fn system_slots(&self) -> impl Iterator<Item = (u16, &Slot)> {
         let Self { waiting, scripts, channels, patterns, user_items, .. } = self;
         [(WAITING, waiting), (SCRIPTS, scripts), (CHANNELS, channels), (PATTERNS, patterns), (USERS, user_items)]
             .into_iter()
-            .chain([(LINK, &self.link_items)])
+            .chain([(LINK, &self.link_items), (LOCKS, &self.lock_items)])
     }
 
     /// The chunks in ascending order of their ids, each with the revision of its last change. Within the same history,
     /// equal ids and revisions mean equal chunks.
     pub fn chunks(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
         let keys = self.numbered().flat_map(move |(db, slots)| {
-            let of_slot = move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor(), None);
+            let of_slot = move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor_of(slot), None);
             slots.filled().flat_map(of_slot)
         });
         let system = self.system_slots().filter(|(_, items)| !items.is_empty());
@@ -106,7 +117,8 @@ impl View {
     pub fn changes(&self, since: u64) -> impl Iterator<Item = Change> + '_ {
         let keys = self.numbered().flat_map(move |(db, slots)| {
             let changed = slots.changed(since);
-            changed.flat_map(move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor(), Some(since)))
+            changed
+                .flat_map(move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor_of(slot), Some(since)))
         });
         let system = self.system_slots().filter(move |(_, items)| items.changed_at() > since);
         keys.chain(system.flat_map(move |(slot, items)| self.changes_of_slot(SYSTEM, slot, items, 0, Some(since))))
@@ -132,6 +144,7 @@ impl View {
         let slot = match address.db {
             SYSTEM => self.system_slots().find(|(slot, _)| *slot == address.slot).map(|(_, items)| items),
             RECORDS => self.records.slot(address.slot),
+            db @ RELEASED.. => self.released.get(usize::from(db - RELEASED)).and_then(|db| db.slot(address.slot)),
             db @ STAGED.. => self.staged.get(usize::from(db - STAGED)).and_then(|db| db.slot(address.slot)),
             db => self.dbs.get(usize::from(db)).and_then(|db| db.slot(address.slot)),
         };

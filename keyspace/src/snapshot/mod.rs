@@ -2,6 +2,7 @@
 
 mod chunks;
 mod outline;
+mod pack;
 mod restore;
 
 pub use self::chunks::digest_of;

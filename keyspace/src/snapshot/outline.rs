@@ -1,7 +1,6 @@
 //! The *outline* of a view: all that sessions look up themselves. It has the users, scripts and settings, and of the databases only
 //! their totals. A member without a replica keeps one.
 
-use super::Restore;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::state::db::{Slot, Slots};
@@ -15,7 +14,6 @@ impl View {
     }
 
     fn without_keys(&self) -> Self {
-        let empty = Self::new(self.dbs.len(), self.hasher.seed());
         Self {
             staged: vec![Slots::default(); self.staged.len()],
             scripts: self.scripts.clone(),
@@ -24,10 +22,9 @@ impl View {
             link: self.link.clone(),
             settings: self.settings.clone(),
             change_position: self.change_position,
-            level: self.level,
-            revision: self.revision,
-            now_ms: self.now_ms,
-            ..empty
+            layout: self.layout,
+            script_us: self.script_us,
+            ..self.blank()
         }
     }
 
@@ -41,15 +38,8 @@ impl View {
                 *slot = Slot::default();
             }
         }
-        wire::put_bytes(&mut out, &sent.header());
+        wire::put_bytes(&mut out, &sent.pack(usize::MAX).unwrap_or_default());
         self.dbs.iter().for_each(|db| db.put_totals(&mut out));
-        let mut chunk = Vec::new();
-        for (id, _) in sent.chunks() {
-            chunk.clear();
-            sent.encode(id, &mut chunk);
-            out.extend_from_slice(&id.to_le_bytes());
-            wire::put_bytes(&mut out, &chunk);
-        }
         out
     }
 
@@ -60,14 +50,11 @@ impl View {
     pub fn next_outline(&self, bytes: &[u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("outline", bytes);
         let (has_scripts, has_users) = (reader.u8()? != 0, reader.u8()? != 0);
-        let mut restore = Restore::new(reader.bytes()?)?;
-        let empty = Slots::default();
-        let dbs =
-            (0..restore.databases()).map(|_| Slots::read_totals(&mut reader, &empty)).collect::<Result<_, _>>()?;
-        while reader.end().is_err() {
-            restore.add(reader.u128_le()?, reader.bytes()?)?;
+        let (mut next, empty) = (Self::unpack(reader.bytes()?)?, Slots::default());
+        for db in &mut next.dbs {
+            *db = Slots::read_totals(&mut reader, &empty)?;
         }
-        let mut next = Self { dbs, ..restore.finish()? };
+        reader.end()?;
         if has_scripts {
             next.scripts = self.scripts.clone();
         }

@@ -1,6 +1,6 @@
 //! Restores a view from its header and chunks.
 
-use super::chunks::{CHANNELS, HEADER_VERSION, LINK, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
 use crate::base::error::Corrupt;
 use crate::base::hasher::{Hasher, slot_of};
 use crate::base::level::{self, Level};
@@ -11,7 +11,9 @@ use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
 use crate::state::garbage::Garbage;
+use crate::state::layout::{LAYOUT, Layout, RELEASED};
 use crate::state::link::{Link, STAGED};
+use crate::state::locks::Locks;
 use crate::state::records::RECORDS;
 use crate::state::scripts::ScriptUse;
 use crate::state::users::StoredUsers;
@@ -24,10 +26,11 @@ use crate::types::value::PARTS;
 /// A view being restored from a header and chunks in ascending order of their ids.
 pub struct Restore {
     view: View,
-    /// The expected numbers of keys in the databases, and then in the staged ones.
+    /// The expected numbers of keys in the databases, then in the released ones, and then in the staged ones.
     expected: Vec<u64>,
-    /// The same for [`View::link_items`].
+    /// The same for [`View::link_items`] and [`View::lock_items`].
     link_items: u64,
+    lock_items: u64,
     /// The expected numbers of items in [`View::waiting`] and [`View::scripts`].
     waiting: usize,
     scripts: usize,
@@ -87,7 +90,14 @@ impl Restore {
             let (id, index, offset, checksum) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
             view.change_position = ChangePosition { id, index, offset, checksum };
         }
-        let mut link_items = 0;
+        let (mut link_items, mut lock_items) = (0, 0);
+        if level >= level::SHARDS && reader.clone().u8().is_ok_and(|first| first >= LAYOUT) {
+            (view.layout, lock_items) = (Layout::read(&mut reader)?, reader.u64()?);
+            for _ in view.layout.released().into_iter().flat_map(|_| 0..=databases) {
+                expected.push(reader.u64()?);
+                view.released.push(Slots::default());
+            }
+        }
         if level >= level::LINKS && reader.end().is_err() {
             let link = Link::read(&mut reader)?;
             link_items = reader.u64()?;
@@ -98,16 +108,23 @@ impl Restore {
             view.link = Some(link.into());
         }
         reader.end()?;
-        Ok(Self { view, expected, link_items, waiting, scripts, topics, users_and_records, last: None, open: None })
+        Ok(Self {
+            view,
+            expected,
+            link_items,
+            lock_items,
+            waiting,
+            scripts,
+            topics,
+            users_and_records,
+            last: None,
+            open: None,
+        })
     }
 
     /// Whether the users of the state were ever changed.
     pub fn has_users(&self) -> bool {
         self.users_and_records[0] > 0
-    }
-
-    pub(super) fn databases(&self) -> usize {
-        self.view.dbs.len()
     }
 
     /// Decodes and adds a chunk.
@@ -118,8 +135,14 @@ impl Restore {
 
     /// Returns a decoder, so that several threads can decode chunks.
     pub fn decoder(&self) -> Decoder {
-        let View { hasher, revision, dbs, staged, .. } = &self.view;
-        Decoder { hasher: *hasher, revision: *revision, databases: dbs.len(), staged: staged.len() }
+        let View { hasher, revision, dbs, staged, released, .. } = &self.view;
+        Decoder {
+            hasher: *hasher,
+            revision: *revision,
+            databases: dbs.len(),
+            staged: staged.len(),
+            released: released.len(),
+        }
     }
 
     /// Adds a decoded chunk.
@@ -173,8 +196,10 @@ impl Restore {
             (SYSTEM, PATTERNS) => self.view.patterns = keys,
             (SYSTEM, USERS) => self.view.user_items = keys,
             (SYSTEM, LINK) => self.view.link_items = keys,
+            (SYSTEM, LOCKS) => self.view.lock_items = keys,
             (SYSTEM, _) => self.view.scripts = keys,
             (RECORDS, _) => self.view.records.restore_slot(slot, keys),
+            (RELEASED.., _) => self.view.released[usize::from(db - RELEASED)].restore_slot(slot, keys),
             (STAGED.., _) => self.view.staged[usize::from(db - STAGED)].restore_slot(slot, keys),
             _ => self.view.dbs[usize::from(db)].restore_slot(slot, keys),
         }
@@ -184,7 +209,7 @@ impl Restore {
     /// Returns the view, if all keys counted in the header are there.
     pub fn finish(mut self) -> Result<View, Corrupt> {
         self.close()?;
-        let counts = self.view.dbs.iter().chain(&self.view.staged).map(Slots::len);
+        let counts = self.view.dbs.iter().chain(&self.view.released).chain(&self.view.staged).map(Slots::len);
         if counts.ne(self.expected.iter().copied()) || self.view.link_items.len() as u64 != self.link_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "keys are missing or too many" });
         }
@@ -200,6 +225,10 @@ impl Restore {
         if [self.view.user_items.len() as u64, self.view.records.len()] != self.users_and_records {
             return Err(Corrupt::Bytes { what: "snapshot", why: "users or idempotency keys are missing or too many" });
         }
+        if self.view.lock_items.len() as u64 != self.lock_items {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "locks are missing or too many" });
+        }
+        self.view.locks = Locks::of(&self.view.lock_items)?.into();
         self.view.users = StoredUsers::of(&self.view.user_items)?.into();
         Waiters::of(&self.view.waiting)?;
         ScriptUse::of(&self.view.scripts)?;
@@ -231,14 +260,16 @@ pub struct Decoder {
     revision: u64,
     databases: usize,
     staged: usize,
+    released: usize,
 }
 
 impl Decoder {
     /// Decodes a chunk.
     pub fn decode(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
-            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK),
-            db @ STAGED.. => usize::from(db - STAGED) < self.staged || db == RECORDS,
+            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS),
+            db @ RELEASED.. => usize::from(db - RELEASED) < self.released || db == RECORDS,
+            db @ STAGED.. => usize::from(db - STAGED) < self.staged,
             db => usize::from(db) < self.databases,
         };
         let address = Address::of(chunk).filter(is_known);
@@ -246,7 +277,9 @@ impl Decoder {
         let part = read_part(bytes, address, &self.hasher, self.revision)?;
         if let Read::Keys(keys) = &part {
             for item in keys.iter() {
-                if address.db < RECORDS && slot_of(item.key()) != address.slot {
+                if usize::from(address.db) < usize::from(RELEASED) + self.databases
+                    && slot_of(item.key()) != address.slot
+                {
                     return Err(corrupt("a key of another slot"));
                 }
                 if item.revision() == 0 || item.revision() > self.revision {

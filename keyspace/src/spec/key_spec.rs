@@ -88,3 +88,12 @@ pub type KeyAt = (usize, u32);
 
 /// Finds the keys of a call; `None` if the call is invalid.
 pub type FindKeys = fn(&[&[u8]]) -> Option<Vec<KeyAt>>;
+
+impl KeySpec {
+    /// Whether it stands for one key, the first argument.
+    #[inline]
+    pub(crate) fn is_first_argument(&self) -> bool {
+        matches!((self.begin, self.find), (Begin::Index(1), Find::Range { last: 0, .. }))
+            && self.flags & crate::base::flags::key::NOT_KEY == 0
+    }
+}

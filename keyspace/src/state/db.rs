@@ -4,15 +4,16 @@
 //! A view is one clone of the root; the first write to a slot after that copies the root's and the branch's pointers
 //! and the path within the slot, nothing else. Nothing here knows the time: the caller decides what has expired.
 
-use std::collections::BTreeSet;
-
 use triomphe::Arc;
 
+use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::{Hasher, Rng, SLOTS, slot_of};
 use crate::base::wire::{self, Reader};
 use crate::item::{Item, NEVER};
+use crate::state::expiries::Due;
+pub(crate) use crate::state::expiries::Expiries;
 use crate::state::former_keys::FormerKeys;
 use crate::trie::{FreeInSteps, Keyed, Trie};
 
@@ -37,14 +38,50 @@ pub(crate) type Slot = Trie<Vec<Item>>;
 
 static NO_KEYS: Slot = Slot::EMPTY;
 
+/// Sums over items. They are zero in a restored view that was never installed.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Totals {
+    /// Number of keys with a TTL, and the sum of their expiries, for INFO.
+    expires: u64,
+    ends_sum: u128,
+    /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state.
+    footprint: u64,
+}
+
+impl Totals {
+    #[inline]
+    fn of(item: &Item) -> Self {
+        let end = item.expire_at();
+        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint: item.footprint() }
+    }
+
+    #[inline]
+    fn add(&mut self, other: Self) {
+        self.expires += other.expires;
+        self.ends_sum += other.ends_sum;
+        self.footprint += other.footprint;
+    }
+
+    #[inline]
+    fn subtract(&mut self, other: Self) {
+        self.expires -= other.expires;
+        self.ends_sum -= other.ends_sum;
+        self.footprint = self.footprint.saturating_sub(other.footprint);
+    }
+}
+
+/// The slots of one bucket.
 #[derive(Clone)]
 struct Row {
     slots: [Slot; WIDTH],
+    totals: Totals,
 }
 
 impl Row {
+    const BYTES: u64 = (size_of::<Self>() + size_of::<usize>()).next_multiple_of(1024) as u64;
+
     fn empty() -> Arc<Self> {
-        Arc::new(Self { slots: [const { Slot::EMPTY }; WIDTH] })
+        Arc::new(Self { slots: [const { Slot::EMPTY }; WIDTH], totals: Totals::default() })
     }
 }
 
@@ -53,6 +90,8 @@ impl Row {
 struct Root {
     rows: [Option<Arc<Row>>; WIDTH],
     counts: [usize; WIDTH],
+    /// Like [`Slots::floor`], for each row, once one has moved.
+    floors: Option<Arc<[u64; WIDTH]>>,
 }
 
 /// All slots.
@@ -62,20 +101,15 @@ pub(crate) struct Slots {
     len: u64,
     /// Chunks count as changed at this revision, even if the slot has an earlier one (after databases were swapped).
     floor: u64,
-    /// Number of keys with a TTL, and the sum of their expiries, for INFO. Zero in a restored view that was never
-    /// installed.
-    expires: u64,
-    ends_sum: u128,
-    /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state, and zero in such a view too.
-    footprint: u64,
+    totals: Totals,
     /// The memory of the rows, which stay when their keys are gone.
     row_bytes: u64,
 }
 
 impl Default for Slots {
     fn default() -> Self {
-        let root = Arc::new(Root { rows: [const { None }; WIDTH], counts: [0; WIDTH] });
-        Self { root, len: 0, floor: 0, expires: 0, ends_sum: 0, footprint: 0, row_bytes: 0 }
+        let root = Arc::new(Root { rows: [const { None }; WIDTH], counts: [0; WIDTH], floors: None });
+        Self { root, len: 0, floor: 0, totals: Totals::default(), row_bytes: 0 }
     }
 }
 
@@ -92,8 +126,8 @@ impl Slots {
     pub(crate) fn put_totals(&self, out: &mut Vec<u8>) {
         wire::put_u64(out, self.len);
         if self.len > 0 {
-            [self.expires, self.footprint].into_iter().for_each(|total| wire::put_u64(out, total));
-            out.extend_from_slice(&self.ends_sum.to_le_bytes());
+            [self.expires(), self.footprint()].into_iter().for_each(|total| wire::put_u64(out, total));
+            out.extend_from_slice(&self.totals.ends_sum.to_le_bytes());
         }
     }
 
@@ -101,7 +135,7 @@ impl Slots {
     pub(crate) fn read_totals(reader: &mut Reader<'_>, empty: &Self) -> Result<Self, Corrupt> {
         let mut totals = Self { len: reader.u64()?, ..empty.clone() };
         if totals.len > 0 {
-            (totals.expires, totals.footprint, totals.ends_sum) = (reader.u64()?, reader.u64()?, reader.u128_le()?);
+            totals.totals = Totals { expires: reader.u64()?, footprint: reader.u64()?, ends_sum: reader.u128_le()? };
         }
         Ok(totals)
     }
@@ -115,13 +149,57 @@ impl Slots {
         self.root.rows[slot / WIDTH].as_ref().map(|row| &row.slots[slot % WIDTH])
     }
 
-    fn slot_mut(&mut self, slot: u16) -> &mut Slot {
-        let slot = usize::from(slot) % SLOTS;
-        let row = Arc::make_mut(&mut self.root).rows[slot / WIDTH].get_or_insert_with(|| {
-            self.row_bytes += (size_of::<Row>() + size_of::<usize>()).next_multiple_of(1024) as u64;
+    fn row_mut(&mut self, slot: u16) -> &mut Row {
+        let row = Arc::make_mut(&mut self.root).rows[usize::from(slot) % SLOTS / WIDTH].get_or_insert_with(|| {
+            self.row_bytes += Row::BYTES;
             Row::empty()
         });
-        &mut Arc::make_mut(row).slots[slot % WIDTH]
+        Arc::make_mut(row)
+    }
+
+    fn slot_mut(&mut self, slot: u16) -> &mut Slot {
+        &mut self.row_mut(slot).slots[usize::from(slot) % WIDTH]
+    }
+
+    /// Adds the totals of another shard, for statistics.
+    pub(crate) fn add_totals(&mut self, other: &Self) {
+        self.len += other.len;
+        self.totals.add(other.totals);
+    }
+
+    /// Replaces a row, which then counts as changed at this revision. Returns the former one with its number of keys.
+    fn replace_row(&mut self, at: usize, new: (Option<Arc<Row>>, usize), revision: u64) -> (Option<Arc<Row>>, usize) {
+        let root = Arc::make_mut(&mut self.root);
+        Arc::make_mut(root.floors.get_or_insert_with(|| Arc::new([0; WIDTH])))[at] = revision;
+        if let Some(row) = &new.0 {
+            self.totals.add(row.totals);
+            self.row_bytes += Row::BYTES;
+        }
+        self.len = self.len + new.1 as u64 - root.counts[at] as u64;
+        let old = (std::mem::replace(&mut root.rows[at], new.0), std::mem::replace(&mut root.counts[at], new.1));
+        if let Some(row) = &old.0 {
+            self.totals.subtract(row.totals);
+            self.row_bytes -= Row::BYTES;
+        }
+        old
+    }
+
+    /// Takes out the keys of some buckets, without looking at them.
+    pub(crate) fn take_buckets(&mut self, buckets: Buckets, revision: u64) -> Self {
+        let mut taken = Self::default();
+        for at in (0..WIDTH).filter(|at| buckets >> at & 1 == 1) {
+            if self.root.rows[at].is_some() {
+                taken.replace_row(at, self.replace_row(at, (None, 0), revision), revision);
+            }
+        }
+        taken
+    }
+
+    /// Adds the keys of other buckets in the same way.
+    pub(crate) fn put_buckets(&mut self, other: Self, revision: u64) {
+        for at in (0..WIDTH).filter(|at| other.root.counts[*at] > 0) {
+            self.replace_row(at, (other.root.rows[at].clone(), other.root.counts[at]), revision);
+        }
     }
 
     fn counted(&mut self, slot: u16, change: isize) {
@@ -139,6 +217,11 @@ impl Slots {
         self.floor
     }
 
+    /// The same for one slot.
+    pub(crate) fn floor_of(&self, slot: u16) -> u64 {
+        self.floor.max(self.root.floors.as_ref().map_or(0, |floors| floors[usize::from(slot) % SLOTS / WIDTH]))
+    }
+
     /// The slots with keys.
     pub(crate) fn filled(&self) -> impl Iterator<Item = (u16, &Slot)> {
         self.filled_from(0)
@@ -146,10 +229,9 @@ impl Slots {
 
     /// The slots that may have changed since that revision, including empty ones.
     pub(crate) fn changed(&self, since: u64) -> impl Iterator<Item = (u16, &Slot)> {
-        let all = self.floor > since;
-        (0..SLOTS as u16).filter_map(move |number| match self.slot(number) {
-            Some(slot) => (all || slot.changed_at() > since).then_some((number, slot)),
-            None => all.then_some((number, &NO_KEYS)),
+        (0..SLOTS as u16).filter_map(move |number| {
+            let slot = self.slot(number).unwrap_or(&NO_KEYS);
+            (self.floor_of(number).max(slot.changed_at()) > since).then_some((number, slot))
         })
     }
 
@@ -182,10 +264,21 @@ impl Slots {
     }
 
     /// Calls `each` for at least `count` items from `cursor` on. Returns the next cursor, or 0 at the end.
-    pub(crate) fn scan_page<'a>(&'a self, cursor: u64, count: usize, mut each: impl FnMut(&'a Item)) -> u64 {
+    pub(crate) fn scan_page<'a>(&'a self, cursor: u64, count: usize, each: impl FnMut(&'a Item)) -> u64 {
+        self.scan_before(SLOTS, cursor, count, each)
+    }
+
+    /// The same for the slots before `end`. After them, returns the cursor of that slot.
+    pub(crate) fn scan_before<'a>(
+        &'a self,
+        end: usize,
+        cursor: u64,
+        count: usize,
+        mut each: impl FnMut(&'a Item),
+    ) -> u64 {
         let (first, mut hash) = ((cursor >> 32) as usize, cursor as u32);
         let mut seen = 0;
-        for (number, keys) in self.filled_from(first) {
+        for (number, keys) in self.filled_from(first).take_while(|(number, _)| usize::from(*number) < end) {
             let number = usize::from(number);
             if number > first {
                 if seen >= count {
@@ -201,7 +294,7 @@ impl Slots {
                 return (number as u64) << 32 | u64::from(next);
             }
         }
-        0
+        ((end % SLOTS) as u64) << 32
     }
 
     /// Frees the slots up to this one. The counts stay.
@@ -223,25 +316,30 @@ impl Slots {
 
     /// Number of keys with a TTL.
     pub(crate) fn expires(&self) -> u64 {
-        self.expires
+        self.totals.expires
     }
 
     /// The estimated memory of all keys and values.
     pub(crate) fn footprint(&self) -> u64 {
-        self.footprint
+        self.totals.footprint
     }
 
-    /// Records that an item has changed its size.
-    fn resized(&mut self, before: u64, after: u64) {
-        self.footprint = (self.footprint + after).saturating_sub(before);
+    /// Records that an item has changed.
+    #[inline]
+    fn recount(&mut self, slot: u16, before: Totals, after: Totals) {
+        if before != after {
+            let change = |totals: &mut Totals| {
+                totals.add(after);
+                totals.subtract(before);
+            };
+            change(&mut self.totals);
+            change(&mut self.row_mut(slot).totals);
+        }
     }
 
     /// Average TTL in milliseconds.
     pub(crate) fn average_ttl_ms(&self, now_ms: u64) -> u64 {
-        if self.expires == 0 {
-            return 0;
-        }
-        let average = self.ends_sum / u128::from(self.expires);
+        let Some(average) = self.totals.ends_sum.checked_div(self.totals.expires.into()) else { return 0 };
         u64::try_from(average).unwrap_or(u64::MAX).saturating_sub(now_ms)
     }
 
@@ -257,39 +355,32 @@ impl Slots {
     }
 }
 
-/// The time at which a key or the next of its elements expires, with slot and hash of the key. Keys with the same hash share
-/// an entry.
-type Due = (u64, u16, u32);
-
-/// The keys of a database that expire, or of which an element does, by time. It is derived from the keys, and no part of a
-/// view.
-#[derive(Default)]
-pub(crate) struct Expiries(BTreeSet<Due>);
-
 impl Expiries {
-    /// Builds the index of a view. This visits all keys.
+    /// Builds the index of a view, and its totals. This visits all keys.
     pub(crate) fn of(slots: &mut Slots) -> Self {
-        let mut due = Vec::new();
-        let (mut expires, mut sum, mut footprint) = (0, 0, 0);
-        for (number, keys) in slots.filled() {
-            for (hash, item) in keys.iter() {
-                footprint += item.footprint();
-                if let Some(at) = item.expire_at() {
-                    expires += 1;
-                    sum += u128::from(at);
-                }
-                if item.due_at() != NEVER {
-                    due.push((item.due_at(), number, hash));
+        let mut index = Self::default();
+        slots.totals = Totals::default();
+        for (first, row) in (0..).step_by(WIDTH).zip(&mut Arc::make_mut(&mut slots.root).rows) {
+            let Some(row) = row else { continue };
+            let (mut due, mut totals) = (Vec::new(), Totals::default());
+            for (number, keys) in (first..).zip(&row.slots) {
+                for (hash, item) in keys.iter() {
+                    totals.add(Totals::of(item));
+                    due.extend((item.due_at() != NEVER).then(|| (item.due_at(), number, hash)));
                 }
             }
+            if !due.is_empty() {
+                *index.of_slot(first) = due.into_iter().collect();
+            }
+            Arc::make_mut(row).totals = totals;
+            slots.totals.add(totals);
         }
-        (slots.expires, slots.ends_sum, slots.footprint) = (expires, sum, footprint);
-        Self(due.into_iter().collect())
+        index
     }
 
     /// Passes about `limit` items that have expired, or of which elements have, to `each`, the earliest first.
     pub(crate) fn due<'a>(&self, slots: &'a Slots, now_ms: u64, limit: usize, mut each: impl FnMut(&'a Item)) {
-        self.0.range(..=(now_ms, u16::MAX, u32::MAX)).take(limit).for_each(|due| visit(slots, *due, &mut each));
+        self.between(0, now_ms).take(limit).for_each(|due| visit(slots, due, &mut each));
     }
 
     /// The same for items that are due at this time or later. Returns the time of the next one.
@@ -300,9 +391,9 @@ impl Expiries {
         limit: usize,
         mut each: impl FnMut(&'a Item),
     ) -> Option<u64> {
-        let mut later = self.0.range((from_ms, 0, 0)..);
-        later.by_ref().take(limit).for_each(|due| visit(slots, *due, &mut each));
-        later.next().map(|(at, ..)| *at)
+        let mut later = self.between(from_ms, u64::MAX);
+        later.by_ref().take(limit).for_each(|due| visit(slots, due, &mut each));
+        later.next().map(|(at, ..)| at)
     }
 }
 
@@ -312,26 +403,20 @@ fn visit<'a>(slots: &'a Slots, (at, number, hash): Due, each: &mut impl FnMut(&'
     same.filter(|(_, item)| item.due_at() == at).for_each(|(_, item)| each(item));
 }
 
-impl FreeInSteps for Expiries {
-    fn free(&mut self, items: usize, _nested: &mut Vec<Box<dyn FreeInSteps>>) -> usize {
-        (0..items).take_while(|_| self.0.pop_first().is_some()).count()
-    }
-}
-
-/// The expiry times of an item, as the index and the counts use them.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct ExpiryRange {
-    /// When the key expires.
-    key: u64,
+/// What the index and the totals know of an item.
+#[derive(Clone, Copy)]
+struct Counted {
+    totals: Totals,
     /// When the key or the next of its elements expires.
     due: u64,
 }
 
-impl ExpiryRange {
-    const NONE: Self = Self { key: NEVER, due: NEVER };
+impl Counted {
+    const NONE: Self = Self { totals: Totals { expires: 0, ends_sum: 0, footprint: 0 }, due: NEVER };
 
+    #[inline]
     fn of(item: &Item) -> Self {
-        Self { key: item.head().expire_at, due: item.due_at() }
+        Self { totals: Totals::of(item), due: item.due_at() }
     }
 }
 
@@ -351,19 +436,16 @@ fn written(frequency: Frequency, item: &Item, revision: u64) -> Access {
 }
 
 impl Database<'_> {
-    /// Updates the index and the counts after a key has changed.
-    fn update_expiries(&mut self, place: Place<'_>, before: ExpiryRange, after: ExpiryRange) {
-        if before.key != NEVER {
-            self.slots.expires -= 1;
-            self.slots.ends_sum -= u128::from(before.key);
+    /// Updates the index and the totals after a key has changed.
+    #[inline]
+    fn recount(&mut self, place: Place<'_>, before: Counted, after: Counted) {
+        self.slots.recount(place.slot, before.totals, after.totals);
+        if before.due != after.due {
+            self.reindex(place, before, after);
         }
-        if after.key != NEVER {
-            self.slots.expires += 1;
-            self.slots.ends_sum += u128::from(after.key);
-        }
-        if before.due == after.due {
-            return;
-        }
+    }
+
+    fn reindex(&mut self, place: Place<'_>, before: Counted, after: Counted) {
         let shared = |at| {
             self.slots.slot(place.slot).is_some_and(|slot| {
                 let same = slot.iter_from(place.hash).take_while(|(hash, _)| *hash == place.hash);
@@ -371,10 +453,10 @@ impl Database<'_> {
             })
         };
         if before.due != NEVER && !shared(before.due) {
-            self.due.0.remove(&(before.due, place.slot, place.hash));
+            self.due.of_slot(place.slot).remove(&(before.due, place.slot, place.hash));
         }
         if after.due != NEVER {
-            self.due.0.insert((after.due, place.slot, place.hash));
+            self.due.of_slot(place.slot).insert((after.due, place.slot, place.hash));
         }
     }
 
@@ -386,8 +468,7 @@ impl Database<'_> {
         revision: u64,
         edit: impl FnOnce(Option<&mut Item>) -> Option<Item>,
     ) -> Option<Item> {
-        let (mut before, mut after) = (ExpiryRange::NONE, ExpiryRange::NONE);
-        let (mut old_size, mut new_size) = (0, 0);
+        let (mut before, mut after) = (Counted::NONE, Counted::NONE);
         let mut replaced = None;
         let slot = self.slots.slot_mut(place.slot);
         slot.stamp(revision);
@@ -397,17 +478,16 @@ impl Database<'_> {
             }
             match found {
                 Some(item) => {
-                    (before, old_size) = (ExpiryRange::of(item), item.footprint());
+                    before = Counted::of(item);
                     let access = self.frequency.map(|frequency| written(frequency, item, revision));
                     replaced = edit(Some(item)).map(|new| std::mem::replace(item, new));
                     access.inspect(|access| item.set_access(*access));
-                    (after, new_size) = (ExpiryRange::of(item), item.footprint());
+                    after = Counted::of(item);
                     None
                 }
                 None => {
                     let new = edit(None);
-                    after = new.as_ref().map_or(ExpiryRange::NONE, ExpiryRange::of);
-                    new_size = new.as_ref().map_or(0, Item::footprint);
+                    after = new.as_ref().map_or(Counted::NONE, Counted::of);
                     new
                 }
             }
@@ -415,10 +495,7 @@ impl Database<'_> {
         if added {
             self.slots.counted(place.slot, 1);
         }
-        self.slots.resized(old_size, new_size);
-        if before != after {
-            self.update_expiries(place, before, after);
-        }
+        self.recount(place, before, after);
         replaced
     }
 
@@ -427,23 +504,19 @@ impl Database<'_> {
     pub(crate) fn edit<R>(&mut self, place: Place<'_>, revision: u64, edit: impl FnOnce(&mut Item) -> R) -> Option<R> {
         let slot = self.slots.slot_mut(place.slot);
         slot.stamp(revision);
-        let (mut before, mut after) = (ExpiryRange::NONE, ExpiryRange::NONE);
-        let (mut old_size, mut new_size) = (0, 0);
+        let (mut before, mut after) = (Counted::NONE, Counted::NONE);
         let result = slot.edit(place.hash, place.key, |item| {
             if let Some(former) = &mut self.former {
                 former.keep(place.key, Some(item));
             }
-            (before, old_size) = (ExpiryRange::of(item), item.footprint());
+            before = Counted::of(item);
             let access = self.frequency.map(|frequency| written(frequency, item, revision));
             let result = edit(item);
             access.inspect(|access| item.set_access(*access));
-            (after, new_size) = (ExpiryRange::of(item), item.footprint());
+            after = Counted::of(item);
             result
         });
-        self.slots.resized(old_size, new_size);
-        if before != after {
-            self.update_expiries(place, before, after);
-        }
+        self.recount(place, before, after);
         result
     }
 
@@ -457,8 +530,7 @@ impl Database<'_> {
             former.keep(place.key, Some(&item));
         }
         self.slots.counted(place.slot, -1);
-        self.slots.resized(item.footprint(), 0);
-        self.update_expiries(place, ExpiryRange::of(&item), ExpiryRange::NONE);
+        self.recount(place, Counted::of(&item), Counted::NONE);
         Some(item)
     }
 }
@@ -493,7 +565,7 @@ mod tests {
         put(db, b"b", NEVER);
         assert_eq!(due(db, 60), [b"c"]);
         db.remove(place(b"c"), 1);
-        assert_eq!((db.slots.expires, db.slots.ends_sum, db.due.0.len()), (0, 0, 0));
+        assert_eq!((db.slots.expires(), db.slots.totals.ends_sum, due(db, NEVER - 1).len()), (0, 0, 0));
         assert_eq!(db.slots.footprint(), db.slots.iter().map(Item::footprint).sum::<u64>());
     }
 }

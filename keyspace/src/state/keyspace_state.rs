@@ -7,7 +7,7 @@ use crate::base::hasher::Rng;
 use crate::base::level;
 use crate::effects::{Effects, Event};
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Database, Expiries, Place, Slot};
+use crate::state::db::{Database, Expiries, Place, Slot, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::records::RecordIndex;
 use crate::state::rollback_point::RollbackPoint;
@@ -24,6 +24,14 @@ pub(crate) struct KeyspaceState {
     /// One per database.
     pub(crate) due: Vec<Expiries>,
     pub(crate) staged_due: Vec<Expiries>,
+    /// One for each of [`View::released`], until the target of the move has taken them.
+    pub(crate) released_due: Vec<Expiries>,
+    /// The number and the buckets of the move that an entry is about to adopt.
+    pub(crate) parcel: Option<(u64, Vec<(Slots, Expiries)>)>,
+    /// The version that a change of the users gets in all shards.
+    pub(crate) users_version: Option<u64>,
+    /// Counts what may have ended an obstacle. No part of the state.
+    pub(crate) unlocks: u64,
     pub(crate) record_index: RecordIndex,
     /// The commands that run are those of a link: they may write, and for them nothing has expired.
     pub(crate) in_link: bool,
@@ -79,6 +87,8 @@ impl KeyspaceState {
         let mut view = view.clone();
         let due = view.dbs.iter_mut().map(Expiries::of).collect();
         let staged_due = view.staged.iter_mut().map(Expiries::of).collect();
+        let released_due = view.released.iter_mut().map(Expiries::of).collect();
+        view.loaded_at = view.revision;
         let record_index = RecordIndex::of(&mut view.records, &view.hasher);
         // `Restore` has checked the items of a view from elsewhere.
         let waiters = Waiters::of(&view.waiting).unwrap_or_default();
@@ -87,6 +97,10 @@ impl KeyspaceState {
             view,
             due,
             staged_due,
+            released_due,
+            parcel: None,
+            users_version: None,
+            unlocks: 0,
             record_index,
             in_link: false,
             rng: Rng::new(0),

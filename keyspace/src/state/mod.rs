@@ -2,10 +2,13 @@
 
 pub(crate) mod call_report;
 pub(crate) mod db;
+mod expiries;
 mod former_keys;
 pub(crate) mod garbage;
 pub(crate) mod keyspace_state;
+pub(crate) mod layout;
 pub(crate) mod link;
+pub(crate) mod locks;
 pub(crate) mod outcomes;
 pub(crate) mod prefetch;
 pub(crate) mod programs;

@@ -87,6 +87,11 @@ fn weight(item: &Item) -> usize {
 }
 
 impl Outcomes {
+    /// The outcomes whose elements may be put back.
+    pub(crate) fn held(&self) -> impl Iterator<Item = OutcomeKey> + '_ {
+        self.0.values().flat_map(|owner| owner.keys.values().rev().filter(|key| key.is_held).take(owner.held)).copied()
+    }
+
     pub(super) fn add(&mut self, key: OutcomeKey, item: &Item) {
         let owner = self.0.entry(key.owner).or_default();
         owner.keys.insert(item.revision(), key);

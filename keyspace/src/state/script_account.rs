@@ -28,6 +28,8 @@ pub(crate) struct ScriptAccount {
     pub(crate) loads: Loads,
     /// The unit is a transaction that is rolled back if it exceeds a limit.
     pub(crate) is_atomic: bool,
+    /// It runs on copies of other shards' values.
+    pub(crate) gathers: bool,
     /// A script is running.
     pub(crate) in_script: bool,
     /// The user of the unit, if that has restrictions.

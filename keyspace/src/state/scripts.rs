@@ -139,7 +139,7 @@ impl View {
     }
 
     /// The source of a library.
-    pub(crate) fn library(&self, name: &[u8]) -> Option<Cow<'_, [u8]>> {
+    pub fn library(&self, name: &[u8]) -> Option<Cow<'_, [u8]>> {
         Some(self.system_item(LIBRARY, name)?.as_str()?.whole())
     }
 

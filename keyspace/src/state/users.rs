@@ -1,7 +1,7 @@
 //! The users of the group. Each is an item, from which a view also keeps the parsed definition.
 //!
 //! `default` has an item only once it was changed. One more item marks the last change: its revision is the *version* of
-//! the users.
+//! the users. All shards of a tenant need the same versions, so there each item ends with the revision that counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,13 +55,15 @@ impl StoredUsers {
 
     pub(crate) fn add(&mut self, item: &Item) -> Result<(), Corrupt> {
         let value = item.as_str().ok_or(Corrupt::Bytes { what: "user", why: "no string" })?.whole();
-        let (mut reader, revision) = (Reader::new("user", &value), item.revision());
+        let mut reader = Reader::new("user", &value);
+        let version = |reader: &mut Reader<'_>| if reader.left() > 0 { reader.u64() } else { Ok(item.revision()) };
         if item.key() == MARK {
-            (self.version, self.were_loaded) = (revision, reader.u8()? != 0);
+            (self.were_loaded, self.version) = (reader.u8()? != 0, version(&mut reader)?);
             return reader.end();
         }
         let (name, created, changed_at_ms) = (Bytes::copy_from_slice(item.key()), reader.u64()?, reader.u64()?);
         let (definition, bytes) = (Definition::decode(reader.bytes()?)?, name.len() + value.len());
+        let revision = version(&mut reader)?;
         let user = StoredUser { name: name.clone(), definition, created, revision, changed_at_ms, bytes };
         self.by_name.insert(name, Arc::new(user));
         reader.end()

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::Level;
@@ -9,7 +10,9 @@ use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
+use crate::state::layout::Layout;
 use crate::state::link::Link;
+use crate::state::locks::Locks;
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 
@@ -34,6 +37,14 @@ pub struct View {
     pub(crate) link: Option<Arc<Link>>,
     pub(crate) link_items: Slot,
     pub(crate) staged: Vec<Slots>,
+    /// What this shard owns, and the keys and then the records that it has released ([`crate::state::layout`]).
+    pub(crate) layout: Layout,
+    pub(crate) released: Vec<Slots>,
+    /// Locks and decisions ([`crate::state::locks`]): their items, and the index of those.
+    pub(crate) lock_items: Slot,
+    pub(crate) locks: Arc<Locks>,
+    /// The revision at which this process has loaded the state. It cannot tell when an empty slot has changed before.
+    pub(crate) loaded_at: u64,
     pub(crate) change_position: ChangePosition,
     pub(crate) hasher: Hasher,
     pub(crate) settings: Settings,
@@ -61,6 +72,11 @@ impl View {
             link: None,
             link_items: Slot::default(),
             staged: Vec::new(),
+            layout: Layout::default(),
+            released: Vec::new(),
+            lock_items: Slot::default(),
+            locks: Arc::default(),
+            loaded_at: 0,
             change_position: ChangePosition::default(),
             hasher: Hasher::new(seed),
             settings: Settings::default(),
@@ -75,6 +91,47 @@ impl View {
     /// The number of idempotency keys, including expired ones that were not removed yet.
     pub fn idempotency_keys(&self) -> u64 {
         self.records.len()
+    }
+
+    /// What this shard owns.
+    pub fn layout(&self) -> Layout {
+        self.layout
+    }
+
+    /// Whether any unit can meet an [`Obstacle`].
+    #[inline]
+    pub(crate) fn has_obstacles(&self) -> bool {
+        self.layout.is_sharded() || self.layout.outgoing.is_some() || !self.lock_items.is_empty()
+    }
+
+    /// Why a unit cannot use a slot now.
+    pub(crate) fn obstacle_at(&self, slot: u16) -> Option<Obstacle> {
+        if self.layout.buckets & bucket_of(slot) == 0 {
+            return Some(Obstacle::Moved(self.layout.moves));
+        }
+        self.locks.cover(slot).then_some(Obstacle::Locked)
+    }
+
+    /// Why a unit cannot use the whole tenant now.
+    pub(crate) fn obstacle_to_all(&self) -> Option<Obstacle> {
+        if self.layout.is_sharded() {
+            return Some(Obstacle::Moved(self.layout.moves));
+        }
+        (!self.locks.is_empty() || self.layout.closing() != 0).then_some(Obstacle::Locked)
+    }
+
+    /// Why no unit of a client can run now: this shard may have other definitions than the tenant.
+    pub(crate) fn obstacle_to_any(&self) -> Option<Obstacle> {
+        if self.layout.buckets == 0 && !self.layout.is_home {
+            return Some(Obstacle::Moved(self.layout.moves));
+        }
+        self.locks.whole.map(|_| Obstacle::Locked)
+    }
+
+    /// Adds the totals of another shard's databases, for statistics.
+    pub fn add_totals(&mut self, other: &Self) {
+        let (all, others) = (self.dbs.iter_mut().chain([&mut self.records]), other.dbs.iter().chain([&other.records]));
+        all.zip(others).for_each(|(own, other)| own.add_totals(other));
     }
 
     /// The group's link.

@@ -247,6 +247,11 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
+    /// All calls, in their order of arrival.
+    pub(crate) fn all_calls(&self) -> Vec<Item> {
+        self.calls.values().cloned().collect()
+    }
+
     /// Builds the index.
     pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
         let mut waiters = Self::default();

@@ -54,6 +54,12 @@ impl KeyspaceState {
         Some(item)
     }
 
+    /// An outcome, if it is kept.
+    pub(crate) fn outcome(&self, key: OutcomeKey) -> Result<Option<KeptOutcome>, Corrupt> {
+        let key = key.encode();
+        self.view.waiting.get(self.view.hasher.hash(&key), &key).map(KeptOutcome::of).transpose()
+    }
+
     /// Removes an outcome, and returns it if it was kept.
     pub(crate) fn take_outcome(&mut self, key: OutcomeKey) -> Result<Option<KeptOutcome>, Corrupt> {
         self.remove_outcome(key).as_ref().map(KeptOutcome::of).transpose()

@@ -23,6 +23,8 @@ pub struct Catalog {
     pub created: u64,
     /// The record of each group that exists.
     pub records: Arc<BTreeMap<GroupId, Bytes>>,
+    /// The record of the main group; empty until its first [update](CatalogChange::Update).
+    pub main: Bytes,
     /// The member that the dependent groups have to remove, so that the main group can remove it too.
     pub leaving: Option<MemberId>,
     /// The members that should have no replica of a dependent group.
@@ -68,6 +70,7 @@ impl Catalog {
                 Arc::make_mut(&mut self.records).insert(next_id, Bytes::copy_from_slice(record));
                 self.created += 1;
             }
+            CatalogChange::Update(..FIRST_ID, record) => self.main = Bytes::copy_from_slice(record),
             CatalogChange::Update(id, record) => {
                 Arc::make_mut(&mut self.records).entry(*id).and_modify(|old| *old = Bytes::copy_from_slice(record));
             }
@@ -85,8 +88,9 @@ impl Catalog {
             return;
         }
         [self.version, self.created, self.leaving.unwrap_or(0)].into_iter().for_each(|number| out.put_u64(number));
-        out.put_u32(self.records.len() as u32);
-        for (id, record) in &*self.records {
+        let main = Some((&0, &self.main)).filter(|_| !self.main.is_empty());
+        out.put_u32((main.iter().len() + self.records.len()) as u32);
+        for (id, record) in main.into_iter().chain(&*self.records) {
             out.put_u64(*id);
             put_bytes(out, record);
         }
@@ -100,12 +104,14 @@ impl Catalog {
         }
         let (version, created, leaving) = (reader.u64()?, reader.u64()?, reader.u64()?);
         let count = reader.count(12)?;
-        let records = (0..count).map(|_| Ok((reader.u64()?, reader.bytes()?))).collect::<Result<_, Malformed>>()?;
+        let mut records: BTreeMap<GroupId, Bytes> =
+            (0..count).map(|_| Ok((reader.u64()?, reader.bytes()?))).collect::<Result<_, Malformed>>()?;
         let draining = (0..reader.0.len() / 8).map(|_| reader.u64()).collect::<Result<_, _>>()?;
         reader.end()?;
         Ok(Self {
             version,
             created,
+            main: records.remove(&0).unwrap_or_default(),
             records: Arc::new(records),
             leaving: Some(leaving).filter(|id| *id != 0),
             draining,

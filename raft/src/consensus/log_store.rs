@@ -17,14 +17,14 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use quorate_storage::wal::GroupLog;
+use quorate_storage::wal::{GroupLog, SyncPolicy};
 use tokio::sync::oneshot;
 
 use crate::api::StateMachine;
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::skips::Skips;
-use crate::types::{Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
+use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
 /// Maximum bytes of entries in one message to a follower, and in one step of applying.
 const READ_BYTES: u64 = 1 << 20;
@@ -55,8 +55,11 @@ impl Durable {
 pub(crate) struct LogStore {
     log: GroupLog,
     durable: Durable,
+    machine: Option<Arc<dyn StateMachine>>,
     /// Amends the entries that are read.
-    skips: Option<(Arc<Skips>, Arc<dyn StateMachine>)>,
+    skips: Option<Arc<Skips>>,
+    /// Whether openraft applies the committed entries while it starts. Otherwise it waits for a leader.
+    replays: bool,
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -76,12 +79,24 @@ fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
 
 impl LogStore {
     pub(crate) fn new(log: GroupLog, durable: Durable) -> Self {
-        Self { log, durable, skips: None }
+        Self { log, durable, machine: None, skips: None, replays: true }
     }
 
     /// Reads entries without the units that are skipped.
     pub(crate) fn skipping(self, skips: Option<Arc<Skips>>, machine: Arc<dyn StateMachine>) -> Self {
-        Self { skips: skips.map(|skips| (skips, machine)), ..self }
+        Self { skips, machine: Some(machine), ..self }
+    }
+
+    pub(crate) fn without_replay(self) -> Self {
+        Self { replays: false, ..self }
+    }
+
+    /// Whether other groups rely on an entry, as they do on the catalog.
+    fn must_sync(&self, entry: &Entry) -> bool {
+        match &entry.payload {
+            Payload::Normal(Data::App(bytes)) => self.machine.as_ref().is_some_and(|machine| machine.must_sync(bytes)),
+            payload => matches!(payload, Payload::Normal(Data::System(_))),
+        }
     }
 
     /// Returns the last membership in the log. Reads all of it.
@@ -124,9 +139,9 @@ impl LogStore {
             return Err(io::Error::other("the group was deleted"));
         }
         let entries = found.into_iter().map(|(index, bytes)| read_entry(index, bytes));
-        let amend = |entry| match &self.skips {
-            Some((skips, machine)) => skips.amend(&**machine, entry),
-            None => entry,
+        let amend = |entry| match (&self.skips, &self.machine) {
+            (Some(skips), Some(machine)) => skips.amend(&**machine, entry),
+            _ => entry,
         };
         entries.map(|entry| entry.map(amend)).collect()
     }
@@ -284,7 +299,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        self.committed()
+        if self.replays { self.committed() } else { Ok(None) }
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -292,8 +307,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(|e| (e.log_id().index(), encode_entry(&e))).collect();
-        self.log.append(entries, Box::new(move |result| callback.io_completed(result)));
+        let (is_lazy, mut must_sync) = (self.log.sync_policy() != SyncPolicy::Always, false);
+        let entries = entries.into_iter().inspect(|entry| must_sync |= is_lazy && self.must_sync(entry));
+        let entries = entries.map(|e| (e.log_id().index(), encode_entry(&e))).collect();
+        let done = Box::new(move |result| callback.io_completed(result));
+        if must_sync {
+            // A failed append also fails the sync.
+            self.log.append(entries, Box::new(drop));
+            self.log.sync(done);
+        } else {
+            self.log.append(entries, done);
+        }
         Ok(())
     }
 

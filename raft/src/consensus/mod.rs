@@ -142,9 +142,12 @@ impl Consensus {
         };
         adapter.begin_replay(log.bytes_after(adapter.applied_index()), config.progress.clone());
         let raft_config = Arc::new(raft_config(timings, Instant::now() >= votes_from)?);
-        let raft = RaftHandle::new(me, raft_config, network, log_store, adapter.clone())
-            .await
-            .map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {}", plain(&e))))?;
+        let start = |log_store| RaftHandle::new(me, raft_config.clone(), network.clone(), log_store, adapter.clone());
+        let raft = match start(log_store.clone()).await {
+            Err(_) if adapter.has_deferred() => start(log_store.without_replay()).await,
+            started => started,
+        };
+        let raft = raft.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {}", plain(&e))))?;
         adapter.checkpoints().set_limits(limits.clone());
         let lease = Arc::new(Lease::default());
         let health = Arc::new(Health::new(group, lease.clone(), counters.clone(), damaged));

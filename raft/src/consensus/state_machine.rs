@@ -18,7 +18,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use quorate_storage::checkpoint::CheckpointError;
 
-use crate::api::{ApplyError, StateMachine, View};
+use crate::api::{ApplyError, BoxFuture, StateMachine, View};
 use crate::codec::manifest::decode_manifest;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::codec::wire::Malformed;
@@ -34,6 +34,8 @@ use crate::types::{Data, Entry, GroupId, LogId, Payload, Replies, SnapshotMeta, 
 
 /// The pause before a snapshot that waits for room on the disk is tried again.
 const ROOM_EVERY: Duration = Duration::from_secs(1);
+/// How often an entry that waits for data checks whether its group still runs.
+const STOP_EVERY: Duration = Duration::from_millis(100);
 /// Approximate size of an entry in the log in addition to its payload.
 const ENTRY_HEAD_BYTES: u64 = 64;
 /// Minimum time between two log lines about the progress of loading.
@@ -74,6 +76,7 @@ struct Shared {
     /// Reject an entry that does not follow the one before it. Off only for openraft's test suite, which leaves gaps.
     strict: AtomicBool,
     is_deleted: AtomicBool,
+    has_deferred: AtomicBool,
     /// Counts changes of the system state and of the membership.
     version: AtomicU64,
     /// The last entry of the state machine that was handed to it. Reads may see its effects before it counts as applied.
@@ -187,6 +190,7 @@ impl StateMachineAdapter {
             health: OnceLock::new(),
             strict: AtomicBool::new(true),
             is_deleted: AtomicBool::new(false),
+            has_deferred: AtomicBool::new(false),
             version: AtomicU64::new(1),
             begun: AtomicU64::new(0),
             advanced: Signal::default(),
@@ -298,6 +302,11 @@ impl StateMachineAdapter {
 
     /// Applies an entry without delaying heartbeats: an entry that takes long is applied on another thread.
     async fn apply_entry(&self, payload: Payload, log_id: LogId, want_replies: bool) -> io::Result<Replies> {
+        if let Payload::Normal(Data::App(bytes)) = &payload
+            && let Some(preparation) = self.shared.machine.prepare(bytes)
+        {
+            self.prepare(preparation).await?;
+        }
         if !self.shared.panics.needs_guard(log_id.index()) {
             let quickly = |bytes: &Bytes| self.shared.machine.apply_quickly(bytes, want_replies);
             if let Some(replies) = self.apply_one(&payload, log_id, quickly)? {
@@ -307,6 +316,26 @@ impl StateMachineAdapter {
         // Invariant: position and state change together, even if this future is dropped.
         let machine = self.clone();
         runtime::blocking(move || machine.apply_at_once(&payload, log_id, want_replies)).await?
+    }
+
+    /// Waits for what an entry needs. Before openraft has started, ends the replay instead: the data may come from a group that
+    /// opens only after this one.
+    async fn prepare(&self, mut preparation: BoxFuture<()>) -> io::Result<()> {
+        let Some(health) = self.shared.health.get() else {
+            self.shared.has_deferred.store(true, SeqCst);
+            return Err(io::Error::other("the next entry needs data of another group"));
+        };
+        while tokio::time::timeout(STOP_EVERY, &mut preparation).await.is_err() {
+            if health.is_stopping() || self.shared.is_deleted.load(SeqCst) {
+                return Err(io::Error::other("the group has stopped"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the replay has ended early, and the rest has to wait until openraft has started.
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.shared.has_deferred.load(SeqCst)
     }
 
     /// Applies no more entries, and ends a checkpoint that is being written and all later ones.

@@ -39,6 +39,8 @@ pub(crate) enum Request {
     Resume,
     /// Asks the leader to confirm that the group does not have the replica of a member with this placement number, or with any.
     Lacks(MemberId, Option<u32>),
+    /// Asks the replica with this placement number to remove the entries up to an index from its log.
+    Compact(u64, u32),
 }
 
 impl Request {
@@ -67,6 +69,11 @@ impl Request {
                 out.put_u8(5);
                 out.put_u64(*index);
             }
+            Request::Compact(index, number) => {
+                out.put_u8(9);
+                out.put_u64(*index);
+                out.put_u32(*number);
+            }
             Request::Pause => out.put_u8(6),
             Request::Resume => out.put_u8(7),
             Request::Lacks(id, number) => {
@@ -90,6 +97,7 @@ impl Request {
             6 => Request::Pause,
             7 => Request::Resume,
             8 => Request::Lacks(reader.u64().ok()?, reader.u32().ok()),
+            9 => Request::Compact(reader.u64().ok()?, reader.u32().ok()?),
             _ => return None,
         };
         Some((group, request))

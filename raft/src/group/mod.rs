@@ -8,6 +8,7 @@
 //! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on `siblings`.
 
 pub(crate) mod clocks;
+mod compaction;
 pub(crate) mod comparison;
 mod cut_off;
 mod dependents;

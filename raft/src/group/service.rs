@@ -54,7 +54,8 @@ async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
             };
         }
         Request::Lacks(id, number) if replica.confirms_absence(id, number).await => Ok(()),
-        Request::Lacks(..) => Err(ChangeError::Busy),
+        Request::Compact(index, number) if number == replica.number() && replica.compact(index, true).await => Ok(()),
+        Request::Lacks(..) | Request::Compact(..) => Err(ChangeError::Busy),
         Request::Pause => return replica.pause_here().await,
         Request::Resume => {
             replica.resumed.notify();

@@ -14,47 +14,24 @@ use quorate_raft::{Capture, ChangeError, GroupId};
 use quorate_storage::mutants::{self, Mutant};
 
 use super::remote::{APPLY_TIMEOUT, HeldState};
+use super::shards::{self, Frozen, record_of};
 use super::source::{Label, Part, Source};
-use crate::engine::keys_by_database;
-use crate::executor::Executor;
+use super::state::State;
+use crate::executor::{ExecError, Executor};
 use crate::process::ProcessCx;
-use crate::tenants::{DEFAULT_TENANT, Tenant};
+use crate::sharding::Sharding;
+use crate::tenants::Tenant;
 
 /// Maximum number of pauses for one backup.
 const ATTEMPTS: u32 = 5;
 /// Time between two of them.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
-/// The state of one tenant.
-pub enum State {
-    /// From this member's replica.
-    Here(Capture),
-    /// On the tenant's leader.
-    Elsewhere(HeldState),
-}
-
-impl State {
-    /// Its number of keys.
-    pub fn keys(&self) -> u64 {
-        match self {
-            Self::Here(state) => keys_by_database(&*state.view).iter().sum(),
-            Self::Elsewhere(held) => held.keys,
-        }
-    }
-
-    fn revision(&self) -> u64 {
-        match self {
-            Self::Here(state) => state.view.revision(),
-            Self::Elsewhere(held) => held.revision,
-        }
-    }
-}
-
 /// The states of all tenants at one instant.
 pub struct Cut {
     /// That of `default`.
     pub main: Capture,
-    /// Those of the others.
+    /// Those of the others. The further shards of a tenant follow it.
     pub tenants: Vec<(Tenant, State)>,
 }
 
@@ -67,9 +44,7 @@ impl Cut {
         let Some(main) = process.router().map(|router| router.main()) else { return Ok(None) };
         let mut attempts = 0;
         while !main.group().catalog().records.is_empty() {
-            let indexes = main.group().pause_all_writes().await;
-            let taken = Self::attempt(process, main, &indexes).await;
-            main.group().resume_all_writes().await;
+            let taken = Self::attempt(process, main).await;
             attempts += 1;
             match taken {
                 Ok(cut) => return Ok(Some(cut)),
@@ -82,11 +57,74 @@ impl Cut {
         Ok(None)
     }
 
-    async fn attempt(
-        process: &ProcessCx,
-        main: &Arc<Executor>,
+    /// The state of a group that had no further shards when the backup began.
+    ///
+    /// # Errors
+    /// If it has some now.
+    pub fn alone(main: Capture) -> Result<Self, ChangeError> {
+        if crate::engine::keyspace_of(&*main.view).is_some_and(|view| view.layout().is_sharded()) {
+            return Err(ChangeError::Refused("the tenant has just been split into shards; try again".into()));
+        }
+        Ok(Self { main, tenants: Vec::new() })
+    }
+
+    /// The same as [`Self::take`] for one tenant. Returns `None` if it has one shard.
+    ///
+    /// # Errors
+    /// If a shard does not respond, or this member has no replica of the tenant's first group.
+    pub async fn of_tenant(home: &Executor) -> Result<Option<Self>, ChangeError> {
+        let refused = |error: ExecError| ChangeError::Refused(error.to_string());
+        let Some(states) = shards::states(home).await.map_err(refused)? else { return Ok(None) };
+        let mut states = states.into_iter();
+        let Some((_, State::Here(main))) = states.next() else {
+            return Err(ChangeError::Refused("this member has no replica of the tenant's first group".into()));
+        };
+        Ok(Some(Self { main, tenants: states.map(|(shard, state)| (record_of(&shard, home), state)).collect() }))
+    }
+
+    async fn attempt(process: &ProcessCx, main: &Arc<Executor>) -> Result<Self, String> {
+        let catalog = main.group().catalog();
+        let mut homes = vec![(Tenant::of_default(&catalog), main.clone())];
+        let is_complete = |tenant: &Tenant| tenant.restoring_on.is_none() && tenant.shard_of.is_none();
+        for (id, tenant) in Tenant::all(&catalog).into_iter().filter(|(_, tenant)| is_complete(tenant)) {
+            let executor = process.tenants.open.get(&tenant.name).and_then(|open| Some(open.router()?.main().clone()));
+            let is_usable =
+                |executor: &Arc<Executor>| executor.group().id() == id && executor.engine().known(View::is_created);
+            let executor =
+                executor.filter(is_usable).ok_or_else(|| format!("this member has not loaded {}", tenant.name))?;
+            homes.push((tenant, executor));
+        }
+        let locks = join_all(homes.iter().map(|(_, home)| Frozen::take(home)).collect::<Vec<_>>()).await;
+        let (mut listed, mut frozen, mut is_frozen) = (Vec::new(), Vec::new(), Vec::new());
+        for ((tenant, home), locks) in homes.into_iter().zip(locks) {
+            let locks = locks.map_err(|error| format!("{}: {error}", tenant.name))?;
+            let shards = locks.iter().flat_map(|locks| &locks.groups()[1..]);
+            let shards: Vec<_> = shards.map(|(shard, _)| (record_of(shard, &home), shard.clone())).collect();
+            listed.extend([(Tenant { sharding: Sharding::default(), ..tenant }, home)].into_iter().chain(shards));
+            is_frozen.resize(listed.len(), locks.is_some());
+            frozen.extend(locks);
+        }
+        let indexes = main.group().pause_all_writes().await;
+        let taken = Self::capture(&listed, &indexes).await;
+        main.group().resume_all_writes().await;
+        let states = taken?;
+        let is_partial = states.iter().zip(is_frozen).any(|(state, is_frozen)| state.is_sharded() && !is_frozen);
+        let thawed = join_all(frozen.into_iter().map(Frozen::thaw).collect::<Vec<_>>()).await;
+        let has_all = main.group().catalog().next_id() == catalog.next_id();
+        let mut states = listed.into_iter().map(|(tenant, _)| tenant).zip(states);
+        match states.next() {
+            Some((_, State::Here(main))) if has_all && !is_partial && !thawed.contains(&false) => {
+                Ok(Self { main, tenants: states.collect() })
+            }
+            _ => Err("the tenants or their shards have changed meanwhile".to_owned()),
+        }
+    }
+
+    /// The states of groups whose writes pause.
+    async fn capture(
+        listed: &[(Tenant, Arc<Executor>)],
         indexes: &BTreeMap<GroupId, u64>,
-    ) -> Result<Self, String> {
+    ) -> Result<Vec<State>, String> {
         let index = |name: &str, executor: &Executor| {
             indexes.get(&executor.group().id()).copied().ok_or_else(|| format!("the leader of {name} did not respond"))
         };
@@ -95,24 +133,12 @@ impl Cut {
             state.map_err(|error| format!("{name}: {error}"))
         };
         let state_of = async |name: &str, executor: &Arc<Executor>| {
-            if !executor.engine().is_fed() {
+            if !executor.engine().is_fed() || !executor.group().is_dependent() {
                 return capture(name, executor).await.map(State::Here);
             }
-            let held = HeldState::take(executor.clone(), index(name, executor)?, process.env.random()).await;
+            let held = HeldState::take(executor.clone(), index(name, executor)?).await;
             held.map(State::Elsewhere).ok_or_else(|| format!("the leader of {name} did not respond"))
         };
-        let first = capture(DEFAULT_TENANT, main).await?;
-        let mut listed = Vec::new();
-        for (id, tenant) in
-            Tenant::all(&main.group().catalog()).into_iter().filter(|(_, one)| one.restoring_on.is_none())
-        {
-            let executor = process.tenants.open.get(&tenant.name).and_then(|open| Some(open.router()?.main().clone()));
-            let is_usable =
-                |executor: &Arc<Executor>| executor.group().id() == id && executor.engine().known(View::is_created);
-            let executor =
-                executor.filter(is_usable).ok_or_else(|| format!("this member has not loaded {}", tenant.name))?;
-            listed.push((tenant, executor));
-        }
         let captures =
             join_all(listed.iter().map(|(tenant, executor)| state_of(&tenant.name, executor)).collect::<Vec<_>>());
         let captures: Vec<State> = captures.await.into_iter().collect::<Result<_, _>>()?;
@@ -132,10 +158,8 @@ impl Cut {
             .iter()
             .zip(&captures)
             .map(|((tenant, executor), state)| confirm(&tenant.name, executor, state.revision()));
-        let confirmed =
-            join_all(others.chain([confirm(DEFAULT_TENANT, main, first.view.revision())]).collect::<Vec<_>>()).await;
-        confirmed.into_iter().collect::<Result<(), _>>()?;
-        Ok(Self { main: first, tenants: listed.into_iter().map(|(tenant, _)| tenant).zip(captures).collect() })
+        join_all(others.collect::<Vec<_>>()).await.into_iter().collect::<Result<(), _>>()?;
+        Ok(captures)
     }
 
     /// The backup of these states.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_keyspace::snapshot::Restore;
+use quorate_keyspace::{Keyspace, Layout};
 use quorate_storage::backup::{BackupError, Head, Reader};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -129,12 +130,16 @@ pub fn load_each<E: From<FileError>>(
     let broken = |source| FileError::Backup { path: path.to_owned(), source };
     let unloadable = |why: String| FileError::Unloadable { path: path.to_owned(), why };
     let reader = Reader::open(BufReader::with_capacity(1 << 20, input)).map_err(broken)?;
+    let (mut views, mut first, mut wants) = (Vec::new(), None, false);
     read_files(
         reader,
         |source| broken(source).into(),
-        |reader, tenant| {
-            let name = reader.index().map(|_| tenant.map_or(DEFAULT_TENANT, |tenant| &tenant.name));
-            if !is_wanted(name) {
+        |reader, Listed { tenant, is_alone, is_last }| {
+            if tenant.is_none_or(|tenant| tenant.shard_of.is_none()) {
+                wants = is_wanted((!is_alone).then(|| tenant.map_or(DEFAULT_TENANT, |tenant| &tenant.name)));
+                first = Some((tenant.cloned(), reader.head().clone()));
+            }
+            if !wants {
                 while reader.next_chunk().map_err(broken)?.is_some() {}
                 return Ok(());
             }
@@ -146,27 +151,58 @@ pub fn load_each<E: From<FileError>>(
             if view.keys_by_database().ne(reader.head().databases.iter().copied()) {
                 return Err(unloadable("the number of keys does not match the header".to_owned()).into());
             }
-            take(tenant, reader.head(), view)
+            views.push(view);
+            let Some((tenant, head)) = first.take_if(|_| is_last) else { return Ok(()) };
+            let whole = match <[_; 1]>::try_from(std::mem::take(&mut views)) {
+                Ok([only]) if only.layout() == Layout::default() && only.lock_holders().next().is_none() => Ok(only),
+                Ok(only) => Keyspace::join(&only),
+                Err(shards) => Keyspace::join(&shards),
+            };
+            take(tenant.as_ref(), &head, whole.map_err(|error| unloadable(error.to_string()))?)
         },
     )
+}
+
+/// A backup within a file.
+struct Listed<'a> {
+    /// `None` for the first.
+    tenant: Option<&'a Tenant>,
+    /// The file has only one tenant.
+    is_alone: bool,
+    /// No further shard of the same tenant follows.
+    is_last: bool,
 }
 
 /// Lets `read` read each file of a bundle to its end.
 fn read_files<R: Read, E>(
     mut reader: Reader<R>,
     broken: impl Fn(BackupError) -> E,
-    mut read: impl FnMut(&mut Reader<R>, Option<&Tenant>) -> Result<(), E>,
+    mut read: impl FnMut(&mut Reader<R>, Listed<'_>) -> Result<(), E>,
 ) -> Result<Facts, E> {
     let wrong_index = |at| broken(BackupError::Damaged { at, what: "the list of tenants does not match".to_owned() });
     let tenants: Vec<Tenant> = serde_json::from_slice(reader.index().unwrap_or(b"[]")).map_err(|_| wrong_index(0))?;
-    read(&mut reader, None)?;
-    let (mut all, mut tenants) = (facts(&reader), tenants.iter());
+    let is_alone = tenants.iter().all(|tenant| tenant.shard_of.is_some());
+    let listed = |tenant, next: usize| Listed {
+        tenant,
+        is_alone,
+        is_last: tenants.get(next).is_none_or(|next| next.shard_of.is_none()),
+    };
+    read(&mut reader, listed(None, 0))?;
+    let (mut all, mut rest, mut name) = (facts(&reader), tenants.iter().zip(1..), None);
     loop {
-        match (reader.next_file().map_err(&broken)?, tenants.next()) {
+        match (reader.next_file().map_err(&broken)?, rest.next()) {
             (false, None) => return Ok(Facts { bytes: reader.position(), ..all }),
-            (true, Some(tenant)) => {
-                read(&mut reader, Some(tenant))?;
-                all.tenants.insert(tenant.name.clone(), facts(&reader).keys);
+            (true, Some((tenant, next))) => {
+                read(&mut reader, listed(Some(tenant), next))?;
+                name = Some(&tenant.name).filter(|_| tenant.shard_of.is_none()).or(name);
+                let Facts { keys, databases, .. } = facts(&reader);
+                match name {
+                    Some(name) => *all.tenants.entry(name.clone()).or_default() += keys,
+                    None => {
+                        all.keys += keys;
+                        all.databases.iter_mut().zip(databases).for_each(|(sum, keys)| *sum += keys);
+                    }
+                }
             }
             _ => return Err(wrong_index(reader.position())),
         }

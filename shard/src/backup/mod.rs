@@ -19,10 +19,14 @@ mod file;
 mod remote;
 #[cfg(not(madsim))]
 pub mod schedule;
+mod shards;
 mod source;
+mod state;
 
-pub use cluster::{Cut, State};
+pub use cluster::Cut;
 pub use file::{Existing, Facts, FileError, Saved, facts, load, load_each, run_at_low_priority, save, utc, verify};
 pub use remote::HeldState;
 pub(crate) use remote::serve_states;
+pub(crate) use shards::joined;
 pub use source::Source;
+pub use state::State;

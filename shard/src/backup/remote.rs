@@ -1,18 +1,21 @@
-//! The state of a tenant that another member holds for a backup, and encodes piece by piece.
+//! The state of a group that another member holds for a backup or a move, and encodes piece by piece.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_raft::{BoxFuture, MemberId, Pieces, Service, blocking};
+use quorate_common::wire::{get_bytes, put_bytes};
+use quorate_keyspace::{Restore, View};
+use quorate_raft::{BoxFuture, Capture, MemberId, Pieces, Service, blocking};
+use quorate_storage::backup::PIECE_BYTES;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::source::{Label, Puller, Source};
-use crate::engine::keys_by_database;
+use crate::engine::{keyspace_of, state_of};
 use crate::executor::Executor;
 
 /// The number of this service between peers.
@@ -27,8 +30,13 @@ const KEEP_EVERY: Duration = Duration::from_secs(5);
 /// JSON. An answer begins with 1, unless the request has failed.
 #[derive(Serialize, Deserialize)]
 enum Request {
-    /// Takes a view that includes this entry. The answer has its revision and its number of keys.
+    /// Takes a view that includes this entry. The answer has its revision, its number of keys, and whether it is one of several
+    /// shards.
     Hold(u64),
+    /// The same for the buckets that the group has released in this move.
+    HoldReleased(u64),
+    /// Asks for the header of the view, and then for its next chunks, each with its id and its length; there are none at the end.
+    Chunks,
     /// Asks for the next piece of the backup; there is none at its end.
     Next(Label),
     Keep,
@@ -55,13 +63,20 @@ impl Service for Holder {
         let (executor, held) = (self.executor.upgrade(), self.held.clone());
         let answer = async move {
             let (token, request) = serde_json::from_slice(&body).ok()?;
-            let Request::Hold(index) = request else {
-                let ((done, answer), holder) = (oneshot::channel(), held.lock().get(&(from, token))?.clone());
-                holder.send((request, done)).await.ok()?;
-                return answer.await.ok();
+            let state = match request {
+                Request::Hold(index) => executor?.group().capture(Some(index), APPLY_TIMEOUT).await.ok()?,
+                Request::HoldReleased(number) => {
+                    let view = state_of(executor?.engine().with(|view| view.released(number))?);
+                    Capture { index: 0, term: 0, leader: 0, view }
+                }
+                request => {
+                    let ((done, answer), holder) = (oneshot::channel(), held.lock().get(&(from, token))?.clone());
+                    holder.send((request, done)).await.ok()?;
+                    return answer.await.ok();
+                }
             };
-            let state = executor?.group().capture(Some(index), APPLY_TIMEOUT).await.ok()?;
-            let facts = [state.view.revision(), keys_by_database(&*state.view).iter().sum()];
+            let view = keyspace_of(&*state.view)?;
+            let facts = [view.revision(), view.keys(), view.layout().is_sharded().into()];
             let (requests, asked) = mpsc::channel(1);
             held.lock().insert((from, token), requests);
             tokio::spawn(async move {
@@ -74,8 +89,8 @@ impl Service for Holder {
     }
 }
 
-async fn hold(state: quorate_raft::Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
-    let (mut state, mut source) = (Some(state), None);
+async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
+    let (mut state, mut source, mut ids) = (Some(state), None, None);
     loop {
         let (request, done) = timeout(HELD_FOR, asked.recv()).await.ok()??;
         let mut piece = None;
@@ -88,11 +103,37 @@ async fn hold(state: quorate_raft::Capture, mut asked: mpsc::Receiver<Asked>) ->
                 };
                 (piece, source) = blocking(encode).await.ok()??;
             }
+            Request::Chunks => {
+                let (view, rest) = (state.as_ref()?.view.clone(), ids.take());
+                (piece, ids) = blocking(move || next_chunks(&*view, rest))
+                    .await
+                    .ok()
+                    .map(|(piece, rest)| (Some(piece), Some(rest)))?;
+            }
             Request::Keep => {}
-            Request::Hold(_) | Request::Release => return None,
+            Request::Hold(_) | Request::HoldReleased(_) | Request::Release => return None,
         }
         let _ = done.send(piece.unwrap_or_default());
     }
+}
+
+type Ids = std::vec::IntoIter<u128>;
+
+/// The answer to [`Request::Chunks`], and the chunks that are left after it.
+fn next_chunks(view: &dyn quorate_raft::View, rest: Option<Ids>) -> (Bytes, Ids) {
+    let Some(mut rest) = rest else {
+        return (view.header().into(), view.chunks().map(|(id, _)| id).collect::<Vec<_>>().into_iter());
+    };
+    let (mut out, mut chunk) = (BytesMut::new(), Vec::new());
+    while out.len() < PIECE_BYTES
+        && let Some(id) = rest.next()
+    {
+        chunk.clear();
+        view.encode(id, &mut chunk);
+        out.put_u128(id);
+        put_bytes(&mut out, &chunk);
+    }
+    (out.freeze(), rest)
 }
 
 /// A state that another member holds until this is dropped.
@@ -101,26 +142,59 @@ pub struct HeldState {
     pub revision: u64,
     /// Its number of keys.
     pub keys: u64,
+    pub(super) is_sharded: bool,
     pub(super) puller: Puller,
 }
 
 impl HeldState {
-    /// Asks the leader to hold its state, once it has applied an entry. `token` is a random number.
-    pub(super) async fn take(executor: Arc<Executor>, index: u64, token: u64) -> Option<Self> {
-        let (holder, _) = executor.group().leader()?;
+    /// Asks the leader to hold its state, once it has applied an entry.
+    pub(super) async fn take(executor: Arc<Executor>, index: u64) -> Option<Self> {
+        Self::ask(executor, Request::Hold(index)).await
+    }
+
+    /// Asks the leader to hold the buckets that it has released in a move.
+    pub(crate) async fn of_move(executor: Arc<Executor>, number: u64) -> Option<Self> {
+        Self::ask(executor, Request::HoldReleased(number)).await
+    }
+
+    /// Copies the state to this member.
+    pub(crate) async fn fetch(self) -> Option<View> {
+        let next = async || {
+            let (done, piece) = oneshot::channel();
+            self.puller.send((None, done)).await.ok()?;
+            piece.await.ok()
+        };
+        let mut restore = Restore::new(&next().await?).ok()?;
+        loop {
+            let mut piece = next().await?;
+            if piece.is_empty() {
+                return blocking(move || restore.finish().ok()).await.ok()?;
+            }
+            let add = move || {
+                while !piece.is_empty() {
+                    restore.add(piece.try_get_u128().ok()?, &get_bytes(&mut piece).ok()?).ok()?;
+                }
+                Some(restore)
+            };
+            restore = blocking(add).await.ok()??;
+        }
+    }
+
+    async fn ask(executor: Arc<Executor>, hold: Request) -> Option<Self> {
+        let ((holder, _), token) = (executor.group().leader()?, executor.engine().random());
         let ask = async move |request: Request| {
             let (body, service) = (serde_json::to_vec(&(token, request)).ok()?, executor.group().service(SERVICE));
             let mut answer = executor.node().call(holder, service, body.into(), HELD_FOR).await.ok()?;
             (answer.try_get_u8().ok()? == 1).then_some(answer)
         };
-        let mut facts = timeout(2 * APPLY_TIMEOUT, ask(Request::Hold(index))).await.ok()??;
-        let (puller, mut pulls) = mpsc::channel::<(Label, oneshot::Sender<Bytes>)>(1);
+        let mut facts = timeout(2 * APPLY_TIMEOUT, ask(hold)).await.ok()??;
+        let (puller, mut pulls) = mpsc::channel::<(Option<Label>, oneshot::Sender<Bytes>)>(1);
         tokio::spawn(async move {
             loop {
                 match timeout(KEEP_EVERY, pulls.recv()).await {
                     Ok(Some((label, done))) => {
                         // The lost piece cannot be repeated, so the backup ends as incomplete.
-                        let Some(piece) = ask(Request::Next(label)).await else { return };
+                        let Some(piece) = ask(label.map_or(Request::Chunks, Request::Next)).await else { return };
                         let _ = done.send(piece);
                     }
                     Ok(None) => return drop(ask(Request::Release).await),
@@ -128,6 +202,7 @@ impl HeldState {
                 }
             }
         });
-        Some(Self { revision: facts.try_get_u64().ok()?, keys: facts.try_get_u64().ok()?, puller })
+        let mut next = || facts.try_get_u64().ok();
+        Some(Self { revision: next()?, keys: next()?, is_sharded: next()? != 0, puller })
     }
 }

@@ -206,7 +206,7 @@ async fn take(
     };
     let cut = match cut {
         Some(cut) => cut,
-        None => Cut { main: group.capture(None, TIMEOUT).await?, tenants: Vec::new() },
+        None => Cut::alone(group.capture(None, TIMEOUT).await?)?,
     };
     let (taken_ms, keep) = (env.wall_ms(), settings.backup_keep());
     let path = names.path(taken_ms, cut.main.index);

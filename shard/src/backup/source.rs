@@ -21,8 +21,8 @@ pub(super) struct Label {
     pub(super) taken_ms: u64,
 }
 
-/// Asks another member for the next piece of a backup. An empty one is the end.
-pub(super) type Puller = mpsc::Sender<(Label, oneshot::Sender<Bytes>)>;
+/// Asks another member for the next piece of a backup, or without a label for bare chunks. An empty one is the end.
+pub(super) type Puller = mpsc::Sender<(Option<Label>, oneshot::Sender<Bytes>)>;
 
 /// A further backup of a bundle.
 pub(super) enum Part {
@@ -120,7 +120,7 @@ impl Iterator for Source {
                 Part::Elsewhere(puller, label) => {
                     let (done, piece) = oneshot::channel();
                     let Some(piece) =
-                        puller.blocking_send((label, done)).ok().and_then(|()| piece.blocking_recv().ok())
+                        puller.blocking_send((Some(label), done)).ok().and_then(|()| piece.blocking_recv().ok())
                     else {
                         tracing::warn!(
                             "a backup is incomplete, because a member has failed that held one of its tenants"

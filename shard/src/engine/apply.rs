@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::entry::{Stamp, encode_entry_at, without_unit};
+use quorate_keyspace::entry::{Stamp, encode_entry_at, has_steps, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{ApplyOptions, Effect, Interests, Keyspace, LocalFailure};
-use quorate_raft::{ApplyError, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, BoxFuture, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -85,6 +85,7 @@ impl Engine {
         let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
         let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
         let settings = (keyspace.is_created(), keyspace.settings().clone());
+        let (moves, unlocks) = (keyspace.layout().moves, keyspace.unlocks());
         let writing = work.runs_script.then(|| self.scripts.write());
         let before_unit = |unit| {
             self.applying.begin_unit(unit);
@@ -121,13 +122,20 @@ impl Engine {
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
         let has_new_settings =
             (settings.0, &settings.1, users) != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
+        let (new_moves, has_unlocked) =
+            (Some(keyspace.layout().moves).filter(|now| *now != moves), keyspace.unlocks() != unlocks);
+        new_moves.inspect(|_| self.note_moved_at(index));
         // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
         drop(keyspace);
         if let Some(shown) = shown {
             freeing::free_replaced(shown);
         }
-        if has_new_link {
+        if has_unlocked {
+            self.note_unlock();
+        }
+        new_moves.inspect(|moves| self.note_moves(*moves));
+        if has_new_link || new_moves.is_some() {
             self.reconfigured.notify();
         }
         if let Some(garbage) = garbage {
@@ -142,7 +150,12 @@ impl Engine {
             Ok(applied) => applied,
             Err(error) => return Some(Err(failed(error))),
         };
-        let source = self.record(Position { index, revision }, effects, &applied.effects, has_new_settings);
+        let source = self.record(
+            Position { index, revision },
+            effects,
+            &applied.effects,
+            has_new_settings || new_moves.is_some(),
+        );
         if !self.is_fed() {
             if has_new_settings {
                 self.share_settings(false);
@@ -187,7 +200,8 @@ impl Engine {
         }
         if let Some(hub) = self.hub.get() {
             self.calls.apply(effects, revision);
-            self.metrics.messages_lost.add(hub.publish(effects, wanted, revision) as u64);
+            hub.invalidate_changes(effects, wanted, revision);
+            self.metrics.messages_lost.add(hub.announce(effects, if self.is_home { revision } else { 0 }) as u64);
         }
     }
 }
@@ -217,6 +231,14 @@ impl StateMachine for Engine {
         self.apply_within(entry, want_replies, None, true).expect("it does not give up")
     }
 
+    fn prepare(&self, entry: &Bytes) -> Option<BoxFuture<()>> {
+        self.parcel_for(entry)
+    }
+
+    fn must_sync(&self, entry: &Bytes) -> bool {
+        has_steps(entry)
+    }
+
     fn without_unit(&self, entry: &Bytes, unit: usize) -> Bytes {
         // Damaged bytes are reported when they are applied.
         without_unit(entry, unit).unwrap_or_else(|_| entry.clone())
@@ -244,7 +266,8 @@ impl StateMachine for Engine {
 
     fn install_at(&self, index: u64, view: Arc<dyn View>) {
         let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
-        let keyspace = Keyspace::from_view(&view.0).with_known_level(self.known_level);
+        let keyspace = self.adapt(Keyspace::from_view(&view.0));
+        self.note_moved_at(index);
         self.clock.observe(keyspace.now_ms());
         self.note_data(data_of(&keyspace));
         self.note_link(&keyspace);
@@ -257,14 +280,13 @@ impl StateMachine for Engine {
         if !self.is_fed() {
             // The former level shows whether the skipped entries have kept their outcomes.
             self.calls.replaced(&view.0, level);
-            if let Some(hub) = self.hub.get() {
-                hub.everything_changed();
-                hub.skip(view.0.revision());
-            }
+            self.hub.get().inspect(|hub| hub.everything_changed());
+            self.skip_to(view.0.revision());
             self.share_settings(true);
             self.applied.store(view.0.revision(), Ordering::Release);
         }
         drop(source);
+        self.note_moves(view.0.layout().moves);
         self.reconfigured.notify();
         self.progress.notify();
     }

@@ -488,6 +488,11 @@ impl Ticket {
         }
     }
 
+    /// Continues a call that has waited in another shard.
+    pub fn resume(&self, call: Bytes) {
+        let _ = self.slot.call.set(call);
+    }
+
     /// The call as it waited before, if it has to be proposed again.
     pub fn call(&self) -> Option<&Bytes> {
         self.slot.call.get()

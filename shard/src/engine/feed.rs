@@ -152,9 +152,8 @@ impl Engine {
         }
         *position = Some(self.feed.history.lock().last);
         let (owner, subscriber_report) = (self.own_epoch(), self.subscriber_report(me).1);
-        let summary =
-            Summary { outline: self.with(View::outline), owner, subscriber_report, room: self.metrics.room() };
-        self.metrics.set_fed_room(Some(summary.room));
+        let summary = Summary { outline: self.with(View::outline), owner, subscriber_report, room: self.memory.room() };
+        self.memory.set_fed_room(Some(summary.room));
         *self.feed.summary.write() = Some(summary);
         self.feed.is_fed.store(true, SeqCst);
         // The outline may include an entry that the replica has not reported yet.
@@ -187,7 +186,7 @@ impl Engine {
         }
         (*position, *self.feed.summary.write()) = (None, None);
         self.feed.is_fed.store(false, SeqCst);
-        self.metrics.set_fed_room(None);
+        self.memory.set_fed_room(None);
         self.with(|view| self.note_link(view));
         self.share_settings(true);
         self.reached(last.revision);
@@ -208,9 +207,10 @@ impl Engine {
             let redefines = from.is_none() || self.known(definitions) != definitions(&summary.outline);
             let skips_users = from.is_none() || summary.outline.users().version > self.known(definitions).1 + 1;
             self.clock.observe(summary.outline.now_ms());
+            self.note_moves(summary.outline.layout().moves);
             self.level.fetch_max(summary.outline.level(), SeqCst);
             self.lacks_data.store(lacks_data(&summary.outline), SeqCst);
-            self.metrics.set_fed_room(Some(summary.room));
+            self.memory.set_fed_room(Some(summary.room));
             *self.feed.summary.write() = Some(summary);
             if redefines {
                 self.share_settings(skips_users || restart.is_some());
@@ -242,7 +242,7 @@ impl Engine {
 
     /// The listeners have got all effects up to a revision.
     fn reached(&self, revision: u64) {
-        self.hub.get().inspect(|hub| hub.skip(revision));
+        self.skip_to(revision);
         self.applied.store(revision, Release);
         self.progress.notify();
     }

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
+use quorate_keyspace::commands::{lookup_full, named_keys};
 use quorate_keyspace::level::{SCRIPTS, USERS};
 use quorate_keyspace::{
     Admission, CallId, CallOwner, CallReply, Proto, encode_cancel_unit, encode_close_unit, encode_open_unit,
-    encode_suspend_unit, undo_pop,
+    encode_suspend_unit, slot_of, undo_pop,
 };
 use quorate_raft::{MemberId, Pieces};
 #[cfg(madsim)]
@@ -119,7 +120,11 @@ impl Executor {
                 match self.begin_call(ticket, &unit).await {
                     Ok(CallStart::Done(reply)) => return Ok(Some(reply)),
                     Ok(CallStart::Waiting(_)) => break,
-                    Err(error) if ticket.is_missed() || error.is_final() || error == ExecError::USERS_CHANGED => {
+                    Err(error)
+                        if ticket.is_missed()
+                            || error.is_final()
+                            || [ExecError::USERS_CHANGED, ExecError::MOVED].contains(&error) =>
+                    {
                         return Err(error);
                     }
                     Err(_) => sleep(PAUSE).await,
@@ -194,17 +199,32 @@ impl Executor {
             return;
         }
         for (db, command) in undo_pop(&call.call, &call.reply) {
-            let ticket = self.engine.calls().enter(false);
-            let admission = || if self.engine.level() >= USERS { Admission::MEMBER } else { Admission::DEFAULT };
-            let unit = |id| Unit::of_call(id, Proto::Resp2, &admission(), db, &command);
-            while let Err(error) = self.begin_call(&ticket, unit).await {
-                if ticket.is_missed() || error.is_final() || self.group.is_removed() {
-                    tracing::warn!(%error, "elements popped for a client that has disconnected may be lost");
-                    break;
+            let slot =
+                lookup_full(&command).ok().and_then(|(row, _)| Some(slot_of(named_keys(row, &command).first()?)));
+            loop {
+                let owner = self.shards.get().zip(slot).map(|(routes, slot)| routes.of_slot(slot).clone());
+                match owner.as_deref().unwrap_or(self).push_back(db, &command).await {
+                    Err(error) if error == ExecError::MOVED && !self.group.is_removed() => sleep(PAUSE).await,
+                    Err(error) => {
+                        break tracing::warn!(%error, "elements popped for a client that has disconnected may be lost");
+                    }
+                    Ok(()) => break,
                 }
-                sleep(PAUSE).await;
             }
         }
+    }
+
+    async fn push_back(&self, db: u16, command: &[&[u8]]) -> Result<(), ExecError> {
+        let ticket = self.engine.calls().enter(false);
+        let admission = || if self.engine.level() >= USERS { Admission::MEMBER } else { Admission::DEFAULT };
+        let unit = |id| Unit::of_call(id, Proto::Resp2, &admission(), db, command);
+        while let Err(error) = self.begin_call(&ticket, unit).await {
+            if ticket.is_missed() || error.is_final() || error == ExecError::MOVED || self.group.is_removed() {
+                return Err(error);
+            }
+            sleep(PAUSE).await;
+        }
+        Ok(())
     }
 
     /// Removes calls that no client waits for: those of the process before this one, and those of members that have

@@ -42,6 +42,12 @@ pub enum Refusal {
     /// The command's user has changed since this member checked its permissions. The session checks them again.
     #[error("TRYAGAIN The users have changed meanwhile; nothing was done")]
     UsersChanged,
+    /// The shard does not own the keys. The session looks up their owner again.
+    #[error("TRYAGAIN The keys are moving to another shard; nothing was done")]
+    Moved,
+    /// A transaction across shards has held the keys until the timeout.
+    #[error("TRYAGAIN A transaction holds the keys, and one of its shards does not respond; nothing was done")]
+    Locked,
     /// Another member has sent this line. It is passed on unchanged.
     #[error("{0}")]
     Forwarded(String),
@@ -52,6 +58,7 @@ impl Refusal {
     pub(super) fn decode(line: String) -> Self {
         match line.split_once(' ') {
             Some(("ERR", why)) => Self::Invalid(why.to_owned()),
+            _ if line == Self::Moved.to_string() => Self::Moved,
             _ => Self::Forwarded(line),
         }
     }
@@ -60,6 +67,8 @@ impl Refusal {
 impl ExecError {
     /// See [`Refusal::UsersChanged`].
     pub const USERS_CHANGED: Self = Self::NotDone(Refusal::UsersChanged);
+    /// See [`Refusal::Moved`].
+    pub const MOVED: Self = Self::NotDone(Refusal::Moved);
 
     /// Returns the replies to a unit, unless they say that its user has changed.
     ///

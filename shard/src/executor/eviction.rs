@@ -51,14 +51,14 @@ impl Executor {
     /// Waits for evictions while `lacks_room` holds, at most for `write-timeout`.
     pub async fn await_room(&self, lacks_room: fn(&Metrics) -> bool) {
         let Eviction { round, is_stuck, .. } = &self.eviction;
-        let may_go_on = || !lacks_room(&self.metrics) || is_stuck.load(Relaxed) || !self.receives_log();
+        let may_go_on = || !lacks_room(self.engine.memory()) || is_stuck.load(Relaxed) || !self.receives_log();
         self.want_room();
         let _ = timeout(self.write_timeout(), round.until(may_go_on)).await;
     }
 
     /// Evicts keys whenever this member votes and exceeds its limit. `evict_clients` is tried first.
     pub(crate) async fn evict_keys(&self, evict_clients: impl Fn() -> bool) {
-        let (engine, group, metrics) = (&self.engine, &self.group, &self.metrics);
+        let (engine, group, metrics) = (&self.engine, &self.group, self.engine.memory());
         loop {
             // The policy may have ended during a pause.
             self.eviction.round.notify();
@@ -87,10 +87,10 @@ impl Executor {
 
     /// Updates [`Metrics::overhead`]. Its fixed part is the least that this member has needed besides data, log and tables.
     pub fn note_overhead(&self) {
-        if self.metrics.is_of_tenant() {
+        if self.engine.memory().is_of_tenant() {
             return;
         }
-        let (log, metrics) = (self.node.wal_stats(), &self.metrics);
+        let (log, metrics) = (self.node.wal_stats(), self.engine.memory());
         let (data, tables) = self.engine.with(|keyspace| (keyspace.footprint(), keyspace.table_bytes()));
         let changing = log.cache_bytes + log.index_bytes + tables;
         // The size of the data is an estimate, and it may change meanwhile.
@@ -101,8 +101,8 @@ impl Executor {
 
     /// Call this once the group is open, before clients use it.
     pub(crate) fn measure_overhead(&self) {
-        let rest = self.metrics.all_allocated_bytes().saturating_sub(self.engine.with(View::footprint));
-        self.metrics.fixed_overhead.set(rest.min(MAX_FIXED_BYTES));
+        let rest = self.engine.memory().all_allocated_bytes().saturating_sub(self.engine.with(View::footprint));
+        self.engine.memory().fixed_overhead.set(rest.min(MAX_FIXED_BYTES));
         self.note_overhead();
     }
 

@@ -217,7 +217,7 @@ impl Executor {
             seen: engine.calls().seen(),
             wanted: Interests::from_bits(confirmed.bits() & interests.bits()),
             at,
-            room: self.metrics.fed_room().unwrap_or(Room::Enough),
+            room: self.engine.memory().fed_room().unwrap_or(Room::Enough),
         };
         let request = Request { interests: interests.and(Interests::ALL_OWNERS), poll: Some(poll) };
         let mut answer = if source == group.member_id() {

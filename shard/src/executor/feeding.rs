@@ -130,7 +130,7 @@ impl Executor {
             };
             let Some(records) = records else { return answer(code::GAP) };
             let mut is_due = poll.after.is_none() || is_crowded || poll.at.is_some_and(|at| last.revision >= at);
-            is_due |= self.metrics.room() != poll.room;
+            is_due |= self.engine.memory().room() != poll.room;
             for record in records {
                 let effects = share_of(&record.effects, poll.owner, poll.wanted);
                 is_due |= record.redefines || effects.iter().any(is_urgent);
@@ -166,7 +166,7 @@ impl Executor {
         let restart = whole.map(|_| CallReport::of(&outline, poll.owner, poll.seen));
         let owner = owners.into_iter().flatten().find(|owner| owner.id == poll.owner);
         let subscriber_report = outline.last_subscriber_report(from);
-        let summary = Summary { outline, owner, subscriber_report, room: self.metrics.room() };
+        let summary = Summary { outline, owner, subscriber_report, room: self.engine.memory().room() };
         encode_update(&Update { to, summary, entries, lacks_changes, restart }, &poll)
     }
 }

@@ -8,6 +8,7 @@
 //! * No request times out while the group works through committed entries (`backlog.rs`).
 //! * A request from another member is executed here or rejected, never forwarded ([`wire`]).
 
+mod across;
 mod backlog;
 mod calls;
 mod error;
@@ -19,6 +20,7 @@ mod follower_reads;
 mod lag;
 mod level;
 mod long_reads;
+mod obstacles;
 mod once;
 mod outcomes;
 mod peers;
@@ -36,12 +38,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
+use quorate_keyspace::entry::is_definition;
 use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
-use quorate_keyspace::{Origin, View};
-use quorate_raft::{Group, MemberId, Node, Pieces, ProposeError};
+use quorate_keyspace::{Origin, TransactionId, View};
+use quorate_raft::{Group, GroupId, MemberId, Node, Pieces, ProposeError};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::engine::Engine;
+pub(crate) use across::Locked;
+pub use across::{Across, Joined};
 use backlog::Backlog;
 pub use calls::CallStart;
 pub use error::{ExecError, Refusal};
@@ -49,7 +54,7 @@ use lag::Lag;
 pub use long_reads::LongReads;
 pub use peers::ServerCommandRunner;
 pub use portable::Portable;
-pub use router::Router;
+pub use router::{Retries, Router, Routes};
 pub use unit::{ClientCommand, Permitted, Unit};
 use wire::Request;
 
@@ -90,6 +95,11 @@ pub struct Executor {
     eviction: eviction::Eviction,
     fed: fed::Fed,
     listeners: feeding::Listeners,
+    shards: Arc<router::Shards>,
+    /// The highest move that a refusal of this group has named.
+    heard_moves: AtomicU64,
+    /// Decisions of this group that all shards have followed.
+    followed: parking_lot::Mutex<Vec<TransactionId>>,
 }
 
 /// The result of an attempt.
@@ -147,7 +157,27 @@ impl Executor {
         metrics: Arc<Metrics>,
         long_reads: Arc<LongReads>,
     ) -> Arc<Self> {
+        Self::with_shards(node, group, engine, metrics, long_reads, Arc::default())
+    }
+
+    /// Creates the executor of a further shard of this group's tenant.
+    pub(crate) fn for_shard(&self, group: Group, engine: Arc<Engine>) -> Arc<Self> {
+        let (metrics, long_reads) = (self.metrics.clone(), self.long_reads.clone());
+        Self::with_shards(self.node.clone(), group, engine, metrics, long_reads, self.shards.clone())
+    }
+
+    fn with_shards(
+        node: Node,
+        group: Group,
+        engine: Arc<Engine>,
+        metrics: Arc<Metrics>,
+        long_reads: Arc<LongReads>,
+        shards: Arc<router::Shards>,
+    ) -> Arc<Self> {
         Arc::new(Self {
+            shards,
+            heard_moves: AtomicU64::new(0),
+            followed: parking_lot::Mutex::default(),
             node,
             group,
             engine,
@@ -167,6 +197,15 @@ impl Executor {
             fed: fed::Fed::default(),
             listeners: feeding::Listeners::default(),
         })
+    }
+
+    /// Another group of the tenant.
+    pub fn sibling(&self, id: GroupId) -> Option<Arc<Self>> {
+        self.shards.get()?.group(id).cloned()
+    }
+
+    pub(crate) fn forget_routes(&self) {
+        self.shards.set(None, 0);
     }
 
     /// The node that hosts the group.
@@ -199,14 +238,20 @@ impl Executor {
         Instant::now() + self.write_timeout()
     }
 
-    /// Proposes a unit and returns the replies of its commands once it is applied.
+    /// Proposes a unit and returns the replies of its commands once it is applied. Users, settings and the link change in all
+    /// shards of the tenant.
     pub async fn write(&self, unit: Unit) -> Result<Pieces, ExecError> {
+        // Boxed, to keep the future of every session small.
+        if is_definition(&unit.bytes) { Box::pin(self.define(unit)).await } else { self.write_to_group(unit).await }
+    }
+
+    async fn write_to_group(&self, unit: Unit) -> Result<Pieces, ExecError> {
         let began = Instant::now();
         let deadline = self.begin()?;
         let has_origins = self.engine.level() >= SCRIPTS;
         let origin = self.engine.calls().owner().filter(|_| has_origins).and_then(|owner| unit.origin(owner));
         loop {
-            let leader = self.leader_elsewhere();
+            let (leader, unlocks) = (self.leader_elsewhere(), self.engine.unlocks());
             let attempt = match origin {
                 _ if unit.is_call && !self.learns_outcomes() => {
                     if Instant::now() >= deadline {
@@ -222,7 +267,11 @@ impl Executor {
                 self.metrics.propose.record(began.elapsed().as_nanos() as u64);
             }
             if let Some(result) = self.end_of(attempt, deadline).await {
-                return result.and_then(ExecError::unless_outdated);
+                let replies = result?;
+                let Some(obstacle) = obstacles::obstacle_in(&replies) else {
+                    return ExecError::unless_outdated(replies);
+                };
+                Box::pin(self.overcome(obstacle, unlocks, deadline)).await?;
             }
         }
     }
@@ -282,7 +331,12 @@ impl Executor {
 
     /// A removed member receives no more entries, so its clients must neither wait nor get stale data.
     fn check_membership(&self) -> Result<(), ExecError> {
-        if self.group.is_removed() { Err(ExecError::removed()) } else { Ok(()) }
+        match self.group.is_removed() {
+            false => Ok(()),
+            // It was merged into others.
+            true if !self.engine.is_home() && self.sibling(self.group.id()).is_none() => Err(ExecError::MOVED),
+            true => Err(ExecError::removed()),
+        }
     }
 
     /// For requests that need this member's own copy of the data.

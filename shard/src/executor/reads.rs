@@ -9,11 +9,12 @@ use quorate_common::config::ReadMode;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::{Budget, Moment, USERS_CHANGED, View, encode_expire_unit};
+use quorate_keyspace::{Budget, Moment, Obstacle, USERS_CHANGED, View, encode_expire_unit};
 use quorate_raft::{MemberId, ReadError};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
+use super::obstacles::obstacle_in;
 use super::unit::Unit;
 use super::wire::Request;
 use super::{ANSWER_BYTES, Attempt, Executor, NO_GRACE, ReadReplies};
@@ -75,6 +76,7 @@ impl Executor {
             }
             let mode = if is_local && is_fed { ReadMode::Lease } else { mode };
             reads.mode = mode;
+            let unlocks = self.engine.unlocks();
             let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
             let attempt = match leader {
                 None => self.read_here(&mut reads).await,
@@ -98,8 +100,13 @@ impl Executor {
                     return Err(ExecError::USERS_CHANGED);
                 }
                 Attempt::Done(result) => {
-                    let answer = result?;
-                    return Ok(ReadReplies { replies: ExecError::unless_outdated(answer.replies)?, ..answer });
+                    let (answer, own) = (result?, reads.out.bytes().get(start..).unwrap_or_default());
+                    let Some(obstacle) = Obstacle::of(own).or_else(|| obstacle_in(&answer.replies)) else {
+                        return Ok(ReadReplies { replies: ExecError::unless_outdated(answer.replies)?, ..answer });
+                    };
+                    reads.out.truncate(mark);
+                    let deadline = *reads.deadline.get_or_insert_with(|| self.deadline());
+                    Box::pin(self.overcome(obstacle, unlocks, deadline)).await?;
                 }
                 Attempt::Again => Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?,
             }
@@ -138,12 +145,12 @@ impl Executor {
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
     {
-        let budget = self.engine.quick(ANSWER_BYTES, reads.may_need_memory);
+        let (budget, mark) = (self.engine.quick(ANSWER_BYTES, reads.may_need_memory), reads.out.mark());
         // A view without data counts as a long read, which reports it.
         let run = |view: &View| if lacks_data(view) { 0 } else { (reads.run)(view, moment, budget, reads.out) };
         let answered = self.engine.with(run);
         self.engine.worked(moment.steps());
-        answered
+        if moment.is_obstructed(mark, reads.out) { 1 } else { answered }
     }
 
     /// Runs reads now, and keeps their replies if `is_current` holds afterwards. The error says whether the first read is long.
@@ -375,6 +382,11 @@ impl Executor {
                 return nothing;
             }
             let found = look(&moment);
+            match moment.obstacle() {
+                Some(Obstacle::Moved(_)) => return Attempt::Done(Err(ExecError::MOVED)),
+                Some(Obstacle::Locked) => return Attempt::Again,
+                None => {}
+            }
             if moment.hidden() == 0 {
                 self.count(&moment);
                 return Attempt::Done(Ok(found));
@@ -395,6 +407,9 @@ impl Executor {
             look(&self.engine.current(), &moment);
             if !self.group.is_leader() {
                 self.check_replica()?;
+            }
+            if moment.obstacle().is_some() {
+                return Err(ExecError::MOVED);
             }
             if moment.hidden() == 0 || !self.group.is_leader() {
                 return Ok(());

@@ -21,6 +21,8 @@ pub struct Tenancy {
     pub name: String,
     /// The context of `default`.
     pub member: Arc<ProcessCx>,
+    /// Set if the context is only that of a further shard of this tenant. It shares the tenant's settings, users and hub.
+    pub shard_of: Option<Arc<ProcessCx>>,
     /// Adds the name to log lines.
     pub span: tracing::Span,
     record: Mutex<Tenant>,
@@ -34,6 +36,9 @@ impl Tenancy {
 
     /// The tenant's own port on a member, if it has one.
     pub fn port_on(&self, id: MemberId) -> Option<u16> {
+        if let Some(tenant) = &self.shard_of {
+            return tenant.tenant.as_ref()?.port_on(id);
+        }
         let member = &self.member;
         let is_own = id == member.facts().member;
         let offset = if is_own { member.settings.tenant_port_offset() } else { member.roster.tenant_port_offset(id) };
@@ -122,7 +127,13 @@ impl ProcessCx {
         settings.assign(Id::SentinelMasterName, &name);
         let span = tracing::info_span!(parent: None, "tenant", name);
         let process = Arc::new(Self {
-            tenant: Some(Tenancy { name, member: self.clone(), span, record: Mutex::new(record.clone()) }),
+            tenant: Some(Tenancy {
+                name,
+                member: self.clone(),
+                shard_of: None,
+                span,
+                record: Mutex::new(record.clone()),
+            }),
             users: Arc::new(Users::of_tenant(settings.clone())),
             clock: self.clock.clone(),
             long_reads: Arc::new(self.long_reads.for_tenant()),
@@ -145,6 +156,29 @@ impl ProcessCx {
         process
     }
 
+    /// The context of a further shard of this tenant. It has no clients, and lets operators treat the shard like a tenant.
+    pub fn for_shard(self: &Arc<Self>, record: Tenant) -> Arc<Self> {
+        let (name, member) = (record.name.clone(), self.tenant.as_ref().map_or(self, |tenant| &tenant.member).clone());
+        let span = tracing::info_span!(parent: None, "tenant", name);
+        let (settings, env) = (self.settings.clone(), self.env.clone());
+        let process = Arc::new(Self {
+            tenant: Some(Tenancy { name, member, shard_of: Some(self.clone()), span, record: Mutex::new(record) }),
+            users: self.users.clone(),
+            hub: self.hub.clone(),
+            clock: self.clock.clone(),
+            long_reads: self.long_reads.clone(),
+            facts: Mutex::new(self.facts()),
+            ..Self::with_metrics(settings, env, self.tls.clone(), Arc::default(), self.metrics.for_shard())
+        });
+        process.set_ready();
+        process
+    }
+
+    /// The context of the tenant, if this is that of a further shard.
+    pub fn shard_of(&self) -> Option<&Arc<Self>> {
+        self.tenant.as_ref()?.shard_of.as_ref()
+    }
+
     /// The name of this context's tenant.
     pub fn tenant_name(&self) -> &str {
         self.tenant.as_ref().map_or(DEFAULT_TENANT, |tenant| &tenant.name)
@@ -153,6 +187,9 @@ impl ProcessCx {
     /// Applies a tenant's record.
     pub fn set_record(&self, record: Tenant) {
         let Some(tenant) = &self.tenant else { return };
+        if tenant.shard_of.is_some() {
+            return *tenant.record.lock() = record;
+        }
         let shared = &tenant.member.settings;
         let port = record.port_with(shared.tenant_port_offset()).unwrap_or(shared.client_port());
         let address = shared.advertise_client();
@@ -171,7 +208,7 @@ impl ProcessCx {
 
     /// Makes an open tenant ready once this member has its users, and no restore is in progress.
     pub async fn until_usable(self: Arc<Self>) {
-        let Some(tenant) = &self.tenant else { return };
+        let Some(tenant) = self.tenant.as_ref().filter(|tenant| tenant.shard_of.is_none()) else { return };
         let tenants = &tenant.member.tenants;
         self.users.changed.until(|| self.users.version() > 0).await;
         tenants.changed.until(|| tenant.record().restoring_on.is_none()).await;

@@ -3,6 +3,7 @@
 mod cached_values;
 mod events;
 mod profiles;
+mod quota;
 pub mod subscribers;
 mod uses;
 
@@ -67,14 +68,13 @@ pub(crate) fn start(
             async move { group.$name().await }
         }};
     }
-    vec![
+    let mut tasks = vec![
         Task::on(&runtime, events::warn_if_not_contacted(executor.group().clone(), process.settings.advertise_peer())),
         Task::on(&runtime, raise_level(process.clone(), group())),
         Task::on(&runtime, expire_keys(process.clone(), group())),
         Task::on(&runtime, async move { evicting.evict_keys(|| runner.evict_clients()).await }),
         Task::on(&runtime, executor.engine().changes().clone().write_to_disk()),
         Task::on(&runtime, uses::share_reads(group())),
-        Task::on(&runtime, users::confirm_users(process.clone(), group())),
         Task::on(&runtime, profiles::exchange(process.clone(), group())),
         Task::on(&runtime, profiles::follow_priority(process.clone(), group())),
         Task::on(&runtime, method!(follow_feed)),
@@ -85,10 +85,21 @@ pub(crate) fn start(
         Task::on(&runtime, method!(sweep_calls)),
         Task::on(&runtime, method!(acknowledge_outcomes)),
         Task::on(&runtime, method!(follow_calls)),
-        Task::on(&runtime, subscribers::report_subscribers(group(), process.hub.clone(), process.env.clone())),
+        Task::on(&runtime, method!(hand_over_buckets)),
+        Task::on(&runtime, method!(finish_transactions)),
+        Task::on(&runtime, method!(forget_decisions)),
+        Task::on(&runtime, quota::share_quota(process.clone(), group())),
         Task::on(&runtime, subscribers::drop_lost_subscribers(group())),
         Task::on(&runtime, cached_values::limit_staleness(group(), process.hub.clone(), process.settings.clone())),
-    ]
+    ];
+    if process.shard_of().is_none() {
+        tasks.push(Task::on(&runtime, users::confirm_users(process.clone(), group())));
+        tasks.push(Task::on(
+            &runtime,
+            subscribers::report_subscribers(group(), process.hub.clone(), process.env.clone()),
+        ));
+    }
+    tasks
 }
 
 /// Removes expired keys while this member leads.
@@ -97,7 +108,7 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
         executor.group().leadership().until(|| executor.group().is_leader()).await;
         // The member that has created the group may have failed before this step.
         init_keyspace(&process, &executor, process.initializing.lock().await).await;
-        if process.active_expire.load(Relaxed) {
+        if process.shard_of().unwrap_or(&process).active_expire.load(Relaxed) {
             executor.expire().await;
         }
         sleep(EXPIRE_EVERY).await;
@@ -106,6 +117,14 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
 
 /// Gives a new group its secret hash seed, its databases, and the users and settings of this member.
 pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor, _turn: MutexGuard<'_, ()>) {
+    if let Some(home) = process.shard_of().and_then(|tenant| tenant.router()) {
+        let first = home.main().engine().known(View::founding).filter(|_| !executor.engine().with(View::is_created));
+        if let Some(first) = first {
+            // If it fails, the next round tries again.
+            let _ = executor.write(Unit::of_member(first.encode())).await;
+        }
+        return;
+    }
     if !executor.engine().with(View::is_created) {
         // First, because the defaults of the new keyspace replace them.
         let settings = process.settings.replicated();

@@ -18,6 +18,7 @@ mod partitions;
 mod placement;
 mod reads;
 mod script;
+mod shards;
 mod tenants;
 mod upgrades;
 
@@ -145,6 +146,10 @@ pub const ALL: &[Scenario] = &[
         with_random_faults(plan);
         plan.use_no_extras();
         plan.faults.push(Fault::Drain);
+    }),
+    scenario!(shards::a_bank_keeps_its_total_while_shards_come_and_go, |plan| {
+        with_random_faults(plan);
+        plan.use_no_extras();
     }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =

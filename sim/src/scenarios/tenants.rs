@@ -17,7 +17,7 @@ use crate::invariants::convergence;
 use crate::workloads::caller::Caller;
 use crate::workloads::client::Connection;
 
-const PASSWORD: &str = "sesame";
+pub(super) const PASSWORD: &str = "sesame";
 /// Longer than any leader stays awake.
 const NAP_MS: u64 = 1200;
 
@@ -102,13 +102,16 @@ async fn take_backups(s: Stage, acknowledged: Arc<AtomicI64>) -> ScenarioResult 
 }
 
 /// The numbers of keys of `a` and `b` in a backup of that machine.
-async fn back_up(s: &Stage, number: usize) -> Option<(i64, i64)> {
+pub(super) async fn back_up(s: &Stage, number: usize) -> Option<(i64, i64)> {
     let machine = s.machine(number).ok()?;
     let process = machine.tenants.lock().get("a")?.upgrade()?.tenant.as_ref()?.member.clone();
     let node = madsim::runtime::Handle::current().get_node(machine.built()?).filter(|_| machine.is_on())?;
     let cut = node.spawn(async move { Cut::take(&process).await }).await.ok()?.ok()??;
     let of = |name: &str| {
-        cut.tenants.iter().find(|(tenant, _)| tenant.name == name).map_or(-1, |(_, state)| state.keys() as i64)
+        // Its further shards follow it.
+        let mut parts = cut.tenants.iter().skip_while(|(tenant, _)| tenant.name != name);
+        let home = parts.next().into_iter().chain(parts.take_while(|(tenant, _)| tenant.shard_of.is_some()));
+        home.map(|(_, state)| state.keys() as i64).reduce(|sum, keys| sum + keys).unwrap_or(-1)
     };
     Some((of("a"), of("b")))
 }
@@ -177,7 +180,7 @@ fn creation(name: &str) -> Request {
     Request::Tenant(TenantRequest::Create { name: name.to_owned(), options })
 }
 
-async fn create(s: &Stage, name: &str) -> ScenarioResult {
+pub(super) async fn create(s: &Stage, name: &str) -> ScenarioResult {
     let deadline = s.deadline();
     // The feature level rises shortly after the group has formed.
     loop {
@@ -199,7 +202,7 @@ async fn leader_of(s: &Stage, name: &str, besides: usize) -> Result<usize, Strin
     s.others(besides).into_iter().find(leads).ok_or_else(|| format!("{name} has lost its leader"))
 }
 
-async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, String> {
+pub(super) async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, String> {
     let (mut connection, deadline) = (s.connection(number).await?, s.deadline());
     loop {
         match say(&mut connection, &["AUTH", &format!("{name}.default"), PASSWORD]).await? {
@@ -211,7 +214,7 @@ async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, Stri
 }
 
 /// Sends a command to a tenant through any machine. Returns its reply unless that is an error.
-async fn ask(client: &mut Caller, name: &str, command: &str) -> Option<Reply> {
+pub(super) async fn ask(client: &mut Caller, name: &str, command: &str) -> Option<Reply> {
     // Not in one pipeline: after a failed login, the command would reach another tenant.
     client.ask(&format!("AUTH {name}.default {PASSWORD}")).await?.pop().filter(|reply| reply.error().is_none())?;
     let reply = client.send(command, Duration::from_millis(1500)).await?.pop()?;

@@ -100,6 +100,14 @@ impl StateMachine for CheckedEngine {
         Ok(replies)
     }
 
+    fn prepare(&self, entry: &Bytes) -> Option<quorate_raft::BoxFuture<()>> {
+        self.engine.prepare(entry)
+    }
+
+    fn must_sync(&self, entry: &Bytes) -> bool {
+        self.engine.must_sync(entry)
+    }
+
     fn view(&self) -> Arc<dyn View> {
         let view = self.engine.view();
         if self.machine.has(Mutant::OldView) {

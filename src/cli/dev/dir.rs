@@ -208,9 +208,9 @@ impl Slot {
         arguments
     }
 
-    /// The Sentinel port, if it is free.
-    pub(super) fn free_sentinel_port(&self) -> Option<u16> {
-        let port = self.port.checked_add(19_378)?;
+    /// The port that is this much above the client port, if it is free.
+    pub(super) fn free_port(&self, offset: u16) -> Option<u16> {
+        let port = self.port.checked_add(offset)?;
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok().then_some(port)
     }
 

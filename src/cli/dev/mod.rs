@@ -43,8 +43,11 @@ pub(super) struct Dev {
     /// Number of members [default: 3, or that of the existing group]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     members: Option<u16>,
-    /// Client port of the first member; peer ports are 10000 higher, admin ports 1000, and Sentinel ports
-    /// 19378 [default: 7001]
+    /// Number of shards of the tenant 'default' [default: 1, or that of the existing group]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=128))]
+    shards: Option<u8>,
+    /// Client port of the first member; peer ports are 10000 higher, admin ports 1000, Sentinel ports 19378, and ports
+    /// for cluster clients 20000 [default: 7001]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=55_000))]
     base_port: Option<u16>,
     /// Directory for the data and logs of the members
@@ -99,6 +102,7 @@ impl Dev {
         let mut group = Group {
             children: Vec::new(),
             sentinels: Vec::new(),
+            cluster_ports: Vec::new(),
             monitor: GroupMonitor::new(Instant::now()),
             dir,
             options: self,
@@ -115,6 +119,8 @@ struct Group {
     children: Vec<Child>,
     /// The addresses of the Sentinel ports.
     sentinels: Vec<String>,
+    /// Those of the ports for cluster clients.
+    cluster_ports: Vec<String>,
     monitor: GroupMonitor,
     dir: DevDir,
     options: Dev,
@@ -129,6 +135,7 @@ impl Group {
             return Ok(());
         }
         self.introduce();
+        self.reshard()?;
         loop {
             match self.messages.recv_timeout(TICK) {
                 Ok(Message::Stop) => return Ok(()),
@@ -169,12 +176,16 @@ impl Group {
             if !is_given("--tenant-port-offset") {
                 arguments.push(format!("--tenant-port-offset={}", 1000 * u32::from(slot.number - 1)));
             }
-            if let Some(port) = slot.free_sentinel_port().filter(|_| !is_given("--sentinel-port")) {
+            if let Some(port) = slot.free_port(19_378).filter(|_| !is_given("--sentinel-port")) {
                 arguments.extend(["--sentinel-port".to_owned(), port.to_string()]);
                 if self.options.tls {
                     arguments.push("--tls-sentinel=yes".to_owned());
                 }
                 self.sentinels.push(format!("127.0.0.1:{port}"));
+            }
+            if let Some(port) = slot.free_port(20_000).filter(|_| !is_given("--cluster-client-port")) {
+                arguments.push(format!("--cluster-client-port={port}"));
+                self.cluster_ports.push(format!("127.0.0.1:{port}"));
             }
             arguments.extend(self.options.serve_flags.iter().cloned());
             let child = Child::start(slot.clone(), arguments)?;
@@ -287,6 +298,9 @@ impl Group {
         say(format_args!(""));
         say(format_args!("{}", table(&["member", "process", "clients", "peers", "admin", "role"], &rows)));
         say(format_args!("Connect:      {}      (or any other member)", first.redis_cli()));
+        if !self.cluster_ports.is_empty() {
+            say(format_args!("Cluster:      {}", self.cluster_ports.join(", ")));
+        }
         if !self.sentinels.is_empty() {
             say(format_args!("Sentinel:     {}", self.sentinels.join(", ")));
         }
@@ -309,6 +323,31 @@ impl Group {
         say(format_args!("Differences:  docs/compatibility.md lists the commands that work differently than in Redis"));
         say(format_args!("Logs:         {}", first.log_path().replace("member-1.log", "member-*.log")));
         say(format_args!("Stop:         Ctrl-C\n"));
+    }
+
+    /// Gives `default` the shards that were asked for, as an operator would. Clients can work meanwhile.
+    fn reshard(&self) -> anyhow::Result<()> {
+        let (Some(shards), first) = (self.options.shards, &self.children[0].slot) else { return Ok(()) };
+        let mut command = std::process::Command::new(this_binary()?);
+        command.args([
+            "tenant",
+            "set",
+            "default",
+            "--force",
+            "--shards",
+            &shards.to_string(),
+            "--admin",
+            &first.admin_url(),
+        ]);
+        command.args(first.cacert().iter().flat_map(|cacert| ["--cacert".as_ref(), cacert.as_os_str()]));
+        let finish = move || match command.output() {
+            Ok(output) if output.status.success() => {
+                say(format_args!("The tenant 'default' has {shards} shards: see 'quorate shard list'"))
+            }
+            Ok(output) => say(format_args!("{}", String::from_utf8_lossy(&output.stderr).trim_end())),
+            Err(error) => say(format_args!("cannot add shards: {error}")),
+        };
+        std::thread::Builder::new().spawn(finish).map(drop).context("cannot start a thread")
     }
 
     fn tell(&mut self, event: impl FnOnce(&mut GroupMonitor, Instant) -> Vec<String>) {

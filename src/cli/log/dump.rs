@@ -191,6 +191,7 @@ fn put_unit(out: &mut String, unit: &UnitFacts) {
         }
         UnitFacts::Link(step, 0) => line(format!("link: {step}")),
         UnitFacts::Link(step, bytes) => line(format!("link: {bytes} bytes of {step}")),
+        UnitFacts::Step(step) => line(step.clone()),
         UnitFacts::Ping => line("ping for the change log".to_owned()),
         UnitFacts::Setting(name, value) => line(format!("setting {name} = {value}")),
         UnitFacts::Subscribers(member, topics) => {
@@ -263,6 +264,7 @@ fn as_json(group: u64, index: u64, entry: &Opened) -> Json {
             json!({ "kind": "users", "names": names, "replaces": replaces })
         }
         UnitFacts::Link(step, bytes) => json!({ "kind": "link", "step": step, "bytes": bytes }),
+        UnitFacts::Step(step) => json!({ "kind": "shard", "step": step }),
         UnitFacts::Ping => json!({ "kind": "ping" }),
         UnitFacts::Setting(name, value) => json!({ "kind": "setting", "name": name, "value": value }),
         UnitFacts::Subscribers(member, topics) => json!({ "kind": "subscribers", "member": member, "topics": topics }),

@@ -69,7 +69,7 @@ fn check(pair: &Pair) {
     redis.cmd("CONFIG SET hz 500").expect("a reply");
     let mut differences = Vec::new();
     for protocol in [2, 3] {
-        let plan = Plan { addrs: pair.addrs(), protocol, seed, commands: commands / 2 };
+        let plan = Plan { addrs: pair.addrs(), is_sharded: pair.is_sharded, protocol, seed, commands: commands / 2 };
         differences.extend(run(&plan).expect("both servers answer"));
         // The second protocol meets the other encodings.
         for mut conn in pair.conns() {
@@ -85,6 +85,11 @@ fn check(pair: &Pair) {
 #[test]
 fn random_commands_reply_as_redis_does() {
     check(&Pair::with_ours());
+}
+
+#[test]
+fn random_commands_reply_as_redis_does_on_four_shards() {
+    check(&Pair::with_shards());
 }
 
 #[test]

@@ -15,6 +15,8 @@ use super::search::{Difference, search, show_call};
 pub struct Plan {
     /// Redis and the other server.
     pub addrs: [SocketAddr; 2],
+    /// The other server has several shards.
+    pub is_sharded: bool,
     /// The protocol version.
     pub protocol: u8,
     /// The seed of the first sequence. Each further one has the next seed.
@@ -25,11 +27,12 @@ pub struct Plan {
 
 /// Runs random sequences. Returns the differences.
 pub fn run(plan: &Plan) -> io::Result<Vec<String>> {
-    let Plan { addrs, protocol, .. } = *plan;
+    let Plan { addrs, protocol, is_sharded, .. } = *plan;
     let mut conns = open(addrs)?;
     let version = version(&conns[0].info("server", "redis_version"));
     let wrong = CORRECTED.iter().filter(|(_, since)| version < *since).map(|(field, _)| *field).collect();
-    let mut sides = Sides { conns, addrs, protocol, is_old: version < [7, 2], wrong, known: BTreeSet::new() };
+    let mut sides =
+        Sides { conns, addrs, protocol, is_sharded, is_old: version < [7, 2], wrong, known: BTreeSet::new() };
     // Each protocol has other sequences.
     let seeds = (plan.seed..).map(|seed| (seed, seed ^ u64::from(protocol) << 60));
     let found = search(Generator::new(version), seeds, plan.commands, |steps, known| {
@@ -50,6 +53,7 @@ struct Sides {
     protocol: u8,
     /// Whether Redis is older than 7.2: it does not read our payloads, and has other encodings.
     is_old: bool,
+    is_sharded: bool,
     /// Fields that this version of Redis computes wrongly.
     wrong: Vec<&'static str>,
     /// What differed before. Further differences there are ignored.
@@ -95,8 +99,12 @@ impl Sides {
         let script = calls.len();
         calls.extend(KEYS.map(|key| Call::line(&format!("TYPE {key}"), Compare::Exact)));
         let replies = self.exchange([&calls, &calls])?;
-        if let Some(difference) = self.compare(&calls, &replies, start.len()) {
-            return Ok(Some(difference));
+        // What several shards cannot do is refused, and the states differ from there on.
+        let is_refusal = |reply: &Vec<u8>| reply.starts_with(b"-CROSSSLOT ");
+        let refused = replies[1].iter().position(is_refusal).filter(|_| self.is_sharded);
+        let difference = self.compare(&calls[..refused.unwrap_or(calls.len())], &replies, start.len());
+        if difference.is_some() || refused.is_some() {
+            return Ok(difference);
         }
         let types: Vec<String> =
             replies[0][script..].iter().map(|reply| String::from_utf8_lossy(reply).into_owned()).collect();

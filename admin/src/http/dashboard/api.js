@@ -14,8 +14,10 @@
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number}} Tenant
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica
- * @typedef {{tenant: string, state: string, why: ?string, replicas: Replica[]}} Shard
- * @typedef {{members: {id: number, state: string, replicas: number, leaders: number}[], shards: Shard[]}} Placement
+ * @typedef {{tenant: string, state: string, why: ?string, leader: ?number, bytes: number, buckets: number, replicas: Replica[]}} Shard
+ * @typedef {{tenant: string, shards: number, buckets_left: number, state: string}} Resharding
+ * @typedef {{members: {id: number, state: string, replicas: number, leaders: number}[], shards: Shard[],
+ *   resharding: Resharding[]}} Placement
  * @typedef {{question: string, consequence: string, verb: string, fields?: Element[], run: () => Promise<string>}} Action
  * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], knows_link: boolean,
  *   link: ?Link, tenants: ?Tenant[], placement: ?Placement}} Overview

@@ -1,12 +1,15 @@
 // The rows of the tenants, and the dialogs that change them.
 
 import { Refusal, request } from './api.js';
-import { bytes, cell, element } from './dom.js';
+import { byId, bytes, cell, element } from './dom.js';
 
 /** @typedef {import('./api.js').Action} Action */
+/** @typedef {import('./api.js').Shard} Shard */
 /** @typedef {import('./api.js').Tenant} Tenant */
 
 const MB = 2 ** 20;
+
+const BUCKETS_HEADING = element('th', {}, 'Buckets');
 
 /** @param {import('./api.js').Replica} replica @returns {string} */
 function replicaText({ member, state, progress }) {
@@ -14,8 +17,46 @@ function replicaText({ member, state, progress }) {
   return state === 'voter' ? `${member}` : `${member} (${state}${percent})`;
 }
 
-/** @param {Tenant} tenant @param {import('./api.js').Shard} [shard] @returns {Element} */
-export function tenantRow({ name, state: seen, leader, port, tls, keys, used_memory, maxmemory }, shard) {
+/** @param {string} state @param {?string} [why] @returns {Element} */
+function stateCell(state, why) {
+  return cell('State', why ? `${state}: ${why}` : state, { ok: 'good', 'no leader': 'bad' }[state] ?? 'warn');
+}
+
+/**
+ * Each tenant, followed by its further shards (TENANT:GROUP). The table has a column of buckets only while such a shard exists.
+ * @param {Tenant[]} tenants @param {Shard[]} shards @returns {Element[]}
+ */
+export function tenantRows(tenants, shards) {
+  const hasBuckets = shards.some((shard) => shard.tenant.includes(':'));
+  if (hasBuckets) byId('tenants').closest('table')?.querySelector('th:last-child')?.before(BUCKETS_HEADING);
+  else BUCKETS_HEADING.remove();
+  const byName = new Map(shards.map((shard) => [shard.tenant, shard]));
+  return tenants.flatMap((tenant) => [
+    tenantRow(tenant, hasBuckets, byName.get(tenant.name)),
+    ...shards.filter((shard) => shard.tenant.startsWith(`${tenant.name}:`)).map(shardRow),
+  ]);
+}
+
+/** @param {Shard} shard @returns {Element} */
+function shardRow(shard) {
+  return element(
+    'tr',
+    {},
+    element('td', {}, shard.tenant),
+    stateCell(shard.state, shard.why),
+    cell('Leader', shard.leader?.toString()),
+    cell('Replicas', shard.replicas.map(replicaText).join(', ')),
+    cell('Port', null),
+    cell('Keys', null),
+    cell('Data', bytes(shard.bytes)),
+    cell('Quota', null),
+    cell('Buckets', `${shard.buckets}`),
+    element('td', {}),
+  );
+}
+
+/** @param {Tenant} tenant @param {boolean} hasBuckets @param {Shard} [shard] its first group @returns {Element} */
+function tenantRow({ name, state: seen, leader, port, tls, keys, used_memory, maxmemory }, hasBuckets, shard) {
   const state = seen === 'ok' && shard ? shard.state : seen;
   /** @param {string} action @param {string} label @returns {Element} */
   const button = (action, label) =>
@@ -25,13 +66,14 @@ export function tenantRow({ name, state: seen, leader, port, tls, keys, used_mem
     'tr',
     {},
     element('td', {}, element('strong', {}, name)),
-    cell('State', shard?.why ? `${state}: ${shard.why}` : state, { ok: 'good', 'no leader': 'bad' }[state] ?? 'warn'),
+    stateCell(state, shard?.why),
     cell('Leader', leader?.toString()),
     cell('Replicas', shard?.replicas.map(replicaText).join(', ')),
     cell('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : null),
     cell('Keys', keys.toLocaleString('en')),
     cell('Data', bytes(used_memory)),
     cell('Quota', maxmemory ? bytes(maxmemory) : null),
+    hasBuckets && cell('Buckets', shard?.buckets.toString()),
     element('td', {}, element('div', { class: 'buttons' }, ...buttons)),
   );
 }

@@ -2,7 +2,7 @@
 
 import { charts, series } from './charts.js';
 import { byId, bytes, cell, count, duration, element, time, update } from './dom.js';
-import { tenantRow } from './tenants.js';
+import { tenantRows } from './tenants.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Member} Member */
@@ -14,12 +14,11 @@ export function show(overview) {
   const keys = reports.find(({ status }) => status.id === id)?.status.keys ?? 0;
   const clients = reports.reduce((sum, { activity }) => sum + (activity?.clients ?? 0), 0);
   const about = `group ${group.group.slice(0, 8)} · term ${group.term} · keys: ${keys.toLocaleString('en')}`;
-  const shards = new Map(overview.placement?.shards.map((shard) => [shard.tenant, shard]));
   const parts = {
     about: [document.createTextNode(`${about} · clients: ${clients} · seen from member ${id}`)],
-    state: [state(overview), ...warnings(overview)],
+    state: [state(overview), ...warnings(overview), ...(overview.placement?.resharding ?? []).map(resharding)],
     members: group.members.map((member) => row(member, overview)),
-    tenants: (overview.tenants ?? []).map((tenant) => tenantRow(tenant, shards.get(tenant.name))),
+    tenants: tenantRows(overview.tenants ?? [], overview.placement?.shards ?? []),
     charts: charts(overview),
     events: events(overview),
     slow: slowCommands(overview),
@@ -33,6 +32,12 @@ export function show(overview) {
 function notice(tone, title, ...paragraphs) {
   const texts = paragraphs.map((children) => element('p', {}, ...children));
   return element('div', { class: `card notice ${tone}` }, element('strong', {}, title), ...texts);
+}
+
+/** @param {import('./api.js').Resharding} progress @returns {Element} */
+function resharding({ tenant, shards, buckets_left, state: step }) {
+  const title = `Resharding ${tenant} to ${shards} ${shards === 1 ? 'shard' : 'shards'}`;
+  return notice('warn', title, [`${buckets_left} of 128 buckets have yet to move; ${step}.`]);
 }
 
 /** @param {string} text @returns {Element} */

@@ -1,0 +1,246 @@
+//! Takes the steps that the resharder decides on, on the leader of `default`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_keyspace::{Move, View, steps};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
+use quorate_shard::executor::Executor;
+use quorate_shard::sharding::Moving;
+use quorate_shard::tenants::Tenant;
+use serde_json::{Value, json};
+
+use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantRequest};
+use crate::placer::Placer;
+use crate::resharder::{Ownership, Resharder, Step};
+use crate::service::AdminService;
+use crate::shards::Survey;
+
+/// How long the leader of a target may take to ask its replicas.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn failed(why: impl ToString) -> ApiError {
+    ChangeError::Refused(why.to_string()).into()
+}
+
+/// What the leader of a group reports.
+pub(crate) fn ownership_of(view: &View) -> Ownership {
+    Ownership {
+        is_created: view.founding().is_some(),
+        moves: view.layout().moves,
+        is_source: view.layout().outgoing.is_some(),
+        has_decisions: view.decided().next().is_some(),
+        refusal: view
+            .why_unsplittable()
+            .map(|error| error.text().replace("ERR ", "the tenant cannot move buckets while ")),
+    }
+}
+
+/// The record of a group, which may be that of `default`.
+fn record_of(catalog: &Catalog, main: GroupId, group: GroupId) -> Option<Tenant> {
+    if group == main {
+        Some(Tenant::of_default(catalog))
+    } else {
+        catalog.records.get(&group).map(|record| Tenant::decode(record))
+    }
+}
+
+impl Survey {
+    /// The tenants that do not have their number of shards, each with its next step.
+    pub(crate) fn resharding(&self) -> Vec<(GroupId, &Tenant, Step, u32)> {
+        let mut others: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
+        self.tenants.iter().for_each(|(id, record)| {
+            record.shard_of.into_iter().for_each(|home| others.entry(home).or_default().push(*id))
+        });
+        let tenants = [(&self.main, &self.default)].into_iter().chain(&self.tenants);
+        let tenants = tenants.filter(|(_, tenant)| tenant.shard_of.is_none() && tenant.restoring_on.is_none());
+        let next = |(home, tenant): (&GroupId, &'_ Tenant)| {
+            let (others, Self { hosts, shards, reports, .. }) = (others.get(home).cloned().unwrap_or_default(), self);
+            let resharder = Resharder {
+                home: *home,
+                is_default: *home == self.main,
+                sharding: &tenant.sharding,
+                others,
+                hosts,
+                shards,
+                reports,
+            };
+            Some((resharder.next_step()?, resharder.buckets_left()))
+        };
+        tenants
+            .filter_map(|(home, tenant)| next((home, tenant)).map(|(step, left)| (*home, tenant, step, left)))
+            .collect()
+    }
+
+    /// The same for operators.
+    pub(crate) fn resharding_views(&self) -> Vec<ReshardingView> {
+        let view = |(_, tenant, step, buckets_left): (GroupId, &Tenant, Step, u32)| {
+            let moving = |open: Moving| {
+                format!("moving {} buckets from group {} to group {}", open.buckets.len(), open.from, open.to)
+            };
+            let state = match step {
+                Step::Create(_) => "creating a shard".to_owned(),
+                Step::Place(group, _) => format!("moving replicas of group {group}"),
+                Step::Begin(open) | Step::Release(open) => moving(open),
+                Step::Settle(open) => format!("waiting until every replica of group {} has a checkpoint", open.to),
+                Step::End => "ending a move".to_owned(),
+                Step::Delete(group) => format!("deleting group {group}"),
+                Step::Wait(why) => format!("waiting: {why}"),
+            };
+            ReshardingView { tenant: tenant.name.clone(), shards: tenant.sharding.wanted, buckets_left, state }
+        };
+        self.resharding().into_iter().map(view).collect()
+    }
+}
+
+impl AdminService {
+    /// Takes one step for each tenant that needs one. Returns whether any does.
+    pub(crate) async fn reshard(&self, survey: &Survey) -> Result<bool, ApiError> {
+        let is_orphan = |record: &Tenant| {
+            record.shard_of.is_some_and(|home| home != survey.main && !survey.tenants.contains_key(&home))
+        };
+        for (group, _) in survey.tenants.iter().filter(|(_, record)| is_orphan(record)) {
+            self.change_catalog(|_, _| Ok(CatalogChange::Delete(*group))).await?;
+        }
+        let steps = survey.resharding();
+        for (home, tenant, step, _) in &steps {
+            // One tenant must not keep the others from their steps.
+            if let Err(error) = self.take_step(survey, *home, tenant, step.clone()).await {
+                tracing::debug!(tenant = tenant.name, %error, "cannot reshard now");
+            }
+        }
+        Ok(!steps.is_empty())
+    }
+
+    async fn take_step(&self, survey: &Survey, home: GroupId, tenant: &Tenant, step: Step) -> Result<(), ApiError> {
+        let (name, number, mut next) = (&tenant.name, tenant.sharding.moves, tenant.clone());
+        // A survey of a former leader, or one that an operator has overtaken, must change nothing.
+        let change = async |change: &(dyn Fn(&Catalog) -> CatalogChange + Sync)| {
+            let is_current = |catalog: &Catalog| {
+                let is_own = |record: &Tenant| record.shard_of == Some(home);
+                let own = Tenant::all(catalog).into_iter().filter(|(_, record)| is_own(record));
+                record_of(catalog, survey.main, home).as_ref() == Some(tenant)
+                    && own.eq(survey.tenants.clone().into_iter().filter(|(_, record)| is_own(record)))
+            };
+            let changed = self.change_catalog(|catalog, _| {
+                is_current(catalog).then(|| change(catalog)).ok_or(ChangeError::Busy.into())
+            });
+            changed.await.map(drop)
+        };
+        match step {
+            Step::Create(members) => {
+                let mut hosts = survey.hosts.clone();
+                hosts.retain(|_, host| !host.is_draining);
+                hosts.retain(|id, _| members.as_ref().is_none_or(|members| members.contains(id)));
+                let founders =
+                    Placer::new(&hosts, &survey.shards).place(members.map_or(tenant.replicas, |all| all.len()), None);
+                let placement: Vec<_> = founders.iter().map(|id| (*id, 0)).collect();
+                founders.first().ok_or(ChangeError::Busy)?;
+                let record = Tenant {
+                    founders,
+                    placement,
+                    replicas: tenant.replicas,
+                    shard_of: Some(home),
+                    ..Tenant::default()
+                };
+                let named =
+                    |catalog: &Catalog| Tenant { name: format!("{name}:{}", catalog.next_id()), ..record.clone() };
+                change(&|catalog| CatalogChange::Create(named(catalog).encode())).await
+            }
+            Step::Place(group, members) => {
+                let record = &survey.tenants[&group];
+                change(&|catalog| {
+                    let number = |id: &MemberId| record.number_on(*id).unwrap_or(catalog.version as u32 + 1);
+                    let placement = members.iter().map(|id| (*id, number(id))).collect();
+                    let moved_because = "a move of buckets needs both shards on the same members".to_owned();
+                    CatalogChange::Update(group, Tenant { placement, moved_because, ..record.clone() }.encode())
+                })
+                .await
+            }
+            Step::Begin(open) => {
+                tracing::info!(tenant = name, open.from, open.to, buckets = open.buckets.len(), "moving buckets");
+                (next.sharding.moves, next.sharding.moving) = (number + 1, Some(open));
+                change(&|_| CatalogChange::Update(home, next.encode())).await
+            }
+            Step::Release(open) => {
+                // Otherwise their clients would wait until they know the target.
+                self.until_members_follow("").await?;
+                let is_first = !tenant.sharding.buckets(home).contains_key(&open.to);
+                let release = steps::Step::Release(Move { number, to: open.to, buckets: open.set(), is_first });
+                self.executor_of(open.from)?.step(&release).await.map(drop).map_err(failed)
+            }
+            Step::Settle(open) => {
+                let (leader, request) =
+                    (survey.leader_of(open.to), Request::Shards(ShardRequest::Settle { group: open.to, number }));
+                let left = match leader.ok_or(ChangeError::Busy)? {
+                    leader if leader == self.cluster()?.1.group().member_id() => self.here_boxed(request).await?,
+                    leader => self.ask(leader, &request, SETTLE_TIMEOUT).await?,
+                };
+                (left == json!([])).then_some(()).ok_or(ChangeError::Busy)?;
+                self.executor_of(open.from)?.step(&steps::Step::Drop(number)).await.map(drop).map_err(failed)
+            }
+            Step::End => {
+                next.sharding.end_move(home);
+                change(&|_| CatalogChange::Update(home, next.encode())).await
+            }
+            Step::Delete(group) => {
+                // No member should still send requests to it.
+                self.until_members_follow("").await?;
+                change(&|_| CatalogChange::Delete(group)).await
+            }
+            Step::Wait(_) => Ok(()),
+        }
+    }
+
+    fn executor_of(&self, group: GroupId) -> Result<Arc<Executor>, ApiError> {
+        let (process, main) = self.cluster()?;
+        let record = record_of(&main.group().catalog(), main.group().id(), group);
+        let open = record.and_then(|record| process.tenants.open.get(&record.name));
+        let executor = open.as_deref().unwrap_or(process).router().map(|router| router.main().clone());
+        Ok(executor.filter(|executor| executor.group().id() == group).ok_or(ChangeError::Busy)?)
+    }
+
+    /// Answers [`ShardRequest::Settle`].
+    pub(crate) async fn settle(&self, group: GroupId, number: u64) -> Result<Value, ApiError> {
+        let target = self.executor_of(group)?;
+        (target.engine().with(View::layout).moves >= number).then_some(()).ok_or(ChangeError::Busy)?;
+        Ok(json!(target.group().compact(target.engine().moved_at()).await?))
+    }
+
+    /// Checks that a tenant with one shard can get more. `force`: whatever its clients have sent lately.
+    pub(crate) async fn check_split(&self, home: GroupId, name: &str, force: bool) -> Result<(), ApiError> {
+        let settings = self.executor_of(home)?.engine().known(|view| view.settings().clone());
+        if settings.get(quorate_keyspace::Setting::ChangeLog) != 0 {
+            let message = format!(
+                "{name} has a change log, which several shards cannot continue: its replicas, its readers and its archive would stop"
+            );
+            return Err(ApiError::new(
+                409,
+                "change_log",
+                message,
+                "nothing was changed: if nobody needs it, run CONFIG SET change-log no",
+            ));
+        }
+        let mut recent: BTreeMap<String, u64> = BTreeMap::new();
+        for answer in self.ask_members(TenantRequest::CrossSlot { name: name.to_owned() }).await?.into_iter().flatten()
+        {
+            let counts: BTreeMap<String, u64> = serde_json::from_value(answer).unwrap_or_default();
+            counts.into_iter().for_each(|(kind, count)| *recent.entry(kind).or_default() += count);
+        }
+        if recent.is_empty() || force {
+            return Ok(());
+        }
+        let listed: Vec<String> = recent.iter().map(|(kind, count)| format!("{kind} ({count} times)")).collect();
+        let message = format!(
+            "with several shards, these recent requests to {name} would fail with -CROSSSLOT: {}",
+            listed.join("; ")
+        );
+        Err(ApiError::new(
+            409,
+            "cross_slot",
+            message,
+            "nothing was changed: give their keys one hash tag, or pass --force",
+        ))
+    }
+}

@@ -1,0 +1,339 @@
+//! Finds the shard of a command, and runs those that need several.
+//!
+//! A run of a pipeline stays within one shard, and runs follow each other, so a pipeline takes effect in order. If a shard refuses a
+//! run because its keys have moved, the session dispatches the same commands again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_common::hub::Take;
+use quorate_keyspace::args::is;
+use quorate_keyspace::base::buckets::slot_ranges;
+use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full, named_keys, reach};
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::number::parse_int;
+use quorate_keyspace::reply::Proto;
+use quorate_keyspace::spec::{self, flag};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
+use quorate_raft::GroupId;
+use quorate_shard::executor::{Across, ExecError, Executor, Refusal, Retries, Routes};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Session;
+use super::blocking::may_block;
+use crate::context::Shared;
+use crate::dispatch::{Admitted, Call, Class, Permit, Resolved, SessionOp, slices};
+use crate::steering::master_of;
+
+/// Maximum number of commands whose shards are looked up ahead.
+const AHEAD: usize = 128;
+
+/// The subcommands of DEBUG whose first argument is a key.
+const DEBUG_OF_KEY: [&str; 5] = ["object", "digest-value", "damage-memory", "listpack", "htstats-key"];
+const DIGEST: CmdError = CmdError::fixed("ERR With several shards, use DEBUG DIGEST-VALUE for one key at a time");
+
+/// Why a request cannot run in a tenant with several shards: its kind for the operator, and the error.
+type Unfit = (&'static str, CmdError);
+
+const BLOCKING: Unfit = (
+    "a blocking command with keys of several slots",
+    CmdError::fixed(
+        "CROSSSLOT With several shards, the keys of a blocking command need one hash tag, as in {queue}high and {queue}low",
+    ),
+);
+const SORT: Unfit = ("SORT with patterns that lack the hash tag of its key", SORT_SPANS_SLOTS);
+const MIGRATE: Unfit = (
+    "MIGRATE with keys of several slots",
+    CmdError::fixed("CROSSSLOT With several shards, MIGRATE takes the keys of one slot at a time"),
+);
+const IDEMPOTENT: Unfit = (
+    "a write with an idempotency key and keys of several slots",
+    CmdError::fixed(
+        "CROSSSLOT With several shards, the keys of a write with an idempotency key need one hash tag; nothing was done",
+    ),
+);
+
+/// Where a command runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum Target {
+    /// In the tenant's first group.
+    #[default]
+    Home,
+    Shard(GroupId),
+    Across,
+    Nowhere(CmdError),
+}
+
+/// The route of the session's present command.
+#[derive(Default)]
+pub(super) struct Route {
+    /// `None` while the tenant has one shard.
+    pub(super) routes: Option<Arc<Routes>>,
+    pub(super) target: Target,
+    pub(super) retries: Retries,
+}
+
+impl Route {
+    /// The group of the command; the home unless it has one.
+    #[inline]
+    pub(super) fn group<'a>(&'a self, shared: &'a Shared) -> &'a Arc<Executor> {
+        self.shard().unwrap_or_else(|| shared.groups().main())
+    }
+
+    #[inline]
+    pub(super) fn shard(&self) -> Option<&Arc<Executor>> {
+        let Target::Shard(id) = self.target else { return None };
+        self.routes.as_ref()?.group(id)
+    }
+}
+
+/// The reach of any call, and the slots of the keys that it names if they differ.
+pub(super) fn reach_of(call: &Call<'_>) -> (Reach, Vec<u16>) {
+    let args = slices(call.request);
+    if let Some((command, _)) = (call.entry.class != Class::Server).then(|| lookup_full(&args).ok()).flatten() {
+        let reach = reach(command, &args);
+        let keys = if reach == Reach::Slots { named_keys(command, &args) } else { Vec::new() };
+        return (reach, keys.into_iter().map(slot_of).collect());
+    }
+    let slots: Vec<u16> = match (&*call.entry.full_name, &args[..]) {
+        ("cluster|countkeysinslot" | "cluster|getkeysinslot", [_, _, slot, ..]) => {
+            parse_int(slot).and_then(|slot| u16::try_from(slot).ok()).into_iter().collect()
+        }
+        ("debug", [_, sub, key, ..]) if DEBUG_OF_KEY.iter().any(|name| is(sub, name)) => {
+            vec![slot_of(key)]
+        }
+        _ => spec::keys_of(call.entry.meta, &args).into_iter().flatten().map(|(at, _)| slot_of(args[at])).collect(),
+    };
+    match slots.first() {
+        None => (Reach::Nothing, slots),
+        Some(first) if slots.iter().all(|slot| slot == first) => (Reach::Slot(*first), Vec::new()),
+        Some(_) => (Reach::Slots, slots),
+    }
+}
+
+/// The shard that owns all of these slots, if one does.
+fn target_of(routes: &Routes, mut slots: impl Iterator<Item = u16>) -> Target {
+    let Some(first) = slots.next().map(|slot| routes.owner(slot)) else { return Target::Home };
+    if slots.all(|slot| routes.owner(slot) == first) { Target::Shard(first) } else { Target::Across }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Finds the route of the next command.
+    #[inline]
+    pub(super) fn steer(&mut self, call: &Resolved<'_>) {
+        self.route.routes = self.shared.ready().and_then(|router| router.routes());
+        let target = self.route.routes.as_ref().zip(call.as_ref().ok()).map(|(routes, call)| self.target(routes, call));
+        self.aim(target.unwrap_or_default());
+    }
+
+    fn aim(&mut self, target: Target) {
+        self.route.target = target;
+        if self.route.routes.is_some() {
+            // Each shard has its own revisions.
+            self.state.written = self.route.group(&self.shared).acknowledged();
+        }
+    }
+
+    fn unfit_for_shards(&self, call: &Call<'_>, reach: Reach) -> Option<Unfit> {
+        let is_once = self.state.idempotency_key.is_some() && call.entry.class == Class::Write;
+        match reach {
+            Reach::Unknown => Some(SORT),
+            Reach::Slots if may_block(call) => Some(BLOCKING),
+            Reach::Slots if call.entry.session_op() == Some(SessionOp::Migrate) => Some(MIGRATE),
+            Reach::Slots | Reach::Everything if is_once => Some(IDEMPOTENT),
+            _ => None,
+        }
+    }
+
+    fn target(&self, routes: &Routes, call: &Call<'_>) -> Target {
+        let (reach, slots) = reach_of(call);
+        if let Some((_, error)) = self.unfit_for_shards(call, reach) {
+            return Target::Nowhere(error);
+        }
+        let is_digest = |sub: &[u8], keys: usize| is(sub, "digest") || is(sub, "digest-value") && keys > 1;
+        if call.entry.meta.name == "debug"
+            && matches!(&slices(call.request)[..], [_, sub, keys @ ..] if is_digest(sub, keys.len()))
+        {
+            return Target::Nowhere(DIGEST);
+        }
+        match reach {
+            // Its record has the first slot.
+            Reach::Nothing if self.state.idempotency_key.is_some() && call.entry.class != Class::Server => {
+                Target::Shard(routes.owner(0))
+            }
+            Reach::Nothing => Target::Home,
+            Reach::Around(_) if call.entry.meta.name == "scan" && self.redirects() => Target::Across,
+            Reach::Slot(slot) | Reach::Around(slot) => Target::Shard(routes.owner(slot)),
+            Reach::Slots => target_of(routes, slots.into_iter()),
+            Reach::Database | Reach::Everything | Reach::Unknown => Target::Across,
+        }
+    }
+
+    /// Finds the route of a transaction.
+    pub(super) fn steer_transaction<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>, watches: &[Watch]) {
+        self.route.routes = self.shared.groups().routes();
+        let is_once = self.state.idempotency_key.is_some();
+        let (mut slots, mut is_whole, mut unfit) = (Vec::new(), false, None);
+        for permit in calls.filter(|permit| self.route.routes.is_some() || is_once || is_sort(permit)) {
+            match reach_of(&permit) {
+                (Reach::Slot(slot) | Reach::Around(slot), _) => slots.push(slot),
+                (Reach::Unknown, _) => unfit = Some(SORT),
+                (Reach::Database | Reach::Everything, _) => is_whole = true,
+                (_, several) => slots.extend(several),
+            }
+        }
+        slots.extend((is_once && slots.is_empty()).then_some(0));
+        slots
+            .extend(watches.iter().filter(|_| self.route.routes.is_some() || is_once).map(|watch| slot_of(&watch.key)));
+        let unfit =
+            unfit.or((is_once && (is_whole || slots.iter().any(|slot| *slot != slots[0]))).then_some(IDEMPOTENT));
+        let target = match (&self.route.routes, unfit) {
+            (None, unfit) => {
+                unfit.inspect(|(kind, _)| self.count_unfit(kind));
+                Target::Home
+            }
+            (Some(_), Some((_, error))) => Target::Nowhere(error),
+            (Some(_), None) if is_whole => Target::Across,
+            (Some(routes), None) => target_of(routes, slots.into_iter()),
+        };
+        self.aim(target);
+    }
+
+    /// The calls at the start that have the shard of the first.
+    pub(super) fn within_shard<'c, 'r>(&self, calls: &'c [Resolved<'r>]) -> &'c [Resolved<'r>] {
+        let Some(routes) = &self.route.routes else { return calls };
+        let is_alike = |call: &&Resolved<'_>| {
+            matches!(self.route.target, Target::Home | Target::Shard(_))
+                && call.as_ref().is_ok_and(|call| self.target(routes, call) == self.route.target)
+        };
+        &calls[..1 + calls[1..].iter().take(AHEAD).take_while(is_alike).count()]
+    }
+
+    /// In a tenant with one shard, counts the commands that one with several would refuse.
+    #[inline]
+    pub(super) fn note_unfit(&self, run: Admitted<'_>) {
+        let may_be_unfit = |permit: &Permit<'_>| {
+            permit.entry.has(flag::BLOCKING)
+                || is_sort(permit)
+                || permit.entry.class == Class::Server
+                || self.state.idempotency_key.is_some()
+        };
+        for permit in run.iter().filter(may_be_unfit) {
+            self.unfit_for_shards(&permit, reach_of(&permit).0).inspect(|(kind, _)| self.count_unfit(kind));
+        }
+    }
+
+    fn count_unfit(&self, kind: &str) {
+        self.shared.metrics.cross_slot.count(kind, self.shared.env.wall_ms());
+    }
+
+    /// The buckets that commands on whole databases read. Cluster clients send these to each master.
+    fn own_buckets(&self, routes: &Routes) -> Buckets {
+        let is_own = |shard: &Executor| master_of(shard) == shard.group().member_id();
+        let own = routes.shards().into_iter().filter(|(shard, _)| is_own(shard));
+        if self.redirects() { own.fold(0, |all, (_, buckets)| all | buckets) } else { ALL_BUCKETS }
+    }
+
+    /// Runs one command that needs several shards.
+    pub(super) async fn across(&mut self, call: Admitted<'_>) {
+        let (permit, Some(routes)) = (call.first(), self.route.routes.clone()) else { return };
+        let is_whole = matches!(reach_of(&permit).0, Reach::Database | Reach::Around(_));
+        if is_whole && self.own_buckets(&routes) == 0 || permit.entry.meta.name == "scan" {
+            return self.read_own_buckets(&routes, call).await;
+        }
+        let (commands, notices) = (vec![(self.state.db, permit)], self.may_notify(Take::Nothing));
+        match self.run_across(commands, &[], self.state.proto, notices).await {
+            Ok(reply) => {
+                let reply = reply.strip_prefix(b"*1\r\n").map_or_else(|| reply.clone(), |one| reply.slice_ref(one));
+                let repeated = self.redirects().then(|| repeated_definition(routes.home(), &permit, &reply)).flatten();
+                self.answer(vec![repeated.unwrap_or(reply)]).await;
+            }
+            Err(error) => self.fail(error, 1).await,
+        }
+    }
+
+    /// For a cluster client: SCAN, which skips the buckets of other masters, or any read of a database on a master without buckets.
+    async fn read_own_buckets(&mut self, routes: &Routes, call: Admitted<'_>) {
+        let permit = call.first();
+        let Reach::Around(slot) = reach_of(&permit).0 else {
+            return match permit.entry.meta.name {
+                "dbsize" => self.out.int(0),
+                "keys" => self.out.array(0),
+                _ => self.out.null(),
+            };
+        };
+        match slot_ranges(self.own_buckets(routes)).find(|range| *range.end() >= slot) {
+            Some(range) if range.contains(&slot) => {
+                self.aim(Target::Shard(routes.owner(slot)));
+                self.reads_in_pieces(call).await;
+            }
+            next => {
+                self.out.array(2);
+                self.out.bulk_int(next.map_or(0, |range| i64::from(*range.start()) << 32));
+                self.out.array(0);
+            }
+        }
+    }
+
+    /// Runs commands as one transaction on their shards, and returns its reply.
+    pub(super) async fn run_across(
+        &mut self,
+        commands: Vec<(u16, Permit<'_>)>,
+        watches: &[Watch],
+        proto: Proto,
+        notices: Option<(Proto, Take)>,
+    ) -> Result<Bytes, ExecError> {
+        let routes = self.route.routes.clone().ok_or(ExecError::MOVED)?;
+        let permits = || commands.iter().map(|(_, permit)| *permit);
+        if permits().any(|permit| permit.entry.has(flag::MAY_REPLICATE)) {
+            self.report_own_subscriptions().await;
+        }
+        let only_reads = permits().all(|permit| permit.entry.class == Class::Read);
+        let cached = self.begin_reads_across(&routes, &commands);
+        let (admission, buckets) = (self.state.admission(), self.own_buckets(&routes));
+        let request = Across {
+            head: UnitHead { kind: UnitKind::Transaction, proto, watches },
+            admission: &admission,
+            read_mode: only_reads.then(|| self.read_mode()),
+            buckets: if buckets == 0 { ALL_BUCKETS } else { buckets },
+            client: self.sender(permits()),
+            needs_memory: permits().any(|permit| self.flags_of(permit) & flag::DENYOOM != 0),
+            commands: commands.clone(),
+        };
+        let joined = self.socket.meanwhile(notices, routes.run(request)).await;
+        self.end_reads_across(cached, joined.as_ref().ok());
+        if permits().any(|permit| super::scripts::manages_scripts(&permit)) {
+            routes.home().until_applied(routes.home().acknowledged()).await;
+        }
+        joined.map(|joined| joined.reply)
+    }
+
+    /// The error if a transaction cannot run where it was steered.
+    pub(super) fn refusal_of_shard<'c>(&self, mut calls: impl Iterator<Item = Permit<'c>>) -> Option<ExecError> {
+        let is_full = self.route.shard().is_some() && self.state.idempotency_key.is_none() && self.memory_is_used_up();
+        let error = match &self.route.target {
+            Target::Nowhere(error) => error.clone(),
+            _ if is_full && calls.any(|permit| self.flags_of(permit) & flag::DENYOOM != 0) => CmdError::OUT_OF_MEMORY,
+            _ => return None,
+        };
+        Some(ExecError::NotDone(Refusal::Forwarded(error.text().to_owned())))
+    }
+}
+
+#[inline]
+fn is_sort(call: &Call<'_>) -> bool {
+    call.entry.meta.name.starts_with("sort")
+}
+
+/// Cluster clients send FUNCTION LOAD and DELETE to every master, but the first has changed all shards. Returns the reply to such a
+/// repetition.
+fn repeated_definition(home: &Executor, call: &Call<'_>, reply: &[u8]) -> Option<Bytes> {
+    if call.entry.full_name == "function|delete" {
+        return reply.starts_with(b"-ERR Library not found").then(|| Bytes::from_static(b"+OK\r\n"));
+    }
+    let name = reply.strip_prefix(b"-ERR Library '")?.strip_suffix(b"' already exists\r\n")?;
+    let is_same =
+        home.engine().known(|view| view.library(name).as_deref() == call.request.last().map(|source| &source[..]));
+    is_same.then(|| [format!("${}\r\n", name.len()).as_bytes(), name, b"\r\n"].concat().into())
+}

@@ -1,0 +1,99 @@
+//! Which part of a tenant's keys a call can touch. Sessions route by it, and shards check it.
+
+use crate::base::args::is;
+use crate::base::error::CmdError;
+use crate::base::hasher::{SLOTS, slot_of};
+use crate::commands::scan::cursor;
+use crate::spec::{Command, Handler, keys_of};
+
+/// The error of a SORT whose patterns may name keys of any slot.
+pub const SORT_SPANS_SLOTS: CmdError = CmdError::fixed(
+    "CROSSSLOT With several shards, the patterns and the destination of SORT need the hash tag of its key, as in SORT {a}ids BY \
+     {a}weight_*",
+);
+
+/// The keys that a call can touch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// None, perhaps because its arguments are invalid.
+    Nothing,
+    /// Those that it names, which have this slot. A script can touch any key of the slot.
+    Slot(u16),
+    /// Those that it names, which have several slots.
+    Slots,
+    /// Keys of this slot or of later ones that it does not name: SCAN, and SORT with patterns.
+    Around(u16),
+    /// It reads a whole database.
+    Database,
+    /// It changes whole databases, or definitions.
+    Everything,
+    /// Any key: SORT with patterns that have no common hash tag.
+    Unknown,
+}
+
+/// The keys that a call names. `args` begins with the name of the command.
+pub fn named_keys<'a>(command: &Command<Handler>, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let named = keys_of(&command.meta, args).unwrap_or_default();
+    let mut keys: Vec<&[u8]> = named.into_iter().map(|(at, _)| args[at]).collect();
+    if keys.len() > 1 && command.meta.name.starts_with("georadius") {
+        // The key specs find the first destination, but the last one counts.
+        let stores = args.windows(2).skip(5).filter(|pair| is(pair[0], "store") || is(pair[0], "storedist"));
+        keys.extend(stores.map(|pair| pair[1]));
+    }
+    keys
+}
+
+/// See [`Reach`]. `args` begins with the name of the command, and has a valid length.
+pub fn reach(command: &Command<Handler>, args: &[&[u8]]) -> Reach {
+    if let Some(key) = only_key(command, args) {
+        return Reach::Slot(slot_of(key));
+    }
+    if command.meta.keys.is_empty() {
+        return match (command.handler, command.meta.name) {
+            (Handler::Write(_), _) => Reach::Everything,
+            (_, "dbsize" | "keys" | "randomkey") => Reach::Database,
+            (_, "scan") => {
+                let slot = cursor(args[1]).ok().map(|cursor| cursor >> 32).filter(|slot| *slot < SLOTS as u64);
+                slot.map_or(Reach::Nothing, |slot| Reach::Around(slot as u16))
+            }
+            _ => Reach::Nothing,
+        };
+    }
+    let mut slots = named_keys(command, args).into_iter().map(slot_of);
+    let Some(first) = slots.next() else { return Reach::Nothing };
+    let is_alone = slots.all(|slot| slot == first);
+    let mut patterns = sort_patterns(command, args).peekable();
+    match patterns.peek().is_some() {
+        false if is_alone => Reach::Slot(first),
+        false => Reach::Slots,
+        true if is_alone && patterns.all(|fixed| has_tag(fixed) && slot_of(fixed) == first) => Reach::Around(first),
+        true => Reach::Unknown,
+    }
+}
+
+/// The key of a command whose first argument is its only one, like most.
+#[inline]
+pub(crate) fn only_key<'a>(command: &Command<Handler>, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+    matches!(command.meta.keys, [spec] if spec.is_first_argument()).then(|| args[1])
+}
+
+/// The part before the `*` of each pattern of SORT that has one.
+fn sort_patterns<'a>(command: &Command<Handler>, args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
+    let mut rest = if matches!(command.meta.name, "sort" | "sort_ro") { &args[2..] } else { &[] };
+    std::iter::from_fn(move || {
+        loop {
+            let [word, value, ..] = *rest else { return None };
+            let is_pattern = is(word, "by") || is(word, "get");
+            rest = &rest[1 + usize::from(is_pattern || is(word, "store"))..];
+            if let Some(star) = value.iter().position(|byte| *byte == b'*').filter(|_| is_pattern) {
+                return Some(&value[..star]);
+            }
+        }
+    })
+}
+
+/// Whether all keys that begin like this have the same slot.
+fn has_tag(start: &[u8]) -> bool {
+    let tag = start.splitn(2, |byte| *byte == b'{').nth(1);
+    tag.and_then(|tag| tag.iter().position(|byte| *byte == b'}')).is_some_and(|len| len > 0)
+}

@@ -1,0 +1,279 @@
+//! Moves buckets between two shards in three steps: the source releases them, the target adopts them, and the source drops them.
+//!
+//! The keys do not travel through a log. The source keeps them unchanged in hidden databases, and each replica of the target takes
+//! their pointers from the source's replica in its process. So a move takes the same time whatever the size of the values.
+//! Invariant: the source drops them only when no replica of the target can apply the adoption again.
+
+use std::mem::take;
+
+use crate::base::buckets::{Buckets, Obstacle, bucket_of};
+use crate::base::error::{CmdError, Corrupt};
+use crate::base::hasher::slot_of;
+use crate::base::level;
+use crate::base::reply::ReplyBuf;
+use crate::base::settings::Setting;
+use crate::commands::{self, Reach, reach};
+use crate::keyspace::Keyspace;
+use crate::state::db::{Expiries, Slots};
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::layout::{Layout, Move};
+use crate::state::scripts::ScriptUse;
+use crate::state::view::View;
+use crate::state::waiters::{self, Call};
+use crate::steps::{Adoption, Step};
+use crate::trie::Keyed;
+
+const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on");
+const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
+
+/// The keys and records of the buckets of a move, ready for the target.
+pub struct Parcel {
+    number: u64,
+    /// One for each database, and one for the records.
+    parts: Vec<(Slots, Expiries)>,
+}
+
+impl Parcel {
+    /// The parcel with the keys of a view ([`View::released`]). Visits all of them to index their expiries.
+    pub fn of(number: u64, view: &View) -> Self {
+        let indexed = |mut slots: Slots| {
+            let due = Expiries::of(&mut slots);
+            (slots, due)
+        };
+        Self { number, parts: view.dbs.iter().chain([&view.records]).cloned().map(indexed).collect() }
+    }
+}
+
+impl View {
+    /// A view with only the keys and records that this shard has released in a move, while it keeps them.
+    pub fn released(&self, number: u64) -> Option<Self> {
+        self.layout.released().filter(|outgoing| outgoing.number == number)?;
+        let (records, dbs) = self.released.split_last()?;
+        Some(Self { dbs: dbs.to_vec(), records: records.clone(), ..self.blank() })
+    }
+
+    /// What the target needs to adopt the buckets that this shard has released. `definitions` receives the outline.
+    pub fn adoption<'a>(&self, own_group: u64, definitions: &'a mut Vec<u8>) -> Option<Adoption<'a>> {
+        let Move { number, buckets, is_first, .. } = self.layout.released()?;
+        *definitions = if is_first { self.encode_outline(0) } else { Vec::new() };
+        let clocks = [self.revision, self.now_ms, self.script_us];
+        Some(Adoption { number, from: own_group, buckets, clocks, definitions })
+    }
+
+    /// The first step of a further shard of this tenant, if that can have one.
+    pub fn founding(&self) -> Option<Step<'static>> {
+        (self.is_created() && self.level >= level::SHARDS)
+            .then(|| Step::Found(self.databases(), self.hasher.seed(), self.level))
+    }
+
+    /// Why this shard releases no buckets now.
+    pub fn why_unsplittable(&self) -> Option<CmdError> {
+        if self.settings.get(Setting::ChangeLog) != 0 {
+            return Some(HAS_CHANGE_LOG);
+        }
+        (!self.may_evict()).then_some(HAS_LINK)
+    }
+}
+
+impl Keyspace {
+    /// A keyspace for a further shard. It owns nothing, even before its first entry.
+    #[must_use]
+    pub fn without_buckets(mut self) -> Self {
+        self.state.layout = Layout::EMPTY;
+        self
+    }
+
+    /// The parcel of a move, without a visit of its keys. That works once; afterwards use [`Parcel::of`].
+    pub fn take_parcel(&mut self, number: u64) -> Option<Parcel> {
+        let state = &mut self.state;
+        state.layout.released().filter(|outgoing| outgoing.number == number && !state.released_due.is_empty())?;
+        let parts = state.view.released.iter().cloned().zip(take(&mut state.released_due)).collect();
+        Some(Parcel { number, parts })
+    }
+
+    /// Provides the parcel for the adoption in the next entry.
+    pub fn offer(&mut self, parcel: Parcel) {
+        self.state.parcel = Some((parcel.number, parcel.parts));
+    }
+
+    /// Whether an adoption needs a parcel that was not offered yet.
+    pub fn needs_parcel(&self, number: u64) -> bool {
+        number > self.layout.moves && self.state.parcel.as_ref().is_none_or(|(offered, _)| *offered != number)
+    }
+
+    /// Makes the state of a tenant with one shard from views of all its groups, the first group first. They must have been taken
+    /// under one lock of all buckets. Visits all keys.
+    ///
+    /// # Errors
+    /// Unless each bucket is in exactly one view.
+    pub fn join(views: &[View]) -> Result<View, Corrupt> {
+        let incomplete = Corrupt::Bytes { what: "backup", why: "the shards of a tenant do not fit together" };
+        let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete.clone())?;
+        let mut joined = KeyspaceState::of(home);
+        for view in &views[1..] {
+            let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases());
+            if !is_alike || view.layout.buckets & joined.layout.buckets != 0 {
+                return Err(incomplete);
+            }
+            let mut shard = KeyspaceState::of(view);
+            // Elements that were popped for clients who do not have them yet go back.
+            for owner in shard.waiters.owners().collect::<Vec<_>>() {
+                shard.run_close(owner.id, owner.epoch)?;
+            }
+            let parts = shard.take_buckets(view.layout.buckets);
+            joined.put_buckets(view.layout.buckets, [shard.revision, shard.now_ms, shard.script_us], parts);
+        }
+        if joined.layout.is_sharded() {
+            return Err(incomplete);
+        }
+        let (layout, released, lock_items, locks) = Default::default();
+        Ok(View { layout, released, lock_items, locks, ..joined.view })
+    }
+}
+
+impl KeyspaceState {
+    pub(super) fn release(&mut self, outgoing: Move, out: &mut ReplyBuf) -> Result<(), Corrupt> {
+        let is_new = outgoing.number > self.layout.moves && self.layout.outgoing.is_none();
+        if is_new && self.layout.buckets & outgoing.buckets == outgoing.buckets {
+            if let Some(refusal) = self.why_unsplittable() {
+                out.fail(&refusal);
+                return Ok(());
+            }
+            self.revision += 1;
+            self.layout.outgoing = Some(outgoing);
+            self.dismiss_calls()?;
+            self.release_if_free()?;
+        }
+        out.ok();
+        Ok(())
+    }
+
+    /// Ends the waiting calls that cannot stay. Their members propose them again.
+    fn dismiss_calls(&mut self) -> Result<(), Corrupt> {
+        for item in self.waiters.all_calls() {
+            let bytes = waiters::encoded(&item);
+            let call = Call::read(&bytes)?;
+            let reach = commands::lookup_full(&call.args).map_or(Reach::Nothing, |(row, _)| reach(row, &call.args));
+            if !matches!(reach, Reach::Slot(slot) if bucket_of(slot) & self.layout.closing() == 0) {
+                let mut reply = ReplyBuf::new(call.proto);
+                Obstacle::Moved(self.layout.moves).put(&mut reply);
+                self.served(&item, reply, false);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the group may yet put a popped element back into a slot for which `is_affected` holds.
+    pub(super) fn holds_elements(&self, is_affected: impl Fn(u16) -> bool) -> Result<bool, Corrupt> {
+        for key in self.waiters.outcomes.held() {
+            let Some(outcome) = self.outcome(key)? else { continue };
+            let call = Call::read(&outcome.call)?;
+            if call.keys.iter().any(|at| is_affected(slot_of(call.args[*at]))) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Releases the closing buckets, unless something still needs them.
+    #[inline]
+    pub(super) fn release_if_free(&mut self) -> Result<(), Corrupt> {
+        let Some(outgoing) = self.layout.outgoing.filter(|_| self.layout.closing() != 0) else { return Ok(()) };
+        let is_locked = self.locks.whole.is_some() || self.locks.has_slots_in(outgoing.buckets);
+        if is_locked || self.holds_elements(|slot| bucket_of(slot) & outgoing.buckets != 0)? {
+            return Ok(());
+        }
+        self.unlocks += 1;
+        if self.why_unsplittable().is_some() {
+            // A transaction that had its lock already has begun a link.
+            self.layout.outgoing = None;
+            return Ok(());
+        }
+        let parts = self.take_buckets(outgoing.buckets);
+        let revision = self.revision;
+        self.view.released.resize_with(parts.len(), Slots::default);
+        self.released_due.clear();
+        for (kept, (slots, due)) in self.view.released.iter_mut().zip(parts) {
+            kept.put_buckets(slots, revision);
+            self.released_due.push(due);
+        }
+        self.layout.moves = outgoing.number;
+        // A member may learn of the target's changes later than of this.
+        self.effects.database_changed(0);
+        Ok(())
+    }
+
+    fn take_buckets(&mut self, buckets: Buckets) -> Vec<(Slots, Expiries)> {
+        self.revision += 1;
+        self.layout.buckets &= !buckets;
+        let View { dbs, records, revision, hasher, .. } = &mut self.view;
+        let all = dbs.iter_mut().chain([records]).zip(self.due.iter_mut().chain([&mut self.record_index.due]));
+        let parts: Vec<_> =
+            all.map(|(slots, due)| (slots.take_buckets(buckets, *revision), due.take_buckets(buckets))).collect();
+        for (slot, records) in parts.last().iter().flat_map(|(records, _)| records.filled()) {
+            records.iter().for_each(|(_, record)| self.record_index.remove(hasher, slot, record));
+        }
+        parts
+    }
+
+    fn put_buckets(
+        &mut self,
+        buckets: Buckets,
+        [revision, now_ms, script_us]: [u64; 3],
+        parts: Vec<(Slots, Expiries)>,
+    ) {
+        let view = &mut self.view;
+        view.revision = view.revision.max(revision) + 1;
+        (view.now_ms, view.script_us) = (view.now_ms.max(now_ms), view.script_us.max(script_us));
+        view.layout.buckets |= buckets;
+        for (slot, records) in parts.last().iter().flat_map(|(records, _)| records.filled()) {
+            records.iter().for_each(|(_, record)| self.record_index.add(&view.hasher, slot, record));
+        }
+        let all = view.dbs.iter_mut().chain([&mut view.records]);
+        let all = all.zip(self.due.iter_mut().chain([&mut self.record_index.due]));
+        for ((slots, due), (new_slots, new_due)) in all.zip(parts) {
+            slots.put_buckets(new_slots, view.revision);
+            due.put_buckets(new_due);
+        }
+    }
+
+    pub(super) fn adopt(&mut self, adoption: Adoption<'_>) -> Result<(), Corrupt> {
+        if adoption.number <= self.layout.moves {
+            return Ok(());
+        }
+        let missing = Corrupt::Bytes { what: "move", why: "it needs the buckets that another shard has released" };
+        let databases = self.dbs.len();
+        let fits = |(number, parts): &(u64, Vec<_>)| *number == adoption.number && parts.len() == databases + 1;
+        let (_, parts) = self.parcel.take().filter(fits).ok_or(missing)?;
+        self.put_buckets(adoption.buckets, adoption.clocks, parts);
+        self.layout.moves = adoption.number;
+        self.unlocks += 1;
+        if adoption.definitions.is_empty() || self.layout.is_home {
+            return Ok(());
+        }
+        let source = self.next_outline(adoption.definitions)?;
+        (self.view.settings, self.view.link) = (source.settings.clone(), source.link.clone());
+        self.level = self.level.max(source.level);
+        self.copy_users(&source.users)?;
+        let old: Vec<Vec<u8>> = self.scripts.iter().map(|(_, item)| item.key().to_vec()).collect();
+        old.iter().for_each(|key| drop(self.take_system_item(|view| &mut view.scripts, key)));
+        let mut scripts: Vec<_> = source.scripts.iter().map(|(_, item)| item).collect();
+        scripts.sort_by_key(|item| item.revision());
+        for item in scripts {
+            let value = item.as_str().map(|value| value.whole()).unwrap_or_default();
+            self.put_system_item(|view| &mut view.scripts, item.key(), &value);
+        }
+        self.script_use = ScriptUse::of(&self.scripts)?;
+        Ok(())
+    }
+
+    pub(super) fn drop_released(&mut self, number: u64) {
+        let Some(outgoing) = self.layout.released().filter(|outgoing| outgoing.number == number) else { return };
+        self.revision += 1;
+        self.layout.outgoing = None;
+        let (revision, mut due) = (self.revision, take(&mut self.released_due).into_iter());
+        for kept in &mut self.view.released {
+            self.garbage.database((kept.take_buckets(outgoing.buckets, revision), due.next().unwrap_or_default()));
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! One shard's steps in a transaction across shards.
+//!
+//! The client's member locks the shards in ascending order, so nothing deadlocks. The first is the *coordinator*: the transaction
+//! is committed if and only if that applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot fail
+//! as a whole, so a command that exceeds a limit fails alone.
+//!
+//! If a command needs values of several shards, the transaction *gathers*: locks return the values, the coordinator runs all
+//! commands on copies, and its decision has what they have changed. `sim/tests/locks.rs` is a model of the protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
+use crate::base::error::Corrupt;
+use crate::base::hasher::slot_of;
+use crate::base::reply::ReplyBuf;
+use crate::base::wire::{self, Reader};
+use crate::commands::{self, named_keys};
+use crate::cx::Moment;
+use crate::entry::{Commands, Unit};
+use crate::item::Item;
+use crate::keyspace::units::Sender;
+use crate::spec::Handler;
+use crate::state::db::Place;
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::layout::Layout;
+use crate::state::locks::{Decision, Lock, TransactionId};
+use crate::state::view::View;
+use crate::steps::{GATHERED_BYTES, Step, StepReply};
+use crate::trie::Keyed;
+
+impl KeyspaceState {
+    pub(super) fn run_step(&mut self, step: Step<'_>, sender: Sender, out: &mut ReplyBuf) -> Result<(), Corrupt> {
+        out.bound(usize::MAX);
+        match step {
+            Step::Found(databases, seed, level) if !self.is_created() => {
+                self.create(databases, seed);
+                (self.level, self.layout) = (level, Layout::EMPTY);
+            }
+            Step::Found(..) => {}
+            Step::Release(outgoing) => return self.release(outgoing, out),
+            // The source may have committed the same transaction already, and its part would run on these buckets twice.
+            Step::Adopt(adoption) if self.locks.whole.is_some() && adoption.number > self.layout.moves => {
+                Obstacle::Locked.put(out);
+                return Ok(());
+            }
+            Step::Adopt(adoption) => self.adopt(adoption)?,
+            Step::Drop(number) => self.drop_released(number),
+            Step::Lock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
+            Step::Decide(id, decision, values) => {
+                return self.end_lock(id, Some((decision, Some(&values))), sender, out);
+            }
+            Step::Commit(id, decision) => return self.end_lock(id, Some((decision, None)), sender, out),
+            Step::Abort(id) => return self.end_lock(id, None, sender, out),
+            Step::Forget(ids) => ids.into_iter().for_each(|id| self.remove_decision(id)),
+        }
+        out.ok();
+        Ok(())
+    }
+
+    fn lock(&mut self, id: TransactionId, lock: &Lock<'_>, keys: &[&[u8]], out: &mut ReplyBuf) -> Result<(), Corrupt> {
+        let part = Unit::read(lock.part)?;
+        if let Some(obstacle) = self.obstacle_to_lock(id, lock, &part)? {
+            // From now on no other transaction gets a lock, so this one cannot starve.
+            let waits_for_slots = lock.slots.is_none() && self.locks.has_slots_in(ALL_BUCKETS);
+            if waits_for_slots && self.locks.whole.is_none() && self.layout.closing() == 0 {
+                self.add_lock(id, lock);
+            }
+            obstacle.put(out);
+            return Ok(());
+        }
+        if !self.accepts(part, out)? {
+            return Ok(());
+        }
+        if self.lock_of(id).is_none() {
+            self.add_lock(id, lock);
+        }
+        if !out.is_muted() {
+            let values = self.pack_keys(keys.iter().flat_map(|key| self.items_named(key))).map(Into::into);
+            let (clocks, buckets) = ([self.revision, self.now_ms], self.layout.buckets);
+            out.raw(&StepReply::Granted { clocks, buckets, values }.encode());
+        }
+        Ok(())
+    }
+
+    fn obstacle_to_lock(
+        &self,
+        id: TransactionId,
+        lock: &Lock<'_>,
+        part: &Unit<'_>,
+    ) -> Result<Option<Obstacle>, Corrupt> {
+        // An element that is put back would change a key after its value or its revision was taken.
+        let looks_early = lock.gathers || matches!(part, Unit::Commands(commands) if commands.watches() > 0);
+        let may_change = looks_early && self.holds_elements(|slot| lock.covers(slot))?;
+        let Some(slots) = &lock.slots else {
+            // A lock would keep a new shard from adopting its buckets, and nobody would end it.
+            if self.layout.buckets == 0 && !self.layout.is_home {
+                return Ok(self.obstacle_at(0));
+            }
+            let is_taken = self.locks.whole.map_or(self.layout.closing() != 0, |whole| whole != id);
+            return Ok((is_taken || may_change || self.locks.has_slots_in(ALL_BUCKETS)).then_some(Obstacle::Locked));
+        };
+        let must_wait = may_change || slots.iter().any(|slot| bucket_of(*slot) & self.layout.closing() != 0);
+        Ok(slots.iter().find_map(|slot| self.obstacle_at(*slot)).or(must_wait.then_some(Obstacle::Locked)))
+    }
+
+    /// Checks all that could keep a part from running. If something does, writes the reply.
+    fn accepts(&mut self, part: Unit<'_>, out: &mut ReplyBuf) -> Result<bool, Corrupt> {
+        match part {
+            Unit::Commands(mut commands) => {
+                if !self.admit(&commands.admission, out) {
+                    return Ok(false);
+                }
+                out.set_proto(commands.proto);
+                while let Some((db, key, revision)) = commands.next_watch()? {
+                    if self.has_changed(&Moment::new(self.now_ms, 0), db, key, revision) {
+                        out.null_array();
+                        return Ok(false);
+                    }
+                }
+                Ok(true)
+            }
+            Unit::Link { id, step, .. } => Ok(self.link_refusal(id, &step).inspect(|error| out.fail(error)).is_none()),
+            Unit::Setting("change-log", 1..) if self.layout.is_sharded() => {
+                out.error("ERR the change log needs a tenant with one shard; nothing was changed");
+                Ok(false)
+            }
+            Unit::Users(..) | Unit::Setting(..) | Unit::Ping => Ok(true),
+            _ => Err(Corrupt::Bytes { what: "lock", why: "unknown kind of part" }),
+        }
+    }
+
+    /// The items of a key in all databases. MOVE, COPY and scripts can reach any of them.
+    fn items_named<'v>(&'v self, key: &'v [u8]) -> impl Iterator<Item = (u16, &'v Item)> {
+        let place = Place::of(&self.hasher, key);
+        (0..).zip(&self.dbs).filter_map(move |(db, slots)| Some((db, slots.get(place)?)))
+    }
+
+    /// Ends a lock, and runs its part if there is a decision. The coordinator also gets the values of the other shards.
+    fn end_lock(
+        &mut self,
+        id: TransactionId,
+        commit: Option<(Decision, Option<&[&[u8]]>)>,
+        sender: Sender,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
+        let Some(bytes) = self.lock_of(id) else {
+            let decided = self.decision_of(id).map(|decision| StepReply::Committed(decision, Default::default()));
+            out.raw(&decided.unwrap_or(StepReply::Unknown).encode());
+            return Ok(());
+        };
+        let (lock, mut reply) = (Lock::read(&mut Reader::new("lock", &bytes))?, StepReply::Unknown);
+        if let Some((mut decision, values)) = commit {
+            let mut replies = if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
+            self.run_part(&lock, &mut decision, values, sender, &mut replies)?;
+            match values {
+                Some(_) if !decision.participants.is_empty() => self.add_decision(id, &decision),
+                _ => decision = Decision::default(),
+            }
+            reply = StepReply::Committed(decision, replies.take());
+        }
+        out.raw(&reply.encode());
+        self.remove_lock(id, &lock);
+        self.unlocks += 1;
+        if std::mem::take(&mut self.layout.has_delayed_calls) {
+            (0..self.databases()).for_each(|db| self.waiters.signal_database(db));
+        }
+        self.serve_ready()
+    }
+
+    fn run_part(
+        &mut self,
+        lock: &Lock<'_>,
+        decision: &mut Decision,
+        values: Option<&[&[u8]]>,
+        sender: Sender,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
+        let (part, args) = (Unit::read(lock.part)?, &mut Vec::new());
+        if values.is_some() && lock.gathers || runs_script(&part, args)? {
+            // Readers must see neither the keys of other shards nor an earlier time.
+            self.show_state();
+        }
+        self.revision = self.revision.max(decision.revision);
+        let own_now_ms = std::mem::replace(&mut self.now_ms, decision.now_ms);
+        let done = match (part, values) {
+            (_, None) if lock.gathers => self.install(lock, &decision.changes),
+            (Unit::Commands(mut commands), values) => {
+                // No user can have changed, because that needs the whole shard.
+                self.admit(&commands.admission, out);
+                out.set_proto(commands.proto);
+                commands.skip_watches()?;
+                match values.filter(|_| lock.gathers) {
+                    Some(values) => self.run_gathered(lock, &commands, values, sender, out).map(|changes| {
+                        (decision.changes, decision.revision) = (changes.into(), self.revision);
+                    }),
+                    None => self.run_commands(&mut commands, sender, args, out).map(drop),
+                }
+            }
+            (part, _) => {
+                self.users_version = Some(decision.revision + 1);
+                let done = self.run_permitted(part, sender, args, out);
+                self.users_version = None;
+                done
+            }
+        };
+        self.now_ms = self.now_ms.max(own_now_ms);
+        done
+    }
+
+    /// Runs a transaction on this shard's keys and on copies of the others. Returns what it has changed of those.
+    fn run_gathered(
+        &mut self,
+        lock: &Lock<'_>,
+        commands: &Commands<'_>,
+        values: &[&[u8]],
+        sender: Sender,
+        out: &mut ReplyBuf,
+    ) -> Result<Vec<u8>, Corrupt> {
+        let (mut foreign, mut rest, mut args) = (BTreeSet::new(), commands.clone(), Vec::new());
+        while rest.next_command(&mut args)?.is_some() {
+            let keys = commands::lookup_full(&args).map(|(command, _)| named_keys(command, &args));
+            foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(slot_of(key))));
+        }
+        let mut copied = BTreeMap::new();
+        for values in values.iter().filter(|values| !values.is_empty()) {
+            for (db, item) in self.unpack_keys(values)?.items() {
+                let (place, revision) = (Place::of(&self.hasher, item.key()), self.revision);
+                self.database(db).upsert(place, revision, |_| Some(item.clone()));
+                copied.insert((db, item.key().to_vec()), item.revision());
+            }
+        }
+        let mut changes = Vec::new();
+        let mut collect = |state: &Self| {
+            let is_gone = |(db, key): &&(u16, Vec<u8>)| state.value(*db, key).is_none();
+            let is_new = |(db, item): &(u16, &Item)| copied.get(&(*db, item.key().to_vec())) != Some(&item.revision());
+            let Some(packed) = state.pack_keys(foreign.iter().flat_map(|key| state.items_named(key)).filter(is_new))
+            else {
+                return false;
+            };
+            wire::put_bytes(&mut changes, &packed);
+            for (db, key) in copied.keys().filter(is_gone) {
+                wire::put_u64(&mut changes, u64::from(*db));
+                wire::put_bytes(&mut changes, key);
+            }
+            true
+        };
+        self.account.gathers = true;
+        self.run_transaction(commands, sender, &mut args, out, &mut collect)?;
+        self.account.gathers = false;
+        for key in foreign {
+            let (place, revision) = (Place::of(&self.hasher, key), self.revision);
+            for db in 0..self.databases() {
+                let item = self.database(db).remove(place, revision);
+                self.garbage.item(item);
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Applies the changes that the coordinator has made to this shard's keys. It has announced their events.
+    fn install(&mut self, lock: &Lock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let mut reader = Reader::new("decision", changes);
+        let packed = Some(reader.bytes()?).filter(|packed| !packed.is_empty());
+        let changed = packed.map(|packed| self.unpack_keys(packed)).transpose()?;
+        let changed = changed.iter().flat_map(View::items).map(|(db, item)| (db, item.key(), Some(item)));
+        let removed = reader.rest(|reader| Ok((reader.u16()?, reader.bytes()?, None)))?;
+        self.revision += 1;
+        for (db, key, item) in changed.chain(removed) {
+            let (place, revision, now_ms) = (Place::of(&self.hasher, key), self.revision, self.now_ms);
+            if db >= self.databases() || !lock.covers(place.slot) {
+                continue;
+            }
+            let new = item.map(|item| item.rekeyed(key, revision, item.head().expire_at, now_ms));
+            let old = match new {
+                Some(new) => self.database(db).upsert(place, revision, |_| Some(new)),
+                None => self.database(db).remove(place, revision),
+            };
+            self.garbage.item(old);
+            self.effects.changed(db, key);
+            match item {
+                Some(_) => self.waiters.signal(db, key),
+                None => self.waiters.signal_removal(db, key),
+            }
+        }
+        Ok(())
+    }
+
+    /// Encodes items exactly; no bytes if there are none. `None` if they exceed [`GATHERED_BYTES`].
+    fn pack_keys<'v>(&self, items: impl Iterator<Item = (u16, &'v Item)>) -> Option<Vec<u8>> {
+        let mut items = items.peekable();
+        if items.peek().is_none() { Some(Vec::new()) } else { self.with_only(items).pack(GATHERED_BYTES) }
+    }
+
+    fn unpack_keys(&self, packed: &[u8]) -> Result<View, Corrupt> {
+        let view = Some(View::unpack(packed)?).filter(|view| view.databases() == self.databases());
+        view.ok_or(Corrupt::Bytes { what: "transaction", why: "values of another tenant" })
+    }
+}
+
+fn runs_script<'e>(part: &Unit<'e>, args: &mut Vec<&'e [u8]>) -> Result<bool, Corrupt> {
+    let Unit::Commands(commands) = part else { return Ok(false) };
+    let mut rest = commands.clone();
+    while rest.next_command(args)?.is_some() {
+        if commands::lookup_full(args).is_ok_and(|(command, _)| matches!(command.handler, Handler::Script(_))) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,58 @@
+//! A small view in one piece: its header, and then the id and the bytes of each chunk.
+
+use super::Restore;
+use crate::base::error::Corrupt;
+use crate::base::wire::{self, Reader};
+use crate::item::Item;
+use crate::state::db::{Database, Expiries, Place};
+use crate::state::view::View;
+use crate::trie::Keyed;
+
+impl View {
+    /// A view of the same tenant and moment that holds nothing.
+    pub(crate) fn blank(&self) -> Self {
+        let Self { level, revision, now_ms, .. } = *self;
+        Self { level, revision, now_ms, ..Self::new(self.dbs.len(), self.hasher.seed()) }
+    }
+
+    /// The same with these items, each in its database.
+    pub(crate) fn with_only<'v>(&self, items: impl Iterator<Item = (u16, &'v Item)>) -> Self {
+        let (mut view, due) = (self.blank(), &mut Expiries::default());
+        for (db, item) in items {
+            let mut database = Database { slots: &mut view.dbs[usize::from(db)], due, former: None, frequency: None };
+            database.upsert(Place::of(&self.hasher, item.key()), self.revision, |_| Some(item.clone()));
+        }
+        view
+    }
+
+    /// All items, each with its database.
+    pub(crate) fn items(&self) -> impl Iterator<Item = (u16, &Item)> {
+        (0..).zip(&self.dbs).flat_map(|(db, slots)| slots.iter().map(move |item| (db, item)))
+    }
+
+    /// Encodes the view. `None` if that takes more than `limit` bytes.
+    pub(crate) fn pack(&self, limit: usize) -> Option<Vec<u8>> {
+        let (mut out, mut chunk) = (Vec::new(), Vec::new());
+        wire::put_bytes(&mut out, &self.header());
+        for (id, _) in self.chunks() {
+            chunk.clear();
+            self.encode(id, &mut chunk);
+            out.extend_from_slice(&id.to_le_bytes());
+            wire::put_bytes(&mut out, &chunk);
+            if out.len() > limit {
+                return None;
+            }
+        }
+        Some(out)
+    }
+
+    /// The inverse of [`View::pack`].
+    pub(crate) fn unpack(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("packed view", bytes);
+        let mut restore = Restore::new(reader.bytes()?)?;
+        while reader.end().is_err() {
+            restore.add(reader.u128_le()?, reader.bytes()?)?;
+        }
+        restore.finish()
+    }
+}

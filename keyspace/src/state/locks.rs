@@ -1,0 +1,205 @@
+//! The locks of transactions across shards, and the decisions of those that this shard has coordinated.
+//!
+//! Each is an item. Its key is a byte for its kind and the id of the transaction. [`Locks`] is derived from the items, and is part
+//! of a view, because reads of locked slots have to wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::base::buckets::{Buckets, bucket_of};
+use crate::base::error::Corrupt;
+use crate::base::hasher::SLOTS;
+use crate::base::wire::{self, Reader};
+use crate::item::Item;
+use crate::state::db::Slot;
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::view::View;
+use crate::trie::Keyed;
+
+const LOCK: u8 = b'l';
+const DECISION: u8 = b'd';
+
+/// The id of one attempt of a transaction: a random number.
+pub type TransactionId = u128;
+
+/// A transaction's claim on one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lock<'a> {
+    /// The group that decides the transaction.
+    pub coordinator: u64,
+    /// The slots; `None` for the whole shard.
+    pub slots: Option<Vec<u16>>,
+    /// The coordinator runs all commands, on copies of the other shards' values.
+    pub gathers: bool,
+    /// The unit that this shard runs at the commit.
+    pub part: &'a [u8],
+}
+
+/// What all shards of a committed transaction need to know.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    /// The groups besides the coordinator.
+    pub participants: Vec<u64>,
+    /// The highest revision at which one of its locks was granted.
+    pub revision: u64,
+    /// The latest time at which one was. All parts run at this time, so that they agree on what has expired.
+    pub now_ms: u64,
+    /// If the coordinator has run all commands: the keys of other shards that they have changed.
+    pub changes: Bytes,
+}
+
+impl<'a> Lock<'a> {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        wire::put_u64(out, self.coordinator);
+        out.push(u8::from(self.gathers) | u8::from(self.slots.is_none()) << 1);
+        wire::put_len(out, self.slots.as_ref().map_or(0, Vec::len));
+        self.slots.iter().flatten().for_each(|slot| wire::put_u64(out, u64::from(*slot)));
+        wire::put_bytes(out, self.part);
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Corrupt> {
+        let (coordinator, flags) = (reader.u64()?, reader.u8()?);
+        let slots: Vec<u16> = (0..reader.count(1)?).map(|_| reader.u16()).collect::<Result<_, _>>()?;
+        if !slots.is_sorted() || slots.last().is_some_and(|last| usize::from(*last) >= SLOTS) {
+            return Err(reader.corrupt("slots of a lock"));
+        }
+        Ok(Self {
+            coordinator,
+            slots: (flags & 2 == 0).then_some(slots),
+            gathers: flags & 1 != 0,
+            part: reader.bytes()?,
+        })
+    }
+
+    pub(crate) fn covers(&self, slot: u16) -> bool {
+        self.slots.as_ref().is_none_or(|slots| slots.binary_search(&slot).is_ok())
+    }
+}
+
+impl Decision {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        wire::put_len(out, self.participants.len());
+        self.participants.iter().chain([&self.revision, &self.now_ms]).for_each(|field| wire::put_u64(out, *field));
+        wire::put_bytes(out, &self.changes);
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
+        let participants = (0..reader.count(1)?).map(|_| reader.u64()).collect::<Result<_, _>>()?;
+        let (revision, now_ms) = (reader.u64()?, reader.u64()?);
+        Ok(Self { participants, revision, now_ms, changes: Bytes::copy_from_slice(reader.bytes()?) })
+    }
+}
+
+/// See the module's documentation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Locks {
+    /// The transactions with a lock, each with its coordinator.
+    holders: BTreeMap<TransactionId, u64>,
+    slots: BTreeSet<u16>,
+    /// The transaction that has the whole shard, or gets it when the locks on slots have ended.
+    pub(crate) whole: Option<TransactionId>,
+}
+
+fn key_of(kind: u8, id: TransactionId) -> Vec<u8> {
+    [&[kind][..], &id.to_be_bytes()].concat()
+}
+
+fn parts_of(item: &Item) -> Option<(u8, TransactionId, Vec<u8>)> {
+    let (kind, id) = item.key().split_first()?;
+    Some((*kind, TransactionId::from_be_bytes(id.try_into().ok()?), item.as_str()?.whole().into_owned()))
+}
+
+impl Locks {
+    pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
+        let mut locks = Self::default();
+        for (_, item) in items.iter() {
+            match parts_of(item) {
+                Some((LOCK, id, bytes)) => locks.add(id, &Lock::read(&mut Reader::new("lock", &bytes))?),
+                Some((DECISION, _, bytes)) => drop(Decision::read(&mut Reader::new("decision", &bytes))?),
+                _ => return Err(Corrupt::Bytes { what: "lock", why: "unknown kind" }),
+            }
+        }
+        Ok(locks)
+    }
+
+    fn add(&mut self, id: TransactionId, lock: &Lock<'_>) {
+        self.holders.insert(id, lock.coordinator);
+        match &lock.slots {
+            Some(slots) => self.slots.extend(slots),
+            None => self.whole = Some(id),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.holders.is_empty()
+    }
+
+    pub(crate) fn cover(&self, slot: u16) -> bool {
+        self.whole.is_some() || self.slots.contains(&slot)
+    }
+
+    /// Whether a lock on slots covers one in these buckets.
+    pub(crate) fn has_slots_in(&self, buckets: Buckets) -> bool {
+        self.slots.iter().any(|slot| bucket_of(*slot) & buckets != 0)
+    }
+}
+
+impl View {
+    /// The transactions that have a lock here, each with its coordinator.
+    pub fn lock_holders(&self) -> impl Iterator<Item = (TransactionId, u64)> + '_ {
+        self.locks.holders.iter().map(|(id, coordinator)| (*id, *coordinator))
+    }
+
+    /// The transactions whose decision this shard keeps.
+    pub fn decided(&self) -> impl Iterator<Item = TransactionId> + '_ {
+        let id =
+            |item: &Item| Some(TransactionId::from_be_bytes(item.key().strip_prefix(&[DECISION])?.try_into().ok()?));
+        self.lock_items.iter().filter_map(move |(_, item)| id(item))
+    }
+
+    fn lock_item(&self, kind: u8, id: TransactionId) -> Option<Vec<u8>> {
+        let key = key_of(kind, id);
+        Some(self.lock_items.get(self.hasher.hash(&key), &key)?.as_str()?.whole().into_owned())
+    }
+
+    /// The bytes of a transaction's [`Lock`].
+    pub(crate) fn lock_of(&self, id: TransactionId) -> Option<Vec<u8>> {
+        self.lock_item(LOCK, id)
+    }
+
+    /// The decision of a transaction, if this shard keeps it.
+    pub fn decision_of(&self, id: TransactionId) -> Option<Decision> {
+        Decision::read(&mut Reader::new("decision", &self.lock_item(DECISION, id)?)).ok()
+    }
+}
+
+impl KeyspaceState {
+    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
+        let mut bytes = Vec::new();
+        lock.put(&mut bytes);
+        self.put_system_item(|view| &mut view.lock_items, &key_of(LOCK, id), &bytes);
+        std::sync::Arc::make_mut(&mut self.view.locks).add(id, lock);
+    }
+
+    pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
+        let item = self.take_system_item(|view| &mut view.lock_items, &key_of(LOCK, id));
+        self.garbage.item(item);
+        let locks = std::sync::Arc::make_mut(&mut self.view.locks);
+        locks.holders.remove(&id);
+        locks.whole.take_if(|whole| *whole == id);
+        lock.slots.iter().flatten().for_each(|slot| _ = locks.slots.remove(slot));
+    }
+
+    pub(crate) fn add_decision(&mut self, id: TransactionId, decision: &Decision) {
+        let mut bytes = Vec::new();
+        decision.put(&mut bytes);
+        self.put_system_item(|view| &mut view.lock_items, &key_of(DECISION, id), &bytes);
+    }
+
+    pub(crate) fn remove_decision(&mut self, id: TransactionId) {
+        let item = self.take_system_item(|view| &mut view.lock_items, &key_of(DECISION, id));
+        self.garbage.item(item);
+    }
+}

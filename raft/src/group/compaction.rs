@@ -1,0 +1,62 @@
+//! Removes an entry from the logs of all replicas, so that none applies it again: not after a restart, and not as a new member.
+
+use futures_util::future::join_all;
+
+use super::Group;
+use super::messages::{Request, SERVICE, outcome};
+use super::replica::Replica;
+use crate::error::ChangeError;
+use crate::placement::number_of;
+use crate::types::MemberId;
+
+impl Group {
+    /// Has each replica take the next step towards a checkpoint that includes an entry, and a log without it. Returns the members
+    /// that are not there yet; call it until there are none. Leader only.
+    pub async fn compact(&self, index: u64) -> Result<Vec<MemberId>, ChangeError> {
+        let replica = self.leading_replica()?;
+        let listed = || {
+            let metrics = replica.consensus.metrics();
+            let all = metrics.membership_config.nodes().chain(metrics.committed_membership_config.nodes());
+            let number = |member| if replica.is_dependent() { number_of(member) } else { 0 };
+            all.map(|(id, member)| (*id, number(member))).collect::<std::collections::BTreeSet<_>>()
+        };
+        let (asked, me) = (listed(), self.member_id());
+        let lags = async |(id, number): &(MemberId, u32)| {
+            let request = Request::Compact(index, *number).encode(self.id());
+            let answer = replica.transport.call(*id, SERVICE, request, replica.max_silence()).await;
+            (!answer.is_ok_and(|answer| answer.first() == Some(&outcome::DONE))).then_some(*id)
+        };
+        let others = join_all(asked.iter().filter(|(id, _)| *id != me).map(lags).collect::<Vec<_>>()).await;
+        let mut left: Vec<MemberId> = others.into_iter().flatten().collect();
+        // The others may still need this member's entries.
+        if !replica.compact(index, left.is_empty()).await {
+            left.push(me);
+        }
+        // A member that has joined meanwhile, under this leader or a newer one, may have got the entry.
+        if left.is_empty() && (self.read_index().await.is_err() || listed() != asked) {
+            return Err(ChangeError::Busy);
+        }
+        Ok(left)
+    }
+}
+
+impl Replica {
+    /// Returns whether the log no longer has an entry. Otherwise begins a checkpoint, or the purge after it.
+    pub(super) async fn compact(&self, index: u64, may_purge: bool) -> bool {
+        let consensus = &self.consensus;
+        if consensus.log.purged().is_some_and(|(upto, _)| upto >= index) {
+            let (done, synced) = tokio::sync::oneshot::channel();
+            consensus.log.sync(Box::new(move |result| _ = done.send(result)));
+            return matches!(synced.await, Ok(Ok(())));
+        }
+        if consensus.machine.checkpoints().durable.index() >= Some(index) {
+            if may_purge {
+                let _ = consensus.raft.trigger().purge_log(index).await;
+            }
+        } else if consensus.machine.applied_index() >= Some(index) {
+            // openraft ignores this while it writes a checkpoint.
+            let _ = consensus.raft.trigger().snapshot().await;
+        }
+        false
+    }
+}

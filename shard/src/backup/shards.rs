@@ -1,0 +1,95 @@
+//! Takes views of all shards of a tenant at one instant.
+//!
+//! A transaction locks them all, and commits once this member has the views. So no view has half of another transaction, and each
+//! bucket is in exactly one. If the transaction was aborted meanwhile, the views are of no use.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use quorate_keyspace::{Keyspace, View};
+use quorate_raft::blocking;
+
+use super::remote::{APPLY_TIMEOUT, HeldState};
+use super::state::State;
+use crate::engine::keyspace_of;
+use crate::executor::{ExecError, Executor, Locked, Refusal, Retries, Routes};
+use crate::tenants::Tenant;
+
+/// The shards of a tenant, while none changes.
+pub(super) struct Frozen(Locked);
+
+impl Frozen {
+    /// `None` if the tenant has one shard.
+    pub(super) async fn take(home: &Executor) -> Result<Option<Self>, ExecError> {
+        let mut retries = Retries::default();
+        loop {
+            let Some(routes): Option<Arc<Routes>> = home.routes() else { return Ok(None) };
+            match routes.freeze().await {
+                Err(error) if error == ExecError::MOVED && retries.pause(home.write_timeout()).await => {}
+                locked => return locked.map(|locked| Some(Self(locked))),
+            }
+        }
+    }
+
+    /// The groups, the home first, each with a revision that its state must have.
+    pub(super) fn groups(&self) -> &[(Arc<Executor>, u64)] {
+        &self.0.shards
+    }
+
+    /// Ends the locks. Returns whether they have lasted until now.
+    pub(super) async fn thaw(self) -> bool {
+        matches!(self.0.commit().await, Ok(Some(_)))
+    }
+}
+
+/// What a backup says about a further shard. It follows the backup of its tenant's home.
+pub(super) fn record_of(shard: &Executor, home: &Executor) -> Tenant {
+    Tenant { name: format!("shard:{}", shard.group().id()), shard_of: Some(home.group().id()), ..Tenant::default() }
+}
+
+/// The states of all groups of a tenant at one instant, the home first. `None` if it has one shard.
+pub(super) async fn states(home: &Executor) -> Result<Option<Vec<(Arc<Executor>, State)>>, ExecError> {
+    let Some(frozen) = Frozen::take(home).await? else { return Ok(None) };
+    let state_of = async |(shard, revision): &(Arc<Executor>, u64)| {
+        let state = if shard.engine().is_fed() {
+            State::Elsewhere(HeldState::take(shard.clone(), 0).await?)
+        } else {
+            shard.until_applied(*revision).await;
+            State::Here(shard.group().capture(None, APPLY_TIMEOUT).await.ok()?)
+        };
+        (state.revision() >= *revision).then(|| (shard.clone(), state))
+    };
+    let states: Option<Vec<_>> =
+        join_all(frozen.groups().iter().map(state_of).collect::<Vec<_>>()).await.into_iter().collect();
+    match states {
+        Some(states) if frozen.thaw().await => Ok(Some(states)),
+        _ => Err(unavailable("Not all shards have responded within a second; try again")),
+    }
+}
+
+fn unavailable(why: &str) -> ExecError {
+    ExecError::NotDone(Refusal::Unavailable(why.to_owned()))
+}
+
+/// All keys of a tenant with several shards in one view. This copies the shards of which this member has no replica.
+///
+/// # Errors
+/// If a shard does not respond, or the copies would exceed `maxmemory`.
+pub async fn joined(home: &Executor) -> Result<Option<View>, ExecError> {
+    let Some(states) = states(home).await? else { return Ok(None) };
+    let copied = states.iter().filter(|(_, state)| matches!(state, State::Elsewhere(_)));
+    if !home.engine().memory().has_room_for(copied.map(|(shard, _)| shard.engine().known(View::footprint)).sum()) {
+        let why = "this member has no room below maxmemory for a copy of the other shards: use one with more memory, or take a backup";
+        return Err(ExecError::NotDone(Refusal::Invalid(why.to_owned())));
+    }
+    let mut views = Vec::new();
+    for (_, state) in states {
+        let view = match state {
+            State::Here(state) => keyspace_of(&*state.view).cloned(),
+            State::Elsewhere(held) => held.fetch().await,
+        };
+        views.push(view.ok_or_else(|| unavailable("A member has failed that held one of the shards; try again"))?);
+    }
+    let joined = blocking(move || Keyspace::join(&views)).await.ok().and_then(Result::ok);
+    joined.map(Some).ok_or_else(|| unavailable("The shards have changed meanwhile; try again"))
+}

@@ -1,0 +1,111 @@
+//! Requests whose keys are in several shards.
+//!
+//! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
+//! runs them as a transaction. `recovery` ends the transactions of members that have died.
+
+mod commit;
+mod plan;
+mod read;
+mod recovery;
+
+use bytes::Bytes;
+use quorate_common::config::ReadMode;
+use quorate_keyspace::entry::{UnitHead, encode_ping_unit};
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::{Admission, Buckets};
+use quorate_raft::{GroupId, Pieces};
+
+pub(crate) use self::commit::Locked;
+use self::commit::{Ended, Transaction};
+use self::plan::Plan;
+use super::{ExecError, Executor, Permitted, Refusal, Retries, Routes, Unit};
+
+/// Commands of a client that need several shards. They form one transaction, whatever the kind in `head`.
+pub struct Across<'a, P> {
+    /// The protocol version and the watched keys.
+    pub head: UnitHead<'a>,
+    /// Who runs them.
+    pub admission: &'a Admission<'a>,
+    /// Each with its database.
+    pub commands: Vec<(u16, P)>,
+    /// `None` if they need the log. Local reads would not see one instant, so they use the lease too.
+    pub read_mode: Option<ReadMode>,
+    /// Commands that read a whole database cover only the shards with these buckets.
+    pub buckets: Buckets,
+    /// See [`Unit::sent_by`].
+    pub client: Option<u64>,
+    /// Whether a shard without memory must refuse them.
+    pub needs_memory: bool,
+}
+
+/// The outcome of [`Across`].
+pub struct Joined {
+    /// The reply to a transaction of the commands.
+    pub reply: Bytes,
+    /// If they have run without the log: the revision that each shard has shown.
+    pub revisions: Vec<(GroupId, u64)>,
+    /// One shard has read the keys of others, so their changes may not invalidate what the client caches.
+    pub has_gathered: bool,
+}
+
+impl Routes {
+    /// Runs commands on several shards, at one instant.
+    ///
+    /// # Errors
+    /// Like [`Executor::write`]. After [`ExecError::MOVED`], get the routes again.
+    pub async fn run<'a, P: Permitted<'a>>(&self, request: Across<'a, P>) -> Result<Joined, ExecError> {
+        let refused = |error: CmdError| ExecError::NotDone(Refusal::Forwarded(error.text().to_owned()));
+        let plan = Plan::of(self, &request).map_err(refused)?;
+        if request.needs_memory && plan.parts.iter().any(|part| !part.shard.engine.has_memory()) {
+            return Err(refused(CmdError::OUT_OF_MEMORY));
+        }
+        if let Some(mode) = request.read_mode.filter(|_| plan.may_read())
+            && let Some(read) = plan.read(mode, request.buckets).await?
+        {
+            let revisions =
+                plan.parts.iter().zip(&read).map(|(part, (_, probe))| (part.id(), probe.revision)).collect();
+            let replies: Vec<Bytes> = read.into_iter().map(|(reply, _)| reply).collect();
+            return Ok(Joined { reply: plan.join(&replies), revisions, has_gathered: false });
+        }
+        let reply =
+            match (Transaction { parts: &plan.parts, gathers: plan.gathers, client: request.client }).run().await? {
+                Ended::Committed(replies) => plan.join(&replies),
+                Ended::Refused(reply) => reply,
+            };
+        Ok(Joined { reply, revisions: Vec::new(), has_gathered: plan.gathers })
+    }
+
+    /// Keeps all keys and definitions of the tenant as they are, for a second at most.
+    pub(crate) async fn freeze(&self) -> Result<Locked, ExecError> {
+        let parts = plan::everywhere(self, &encode_ping_unit());
+        let locked = Transaction { parts: &parts, gathers: false, client: None }.lock().await?;
+        locked.map_err(|_| ExecError::unavailable("A shard has refused its lock"))
+    }
+}
+
+impl Executor {
+    /// Changes users, settings or the link in all shards at once.
+    pub(super) async fn define(&self, unit: Unit) -> Result<Pieces, ExecError> {
+        let mut retries = Retries::default();
+        loop {
+            let done = match self.routes() {
+                None => self.write_to_group(unit.clone()).await,
+                Some(routes) => define_everywhere(&routes, &unit.bytes).await,
+            };
+            if done != Err(ExecError::MOVED) || !retries.pause(self.write_timeout()).await {
+                return done;
+            }
+        }
+    }
+}
+
+async fn define_everywhere(routes: &Routes, unit: &Bytes) -> Result<Pieces, ExecError> {
+    let parts = plan::everywhere(routes, unit);
+    match (Transaction { parts: &parts, gathers: false, client: None }).run().await? {
+        Ended::Committed(replies) => ExecError::unless_outdated(vec![plan::first_error_or_reply(&replies).clone()]),
+        Ended::Refused(reply) => {
+            let line = String::from_utf8_lossy(reply.trim_ascii_end());
+            Err(ExecError::NotDone(Refusal::decode(line.trim_start_matches('-').to_owned())))
+        }
+    }
+}

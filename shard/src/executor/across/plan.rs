@@ -1,0 +1,287 @@
+//! Divides commands into a part for each shard, and joins the replies of the parts.
+//!
+//! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan
+//! *gathers*: the first shard runs all commands, on copies of the other shards' values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_common::resp::skip_reply;
+use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full, named_keys, reach};
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::number::parse_int;
+use quorate_keyspace::spec::Handler;
+use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of, slot_of};
+use quorate_raft::GroupId;
+
+use super::Across;
+use crate::executor::{Executor, Permitted, Routes};
+
+const CANNOT_GATHER: CmdError = CmdError::fixed(
+    "CROSSSLOT A transaction cannot have both a command that combines keys of several shards and one that uses keys without \
+     naming them; nothing was done. Send them separately, or give the keys one hash tag",
+);
+
+/// What one shard does for a request.
+pub(super) struct Part {
+    pub(super) shard: Arc<Executor>,
+    pub(super) unit: Bytes,
+    /// The slots to lock; `None` for the whole shard.
+    pub(super) slots: Option<Vec<u16>>,
+    /// The buckets that the shard must own.
+    pub(super) buckets: Buckets,
+    /// The keys that the request names or watches in this shard, each with its database.
+    pub(super) keys: Vec<(u16, Bytes)>,
+}
+
+impl Part {
+    pub(super) fn id(&self) -> GroupId {
+        self.shard.group.id()
+    }
+}
+
+/// How the replies of several shards become that of one command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Join {
+    /// They are alike.
+    First,
+    Sum,
+    /// Arrays whose elements have no order.
+    Union,
+    /// Any that is not null.
+    Any,
+    /// MGET: the group of each element.
+    Elements(Vec<GroupId>),
+}
+
+/// A part while commands are added.
+#[derive(Default)]
+struct Draft<'a> {
+    commands: Vec<(u16, Vec<&'a [u8]>)>,
+    watches: Vec<Watch>,
+    slots: BTreeSet<u16>,
+    keys: Vec<(u16, Bytes)>,
+}
+
+/// See the module's documentation.
+pub(super) struct Plan {
+    /// In the order of their groups.
+    pub(super) parts: Vec<Part>,
+    pub(super) gathers: bool,
+    /// A command reads or changes whole databases, and whether that is all that the request does.
+    pub(super) is_whole: bool,
+    is_one_command: bool,
+    /// A command may look at keys that it does not name.
+    looks_around: bool,
+    /// For each command, the groups that run it.
+    joins: Vec<(Vec<GroupId>, Join)>,
+    proto: Proto,
+}
+
+/// The parts that run a unit on every group with the definitions.
+pub(super) fn everywhere(routes: &Routes, unit: &Bytes) -> Vec<Part> {
+    let part = |shard: &Arc<Executor>| Part {
+        shard: shard.clone(),
+        unit: unit.clone(),
+        slots: None,
+        buckets: 0,
+        keys: Vec::new(),
+    };
+    routes.defined().into_iter().map(part).collect()
+}
+
+/// The number of arguments for each key of a command that can be split by key, and how its replies are joined.
+fn splitting(name: &str) -> Option<(usize, Join)> {
+    match name {
+        "mget" => Some((1, Join::Elements(Vec::new()))),
+        "mset" => Some((2, Join::First)),
+        "del" | "unlink" | "exists" | "touch" => Some((1, Join::Sum)),
+        _ => None,
+    }
+}
+
+impl Plan {
+    pub(super) fn of<'a, P: Permitted<'a>>(routes: &Routes, request: &Across<'a, P>) -> Result<Self, CmdError> {
+        // A move may change the routes meanwhile.
+        let shards = routes.shards();
+        let owner = |slot: u16| {
+            let owns = |(_, buckets): &&(_, u128)| buckets & bucket_of(slot) != 0;
+            shards.iter().find(owns).map_or(0, |(shard, _)| shard.group.id())
+        };
+        let (proto, is_one_command) =
+            (request.head.proto, request.commands.len() == 1 && request.head.watches.is_empty());
+        let (parts, joins) = Default::default();
+        let mut plan =
+            Self { parts, gathers: false, is_whole: false, is_one_command, looks_around: false, joins, proto };
+        let (mut drafts, mut whole) = (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::new());
+        let mut cannot_gather = false;
+        for watch in request.head.watches {
+            let draft = drafts.entry(owner(slot_of(&watch.key))).or_default();
+            draft.slots.insert(slot_of(&watch.key));
+            draft.keys.push((watch.db, watch.key.clone()));
+            draft.watches.push(watch.clone());
+        }
+        for (db, permit) in &request.commands {
+            let args: Vec<&'a [u8]> = permit.args().iter().map(|arg| &arg[..]).collect();
+            let (command, _) = lookup_full(&args)?;
+            let (reach, name) = (reach(command, &args), command.meta.name);
+            let mut groups = BTreeSet::new();
+            for key in named_keys(command, &args) {
+                let (slot, group) = (slot_of(key), owner(slot_of(key)));
+                let draft = drafts.entry(group).or_default();
+                draft.slots.insert(slot);
+                draft.keys.push((*db, Bytes::copy_from_slice(key)));
+                groups.insert(group);
+            }
+            plan.looks_around |= matches!(reach, Reach::Around(_)) || matches!(command.handler, Handler::Script(_));
+            cannot_gather |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
+            plan.is_whole |= matches!(reach, Reach::Database | Reach::Everything);
+            let mut join = Join::First;
+            match reach {
+                Reach::Unknown => return Err(SORT_SPANS_SLOTS),
+                Reach::Around(slot) => {
+                    drafts.entry(owner(slot)).or_default().slots.insert(slot);
+                    groups.insert(owner(slot));
+                }
+                Reach::Everything => groups
+                    .extend(shards.iter().map(|(shard, _)| shard).chain([&routes.home()]).map(|one| one.group.id())),
+                Reach::Database => {
+                    let covered = shards.iter().filter(|(_, buckets)| buckets & request.buckets != 0);
+                    groups.extend(covered.map(|(shard, _)| shard.group.id()));
+                    join = [("dbsize", Join::Sum), ("keys", Join::Union)]
+                        .into_iter()
+                        .find(|row| row.0 == name)
+                        .map_or(Join::Any, |row| row.1);
+                }
+                Reach::Nothing | Reach::Slot(_) | Reach::Slots => {}
+            }
+            let split = splitting(name).filter(|_| groups.len() > 1);
+            plan.gathers |= reach == Reach::Slots && groups.len() > 1 && split.is_none();
+            if groups.is_empty() {
+                // Any part can run it. The home of a member's buckets has none.
+                let any = drafts.keys().next().copied().filter(|_| reach == Reach::Nothing);
+                groups.insert(any.unwrap_or_else(|| routes.home().group.id()));
+            }
+            match split {
+                // With an odd number of arguments, MSET fails.
+                Some((width, how)) if (args.len() - 1).is_multiple_of(width) => {
+                    groups
+                        .iter()
+                        .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, vec![args[0]])));
+                    let owners: Vec<GroupId> = args[1..].chunks(width).map(|one| owner(slot_of(one[0]))).collect();
+                    for (one, group) in args[1..].chunks(width).zip(&owners) {
+                        drafts
+                            .entry(*group)
+                            .or_default()
+                            .commands
+                            .last_mut()
+                            .into_iter()
+                            .for_each(|(_, line)| line.extend(one));
+                    }
+                    join = if matches!(how, Join::Elements(_)) { Join::Elements(owners) } else { how };
+                }
+                _ => {
+                    if reach == Reach::Slots {
+                        groups = groups.into_iter().take(1).collect();
+                    }
+                    groups
+                        .iter()
+                        .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, args.clone())));
+                }
+            }
+            plan.joins.push((groups.into_iter().collect(), join));
+            whole.push((*db, args));
+        }
+        if plan.gathers && cannot_gather {
+            return Err(CANNOT_GATHER);
+        }
+        if plan.is_whole && !is_one_command {
+            shards.iter().for_each(|(shard, _)| _ = drafts.entry(shard.group.id()).or_default());
+        }
+        for (group, mut draft) in drafts {
+            if plan.gathers {
+                draft.commands = std::mem::take(&mut whole);
+            }
+            let head = UnitHead { kind: UnitKind::Transaction, proto, watches: &draft.watches };
+            let unit =
+                encode_admitted_unit(head, request.admission, draft.commands.iter().map(|(db, args)| (*db, &args[..])));
+            let buckets = draft.slots.iter().fold(0, |all, slot| all | bucket_of(*slot));
+            let slots = (!plan.is_whole).then(|| draft.slots.into_iter().collect());
+            plan.parts.extend(routes.group(group).map(|shard| Part {
+                shard: shard.clone(),
+                unit,
+                slots,
+                buckets,
+                keys: draft.keys,
+            }));
+        }
+        Ok(plan)
+    }
+
+    /// Whether the parts can run without locks, if they only read.
+    pub(super) fn may_read(&self) -> bool {
+        !self.gathers && !self.looks_around && (!self.is_whole || self.is_one_command)
+    }
+
+    /// The reply to the whole transaction, from those to the parts.
+    pub(super) fn join(&self, replies: &[Bytes]) -> Bytes {
+        if self.gathers {
+            return replies[0].clone();
+        }
+        let mut rests = BTreeMap::new();
+        for (part, reply) in self.parts.iter().zip(replies) {
+            // A watched key has changed, or the reply is too long.
+            let Some(elements) = elements_of(reply) else { return reply.clone() };
+            rests.insert(part.id(), elements.into_iter());
+        }
+        let mut out = ReplyBuf::new(self.proto);
+        out.array(self.joins.len());
+        for (groups, join) in &self.joins {
+            let next = |group| rests.get_mut(group).and_then(Iterator::next).unwrap_or(MISSING);
+            let replies: Vec<&[u8]> = groups.iter().map(next).collect();
+            let first = *first_error_or_reply(&replies);
+            let arrays = || replies.iter().map(|reply| elements_of(reply).unwrap_or_default());
+            match join {
+                _ if first.starts_with(b"-") || replies.len() == 1 => out.raw(first),
+                Join::First => out.raw(first),
+                Join::Sum => out.int(replies.iter().filter_map(|reply| parse_int(reply[1..].trim_ascii_end())).sum()),
+                Join::Any => {
+                    // Each is a random key, so their bytes make a random choice.
+                    let keys: Vec<_> =
+                        replies.iter().filter(|reply| !matches!(**reply, b"$-1\r\n" | b"_\r\n")).collect();
+                    let choice = keys.iter().map(|key| usize::from(slot_of(key))).sum::<usize>();
+                    out.raw(choice.checked_rem(keys.len()).map_or(first, |at| keys[at]));
+                }
+                Join::Union => {
+                    let all: Vec<&[u8]> = arrays().flatten().collect();
+                    out.array(all.len());
+                    all.into_iter().for_each(|element| out.raw(element));
+                }
+                Join::Elements(owners) => {
+                    let mut rests: BTreeMap<_, _> = groups.iter().zip(arrays().map(Vec::into_iter)).collect();
+                    out.array(owners.len());
+                    owners
+                        .iter()
+                        .for_each(|owner| out.raw(rests.get_mut(owner).and_then(Iterator::next).unwrap_or(MISSING)));
+                }
+            }
+        }
+        out.take()
+    }
+}
+
+const MISSING: &[u8] = b"-ERR a reply is missing\r\n";
+
+/// `replies` must not be empty.
+pub(super) fn first_error_or_reply<R: AsRef<[u8]>>(replies: &[R]) -> &R {
+    replies.iter().find(|reply| reply.as_ref().starts_with(b"-")).unwrap_or(&replies[0])
+}
+
+/// The elements of a reply, if it is an array.
+fn elements_of(reply: &[u8]) -> Option<Vec<&[u8]>> {
+    let head = reply.strip_prefix(b"*").filter(|rest| !rest.starts_with(b"-"))?;
+    let mut rest = &head[head.iter().position(|byte| *byte == b'\n')? + 1..];
+    Some(std::iter::from_fn(|| rest.split_off(..skip_reply(rest)?)).collect())
+}

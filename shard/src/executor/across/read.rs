@@ -1,0 +1,76 @@
+//! Reads several shards without the log. [`Probe`] explains why the parts see one instant.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_common::config::ReadMode;
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
+use quorate_keyspace::{ALL_BUCKETS, Admission, Buckets, Moment, Probe, Proto, ReplyBuf, View};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+
+use super::plan::{Part, Plan};
+use crate::executor::{ExecError, Unit};
+
+/// After this many reads that writes have disturbed, a read takes locks.
+const ATTEMPTS: usize = 2;
+
+type Probed = (Bytes, Probe);
+
+impl Part {
+    async fn probe(&self, mode: ReadMode, reads: &[u8]) -> Result<Probed, ExecError> {
+        let (unit, mut out) = (Probe::unit(reads), ReplyBuf::new(Proto::Resp2));
+        let run = |view: &View, moment: &Moment, budget, out: &mut ReplyBuf| {
+            view.read_unit_into(moment, &unit, budget, out).unwrap_or(0)
+        };
+        let answer = self.shard.read(mode, &mut out, run, || Unit::of_member(unit.clone())).await?;
+        let mut reply = if answer.replies.is_empty() { out.take() } else { answer.joined() };
+        let probe = Probe::take(&mut reply).ok_or_else(|| ExecError::invalid("a shard has sent a malformed reply"))?;
+        Ok((reply, probe))
+    }
+
+    /// A unit that only looks up the part's keys.
+    fn looks(&self) -> Bytes {
+        let watches: Vec<_> =
+            self.keys.iter().map(|(db, key)| Watch { db: *db, key: key.clone(), revision: 0 }).collect();
+        let head = UnitHead { kind: UnitKind::Transaction, proto: Proto::Resp2, watches: &watches };
+        encode_admitted_unit::<Bytes>(head, &Admission::MEMBER, std::iter::empty())
+    }
+}
+
+impl Plan {
+    /// The replies to the parts. `None` if the keys have kept changing.
+    pub(super) async fn read(&self, mode: ReadMode, buckets: Buckets) -> Result<Option<Vec<Probed>>, ExecError> {
+        let mode = if mode == ReadMode::Local && !self.is_whole { ReadMode::Lease } else { mode };
+        // The one shard that is read between the two rounds needs no second. So one that another member leads costs one request.
+        let mut remote = self.parts.iter().filter(|part| !part.shard.group.is_leader()).map(Part::id);
+        let middle = remote.next().filter(|_| remote.next().is_none() && !self.is_whole);
+        let (outer, inner): (Vec<&Part>, Vec<&Part>) = self.parts.iter().partition(|part| Some(part.id()) != middle);
+        for _ in 0..ATTEMPTS {
+            let mut first = round(&outer, mode, |part| part.unit.clone()).await?;
+            if self.is_whole {
+                let owned =
+                    first.iter().try_fold(0, |all, (_, one)| (all & one.buckets == 0).then_some(all | one.buckets));
+                let is_covered = buckets != ALL_BUCKETS || owned == Some(ALL_BUCKETS);
+                return if is_covered { Ok(Some(first)) } else { Err(ExecError::MOVED) };
+            }
+            let between = round(&inner, mode, |part| part.unit.clone()).await?;
+            let second = round(&outer, mode, Part::looks).await?;
+            let is_unchanged =
+                first.iter().zip(&second).all(|((_, first), (_, second))| second.changed_at <= first.revision);
+            #[cfg(madsim)]
+            let is_unchanged = is_unchanged || mutants::on(Mutant::NoSecondRound);
+            let latest_ms = second.iter().chain(&first).chain(&between).map(|(_, probe)| probe.now_ms).max();
+            if is_unchanged && first.iter().chain(&between).all(|(_, probe)| Some(probe.due_ms) > latest_ms) {
+                let at = self.parts.iter().position(|part| Some(part.id()) == middle).unwrap_or(0);
+                first.splice(at..at, between);
+                return Ok(Some(first));
+            }
+        }
+        Ok(None)
+    }
+}
+
+async fn round(parts: &[&Part], mode: ReadMode, reads: fn(&Part) -> Bytes) -> Result<Vec<Probed>, ExecError> {
+    let probes = parts.iter().map(|part| async move { part.probe(mode, &reads(part)).await });
+    join_all(probes.collect::<Vec<_>>()).await.into_iter().collect()
+}

@@ -1,0 +1,225 @@
+//! Tenants with several shards: commands across them, and moves of buckets while clients work.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::thread;
+
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
+
+use crate::backup::{quorate, said};
+use crate::tenants::{create, has, log_in, run, shown, try_run};
+use crate::{BINARY, fails, ok, three_members};
+
+/// Two in each of four shards.
+const ACCOUNTS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+
+fn one_member() -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).members(1))
+}
+
+/// Returns when the tenant has its shards. `words` are its name, and then their number.
+fn try_reshard(member: &Member, words: &str) -> Result<String, String> {
+    // The feature level rises shortly after the start.
+    wait_until("the group supports shards", || {
+        let done = try_run(member, &format!("tenant set {}", words.replacen(' ', " --shards ", 1)));
+        (!done.as_ref().is_err_and(|said| said.contains("not all members run"))).then_some(done)
+    })
+}
+
+fn reshard(member: &Member, words: &str) {
+    try_reshard(member, words).unwrap();
+}
+
+fn int(conn: &mut Conn, line: &str) -> i64 {
+    let reply = conn.cmd(line).unwrap();
+    reply.as_int().unwrap_or_else(|| panic!("{line}: {reply:?}"))
+}
+
+fn texts(reply: &Value) -> Vec<String> {
+    reply.items().iter().map(|element| element.as_text().unwrap()).collect()
+}
+
+fn fill(conn: &mut Conn, keys: usize) {
+    ok(conn, &(0..keys).fold("MSET".to_owned(), |line, n| format!("{line} k{n} {n}")));
+}
+
+/// The sum of the accounts and the number of transfers. `None` after a failure.
+fn audit(conn: &mut Conn) -> Option<(i64, i64)> {
+    let reply = conn.cmd(&format!("MGET transfers {}", ACCOUNTS.join(" "))).ok().filter(|r| r.error().is_none())?;
+    let numbers: Vec<i64> = texts(&reply).iter().map(|text| text.parse().unwrap()).collect();
+    Some((numbers[1..].iter().sum(), numbers[0]))
+}
+
+/// Returns whether the transfer was acknowledged.
+fn transfer(conn: &mut Conn, turn: usize) -> bool {
+    let (from, to) = (ACCOUNTS[turn % 8], ACCOUNTS[turn / 8 % 8]);
+    let script = "redis.call('decr', KEYS[1]); redis.call('incr', KEYS[2]); return redis.call('incr', KEYS[3])";
+    let lines = match turn % 3 {
+        0 => format!("EVAL \"{script}\" 3 {from} {to} transfers"),
+        _ => format!("MULTI\nDECR {from}\nINCR {to}\nINCR transfers\nEXEC"),
+    };
+    lines.lines().all(|line| conn.cmd(line).is_ok_and(|reply| reply.error().is_none()))
+}
+
+/// Sets its flag even if the test fails.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+#[test]
+fn a_bank_keeps_its_total_through_splits_merges_kills_and_backups() {
+    let mut cluster = three_members();
+    ok(&mut cluster.members[0].conn(), &format!("MSET transfers 0 {} 0", ACCOUNTS.join(" 0 ")));
+    let (is_over, [sent, acknowledged]) = (AtomicBool::new(false), [(); 2].map(|()| AtomicI64::new(0)));
+    let work = |addr: SocketAddr| {
+        let mut conn = None;
+        for turn in (0..).take_while(|_| !is_over.load(Relaxed)) {
+            let Some(open) = conn.as_mut() else {
+                thread::sleep(std::time::Duration::from_millis(50));
+                conn = Conn::open(addr).ok();
+                continue;
+            };
+            let least = acknowledged.load(Relaxed);
+            if let Some((sum, transfers)) = audit(open) {
+                assert_eq!(sum, 0);
+                assert!((least..=sent.load(Relaxed)).contains(&transfers), "{transfers} after {least}");
+            }
+            sent.fetch_add(1, Relaxed);
+            if transfer(open, turn) { _ = acknowledged.fetch_add(1, Relaxed) } else { conn = None }
+        }
+    };
+    let file = cluster.root().join("bank.backup").display().to_string();
+    thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        for addr in cluster.members.iter().map(|member| member.client) {
+            scope.spawn(move || work(addr));
+        }
+        for (victim, shards) in [3, 2].into_iter().enumerate() {
+            reshard(&cluster.members[2], &format!("default {shards}"));
+            run(&cluster.members[2], &format!("backup {file}.{shards}"));
+            cluster.members[victim].kill();
+            let before = acknowledged.load(Relaxed);
+            wait_until("transfers go on", || (acknowledged.load(Relaxed) > before + 20).then_some(()));
+            cluster.members[victim].start();
+            cluster.members[victim].wait_ready();
+        }
+    });
+    let (sum, transfers) = wait_until("the bank replies", || audit(&mut cluster.members[0].conn()));
+    assert_eq!(sum, 0);
+    assert!((acknowledged.load(Relaxed)..=sent.load(Relaxed)).contains(&transfers));
+
+    for shards in [3, 2] {
+        let mut restored = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
+        let member = &mut restored.members[0];
+        let output = quorate(&["restore", &format!("{file}.{shards}"), "--dir", member.dir.to_str().unwrap()]);
+        assert!(output.status.success(), "{}", said(&output));
+        member.start();
+        member.wait_ready();
+        let (sum, transfers) = audit(&mut member.conn()).unwrap();
+        assert!(sum == 0 && transfers > 0, "{sum} after {transfers}");
+    }
+}
+
+#[test]
+fn clients_keep_their_state_while_their_keys_move() {
+    let mut cluster = one_member();
+    let member = &mut cluster.members[0];
+    let [mut conn, mut calm, mut changed, mut blocked] = [(); 4].map(|()| member.conn());
+    fill(&mut conn, 300);
+    ["SET a 1 EX 1000", "ACL SETUSER reader on >pw +@read ~*"].iter().for_each(|line| ok(&mut conn, line));
+    conn.cmd("FUNCTION LOAD \"#!lua name=l\\nredis.register_function('f', function(k) return k[1] end)\"").unwrap();
+    ok(&mut calm, "WATCH a k1 k2 k3");
+    ok(&mut changed, "WATCH a k9");
+    blocked.send(&["BLPOP", "queue", "0"]).unwrap();
+    wait_until("it is blocked", || (conn.info("clients", "blocked_clients") == "1").then_some(()));
+    let (mut cursor, mut scanned) = ("0".to_owned(), BTreeSet::new());
+    let mut scan = |conn: &mut Conn| {
+        let reply = conn.cmd(&format!("SCAN {cursor} MATCH k* COUNT 50")).unwrap();
+        let [next, keys] = &reply.items()[..] else { panic!("{reply:?}") };
+        scanned.extend(texts(keys));
+        cursor = next.as_text().unwrap();
+        cursor != "0"
+    };
+    assert!(scan(&mut conn));
+    reshard(member, "default 3");
+    ok(&mut conn, "SET k9 9");
+    assert!(scan(&mut conn));
+    reshard(member, "default 2");
+    while scan(&mut conn) {}
+    assert_eq!(scanned.len(), 300);
+
+    for (watcher, reply) in [(&mut calm, "*1\r\n+OK\r\n"), (&mut changed, "*-1\r\n")] {
+        ok(watcher, "MULTI");
+        watcher.cmd("MSET b 1 c 1").unwrap();
+        assert_eq!(shown(watcher, "EXEC"), reply);
+    }
+    assert_eq!(int(&mut conn, "RPUSH queue job"), 1);
+    assert_eq!(blocked.read_raw().unwrap(), b"*2\r\n$5\r\nqueue\r\n$3\r\njob\r\n");
+
+    member.kill();
+    member.start();
+    member.wait_ready();
+    let mut conn = member.conn();
+    assert_eq!(wait_until("the shards are loaded", || conn.cmd("DBSIZE").unwrap().as_int()), 303);
+    assert!((1..=1000).contains(&int(&mut conn, "TTL a")));
+    for key in ACCOUNTS {
+        assert_eq!(conn.cmd(&format!("FCALL f 1 {key}")).unwrap(), Value::bulk(key));
+    }
+    reshard(member, "default 1");
+    ok(&mut conn, "AUTH reader pw");
+    assert_eq!(int(&mut conn, "DBSIZE"), 303);
+    fails(&mut conn, "SET a 2", "NOPERM");
+}
+
+#[test]
+fn files_carry_all_shards_of_a_tenant() {
+    let cluster = one_member();
+    let (member, root) = (&cluster.members[0], cluster.root().display().to_string());
+    ["from", "to"].iter().for_each(|name| create(member, name));
+    ["from 2", "to 3"].iter().for_each(|words| reshard(member, words));
+    fill(&mut log_in(member, "from"), 300);
+    run(member, &format!("export {root}/from.rdb --tenant from"));
+    run(member, &format!("import {root}/from.rdb --tenant to"));
+    run(member, &format!("backup {root}/to.backup --tenant to"));
+    run(member, &format!("tenant restore copy {root}/to.backup"));
+    for mut conn in [log_in(member, "to"), crate::tenants::log_in_with(member, "copy", "to")] {
+        assert_eq!(int(&mut conn, "DBSIZE"), 300);
+        (0..300).for_each(|n| has(&mut conn, &format!("k{n}"), &n.to_string()));
+    }
+    run(member, "tenant delete to --yes");
+    wait_until("its shards are gone", || (!run(member, "shard list").contains("to:")).then_some(()));
+}
+
+#[test]
+fn a_split_says_first_what_it_would_break() {
+    let cluster = one_member();
+    let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
+    wait_until("the group has a change log", || {
+        conn.cmd("CONFIG SET change-log yes").unwrap().error().is_none().then_some(())
+    });
+    assert!(try_reshard(member, "default 2").unwrap_err().contains("has a change log"));
+    ok(&mut conn, "CONFIG SET change-log no");
+    conn.cmd("BLPOP a b 0.01").unwrap();
+    assert!(try_reshard(member, "default 2").unwrap_err().contains("a blocking command with keys of several slots"));
+    reshard(member, "default 2 --force");
+    fails(&mut conn, "BLPOP a b 0.01", "CROSSSLOT");
+    assert!(shown(&mut conn, "CONFIG SET change-log yes").contains("needs a tenant with one shard"));
+}
+
+#[test]
+fn a_script_in_any_shard_can_be_killed_through_any_member() {
+    let cluster = three_members();
+    reshard(&cluster.members[0], "default 2");
+    for (key, at) in [("a", 0), ("b", 1), ("b", 2)] {
+        let (mut runner, mut killer) = (cluster.members[0].conn(), cluster.members[at].conn());
+        fails(&mut killer, "SCRIPT KILL", "NOTBUSY");
+        runner.send(&["EVAL", "while true do end", "1", key]).unwrap();
+        wait_until("it is killed", || (killer.cmd("SCRIPT KILL").unwrap() == Value::ok()).then_some(()));
+        assert!(String::from_utf8_lossy(&runner.read_raw().unwrap()).contains("killed"));
+    }
+}
