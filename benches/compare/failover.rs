@@ -88,6 +88,11 @@ impl Writers {
     /// Starts a measurement: only gaps that end later count.
     pub fn begin_window(&self) -> Vec<u64> {
         self.clients.iter().for_each(|client| client.longest_ns.store(0, Relaxed));
+        self.acks()
+    }
+
+    /// The number of acknowledgements of each client.
+    pub fn acks(&self) -> Vec<u64> {
         self.clients.iter().map(|client| client.acks.load(Relaxed)).collect()
     }
 
@@ -136,7 +141,20 @@ fn write(number: usize, client: &Client, stop: &AtomicBool, addrs: &[SocketAddr]
             }
             continue;
         };
-        match open.call(&["INCR", &key]) {
+        let mut reply = open.call(&["INCR", &key]);
+        // What a Cluster client does.
+        let words: Vec<&str> = reply.as_ref().ok().and_then(Value::error).unwrap_or_default().split(' ').collect();
+        if let [kind @ ("MOVED" | "ASK"), _, address] = words[..] {
+            let (is_moved, mut there) = (kind == "MOVED", address.parse().ok().and_then(|address| route.open(address)));
+            match &mut there {
+                Some(there) if !is_moved => reply = there.cmd("ASKING").and_then(|_| there.call(&["INCR", &key])),
+                _ => {
+                    conn = there;
+                    continue;
+                }
+            }
+        }
+        match reply {
             Ok(Value::Int(count)) => {
                 client.lost.fetch_add(u64::try_from(counted + 1 - count).unwrap_or(0), Relaxed);
                 counted = count;

@@ -16,6 +16,7 @@ mod report;
 mod restart;
 mod rounds;
 mod sentinel;
+mod shards;
 mod sides;
 mod slow;
 mod soak;
@@ -87,6 +88,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "placement") {
         report.tenants += &placement::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "shards") {
+        report.tenants += &shards::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

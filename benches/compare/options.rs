@@ -67,8 +67,11 @@ pub struct Options {
     /// Number of keys in the soak test
     #[arg(long, default_value_t = 1_500_000)]
     pub soak_keys: u64,
+    /// Size of the key that moves between shards, in MB
+    #[arg(long, default_value_t = 1024)]
+    pub large_mb: u64,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants,
-    /// placement
+    /// placement, shards
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents whose name contains it; repeatable

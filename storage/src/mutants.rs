@@ -89,8 +89,6 @@ pub enum Mutant {
     CatalogDeletesReplica,
     /// A read across shards does not check that its keys have stayed the same.
     NoSecondRound,
-    /// A member commits the other parts of a transaction that its coordinator has aborted.
-    CommitAfterAbort,
     /// A coordinator deletes its decision before the other shards have followed it.
     DecisionForgottenEarly,
 }

@@ -108,7 +108,7 @@ impl Keyspace {
     /// Unless each bucket is in exactly one view.
     pub fn join(views: &[View]) -> Result<View, Corrupt> {
         let incomplete = Corrupt::Bytes { what: "backup", why: "the shards of a tenant do not fit together" };
-        let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete.clone())?;
+        let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete)?;
         let mut joined = KeyspaceState::of(home);
         for view in &views[1..] {
             let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases());

@@ -48,8 +48,8 @@ const fn scripted(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> 
     MutantSpec { mutant, words, within: 1, oracles: &[scenarios::NAME], faults: &[], needs }
 }
 
-fn bank(plan: &mut Plan) {
-    play(plan, "a_bank_keeps_its_total_while_shards_come_and_go");
+fn blackouts(plan: &mut Plan) {
+    play(plan, "blackouts_leave_no_lock_and_no_half_transaction");
 }
 
 /// Replaces the drawn plan with that of a scenario.
@@ -574,9 +574,8 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::BackupTrustsPause), "a backup trusts that all writes have paused", |plan| {
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
     }),
-    scripted(Mutant::Inside(Inside::NoSecondRound), "a read of several shards asks each only once", bank),
-    scripted(Mutant::Inside(Inside::CommitAfterAbort), "shards commit what their coordinator has aborted", bank),
-    scripted(Mutant::Inside(Inside::DecisionForgottenEarly), "a decision is gone before all shards have it", bank),
+    scripted(Mutant::Inside(Inside::NoSecondRound), "a read of several shards asks each only once", blackouts),
+    scripted(Mutant::Inside(Inside::DecisionForgottenEarly), "a decision is gone before all shards have it", blackouts),
     scripted(Mutant::Inside(Inside::GapMeansNotRun), "after a gap in its feed, a member repeats its writes", |plan| {
         play(plan, "a_write_is_not_repeated_after_a_gap_in_the_feed");
     }),

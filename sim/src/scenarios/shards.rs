@@ -3,14 +3,16 @@
 //! The oracles watch only `default`, so the script checks its tenant itself.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
 use quorate::admin::api::{Request, ShardRequest, TenantOptions, TenantRequest};
 use quorate::resp::Reply;
+use quorate_keyspace::slot_of;
+use tokio::task::JoinHandle;
 
-use super::script::{ScenarioResult, Stage, expect};
-use super::tenants::{PASSWORD, ask, back_up, create};
+use super::script::{ScenarioResult, Stage, expect, say};
+use super::tenants::{PASSWORD, ask, back_up, create, log_in};
 use crate::workloads::caller::Caller;
 
 const BANK: &str = "a";
@@ -25,35 +27,73 @@ const TRANSFER: &str = "redis.call('decr',KEYS[1])redis.call('incr',KEYS[2])retu
 struct Transfers {
     sent: AtomicI64,
     acknowledged: AtomicI64,
+    is_over: AtomicBool,
+}
+
+/// A tenant whose clients transfer and audit.
+struct Bank {
+    transfers: Arc<Transfers>,
+    tasks: Vec<JoinHandle<ScenarioResult>>,
+}
+
+impl Bank {
+    async fn open(s: &Stage, shards: usize) -> Result<Self, String> {
+        create(s, BANK).await?;
+        let zeros: String = ACCOUNTS.iter().map(|account| format!(" {account} 0")).collect();
+        insist(s, &mut s.caller(), &format!("MSET transfers 0 token-a 0{zeros}")).await?;
+        reshard(s, shards).await?;
+        let transfers = Arc::new(Transfers::default());
+        let clients = |_| {
+            [tokio::spawn(transfer(s.clone(), transfers.clone())), tokio::spawn(audit(s.clone(), transfers.clone()))]
+        };
+        Ok(Self { tasks: (0..3).flat_map(clients).collect(), transfers })
+    }
+
+    async fn stop_clients(&mut self) -> ScenarioResult {
+        self.transfers.is_over.store(true, Relaxed);
+        for task in self.tasks.drain(..) {
+            task.await.map_err(|error| error.to_string())??;
+        }
+        Ok(())
+    }
+
+    /// Checks the accounts, and that no lock is left.
+    async fn inspect(&self, s: &Stage) -> ScenarioResult {
+        let (mut client, least) = (s.caller(), self.transfers.acknowledged.load(Relaxed));
+        check(&insist(s, &mut client, &balances()).await?, least, &self.transfers)?;
+        let keys = insist(s, &mut client, "DBSIZE").await?;
+        expect(keys == Reply::Int(KEYS), format!("the bank has {keys:?} keys"))?;
+        // This locks each shard as a whole.
+        insist(s, &mut client, "FUNCTION FLUSH").await.map(drop)
+    }
 }
 
 /// No read and no backup sees half of a transfer, and no transfer is lost or runs twice.
 pub async fn a_bank_keeps_its_total_while_shards_come_and_go(s: Stage) -> ScenarioResult {
-    create(&s, BANK).await?;
-    let mut client = s.caller();
-    let zeros: String = ACCOUNTS.iter().map(|account| format!(" {account} 0")).collect();
-    insist(&s, &mut client, &format!("MSET transfers 0 token-a 0{zeros}")).await?;
-    reshard(&s, 4).await?;
-    let transfers = Arc::new(Transfers::default());
-    let mut tasks = vec![tokio::spawn(change_shards(s.clone())), tokio::spawn(take_backups(s.clone()))];
-    for _ in 0..3 {
-        tasks.push(tokio::spawn(transfer(s.clone(), transfers.clone())));
-        tasks.push(tokio::spawn(audit(s.clone(), transfers.clone())));
-    }
+    let mut bank = Bank::open(&s, 4).await?;
+    bank.tasks.extend([tokio::spawn(change_shards(s.clone())), tokio::spawn(take_backups(s.clone()))]);
     s.random_faults().await;
-    for task in tasks {
-        task.await.map_err(|error| error.to_string())??;
-    }
+    bank.stop_clients().await?;
     for shards in [3, 1] {
         reshard(&s, shards).await?;
-        let least = transfers.acknowledged.load(Relaxed);
-        check(&insist(&s, &mut client, &balances()).await?, least, &transfers)?;
-        let keys = insist(&s, &mut client, "DBSIZE").await?;
-        expect(keys == Reply::Int(KEYS), format!("the bank has {keys:?} keys"))?;
-        insist(&s, &mut client, "MSET {a}1 1 {b}1 1 {c}1 1 {d}1 1").await?;
-        insist(&s, &mut client, "DEL {a}1 {b}1 {c}1 {d}1").await?;
+        bank.inspect(&s).await?;
     }
     Ok(())
+}
+
+/// All members lose their power, each time at another step of a transaction.
+pub async fn blackouts_leave_no_lock_and_no_half_transaction(s: Stage) -> ScenarioResult {
+    let (mut bank, mut chance) = (Bank::open(&s, 3).await?, s.caller().chance);
+    for _ in 0..12 {
+        let before = bank.transfers.acknowledged.load(Relaxed);
+        s.until("transfers go on", || bank.transfers.acknowledged.load(Relaxed) > before + 5).await?;
+        s.wait(chance.between(0, 200)).await;
+        s.numbers().into_iter().try_for_each(|number| s.cut_power(number))?;
+        s.wait(10).await;
+        s.numbers().into_iter().try_for_each(|number| s.start(number))?;
+    }
+    bank.stop_clients().await?;
+    bank.inspect(&s).await
 }
 
 /// Repeats a command until it succeeds.
@@ -101,7 +141,8 @@ async fn change_shards(s: Stage) -> ScenarioResult {
 
 async fn transfer(s: Stage, transfers: Arc<Transfers>) -> ScenarioResult {
     let mut client = s.caller();
-    while !s.run.is_healed() && client.goes_on(30).await {
+    while !transfers.is_over.load(Relaxed) {
+        s.wait(client.chance.between(1, 30)).await;
         let (from, to) = (*client.chance.pick(&ACCOUNTS), *client.chance.pick(&ACCOUNTS));
         let commands = match client.chance.between(0, 9) {
             0 | 1 => {
@@ -153,7 +194,8 @@ fn check(reply: &Reply, least: i64, transfers: &Transfers) -> ScenarioResult {
 
 async fn audit(s: Stage, transfers: Arc<Transfers>) -> ScenarioResult {
     let mut client = s.caller();
-    while !s.run.is_healed() && client.goes_on(30).await {
+    while !transfers.is_over.load(Relaxed) {
+        s.wait(client.chance.between(1, 30)).await;
         let least = transfers.acknowledged.load(Relaxed);
         if let Some(reply) = ask(&mut client, BANK, &balances()).await {
             check(&reply, least, &transfers)?;
@@ -172,4 +214,41 @@ async fn take_backups(s: Stage) -> ScenarioResult {
         }
     }
     Ok(())
+}
+
+pub use self::a_write_costs_little_with_3_members as a_write_costs_the_same_with_30_members;
+
+/// Counts what single writes at a shard's leader add to the messages and syncs of the whole cluster.
+pub async fn a_write_costs_little_with_3_members(s: Stage) -> ScenarioResult {
+    const WRITES: u64 = 1000;
+    /// The client's two, and a request and its response for each of two followers: once with the entry, once with the commit.
+    const MESSAGES: u64 = 10;
+    const SYNCS: u64 = 3;
+    create(&s, BANK).await?;
+    reshard(&s, 2).await?;
+    s.wait(5000).await;
+    let leads = |number: &usize| {
+        let routes = s.machine(*number).ok().and_then(|machine| machine.tenant(BANK)?.routes());
+        routes
+            .is_some_and(|routes| routes.group(routes.owner(slot_of(b"a"))).is_some_and(|one| one.group().is_leader()))
+    };
+    let mut client = log_in(&s, s.numbers().into_iter().find(leads).ok_or("the shard has no leader")?, BANK).await?;
+    let counts = || {
+        let syncs = s.run.machines().iter().map(|machine| machine.syncs.load(Relaxed)).sum();
+        [madsim::net::NetSim::current().stat().msg_count, syncs]
+    };
+    let (before, began) = (counts(), s.run.trace.now());
+    for _ in 0..WRITES {
+        expect(say(&mut client, &["SET", "a", "1"]).await?.error().is_none(), "a write has failed")?;
+    }
+    let busy = counts();
+    // Heartbeats take place anyway.
+    tokio::time::sleep(s.run.trace.now() - began).await;
+    let idle = counts();
+    let [messages, syncs] = [0, 1].map(|at| (busy[at] - before[at]).saturating_sub(idle[at] - busy[at]));
+    let text = format!("{WRITES} writes take {messages} messages and {syncs} syncs");
+    s.note(text.clone());
+    // 5 % more for checkpoints and reports.
+    let is_within = |count: u64, each: u64| (WRITES..=each * WRITES * 21 / 20).contains(&count);
+    expect(is_within(messages, MESSAGES) && is_within(syncs, SYNCS), text)
 }

@@ -64,6 +64,8 @@ fn report(differences: &[String]) {
 
 fn check(pair: &Pair) {
     let (seed, commands) = extent();
+    // Commands across shards take several entries.
+    let commands = if pair.is_sharded { commands / 3 } else { commands };
     // Redis ends blocking calls as often as this, in Hertz.
     let [mut redis, _] = pair.conns();
     redis.cmd("CONFIG SET hz 500").expect("a reply");

@@ -94,13 +94,14 @@ impl Sides {
             .map(|line| Call::line(line, Compare::Shape));
         let mut calls = start.to_vec();
         calls.extend(steps.iter().flatten().cloned());
+        calls.iter_mut().filter(|call| self.is_sharded && !call.parts.is_empty()).for_each(declare_keys);
         calls.push(Call::line("SELECT 0", Compare::Exact));
         allow_idle_conversions(&steps.concat(), &mut calls);
         let script = calls.len();
         calls.extend(KEYS.map(|key| Call::line(&format!("TYPE {key}"), Compare::Exact)));
         let replies = self.exchange([&calls, &calls])?;
         // What several shards cannot do is refused, and the states differ from there on.
-        let is_refusal = |reply: &Vec<u8>| reply.starts_with(b"-CROSSSLOT ");
+        let is_refusal = |reply: &Vec<u8>| reply.windows(11).any(|bytes| bytes == b"-CROSSSLOT ");
         let refused = replies[1].iter().position(is_refusal).filter(|_| self.is_sharded);
         let difference = self.compare(&calls[..refused.unwrap_or(calls.len())], &replies, start.len());
         if difference.is_some() || refused.is_some() {
@@ -185,6 +186,13 @@ impl Sides {
         }
         None
     }
+}
+
+/// Puts the keys that a script uses into its `KEYS`.
+fn declare_keys(script: &mut Call) {
+    let is_used = |key: &&str| script.parts.iter().any(|part| part.words.iter().any(|word| word == key.as_bytes()));
+    let keys: Vec<Vec<u8>> = KEYS.into_iter().filter(is_used).map(Into::into).collect();
+    script.words.splice(2..3, [keys.len().to_string().into_bytes()].into_iter().chain(keys));
 }
 
 /// Relaxes the comparison of encodings if one of the calls `before` makes that necessary.

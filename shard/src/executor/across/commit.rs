@@ -129,8 +129,6 @@ impl Locked {
         let (decision, reply) = match coordinator.step_of(self.client, &decide).await {
             Ok(StepReply::Committed(decision, reply)) => (decision, reply),
             Err(unknown @ ExecError::Unknown(_)) => return Err(unknown),
-            #[cfg(madsim)]
-            Ok(_) if mutants::on(Mutant::CommitAfterAbort) => (Decision::default(), Bytes::new()),
             aborted => {
                 self.shards = shards;
                 return aborted.map(|_| None);

@@ -207,7 +207,9 @@ impl Plan {
             let head = UnitHead { kind: UnitKind::Transaction, proto, watches: &draft.watches };
             let unit =
                 encode_admitted_unit(head, request.admission, draft.commands.iter().map(|(db, args)| (*db, &args[..])));
-            let buckets = draft.slots.iter().fold(0, |all, slot| all | bucket_of(*slot));
+            let planned = shards.iter().find(|(shard, _)| plan.is_whole && shard.group.id() == group);
+            let buckets =
+                draft.slots.iter().fold(planned.map_or(0, |(_, all)| *all), |all, slot| all | bucket_of(*slot));
             let slots = (!plan.is_whole).then(|| draft.slots.into_iter().collect());
             plan.parts.extend(routes.group(group).map(|shard| Part {
                 shard: shard.clone(),

@@ -1,0 +1,138 @@
+//! Three shards beside a Redis Cluster of three primaries and their replicas, and the cost of commands across shards.
+
+use std::fmt::Write;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use quorate_testkit::ports::PortBlock;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, wait_for, wait_until};
+
+use crate::failover::{Gaps, Route, Writers};
+use crate::load::{self, Keys, Mix, Plan, Wait};
+use crate::options::Options;
+use crate::rounds::quartiles;
+
+const WRITERS: usize = 8;
+const WARM: Duration = Duration::from_millis(200);
+/// With three shards, `a` is in the last one and `b` in the first.
+const ACROSS: [(&str, [&str; 2]); 2] =
+    [("MSET on two shards", ["SET a @", "MSET a @ b @"]), ("MGET on two shards", ["GET a", "MGET a b"])];
+
+/// Runs a program, and returns what it has printed.
+fn run(program: impl AsRef<std::ffi::OsStr>, line: &str) -> anyhow::Result<String> {
+    let output = Command::new(program).args(line.split(' ')).output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.success(), "{line}: {text}");
+    Ok(text)
+}
+
+/// Requests per second of 50 Cluster clients.
+fn throughput(addr: SocketAddr, command: &str, options: &Options) -> anyhow::Result<f64> {
+    let keys = options.keys;
+    let line = format!("-p {} --cluster --csv -c 50 -d 100 -n {keys} -r {keys} -t {command}", addr.port());
+    let text = run("redis-benchmark", &line)?;
+    let row = text.lines().find(|row| row.to_lowercase().starts_with(&format!("\"{command}\"")));
+    row.and_then(|row| row.split('"').nth(3)?.parse().ok()).context(text.clone())
+}
+
+/// Runs a change while clients write, and describes what they have seen.
+fn observe(addrs: &[SocketAddr], change: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<String> {
+    let (writers, mut gaps) = (Writers::start(WRITERS, addrs, Route::Direct), Gaps::default());
+    writers.end_window(&writers.begin_window());
+    let (_, began) = (writers.begin_window(), Instant::now());
+    change()?;
+    let (took, longest) = (began.elapsed(), writers.end_window(&writers.acks()));
+    writers.stop(&mut gaps);
+    let (errors, lost) = (gaps.errors + gaps.unknown, gaps.lost);
+    Ok(format!("{took:.1?}, longest gap {longest:.0?}, {errors} errors, {lost} lost writes"))
+}
+
+fn start_redis(ports: &mut PortBlock) -> anyhow::Result<Vec<RedisServer>> {
+    let start = |_| {
+        let bus = ports.next_port().to_string();
+        let settings = [("cluster-enabled", "yes"), ("cluster-port", &bus), ("cluster-node-timeout", "2000")];
+        RedisServer::start(ports, &settings)
+    };
+    let nodes: Vec<RedisServer> = (0..6).map(start).collect();
+    let addrs: Vec<String> = nodes.iter().map(|node| node.addr.to_string()).collect();
+    run("redis-cli", &format!("--cluster create {} --cluster-replicas 1 --cluster-yes", addrs.join(" ")))?;
+    for node in &nodes[3..] {
+        wait_until("it follows", || (node.conn().info("replication", "master_link_status") == "up").then_some(()));
+    }
+    Ok(nodes)
+}
+
+/// Returns tables.
+pub fn measure(options: &Options) -> anyhow::Result<String> {
+    let (mut cluster, mut block) =
+        (Cluster::prepare(ClusterOptions::new(&options.binary).full_size()), PortBlock::take());
+    let ours = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], cluster.ports.next_port())));
+    ours.iter().for_each(|addr| _ = cluster.grow(&format!("--cluster-client-port {}", addr.port())));
+    let (plain, admin) = (cluster.members[0].client, cluster.members[0].admin_url());
+    let reshard =
+        |shards: usize| run(&options.binary, &format!("tenant set default --shards {shards} --admin {admin}"));
+    // The feature level rises shortly after the start.
+    wait_for(Duration::from_secs(60), || reshard(3).ok()).context("the tenant gets no shards")?;
+    let mut nodes = start_redis(&mut block)?;
+    let theirs: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();
+    let median = |figures: &[[f64; 2]], figure: fn(&[f64; 2]) -> f64| quartiles(figures.iter().map(figure))[1];
+
+    let mut out =
+        "\n| one plain client, median latency | one key | two shards | ratio |\n|---|---:|---:|---:|\n".to_owned();
+    for (name, templates) in ACROSS {
+        let latency = |template| {
+            let plan =
+                Plan { clients: 1, pipeline: 1, mix: Mix::only(template), wait: Wait::No, keys: Keys::Random(1) };
+            let outcome = load::run(plain, plan, WARM, Duration::from_secs_f64(options.seconds))?;
+            ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
+            Ok(outcome.percentile_ms(50.0))
+        };
+        let rounds = (0..options.rounds).map(|_| Ok([latency(templates[0])?, latency(templates[1])?]));
+        let rounds: Vec<[f64; 2]> = rounds.collect::<anyhow::Result<_>>()?;
+        let [one, two, ratio] = [|[a, _]: &[f64; 2]| *a, |[_, b]: &[f64; 2]| *b, |[a, b]: &[f64; 2]| b / a]
+            .map(|figure| median(&rounds, figure));
+        writeln!(out, "| {name} | {one:.2} ms | {two:.2} ms | {ratio:.1} |")?;
+    }
+
+    out += "\n| Cluster clients | Redis Cluster | Quorate |\n|---|---|---|\n";
+    for command in ["set", "get"] {
+        let rate = |addr| throughput(addr, command, options);
+        let rounds: Vec<[f64; 2]> =
+            (0..options.rounds).map(|_| Ok([rate(theirs[0])?, rate(ours[0])?])).collect::<anyhow::Result<_>>()?;
+        let (redis, quorate) = (median(&rounds, |rates| rates[0]), median(&rounds, |rates| rates[1]));
+        writeln!(out, "| {} | {redis:.0}/s | {quorate:.0}/s |", command.to_uppercase())?;
+    }
+    let id = nodes[2].conn().cmd("CLUSTER MYID")?.as_text().context("no id")?;
+    let rebalance = format!("--cluster rebalance {} --cluster-weight {id}=0", theirs[0]);
+    let redis = observe(&theirs, || run("redis-cli", &rebalance).map(drop))?;
+    writeln!(out, "| from three shards to two | {redis} | {} |", observe(&ours, || reshard(2).map(drop))?)?;
+
+    let redis = observe(&theirs, || {
+        drop(nodes.remove(0));
+        Ok(())
+    })?;
+    let quorate = observe(&ours, || {
+        let slots = Conn::open(ours[0])?.cmd("CLUSTER SLOTS")?;
+        let port = slots.items()[0].items()[2].items()[1].as_int();
+        let leader = ours.iter().position(|addr| Some(addr.port().into()) == port).context("no master")?;
+        cluster.members[leader].kill();
+        Ok(())
+    })?;
+    writeln!(out, "| `kill -9` of a primary | {redis} | {quorate} |")?;
+
+    cluster.members.iter_mut().filter(|member| !member.is_running()).for_each(|member| member.start());
+    cluster.wait_settled();
+    let (mut conn, element) = (Conn::open(plain)?, "x".repeat(1 << 20));
+    for _ in 0..options.large_mb {
+        conn.call(&["RPUSH", "a:{a}", &element])?.as_int().context("the large key is refused")?;
+    }
+    let moved = observe(&[plain], || reshard(3).map(drop))?;
+    writeln!(
+        out,
+        "\nFrom two shards to three, with plain clients and a list of {} MB that moves: {moved}.",
+        options.large_mb
+    )?;
+    Ok(out)
+}
