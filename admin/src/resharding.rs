@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantRequest};
 use crate::placer::Placer;
-use crate::resharder::{Ownership, Resharder, Step};
+use crate::resharder::{Resharder, Step};
 use crate::service::AdminService;
 use crate::shards::Survey;
 
@@ -22,19 +22,6 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn failed(why: impl ToString) -> ApiError {
     ChangeError::Refused(why.to_string()).into()
-}
-
-/// What the leader of a group reports.
-pub(crate) fn ownership_of(view: &View) -> Ownership {
-    Ownership {
-        is_created: view.founding().is_some(),
-        moves: view.layout().moves,
-        is_source: view.layout().outgoing.is_some(),
-        has_decisions: view.decided().next().is_some(),
-        refusal: view
-            .why_unsplittable()
-            .map(|error| error.text().replace("ERR ", "the tenant cannot move buckets while ")),
-    }
 }
 
 /// The record of a group, which may be that of `default`.

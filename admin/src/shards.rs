@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::{ApiError, HostView, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView};
 use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting};
 use crate::resharder::Ownership;
-use crate::resharding::ownership_of;
 use crate::service::{AdminService, progress_view};
 
 /// The pause between two rounds while replicas move, and at other times.
@@ -398,5 +397,18 @@ impl Survey {
             bytes: lead.map_or(0, |(_, lead)| lead.bytes),
             replicas,
         }
+    }
+}
+
+/// What the leader of a group reports about its buckets.
+fn ownership_of(view: &View) -> Ownership {
+    Ownership {
+        is_created: view.founding().is_some(),
+        moves: view.layout().moves,
+        is_source: view.layout().outgoing.is_some(),
+        has_decisions: view.decided().next().is_some(),
+        refusal: view
+            .why_unsplittable()
+            .map(|error| error.text().replace("ERR ", "the tenant cannot move buckets while ")),
     }
 }

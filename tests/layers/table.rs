@@ -172,7 +172,7 @@ pub const CRATES: &[Crate] = &[
             "load options subscribers",
             "sides",
             "checkpoint eviction failover memory restart rounds slow soak tenants",
-            "placement plot sentinel",
+            "placement plot sentinel shards",
             "report",
         ],
     },

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use super::blocking::may_block;
+use super::routing::may_block;
 use super::{Session, split_replies};
 use crate::dispatch::{Admitted, Call, Permit};
 use crate::migrate::redact;

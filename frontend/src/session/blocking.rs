@@ -13,7 +13,6 @@ use quorate_common::hub::Take;
 use quorate_keyspace::commands::Reach;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, CallId};
 use quorate_raft::Pieces;
 use quorate_shard::engine::{CallOutcome, Ticket};
@@ -24,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use super::routing::reach_of;
 use super::{READ_BYTES, Session};
 use crate::connection::registry::Client;
-use crate::dispatch::{Admitted, Call, Class, Permit, ServerCx};
+use crate::dispatch::{Admitted, Class, Permit, ServerCx};
 
 /// Effectively no limit, but safe to add to the current time.
 const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -41,15 +40,6 @@ enum End {
     /// The member stops, and the call has taken nothing.
     Dismissed,
     Failed(ExecError),
-}
-
-/// Whether a call may wait.
-pub(super) fn may_block(call: &Call<'_>) -> bool {
-    if !call.entry.has(flag::BLOCKING) {
-        return call.entry.blocks();
-    }
-    let optional = call.entry.meta.args.iter().any(|arg| arg.token == Some("BLOCK"));
-    !optional || call.request.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(b"block"))
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {

@@ -9,7 +9,7 @@ use quorate_keyspace::spec::flag;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use super::blocking::may_block;
+use super::routing::may_block;
 use crate::connection::state::IdempotencyKey;
 use crate::dispatch::{Call, Class, Permit, Resolved, SessionOp};
 

@@ -21,7 +21,6 @@ use quorate_shard::executor::{Across, ExecError, Executor, Refusal, Retries, Rou
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use super::blocking::may_block;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Class, Permit, Resolved, SessionOp, slices};
 use crate::steering::master_of;
@@ -86,6 +85,15 @@ impl Route {
         let Target::Shard(id) = self.target else { return None };
         self.routes.as_ref()?.group(id)
     }
+}
+
+/// Whether a call may wait.
+pub(super) fn may_block(call: &Call<'_>) -> bool {
+    if !call.entry.has(flag::BLOCKING) {
+        return call.entry.blocks();
+    }
+    let optional = call.entry.meta.args.iter().any(|arg| arg.token == Some("BLOCK"));
+    !optional || call.request.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(b"block"))
 }
 
 /// The reach of any call, and the slots of the keys that it names if they differ.

@@ -8,7 +8,7 @@ use quorate_keyspace::spec::{self, flag};
 use quorate_shard::executor::ANSWER_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::blocking::may_block;
+use super::routing::may_block;
 use super::{READ_COMMANDS, Session};
 use crate::dispatch::{Call, Class, Resolved, slices};
 

@@ -13,12 +13,10 @@ use crate::base::hasher::SLOTS;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::db::Slot;
-use crate::state::keyspace_state::KeyspaceState;
-use crate::state::view::View;
 use crate::trie::Keyed;
 
-const LOCK: u8 = b'l';
-const DECISION: u8 = b'd';
+pub(super) const LOCK: u8 = b'l';
+pub(super) const DECISION: u8 = b'd';
 
 /// The id of one attempt of a transaction: a random number.
 pub type TransactionId = u128;
@@ -95,13 +93,13 @@ impl Decision {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
     /// The transactions with a lock, each with its coordinator.
-    holders: BTreeMap<TransactionId, u64>,
-    slots: BTreeSet<u16>,
+    pub(super) holders: BTreeMap<TransactionId, u64>,
+    pub(super) slots: BTreeSet<u16>,
     /// The transaction that has the whole shard, or gets it when the locks on slots have ended.
     pub(crate) whole: Option<TransactionId>,
 }
 
-fn key_of(kind: u8, id: TransactionId) -> Vec<u8> {
+pub(super) fn key_of(kind: u8, id: TransactionId) -> Vec<u8> {
     [&[kind][..], &id.to_be_bytes()].concat()
 }
 
@@ -123,7 +121,7 @@ impl Locks {
         Ok(locks)
     }
 
-    fn add(&mut self, id: TransactionId, lock: &Lock<'_>) {
+    pub(super) fn add(&mut self, id: TransactionId, lock: &Lock<'_>) {
         self.holders.insert(id, lock.coordinator);
         match &lock.slots {
             Some(slots) => self.slots.extend(slots),
@@ -143,63 +141,5 @@ impl Locks {
     /// Whether a lock on slots covers one in these buckets.
     pub(crate) fn has_slots_in(&self, buckets: Buckets) -> bool {
         self.slots.iter().any(|slot| bucket_of(*slot) & buckets != 0)
-    }
-}
-
-impl View {
-    /// The transactions that have a lock here, each with its coordinator.
-    pub fn lock_holders(&self) -> impl Iterator<Item = (TransactionId, u64)> + '_ {
-        self.locks.holders.iter().map(|(id, coordinator)| (*id, *coordinator))
-    }
-
-    /// The transactions whose decision this shard keeps.
-    pub fn decided(&self) -> impl Iterator<Item = TransactionId> + '_ {
-        let id =
-            |item: &Item| Some(TransactionId::from_be_bytes(item.key().strip_prefix(&[DECISION])?.try_into().ok()?));
-        self.lock_items.iter().filter_map(move |(_, item)| id(item))
-    }
-
-    fn lock_item(&self, kind: u8, id: TransactionId) -> Option<Vec<u8>> {
-        let key = key_of(kind, id);
-        Some(self.lock_items.get(self.hasher.hash(&key), &key)?.as_str()?.whole().into_owned())
-    }
-
-    /// The bytes of a transaction's [`Lock`].
-    pub(crate) fn lock_of(&self, id: TransactionId) -> Option<Vec<u8>> {
-        self.lock_item(LOCK, id)
-    }
-
-    /// The decision of a transaction, if this shard keeps it.
-    pub fn decision_of(&self, id: TransactionId) -> Option<Decision> {
-        Decision::read(&mut Reader::new("decision", &self.lock_item(DECISION, id)?)).ok()
-    }
-}
-
-impl KeyspaceState {
-    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
-        let mut bytes = Vec::new();
-        lock.put(&mut bytes);
-        self.put_system_item(|view| &mut view.lock_items, &key_of(LOCK, id), &bytes);
-        std::sync::Arc::make_mut(&mut self.view.locks).add(id, lock);
-    }
-
-    pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
-        let item = self.take_system_item(|view| &mut view.lock_items, &key_of(LOCK, id));
-        self.garbage.item(item);
-        let locks = std::sync::Arc::make_mut(&mut self.view.locks);
-        locks.holders.remove(&id);
-        locks.whole.take_if(|whole| *whole == id);
-        lock.slots.iter().flatten().for_each(|slot| _ = locks.slots.remove(slot));
-    }
-
-    pub(crate) fn add_decision(&mut self, id: TransactionId, decision: &Decision) {
-        let mut bytes = Vec::new();
-        decision.put(&mut bytes);
-        self.put_system_item(|view| &mut view.lock_items, &key_of(DECISION, id), &bytes);
-    }
-
-    pub(crate) fn remove_decision(&mut self, id: TransactionId) {
-        let item = self.take_system_item(|view| &mut view.lock_items, &key_of(DECISION, id));
-        self.garbage.item(item);
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod garbage;
 pub(crate) mod keyspace_state;
 pub(crate) mod layout;
 pub(crate) mod link;
+mod lock_items;
 pub(crate) mod locks;
 pub(crate) mod outcomes;
 pub(crate) mod prefetch;

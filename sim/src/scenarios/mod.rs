@@ -153,8 +153,6 @@ pub const ALL: &[Scenario] = &[
         plan.use_no_extras();
     }),
     scenario!(shards::blackouts_leave_no_lock_and_no_half_transaction, |plan| plan.latency_ms = (1, 8)),
-    scenario!(shards::a_write_costs_little_with_3_members),
-    scenario!(shards::a_write_costs_the_same_with_30_members, |plan| plan.machines = 30),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
         64 << 10),

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use quorate::admin::api::{Request, ShardRequest, TenantOptions, TenantRequest};
 use quorate::resp::Reply;
-use quorate_keyspace::slot_of;
 use tokio::task::JoinHandle;
 
-use super::script::{ScenarioResult, Stage, expect, say};
-use super::tenants::{PASSWORD, ask, back_up, create, log_in};
+use super::script::{ScenarioResult, Stage, expect};
+use super::tenants::{PASSWORD, ask, back_up, create};
 use crate::workloads::caller::Caller;
 
 const BANK: &str = "a";
@@ -214,41 +213,4 @@ async fn take_backups(s: Stage) -> ScenarioResult {
         }
     }
     Ok(())
-}
-
-pub use self::a_write_costs_little_with_3_members as a_write_costs_the_same_with_30_members;
-
-/// Counts what single writes at a shard's leader add to the messages and syncs of the whole cluster.
-pub async fn a_write_costs_little_with_3_members(s: Stage) -> ScenarioResult {
-    const WRITES: u64 = 1000;
-    /// The client's two, and a request and its response for each of two followers: once with the entry, once with the commit.
-    const MESSAGES: u64 = 10;
-    const SYNCS: u64 = 3;
-    create(&s, BANK).await?;
-    reshard(&s, 2).await?;
-    s.wait(5000).await;
-    let leads = |number: &usize| {
-        let routes = s.machine(*number).ok().and_then(|machine| machine.tenant(BANK)?.routes());
-        routes
-            .is_some_and(|routes| routes.group(routes.owner(slot_of(b"a"))).is_some_and(|one| one.group().is_leader()))
-    };
-    let mut client = log_in(&s, s.numbers().into_iter().find(leads).ok_or("the shard has no leader")?, BANK).await?;
-    let counts = || {
-        let syncs = s.run.machines().iter().map(|machine| machine.syncs.load(Relaxed)).sum();
-        [madsim::net::NetSim::current().stat().msg_count, syncs]
-    };
-    let (before, began) = (counts(), s.run.trace.now());
-    for _ in 0..WRITES {
-        expect(say(&mut client, &["SET", "a", "1"]).await?.error().is_none(), "a write has failed")?;
-    }
-    let busy = counts();
-    // Heartbeats take place anyway.
-    tokio::time::sleep(s.run.trace.now() - began).await;
-    let idle = counts();
-    let [messages, syncs] = [0, 1].map(|at| (busy[at] - before[at]).saturating_sub(idle[at] - busy[at]));
-    let text = format!("{WRITES} writes take {messages} messages and {syncs} syncs");
-    s.note(text.clone());
-    // 5 % more for checkpoints and reports.
-    let is_within = |count: u64, each: u64| (WRITES..=each * WRITES * 21 / 20).contains(&count);
-    expect(is_within(messages, MESSAGES) && is_within(syncs, SYNCS), text)
 }

@@ -202,7 +202,7 @@ async fn leader_of(s: &Stage, name: &str, besides: usize) -> Result<usize, Strin
     s.others(besides).into_iter().find(leads).ok_or_else(|| format!("{name} has lost its leader"))
 }
 
-pub(super) async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, String> {
+async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, String> {
     let (mut connection, deadline) = (s.connection(number).await?, s.deadline());
     loop {
         match say(&mut connection, &["AUTH", &format!("{name}.default"), PASSWORD]).await? {

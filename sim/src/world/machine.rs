@@ -79,8 +79,6 @@ pub struct Machine {
     pub skew_us: AtomicI64,
     /// Maximum duration of a log sync.
     pub sync_us: AtomicU64,
-    /// The number of times that its log has written and synced.
-    pub syncs: AtomicU64,
     /// It starts with the command line that founds the group. Otherwise it joins.
     pub(super) begins: AtomicBool,
     /// The disk is damaged beyond what a member must survive; an operator has to replace it.
@@ -121,7 +119,6 @@ impl Machine {
             power: Mutex::new(Power::Off),
             skew_us: AtomicI64::new(0),
             sync_us: AtomicU64::new(sync_us),
-            syncs: AtomicU64::new(0),
             begins: AtomicBool::new(begins),
             ruined: AtomicBool::new(false),
             faulty_disk: AtomicBool::new(false),

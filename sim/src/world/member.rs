@@ -180,9 +180,7 @@ async fn drive(machine: Arc<Machine>, wal: Wal, mut driver: WalDriver, work: Arc
             continue;
         }
         sleep(machine.sync_time()).await;
-        while driver.run_once() {
-            machine.syncs.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        }
+        while driver.run_once() {}
         if let Some(vote) = wal.group(1).vote().filter(|_| wal.failed().is_none()) {
             machine.context.oracles.main.elections.voted(machine.number, &vote, &machine.context.trace);
         }

@@ -250,10 +250,9 @@ impl Plan {
                 Join::First => out.raw(first),
                 Join::Sum => out.int(replies.iter().filter_map(|reply| parse_int(reply[1..].trim_ascii_end())).sum()),
                 Join::Any => {
-                    // Each is a random key, so their bytes make a random choice.
                     let keys: Vec<_> =
                         replies.iter().filter(|reply| !matches!(**reply, b"$-1\r\n" | b"_\r\n")).collect();
-                    let choice = keys.iter().map(|key| usize::from(slot_of(key))).sum::<usize>();
+                    let choice = self.parts[0].shard.engine.random() as usize;
                     out.raw(choice.checked_rem(keys.len()).map_or(first, |at| keys[at]));
                 }
                 Join::Union => {

@@ -1,0 +1,68 @@
+//! Reads and changes the items that store locks and decisions.
+
+use std::sync::Arc;
+
+use crate::base::wire::Reader;
+use crate::item::Item;
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::locks::{DECISION, Decision, LOCK, Lock, TransactionId, key_of};
+use crate::state::view::View;
+use crate::trie::Keyed;
+
+impl View {
+    /// The transactions that have a lock here, each with its coordinator.
+    pub fn lock_holders(&self) -> impl Iterator<Item = (TransactionId, u64)> + '_ {
+        self.locks.holders.iter().map(|(id, coordinator)| (*id, *coordinator))
+    }
+
+    /// The transactions whose decision this shard keeps.
+    pub fn decided(&self) -> impl Iterator<Item = TransactionId> + '_ {
+        let id =
+            |item: &Item| Some(TransactionId::from_be_bytes(item.key().strip_prefix(&[DECISION])?.try_into().ok()?));
+        self.lock_items.iter().filter_map(move |(_, item)| id(item))
+    }
+
+    fn lock_item(&self, kind: u8, id: TransactionId) -> Option<Vec<u8>> {
+        let key = key_of(kind, id);
+        Some(self.lock_items.get(self.hasher.hash(&key), &key)?.as_str()?.whole().into_owned())
+    }
+
+    /// The bytes of a transaction's [`Lock`].
+    pub(crate) fn lock_of(&self, id: TransactionId) -> Option<Vec<u8>> {
+        self.lock_item(LOCK, id)
+    }
+
+    /// The decision of a transaction, if this shard keeps it.
+    pub fn decision_of(&self, id: TransactionId) -> Option<Decision> {
+        Decision::read(&mut Reader::new("decision", &self.lock_item(DECISION, id)?)).ok()
+    }
+}
+
+impl KeyspaceState {
+    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
+        let mut bytes = Vec::new();
+        lock.put(&mut bytes);
+        self.put_system_item(|view| &mut view.lock_items, &key_of(LOCK, id), &bytes);
+        Arc::make_mut(&mut self.view.locks).add(id, lock);
+    }
+
+    pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
+        let item = self.take_system_item(|view| &mut view.lock_items, &key_of(LOCK, id));
+        self.garbage.item(item);
+        let locks = Arc::make_mut(&mut self.view.locks);
+        locks.holders.remove(&id);
+        locks.whole.take_if(|whole| *whole == id);
+        lock.slots.iter().flatten().for_each(|slot| _ = locks.slots.remove(slot));
+    }
+
+    pub(crate) fn add_decision(&mut self, id: TransactionId, decision: &Decision) {
+        let mut bytes = Vec::new();
+        decision.put(&mut bytes);
+        self.put_system_item(|view| &mut view.lock_items, &key_of(DECISION, id), &bytes);
+    }
+
+    pub(crate) fn remove_decision(&mut self, id: TransactionId) {
+        let item = self.take_system_item(|view| &mut view.lock_items, &key_of(DECISION, id));
+        self.garbage.item(item);
+    }
+}
