@@ -46,7 +46,9 @@ fn observe(addrs: &[SocketAddr], change: impl FnOnce() -> anyhow::Result<()>) ->
     let (took, longest) = (began.elapsed(), writers.end_window(&writers.acks()));
     writers.stop(&mut gaps);
     let (errors, lost) = (gaps.errors + gaps.unknown, gaps.lost);
-    Ok(format!("{took:.1?}, longest gap {longest:.0?}, {errors} errors, {lost} lost writes"))
+    let seen = format!("{took:.1?}, longest gap {longest:.0?}, {errors} errors, {lost} lost writes");
+    println!("  {seen}");
+    Ok(seen)
 }
 
 fn start_redis(ports: &mut PortBlock) -> anyhow::Result<Vec<RedisServer>> {
@@ -93,6 +95,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         let rounds: Vec<[f64; 2]> = rounds.collect::<anyhow::Result<_>>()?;
         let [one, two, ratio] = [|[a, _]: &[f64; 2]| *a, |[_, b]: &[f64; 2]| *b, |[a, b]: &[f64; 2]| b / a]
             .map(|figure| median(&rounds, figure));
+        println!("  {name}: {ratio:.1}");
         writeln!(out, "| {name} | {one:.2} ms | {two:.2} ms | {ratio:.1} |")?;
     }
 
@@ -102,13 +105,9 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         let rounds: Vec<[f64; 2]> =
             (0..options.rounds).map(|_| Ok([rate(theirs[0])?, rate(ours[0])?])).collect::<anyhow::Result<_>>()?;
         let (redis, quorate) = (median(&rounds, |rates| rates[0]), median(&rounds, |rates| rates[1]));
+        println!("  {command}: {redis:.0}/s and {quorate:.0}/s");
         writeln!(out, "| {} | {redis:.0}/s | {quorate:.0}/s |", command.to_uppercase())?;
     }
-    let id = nodes[2].conn().cmd("CLUSTER MYID")?.as_text().context("no id")?;
-    let rebalance = format!("--cluster rebalance {} --cluster-weight {id}=0", theirs[0]);
-    let redis = observe(&theirs, || run("redis-cli", &rebalance).map(drop))?;
-    writeln!(out, "| from three shards to two | {redis} | {} |", observe(&ours, || reshard(2).map(drop))?)?;
-
     let redis = observe(&theirs, || {
         drop(nodes.remove(0));
         Ok(())
@@ -122,8 +121,18 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     })?;
     writeln!(out, "| `kill -9` of a primary | {redis} | {quorate} |")?;
 
+    drop(nodes);
     cluster.members.iter_mut().filter(|member| !member.is_running()).for_each(|member| member.start());
     cluster.wait_settled();
+
+    let nodes = start_redis(&mut block)?;
+    let theirs: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();
+    run("redis-benchmark", &format!("-p {0} --cluster -n {1} -r {1} -d 100 -t set", theirs[0].port(), options.keys))?;
+    let id = nodes[2].conn().cmd("CLUSTER MYID")?.as_text().context("no id")?;
+    let rebalance = format!("--cluster rebalance {} --cluster-weight {id}=0", theirs[0]);
+    let redis = observe(&theirs, || run("redis-cli", &rebalance).map(drop))?;
+    writeln!(out, "| from three shards to two | {redis} | {} |", observe(&ours, || reshard(2).map(drop))?)?;
+
     let (mut conn, element) = (Conn::open(plain)?, "x".repeat(1 << 20));
     for _ in 0..options.large_mb {
         conn.call(&["RPUSH", "a:{a}", &element])?.as_int().context("the large key is refused")?;
