@@ -94,6 +94,8 @@ impl Sides {
             .map(|line| Call::line(line, Compare::Shape));
         let mut calls = start.to_vec();
         calls.extend(steps.iter().flatten().cloned());
+        // A script that returns only its last reply could hide a refusal.
+        calls.retain(|call| !self.is_sharded || call.parts.len() < 2 || call.compare == Compare::Parts);
         calls.iter_mut().filter(|call| self.is_sharded && !call.parts.is_empty()).for_each(declare_keys);
         calls.push(Call::line("SELECT 0", Compare::Exact));
         allow_idle_conversions(&steps.concat(), &mut calls);
@@ -192,7 +194,10 @@ impl Sides {
 fn declare_keys(script: &mut Call) {
     let is_used = |key: &&str| script.parts.iter().any(|part| part.words.iter().any(|word| word == key.as_bytes()));
     let keys: Vec<Vec<u8>> = KEYS.into_iter().filter(is_used).map(Into::into).collect();
-    script.words.splice(2..3, [keys.len().to_string().into_bytes()].into_iter().chain(keys));
+    // Shrinking may have removed the number of keys.
+    if script.words.get(2).is_some_and(|count| count == b"0") {
+        script.words.splice(2..3, [keys.len().to_string().into_bytes()].into_iter().chain(keys));
+    }
 }
 
 /// Relaxes the comparison of encodings if one of the calls `before` makes that necessary.
