@@ -109,7 +109,8 @@ impl Executor {
                 tokio::select! {
                     biased;
                     () = self.group.leadership().until(|| self.group.is_leader()) => {}
-                    () = self.engine.reconfigured().until(|| self.engine.moves() > outgoing.number) => {}
+                    // A replica that was removed keeps its last state.
+                    () = self.engine.reconfigured().until(|| self.engine.moves() > outgoing.number) => adopted = outgoing.number,
                 }
                 continue;
             }
