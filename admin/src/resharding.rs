@@ -9,6 +9,8 @@ use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
 use quorate_shard::executor::Executor;
 use quorate_shard::sharding::Moving;
 use quorate_shard::tenants::Tenant;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use serde_json::{Value, json};
 
 use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantRequest};
@@ -192,6 +194,10 @@ impl AdminService {
     pub(crate) async fn settle(&self, group: GroupId, number: u64) -> Result<Value, ApiError> {
         let target = self.executor_of(group)?;
         (target.engine().with(View::layout).moves >= number).then_some(()).ok_or(ChangeError::Busy)?;
+        #[cfg(madsim)]
+        if mutants::on(Mutant::DropBeforeCheckpoints) {
+            return Ok(json!([]));
+        }
         Ok(json!(target.group().compact(target.engine().moved_at()).await?))
     }
 

@@ -91,6 +91,14 @@ pub enum Mutant {
     NoSecondRound,
     /// A coordinator deletes its decision before the other shards have followed it.
     DecisionForgottenEarly,
+    /// A shard commits a transaction although its coordinator has aborted it.
+    CommitAfterAbort,
+    /// A transaction on a whole tenant commits although its locks do not cover all buckets.
+    CommitWithoutAllBuckets,
+    /// A write to a shard whose outcome is unknown is routed again, as if its buckets had moved.
+    DoubtRerouted,
+    /// The source of a move drops its buckets before the replicas of the target have checkpoints.
+    DropBeforeCheckpoints,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

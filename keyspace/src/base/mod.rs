@@ -14,6 +14,8 @@ pub mod hasher;
 pub mod level;
 pub mod longdouble;
 pub(crate) mod meter;
+#[cfg(madsim)]
+pub mod mutants;
 pub mod number;
 pub mod reply;
 pub mod resp;

@@ -10,6 +10,8 @@ use super::Probe;
 use crate::base::buckets::{BUCKET_SLOTS, Obstacle};
 use crate::base::error::CmdError;
 use crate::base::hasher::{Hasher, Rng, SLOTS};
+#[cfg(madsim)]
+use crate::base::mutants::{self, Mutant};
 use crate::base::reply::{Mark, ReplyBuf};
 use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
@@ -342,6 +344,10 @@ impl<'a> ReadCx<'a> {
     fn enter(&self, slot: u16, item: Option<&Item>) {
         if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() || moment.probe.get().is_some()) {
             moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_at(slot)));
+            #[cfg(madsim)]
+            if mutants::on(Mutant::ReadsIgnoreLocks) {
+                moment.obstacle.update(|first| first.filter(|obstacle| *obstacle != Obstacle::Locked));
+            }
             moment.probe.update(|probe| {
                 let (probe, slots) = (probe?, self.slots());
                 let changed_at = slots.slot(slot).map_or(0, |keys| keys.changed_at()).max(slots.floor_of(slot));

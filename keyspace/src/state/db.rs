@@ -10,6 +10,8 @@ use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::{Hasher, Rng, SLOTS, slot_of};
+#[cfg(madsim)]
+use crate::base::mutants::{self, Mutant};
 use crate::base::wire::{self, Reader};
 use crate::item::{Item, NEVER};
 use crate::state::expiries::Due;
@@ -169,6 +171,8 @@ impl Slots {
 
     /// Replaces a row, which then counts as changed at this revision. Returns the former one with its number of keys.
     fn replace_row(&mut self, at: usize, new: (Option<Arc<Row>>, usize), revision: u64) -> (Option<Arc<Row>>, usize) {
+        #[cfg(madsim)]
+        let revision = if mutants::on(Mutant::FloorNotRaised) { 0 } else { revision };
         let root = Arc::make_mut(&mut self.root);
         Arc::make_mut(root.floors.get_or_insert_with(|| Arc::new([0; WIDTH])))[at] = revision;
         if let Some(row) = &new.0 {

@@ -6,6 +6,8 @@ use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::Level;
+#[cfg(madsim)]
+use crate::base::mutants::{self, Mutant};
 use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
@@ -106,6 +108,10 @@ impl View {
 
     /// Why a unit cannot use a slot now.
     pub(crate) fn obstacle_at(&self, slot: u16) -> Option<Obstacle> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::OwnershipUnchecked) {
+            return self.locks.cover(slot).then_some(Obstacle::Locked);
+        }
         if self.layout.buckets & bucket_of(slot) == 0 {
             return Some(Obstacle::Moved(self.layout.moves));
         }

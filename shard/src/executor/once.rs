@@ -68,6 +68,10 @@ impl Executor {
                 calls.fall_behind(Some(epoch));
                 Box::pin(self.write_on(leader, named, unit, deadline, response_grace())).await
             }
+            #[cfg(madsim)]
+            Attempt::Done(Err(ExecError::Unknown(_))) if mutants::on(Mutant::DoubtRerouted) && self.moves() > 0 => {
+                Attempt::Done(Err(ExecError::MOVED))
+            }
             Attempt::Done(Err(unknown @ ExecError::Unknown(_))) => {
                 let fate = match fate {
                     Some(fate) => fate,

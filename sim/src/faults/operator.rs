@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate::admin::MemberView;
-use quorate::admin::api::{MembersView, Request, ShardRequest, TransferTo};
+use quorate::admin::api::{MembersView, Request, ShardRequest, TenantOptions, TenantRequest, TransferTo};
 use tokio::time::sleep;
 
+use crate::plan::TENANT;
 use crate::plan::chance::Chance;
 use crate::record::coverage;
 use crate::record::trace::{Kind, Lane};
@@ -19,6 +20,7 @@ use crate::world::{admin, process};
 /// Timeout for requests to the admin service.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MOST_MACHINES: usize = 7;
+const MOST_SHARDS: u64 = 4;
 
 /// Sends a request to the admin service of that machine and records the answer.
 pub fn ask(run: &Run, machine: &Arc<Machine>, request: Request, text: String) {
@@ -49,6 +51,23 @@ pub fn drain(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
         sleep(lasts).await;
         run.leader().inspect(|leader| ask(&run, leader, request(false), format!("end of the drain of member {id}")));
     });
+}
+
+/// Changes the number of shards of the plan's tenant again and again. That is no fault, so it also happens in calm runs.
+pub async fn reshard(run: Arc<Run>) {
+    let mut chance = Chance::new(run.plan.seed.rotate_left(36));
+    while !run.is_healed() {
+        let shards = chance.between(1, MOST_SHARDS) as usize;
+        let text = format!("change to {shards} shards");
+        ask(&run, chance.pick(&run.machines()), with_shards(TENANT, shards), text);
+        sleep(chance.millis(1000, 6000)).await;
+    }
+}
+
+/// The request that changes a tenant's number of shards.
+pub fn with_shards(tenant: &str, shards: usize) -> Request {
+    let options = TenantOptions { shards: Some(shards), ..TenantOptions::default() };
+    Request::Tenant(TenantRequest::Set { name: tenant.to_owned(), options })
 }
 
 /// Adds or removes a member, or asks the leader to leave.

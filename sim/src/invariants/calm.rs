@@ -23,7 +23,7 @@ fn judge(ops: &[Op], leaders: usize) -> Result<(), String> {
     if leaders != 1 {
         return Err(format!("{leaders} leaders were elected"));
     }
-    let turned_away = |op: &&Op| matches!(&op.outcome, Outcome::Failed(why) if why.starts_with("CLUSTERDOWN"));
+    let turned_away = |op: &&Op| matches!(&op.outcome, Outcome::Failed(why) if why.starts_with("CLUSTERDOWN") || why.starts_with("TRYAGAIN"));
     if let Some(op) = ops.iter().find(turned_away) {
         return Err(format!("{op}"));
     }

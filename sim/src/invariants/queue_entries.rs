@@ -28,6 +28,10 @@ pub fn read_entry(log: &mut Log, time: u64, entry: &[u8]) {
                 log.closed(owner);
                 continue;
             }
+            UnitFacts::Step(words) if words.contains("release") => {
+                log.moved();
+                continue;
+            }
             _ => continue,
         };
         for (_, args) in commands.into_iter().filter(on_queues) {

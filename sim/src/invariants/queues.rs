@@ -70,8 +70,8 @@ pub struct Log {
     places: BTreeMap<String, (usize, usize)>,
     /// The member that proposed the blocking command with this text.
     owners: BTreeMap<String, u128>,
-    /// When the group removed the blocked clients of a member.
-    closed: Vec<(usize, u128)>,
+    /// When the group removed the blocked clients of a member, or of all.
+    closed: Vec<(usize, Option<u128>)>,
     /// Time and place of each entry that may have put elements back.
     returns: Vec<(u64, usize)>,
     /// Machine and life of the processes that are members until the end.
@@ -92,7 +92,12 @@ impl Log {
     }
 
     pub fn closed(&mut self, owner: u128) {
-        self.closed.push((self.times.len(), owner));
+        self.closed.push((self.times.len(), Some(owner)));
+    }
+
+    /// A move of buckets may have removed blocked clients. Their members propose them again.
+    pub fn moved(&mut self) {
+        self.closed.push((self.times.len(), None));
     }
 
     /// The group may have put back elements that it held for a member.
@@ -145,7 +150,7 @@ impl Log {
         };
         let owner = self.owners.get(name);
         // Its member proposes it again, after the others. Clients cannot observe when that succeeds.
-        let closed = self.closed.iter().find(|(at, of)| *at > first && Some(of) == owner);
+        let closed = self.closed.iter().find(|(at, of)| *at > first && (of.is_none() || of.as_ref() == owner));
         // The group may have served it at any earlier place, and put the element back when it removed the call.
         if closed.is_some_and(|(at, _)| self.time(at - 1) < take.ret) && take.got()?.is_empty() {
             return None;

@@ -135,6 +135,8 @@ pub struct Plan {
     pub admins: usize,
     /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
     pub has_tenant: bool,
+    /// An operator keeps changing the number of that tenant's shards.
+    pub has_shards: bool,
     /// The eviction policy. With one, a further client fills the memory.
     pub eviction: Option<&'static str>,
     /// Whether clients also send operations as scripts.
@@ -224,7 +226,7 @@ impl Plan {
     pub fn use_no_extras(&mut self) {
         (self.workers, self.caches, self.messengers, self.scripts) = (0, 0, 0, false);
         (self.retriers, self.admins, self.eviction) = (0, 0, None);
-        (self.has_tenant, self.tuning.load_ms) = (false, 0);
+        (self.has_tenant, self.has_shards, self.tuning.load_ms) = (false, false, 0);
         self.faults.retain(|fault| *fault != Fault::Drain);
     }
 
@@ -338,6 +340,7 @@ impl Plan {
             // After a change of the users, a member that is cut off rejects nearly everything.
             admins: *more.pick(&[0, 0, 0, 2]),
             has_tenant: false,
+            has_shards: false,
             eviction: None,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
@@ -371,6 +374,11 @@ impl Plan {
             plan.use_tenant();
             let drains = plan.faults.len().div_ceil(4);
             plan.faults.extend([Fault::Drain].repeat(drains));
+            plan.has_shards = Chance::new(seed.rotate_left(28)).one_in(2);
+        }
+        // Each change of a user locks all shards for several entries. Slow ones would keep the keys locked most of the time.
+        if plan.has_shards && plan.faults.is_empty() && plan.admins > 0 {
+            (plan.tuning.step_us, plan.tuning.write_timeout_ms) = (0, 5000);
         }
         plan
     }

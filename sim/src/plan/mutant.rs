@@ -4,6 +4,7 @@
 //! engine, the client. A fault that must be inside the server is one line there, guarded by `quorate_storage::mutants`,
 //! which exists only under `--cfg madsim`. No release contains any of them.
 
+pub use quorate_keyspace::base::mutants::Mutant as InKeyspace;
 pub use quorate_storage::mutants::Mutant as Inside;
 
 /// A deliberate fault.
@@ -32,11 +33,15 @@ pub enum Mutant {
     IdempotencyKeysForgotten,
     ProtectedKeysEvicted,
     Inside(Inside),
+    InKeyspace(InKeyspace),
 }
 
-impl Mutant {
-    /// The fault inside the server, if it is one.
-    pub fn inside(self) -> Option<Inside> {
-        if let Mutant::Inside(inside) = self { Some(inside) } else { None }
-    }
+/// Sets the fault inside the server, if it is one, for the run on this thread.
+pub fn inject(mutant: Option<Mutant>) {
+    quorate_storage::mutants::set(if let Some(Mutant::Inside(inside)) = mutant { Some(inside) } else { None });
+    quorate_keyspace::base::mutants::set(if let Some(Mutant::InKeyspace(inside)) = mutant {
+        Some(inside)
+    } else {
+        None
+    });
 }

@@ -28,6 +28,7 @@ pub const HEARD: &str = "messages received";
 pub const REPEATED: &str = "writes repeated after their reply";
 pub const DENIED: &str = "commands after a revocation";
 pub const TENANT_LEADERS: &str = "leaders of a tenant";
+pub const MOVES: &str = "moves of buckets";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -41,6 +42,7 @@ const CHIEF: &[(u64, &str)] = &[
     (30, CACHED),
     (40, HEARD),
     (40, TENANT_LEADERS),
+    (80, MOVES),
     (30, REPEATED),
     (50, DENIED),
     (200, FULL),

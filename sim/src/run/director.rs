@@ -8,11 +8,10 @@ use madsim::task::NodeId;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::faults::nemesis;
+use crate::faults::{nemesis, operator};
 use crate::invariants::{convergence, messages as delivery};
-use crate::plan::Plan;
 use crate::plan::chance::Chance;
-use crate::plan::mutant::Mutant;
+use crate::plan::{Plan, mutant};
 use crate::record::history::Op;
 use crate::record::trace::{Kind, Lane, Recorded, fingerprint};
 use crate::run::report::{Figures, Report};
@@ -39,7 +38,7 @@ pub fn run(plan: Plan) -> Report {
 
 fn here(plan: Plan) -> Report {
     let seed = plan.seed;
-    quorate_storage::mutants::set(plan.mutant.and_then(Mutant::inside));
+    mutant::inject(plan.mutant);
     let mut config = madsim::Config::default();
     let (from, to) = plan.latency();
     config.net.send_latency = from..to;
@@ -108,6 +107,9 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
         } else {
             node.spawn(eviction::work(Caller::new(number, run.clone())))
         });
+    }
+    if run.plan.has_shards {
+        tokio::spawn(operator::reshard(run.clone()));
     }
     match run.plan.scenario {
         Some(name) => scenarios::named(name.0).play(&run).await,

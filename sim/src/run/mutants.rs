@@ -9,7 +9,7 @@ use crate::invariants::{
     linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness,
     state_machine, survival, transactions,
 };
-use crate::plan::mutant::{Inside, Mutant};
+use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
 use crate::scenarios;
 use crate::workloads::{retries, users};
@@ -101,6 +101,13 @@ fn full_queues(plan: &mut Plan) {
 fn with_messages(plan: &mut Plan) {
     plan.messengers = 6;
     plan.tuning.known_level = LEVEL;
+}
+
+/// A tenant whose number of shards keeps changing.
+fn with_shards(plan: &mut Plan) {
+    plan.use_tenant();
+    (plan.has_shards, plan.machines, plan.padding, plan.preload) = (true, 3, 0, 0);
+    (plan.tuning.step_us, plan.fault_every) = (0, Duration::from_millis(1500));
 }
 
 /// Users that change, and no other clients.
@@ -576,6 +583,47 @@ pub const ROWS: &[MutantSpec] = &[
     }),
     scripted(Mutant::Inside(Inside::NoSecondRound), "a read of several shards asks each only once", blackouts),
     scripted(Mutant::Inside(Inside::DecisionForgottenEarly), "a decision is gone before all shards have it", blackouts),
+    scripted(Mutant::InKeyspace(InKeyspace::ReadsIgnoreLocks), "reads see keys that are locked", blackouts),
+    MutantSpec {
+        mutant: Mutant::InKeyspace(InKeyspace::OwnershipUnchecked),
+        words: "a shard serves keys that it has released",
+        within: 5,
+        oracles: LINEAR,
+        faults: &[],
+        needs: with_shards,
+    },
+    MutantSpec {
+        mutant: Mutant::InKeyspace(InKeyspace::FloorNotRaised),
+        words: "a checkpoint omits the buckets that have moved",
+        within: 5,
+        oracles: LOST,
+        faults: &[Fault::KillSome],
+        needs: |plan| {
+            with_shards(plan);
+            plan.use_small_log();
+            (plan.preload, plan.tuning.snapshot_rate) = (24, 0);
+        },
+    },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::DoubtRerouted),
+        words: "a write in doubt is routed again",
+        within: 5,
+        oracles: LINEAR,
+        faults: LOSSES,
+        needs: with_shards,
+    },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::DropBeforeCheckpoints),
+        words: "the source of a move drops its buckets too early",
+        within: 5,
+        oracles: &[convergence::NAME, convergence::PLACEMENT],
+        faults: &[Fault::Blackout],
+        needs: with_shards,
+    },
+    scripted(Mutant::Inside(Inside::CommitAfterAbort), "shards commit what the coordinator has aborted", blackouts),
+    scripted(Mutant::Inside(Inside::CommitWithoutAllBuckets), "a transaction overlooks moving buckets", |plan| {
+        play(plan, "a_transaction_on_all_shards_misses_no_moving_bucket");
+    }),
     scripted(Mutant::Inside(Inside::GapMeansNotRun), "after a gap in its feed, a member repeats its writes", |plan| {
         play(plan, "a_write_is_not_repeated_after_a_gap_in_the_feed");
     }),
@@ -608,6 +656,7 @@ impl MutantSpec {
     pub fn name(&self) -> String {
         match self.mutant {
             Mutant::Inside(inside) => format!("{inside:?}"),
+            Mutant::InKeyspace(inside) => format!("{inside:?}"),
             mutant => format!("{mutant:?}"),
         }
     }

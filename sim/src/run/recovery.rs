@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use madsim::runtime::Handle;
+use quorate_shard::tenants::Tenant;
 use tokio::time::sleep;
 
 use crate::invariants::convergence;
+use crate::record::coverage;
 use crate::run::verdict;
 use crate::workloads::client::Client;
 use crate::world::run::Run;
@@ -40,10 +42,13 @@ pub async fn check(run: &Arc<Run>) {
     }
     verdict::look(run).await;
     if run.plan.has_tenant
-        && let Err(why) = placement_stays(run).await
+        && let Err(why) = run.until_placed().await
     {
         return run.trace.violation(convergence::PLACEMENT, why);
     }
+    let catalog = run.leader().and_then(|leader| leader.group()).map(|main| Tenant::all(&main.catalog()));
+    let moves: u64 = catalog.iter().flat_map(|all| all.values()).map(|tenant| tenant.sharding.moves).sum();
+    (0..moves).for_each(|_| run.cover(coverage::MOVES));
     let deadline = run.trace.now() + convergence::BACK;
     let applied =
         || run.machines().iter().filter_map(|one| one.tenant_group()?.applied_index()).collect::<BTreeSet<_>>();
@@ -52,25 +57,6 @@ pub async fn check(run: &Arc<Run>) {
             return run.trace.violation(convergence::NAME, format!("the tenant's replicas are at {:?}", applied()));
         }
         sleep(Duration::from_millis(50)).await;
-    }
-}
-
-/// Waits until the replicas are where they belong, and the placer has changed nothing for a while.
-async fn placement_stays(run: &Run) -> Result<(), String> {
-    let (deadline, mut seen) = (run.trace.now() + convergence::PLACED, (None, run.trace.now()));
-    loop {
-        let why = run.misplaced().await;
-        let version = run.leader().and_then(|leader| Some(leader.group()?.catalog().version)).filter(|_| why.is_none());
-        if version.is_none() || version != seen.0 {
-            seen = (version, run.trace.now());
-        }
-        if run.trace.now() - seen.1 >= convergence::STAYS {
-            return Ok(());
-        }
-        if run.trace.now() > deadline {
-            return Err(why.unwrap_or_else(|| "the placement keeps changing".to_owned()));
-        }
-        sleep(Duration::from_millis(100)).await;
     }
 }
 

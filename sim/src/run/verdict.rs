@@ -117,7 +117,7 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
         done: count(|o| matches!(o, Outcome::Done(_) | Outcome::Aborted)),
         unknown: count(|o| matches!(o, Outcome::Unknown(_))),
         failed: count(|o| matches!(o, Outcome::Failed(_))),
-        applied: run.oracles.states.lock().len(),
+        applied: run.oracles.states.lock().values().map(|history| history.len()).sum(),
         leaders: run.oracles.main.elections.count(),
         not_judged,
         seen: run.seen.lock().clone(),

@@ -153,6 +153,11 @@ pub const ALL: &[Scenario] = &[
         plan.use_no_extras();
     }),
     scenario!(shards::blackouts_leave_no_lock_and_no_half_transaction, |plan| plan.latency_ms = (1, 8)),
+    scenario!(shards::a_transaction_on_all_shards_misses_no_moving_bucket),
+    scenario!(shards::a_write_costs_no_more_in_a_larger_cluster, |plan| {
+        (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (0, 0), 100);
+        (plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (500, 2000);
+    }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
         64 << 10),
@@ -198,7 +203,7 @@ fn with_snapshots(plan: &mut Plan) {
 
 /// The plan of the seed, with few clients, a short log, and always the most common faults.
 fn with_random_faults(plan: &mut Plan) {
-    *plan = Plan { has_tenant: false, ..Plan::of(plan.seed) };
+    *plan = Plan { has_tenant: false, has_shards: false, ..Plan::of(plan.seed) };
     (plan.machines, plan.clients, plan.padding) = (plan.machines.max(3), 2, 0);
     (plan.tuning.known_level, plan.tuning.forms) = (LEVEL, false);
     plan.use_small_log();

@@ -16,7 +16,7 @@ fn holders(s: &Stage) -> (Vec<usize>, Vec<usize>) {
 }
 
 fn leader_and_followers(s: &Stage) -> Result<(usize, Vec<usize>), String> {
-    let leads = |number: &usize| s.machine(*number).is_ok_and(|machine| machine.leads_tenant());
+    let leads = |number: &usize| s.machine(*number).is_ok_and(|machine| machine.leads_slot(0));
     let (leader, followers): (Vec<usize>, Vec<usize>) = holders(s).0.into_iter().partition(leads);
     Ok((*leader.first().ok_or("the tenant has no leader")?, followers))
 }
@@ -132,8 +132,7 @@ pub async fn a_leader_that_was_replaced_while_cut_off_serves_and_deletes_its_rep
     s.wait(3000).await;
     s.admin(others[0], Request::Shards(ShardRequest::Drain { id, drains: true })).await?;
     let lacks_it = |number: &usize| {
-        let tenant =
-            s.machine(*number).ok().filter(|machine| machine.leads_tenant()).and_then(|one| one.tenant(TENANT));
+        let tenant = s.machine(*number).ok().filter(|machine| machine.leads_slot(0)).and_then(|one| one.tenant(TENANT));
         tenant.is_some_and(|tenant| !tenant.group().voters().contains(&id))
     };
     s.until("the tenant has removed it", || others.iter().any(lacks_it)).await?;

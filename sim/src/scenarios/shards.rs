@@ -1,17 +1,22 @@
 //! Shards: transactions across them, and moves of buckets between them.
 //!
-//! The oracles watch only `default`, so the script checks its tenant itself.
+//! The bank is a tenant that the oracles do not watch, so its scripts check it themselves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate::admin::api::{Request, ShardRequest, TenantOptions, TenantRequest};
+use madsim::net::NetSim;
+use quorate::admin::api::{Request, ShardRequest};
 use quorate::resp::Reply;
+use quorate_keyspace::slot_of;
 use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
-use super::script::{ScenarioResult, Stage, expect};
+use super::script::{ScenarioResult, Stage, expect, say};
 use super::tenants::{PASSWORD, ask, back_up, create};
+use crate::faults::operator::with_shards;
+use crate::plan::TENANT;
 use crate::workloads::caller::Caller;
 
 const BANK: &str = "a";
@@ -40,7 +45,7 @@ impl Bank {
         create(s, BANK).await?;
         let zeros: String = ACCOUNTS.iter().map(|account| format!(" {account} 0")).collect();
         insist(s, &mut s.caller(), &format!("MSET transfers 0 token-a 0{zeros}")).await?;
-        reshard(s, shards).await?;
+        reshard(s, BANK, shards).await?;
         let transfers = Arc::new(Transfers::default());
         let clients = |_| {
             [tokio::spawn(transfer(s.clone(), transfers.clone())), tokio::spawn(audit(s.clone(), transfers.clone()))]
@@ -74,7 +79,7 @@ pub async fn a_bank_keeps_its_total_while_shards_come_and_go(s: Stage) -> Scenar
     s.random_faults().await;
     bank.stop_clients().await?;
     for shards in [3, 1] {
-        reshard(&s, shards).await?;
+        reshard(&s, BANK, shards).await?;
         bank.inspect(&s).await?;
     }
     Ok(())
@@ -95,6 +100,68 @@ pub async fn blackouts_leave_no_lock_and_no_half_transaction(s: Stage) -> Scenar
     bank.inspect(&s).await
 }
 
+/// A transaction locks the shards one after the other, so buckets can leave one that it has yet to lock.
+pub async fn a_transaction_on_all_shards_misses_no_moving_bucket(s: Stage) -> ScenarioResult {
+    let mut bank = Bank::open(&s, 1).await?;
+    bank.stop_clients().await?;
+    bank.transfers.is_over.store(false, Relaxed);
+    bank.tasks.push(tokio::spawn(count_keys(s.clone(), bank.transfers.clone())));
+    for shards in [4, 2, 4, 1] {
+        reshard(&s, BANK, shards).await?;
+    }
+    bank.stop_clients().await?;
+    bank.inspect(&s).await
+}
+
+/// The cluster grows from 3 to 30 members, over which the replicas of four shards spread.
+pub async fn a_write_costs_no_more_in_a_larger_cluster(s: Stage) -> ScenarioResult {
+    reshard(&s, TENANT, 4).await?;
+    let mut first = None;
+    for members in [3, 30] {
+        while s.numbers().len() < members {
+            let (new, _) = s.taken_in_by(s.leader().await?).await?;
+            s.serves(new.number).await?;
+        }
+        s.run.until_placed().await?;
+        let cost = cost_of_a_write(&s).await?;
+        s.note(format!("{members} members: a write takes {:.2} messages and {:.2} syncs", cost[0], cost[1]));
+        // The heartbeats of two windows differ a little. A message to each member would triple the cost.
+        let is_alike = cost.iter().zip(*first.get_or_insert(cost)).all(|(now, first)| (1.0..first * 1.1).contains(now));
+        expect(is_alike, format!("a write takes {cost:?} messages and syncs, and took {first:?}"))?;
+    }
+    Ok(())
+}
+
+/// What single writes at the leaders of all shards add to the messages and the syncs of the whole cluster.
+async fn cost_of_a_write(s: &Stage) -> Result<[f64; 2], String> {
+    const WRITES: usize = 170;
+    /// A multiple of the periods of heartbeats and reports, which take place anyway.
+    const WINDOW: Duration = Duration::from_secs(8);
+    let counts = || {
+        let syncs = s.run.machines().iter().map(|machine| machine.syncs.load(Relaxed)).sum();
+        [NetSim::current().stat().msg_count, syncs]
+    };
+    let mut clients = Vec::new();
+    for key in ACCOUNTS {
+        let leads = || s.run.machines().into_iter().find(|machine| machine.leads_slot(slot_of(key.as_bytes())));
+        clients.push((key, s.connection(leads().ok_or("a shard has no leader")?.number).await?));
+    }
+    let (before, window) = (counts(), sleep(WINDOW));
+    for (key, client) in &mut clients {
+        for _ in 0..WRITES {
+            expect(say(client, &["SET", key, "1"]).await?.error().is_none(), "a write has failed")?;
+        }
+    }
+    expect(!window.is_elapsed(), "the writes take longer than the window")?;
+    window.await;
+    let busy = counts();
+    sleep(WINDOW).await;
+    let idle = counts();
+    Ok([0, 1].map(|at| {
+        (busy[at] - before[at]).saturating_sub(idle[at] - busy[at]) as f64 / (WRITES * ACCOUNTS.len()) as f64
+    }))
+}
+
 /// Repeats a command until it succeeds.
 async fn insist(s: &Stage, client: &mut Caller, command: &str) -> Result<Reply, String> {
     let deadline = s.deadline();
@@ -107,22 +174,17 @@ async fn insist(s: &Stage, client: &mut Caller, command: &str) -> Result<Reply, 
     }
 }
 
-fn with_shards(shards: usize) -> Request {
-    let options = TenantOptions { shards: Some(shards), ..TenantOptions::default() };
-    Request::Tenant(TenantRequest::Set { name: BANK.to_owned(), options })
-}
-
-/// Returns when the bank has this many shards.
-async fn reshard(s: &Stage, shards: usize) -> ScenarioResult {
+/// Returns when a tenant has this many shards.
+async fn reshard(s: &Stage, tenant: &str, shards: usize) -> ScenarioResult {
     let (deadline, mut is_set) = (s.deadline() + Duration::from_secs(120), false);
     loop {
-        let request = if is_set { Request::Shards(ShardRequest::List) } else { with_shards(shards) };
+        let request = if is_set { Request::Shards(ShardRequest::List) } else { with_shards(tenant, shards) };
         let answer = s.admin(s.leader().await?, request).await;
         match &answer {
             Ok(list) if is_set && list["resharding"].as_array().is_none_or(Vec::is_empty) => return Ok(()),
             _ => is_set |= answer.is_ok(),
         }
-        expect(s.run.trace.now() < deadline, format!("the bank does not get {shards} shards: {answer:?}"))?;
+        expect(s.run.trace.now() < deadline, format!("{tenant} does not get {shards} shards: {answer:?}"))?;
         s.wait(200).await;
     }
 }
@@ -131,7 +193,7 @@ async fn change_shards(s: Stage) -> ScenarioResult {
     let mut client = s.caller();
     while !s.run.is_healed() && client.goes_on(4000).await {
         let (number, shards) = (*client.chance.pick(&s.numbers()), client.chance.between(1, 5) as usize);
-        if s.admin(number, with_shards(shards)).await.is_ok() {
+        if s.admin(number, with_shards(BANK, shards)).await.is_ok() {
             s.run.cover("changes of the number of shards");
         }
     }
@@ -199,6 +261,19 @@ async fn audit(s: Stage, transfers: Arc<Transfers>) -> ScenarioResult {
         if let Some(reply) = ask(&mut client, BANK, &balances()).await {
             check(&reply, least, &transfers)?;
             s.run.cover("reads across shards");
+        }
+    }
+    Ok(())
+}
+
+/// Locks all shards again and again.
+async fn count_keys(s: Stage, transfers: Arc<Transfers>) -> ScenarioResult {
+    let mut client = s.caller();
+    while !transfers.is_over.load(Relaxed) {
+        s.wait(client.chance.between(1, 10)).await;
+        if let Some(Reply::Array(replies)) = ask(&mut client, BANK, "MULTI; DBSIZE; INCRBY transfers 0; EXEC").await {
+            expect(replies[0] == Reply::Int(KEYS), format!("the bank has {:?} keys", replies[0]))?;
+            s.run.cover("transactions on all shards");
         }
     }
     Ok(())

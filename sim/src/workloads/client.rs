@@ -249,7 +249,11 @@ impl Client {
     }
 
     /// Sometimes a client sends its next operation as a script.
-    fn script(&mut self) -> Option<Script> {
+    fn script(&mut self, draft: &operations::Draft) -> Option<Script> {
+        // With shards, scripts cannot list keys.
+        if self.run.plan.has_shards && draft.cmds.iter().any(|cmd| matches!(cmd.act, Act::Listed(_))) {
+            return None;
+        }
         let machine = self.connection.as_ref()?.machine;
         if !self.run.plan.scripts || self.run.may(machine) != Allowed::All || !self.chance.one_in(4) {
             return None;
@@ -356,7 +360,7 @@ impl Client {
 
     /// Sends one operation and waits for its outcome.
     pub async fn one(&mut self, draft: operations::Draft) -> Outcome {
-        let script = self.script();
+        let script = self.script(&draft);
         let op = self.begin(draft, script);
         let timeout = self.timeout();
         let Some(mut connection) = self.connection.take() else { return Outcome::Failed("no connection".into()) };
@@ -489,7 +493,7 @@ impl Client {
         let mut ops = Vec::new();
         for _ in 0..count {
             let draft = operations::draw(&mut self.chance, &mut self.written, self.number, &self.run.plan);
-            let script = self.script();
+            let script = self.script(&draft);
             ops.push((self.begin(draft, script), self.chance.next()));
         }
         let timeout = self.timeout();
@@ -539,7 +543,7 @@ impl Client {
         let timeout = self.timeout();
         let object = draft.object;
         let look = operations::Draft { object, cmds: vec![Cmd { key: 0, act: Act::Get }], transaction: false };
-        let (look, script) = (self.begin(look, None), self.script());
+        let (look, script) = (self.begin(look, None), self.script(&draft));
         let Some(mut connection) = self.connection.take() else { return };
         let name = key_name(object, 0);
         let mut commands = vec![vec!["GET".to_owned(), name.clone()]];

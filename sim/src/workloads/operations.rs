@@ -122,8 +122,9 @@ pub fn draw(chance: &mut Chance, written: &mut u64, client: usize, plan: &Plan) 
         }
         Shape::Expiring if read => one(match chance.below(6) {
             0 | 1 => Act::Pttl,
-            2 => Act::Listed(Listing::Keys),
-            3 => Act::Listed(Listing::Scan),
+            // With shards, a page ends early, and a member that redirects lists only its own keys.
+            2 if !plan.has_shards || plan.tuning.follower_mode == "proxy" => Act::Listed(Listing::Keys),
+            3 if !plan.has_shards => Act::Listed(Listing::Scan),
             _ => Act::Get,
         }),
         Shape::Expiring => one(match chance.below(8) {

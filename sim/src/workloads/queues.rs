@@ -46,12 +46,12 @@ pub const LIST: &Queue = &Queue {
 };
 
 pub const JOBS: &Queue = &Queue {
-    key: "queue:jobs",
+    key: "queue:{jobs}",
     prepare: "",
-    push: &["LPUSH queue:jobs @", "LPUSH queue:jobs @ @"],
-    take: &["BLMOVE queue:jobs queue:taken RIGHT LEFT ~", "BRPOPLPUSH queue:jobs queue:taken ~"],
-    look: &["LRANGE queue:jobs 0 -1"],
-    rest: &["LRANGE queue:jobs 0 -1", "LRANGE queue:taken 0 -1"],
+    push: &["LPUSH queue:{jobs} @", "LPUSH queue:{jobs} @ @"],
+    take: &["BLMOVE queue:{jobs} queue:{jobs}taken RIGHT LEFT ~", "BRPOPLPUSH queue:{jobs} queue:{jobs}taken ~"],
+    look: &["LRANGE queue:{jobs} 0 -1"],
+    rest: &["LRANGE queue:{jobs} 0 -1", "LRANGE queue:{jobs}taken 0 -1"],
     keeps: true,
 };
 

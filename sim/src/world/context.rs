@@ -1,5 +1,6 @@
 //! The part of a run that its machines see.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use madsim::runtime::{Handle, NodeHandle};
@@ -24,7 +25,8 @@ pub struct Oracles {
     pub main: GroupOracles,
     /// For the tenant of the plan.
     pub tenant: GroupOracles,
-    pub states: Mutex<state_machine::CanonicalHistory>,
+    /// By the name of the shard.
+    pub states: Mutex<BTreeMap<String, state_machine::CanonicalHistory>>,
     pub known_members: known_members::CommittedMembers,
     pub memory: Mutex<memory::Memory>,
     pub queues: Mutex<queues::Log>,

@@ -21,21 +21,22 @@ const SECRET_AT: usize = 1;
 pub struct CheckedEngine {
     engine: Arc<Engine>,
     machine: Arc<Machine>,
+    shard: String,
     replica: Replica,
     /// For a mutant: the previous view.
     before: Mutex<Option<Arc<dyn View>>>,
 }
 
 impl CheckedEngine {
-    pub fn new(engine: Arc<Engine>, machine: Arc<Machine>) -> Self {
+    pub fn new(shard: &str, engine: Arc<Engine>, machine: Arc<Machine>) -> Self {
         *machine.engine.lock() = Arc::downgrade(&engine);
         let replica = Replica::new(engine.clone(), machine.number, machine.context.trace.clone());
-        Self { engine, machine, replica, before: Mutex::new(None) }
+        Self { engine, machine, shard: shard.to_owned(), replica, before: Mutex::new(None) }
     }
 
     fn applied(&self, entry: &Bytes) {
         let Context { oracles, trace, plan, .. } = &*self.machine.context;
-        if self.replica.applied(&mut oracles.states.lock(), entry) {
+        if self.replica.applied(oracles.states.lock().entry(self.shard.clone()).or_default(), entry) {
             queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
             if plan.eviction.is_some() {
                 oracles.memory.lock().applied(self.engine.current().footprint(), trace);
@@ -139,7 +140,7 @@ impl StateMachine for CheckedEngine {
 
     fn install_at(&self, index: u64, view: Arc<dyn View>) {
         self.engine.install_at(index, view);
-        self.replica.installed(&self.machine.context.oracles.states.lock());
+        self.replica.installed(self.machine.context.oracles.states.lock().entry(self.shard.clone()).or_default());
     }
 }
 

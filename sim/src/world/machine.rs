@@ -17,6 +17,7 @@ use quorate::node::{Stop, StopRequest};
 use quorate_keyspace::LEVEL;
 use quorate_raft::{Group, Node, ReplicaId};
 use quorate_shard::engine::Engine;
+use quorate_shard::executor::Router;
 use quorate_shard::process::ProcessCx;
 use quorate_storage::checkpoint::MemRows;
 use quorate_storage::disk::Disk;
@@ -79,6 +80,8 @@ pub struct Machine {
     pub skew_us: AtomicI64,
     /// Maximum duration of a log sync.
     pub sync_us: AtomicU64,
+    /// The number of times that its log has written and synced.
+    pub syncs: AtomicU64,
     /// It starts with the command line that founds the group. Otherwise it joins.
     pub(super) begins: AtomicBool,
     /// The disk is damaged beyond what a member must survive; an operator has to replace it.
@@ -119,6 +122,7 @@ impl Machine {
             power: Mutex::new(Power::Off),
             skew_us: AtomicI64::new(0),
             sync_us: AtomicU64::new(sync_us),
+            syncs: AtomicU64::new(0),
             begins: AtomicBool::new(begins),
             ruined: AtomicBool::new(false),
             faulty_disk: AtomicBool::new(false),
@@ -193,9 +197,10 @@ impl Machine {
         self.group().is_some_and(|group| group.is_leader())
     }
 
-    /// Whether it leads the tenant of the plan.
-    pub fn leads_tenant(&self) -> bool {
-        self.tenant(TENANT).is_some_and(|tenant| tenant.group().is_leader())
+    /// Whether it leads the shard of the plan's tenant that owns a slot.
+    pub fn leads_slot(&self, slot: u16) -> bool {
+        let leads = |home: Arc<Executor>| Router::new(home).of_slot(slot).group().is_leader();
+        self.tenant(TENANT).is_some_and(leads)
     }
 
     /// The log of this machine's replica of a group, while that is open.

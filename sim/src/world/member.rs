@@ -126,13 +126,17 @@ impl MemberEnvironment for SimWorld {
     }
 
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
-        if self.0.context.plan.has_tenant { engine } else { Arc::new(CheckedEngine::new(engine, self.0.clone())) }
+        if self.0.context.plan.has_tenant {
+            return engine;
+        }
+        Arc::new(CheckedEngine::new("default", engine, self.0.clone()))
     }
 
     fn tenant_machine(&self, tenant: &str, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
         self.0.record(Kind::Process, format!("opens a replica of {tenant}"));
         self.0.context.cover("replicas of tenants");
-        if tenant == TENANT { Arc::new(CheckedEngine::new(engine, self.0.clone())) } else { engine }
+        let is_watched = tenant.split(':').next() == Some(TENANT);
+        if is_watched { Arc::new(CheckedEngine::new(tenant, engine, self.0.clone())) } else { engine }
     }
 
     fn before_load(&self) -> BoxFuture<()> {
@@ -180,7 +184,9 @@ async fn drive(machine: Arc<Machine>, wal: Wal, mut driver: WalDriver, work: Arc
             continue;
         }
         sleep(machine.sync_time()).await;
-        while driver.run_once() {}
+        while driver.run_once() {
+            machine.syncs.fetch_add(1, Relaxed);
+        }
         if let Some(vote) = wal.group(1).vote().filter(|_| wal.failed().is_none()) {
             machine.context.oracles.main.elections.voted(machine.number, &vote, &machine.context.trace);
         }

@@ -3,14 +3,17 @@
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use madsim::task::NodeId;
 use parking_lot::Mutex;
+use quorate_shard::sharding::Sharding;
 use quorate_shard::tenants::Tenant;
+use tokio::time::sleep;
 
 use crate::invariants::cached_values::Look;
-use crate::invariants::messages;
 use crate::invariants::queues::Job;
+use crate::invariants::{convergence, messages};
 use crate::plan::Plan;
 use crate::plan::chance::Chance;
 use crate::record::history::Op;
@@ -112,7 +115,8 @@ impl Run {
 
     /// The leader half of the time, if there is one; otherwise any machine.
     pub fn leader_or_any(&self, chance: &mut Chance) -> Arc<Machine> {
-        let of_tenant = || self.machines().into_iter().find(|machine| machine.leads_tenant());
+        let slot = if self.plan.has_shards { chance.below(16384) as u16 } else { 0 };
+        let of_tenant = || self.machines().into_iter().find(|machine| machine.leads_slot(slot));
         let leader = if self.plan.has_tenant && !chance.one_in(4) { of_tenant() } else { self.leader() };
         leader.filter(|_| chance.one_in(2)).unwrap_or_else(|| chance.pick(&self.machines()).clone())
     }
@@ -121,7 +125,19 @@ impl Run {
     pub async fn misplaced(&self) -> Option<String> {
         let Some(main) = self.leader().and_then(|leader| leader.group()) else { return Some("no leader".to_owned()) };
         let wanted = main.voters().len().min(3);
-        for tenant in Tenant::all(&main.catalog()).into_values() {
+        let tenants = Tenant::all(&main.catalog());
+        for (home, tenant) in &tenants {
+            let Sharding { wanted: shards, moving, .. } = &tenant.sharding;
+            let others = tenants.values().filter(|other| other.shard_of == Some(*home)).count();
+            if moving.is_some()
+                || tenant.sharding.buckets(*home).len() != *shards
+                || others != if *shards == 1 { 0 } else { *shards }
+            {
+                return Some(format!(
+                    "{} has {others} further groups, and not {shards} shards: {moving:?}",
+                    tenant.name
+                ));
+            }
             let (name, machines) = (&tenant.name, self.machines());
             let groups = machines.iter().filter_map(|machine| Some(machine.tenant(name)?.group().clone()));
             let groups: Vec<_> =
@@ -141,6 +157,26 @@ impl Run {
             }
         }
         None
+    }
+
+    /// Waits until the replicas are where they belong, and the placer has changed nothing for a while.
+    pub async fn until_placed(&self) -> Result<(), String> {
+        let (deadline, mut seen) = (self.trace.now() + convergence::PLACED, (None, self.trace.now()));
+        loop {
+            let why = self.misplaced().await;
+            let version =
+                self.leader().and_then(|leader| Some(leader.group()?.catalog().version)).filter(|_| why.is_none());
+            if version.is_none() || version != seen.0 {
+                seen = (version, self.trace.now());
+            }
+            if self.trace.now() - seen.1 >= convergence::STAYS {
+                return Ok(());
+            }
+            if self.trace.now() > deadline {
+                return Err(why.unwrap_or_else(|| "the placement keeps changing".to_owned()));
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
     }
 
     /// The network node for that link number.

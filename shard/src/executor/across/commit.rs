@@ -97,6 +97,8 @@ impl Transaction<'_> {
                     }
                     _ => return Err(ExecError::invalid("a shard has sent a malformed reply")),
                 };
+            #[cfg(madsim)]
+            let buckets = if mutants::on(Mutant::CommitWithoutAllBuckets) { ALL_BUCKETS } else { buckets };
             // The lock of a whole shard is granted whatever keys the part names.
             if part.buckets & !buckets != 0 {
                 return Err(ExecError::MOVED);

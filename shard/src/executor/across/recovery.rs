@@ -7,6 +7,8 @@ use futures_util::future::join_all;
 use quorate_keyspace::TransactionId;
 use quorate_keyspace::steps::{Step, StepReply};
 use quorate_raft::GroupId;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep};
 
 use crate::executor::calls::PAUSE;
@@ -87,6 +89,8 @@ impl Executor {
         let step = match self.step_in(coordinator, &Step::Abort(id)).await? {
             _ if coordinator == self.group.id() => return Some(()),
             StepReply::Committed(decision, _) => may_commit.then_some(Step::Commit(id, decision))?,
+            #[cfg(madsim)]
+            _ if mutants::on(Mutant::CommitAfterAbort) => Step::Commit(id, Default::default()),
             _ => Step::Abort(id),
         };
         self.step(&step).await.ok().map(drop)

@@ -1,0 +1,25 @@
+//! Deliberate faults for the simulator, like `quorate_storage::mutants`. This crate must not depend on that one.
+
+use std::cell::Cell;
+
+/// A deliberate fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// A shard serves slots that it has released.
+    OwnershipUnchecked,
+    /// A read outside the log sees keys that a transaction has locked.
+    ReadsIgnoreLocks,
+    /// Buckets that have moved do not count as changed, so the next checkpoint omits them.
+    FloorNotRaised,
+}
+
+thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });
+
+/// Sets the fault for all members of the run on this thread.
+pub fn set(mutant: Option<Mutant>) {
+    HERE.set(mutant);
+}
+
+pub(crate) fn on(mutant: Mutant) -> bool {
+    HERE.get() == Some(mutant)
+}
