@@ -1,6 +1,7 @@
 //! Client libraries in plain, Sentinel and Cluster mode, while leaders are killed and all members restart.
 
 use std::net::SocketAddr;
+use std::process::Command;
 use std::sync::atomic::Ordering::SeqCst;
 
 use quorate_testkit::{Cluster, ClusterOptions, wait_until};
@@ -88,6 +89,29 @@ fn all_libraries_follow_the_group_in_all_modes() {
         restart(&mut cluster, at);
         progress();
     }
+    programs.into_iter().for_each(Program::finish);
+}
+
+#[test]
+fn cluster_clients_follow_their_keys_through_splits_and_a_kill() {
+    let mut cluster =
+        Cluster::start(ClusterOptions::new(BINARY).args("--follower-mode redirect --cluster-enabled yes"));
+    let addrs = cluster.addrs();
+    let mut programs = ["redis-py", "ioredis", "node-redis"].map(|library| start(&cluster, library, "cluster", &addrs));
+    let urls = addrs.iter().map(|addr| format!("redis://{addr}")).collect();
+    let mut client = RustClient { mode: "cluster", urls, connection: None, acknowledged: 0 };
+    let succeeds = |program: &str, line: String| {
+        Command::new(program).args(line.split(' ')).output().unwrap().status.success().then_some(())
+    };
+    let admin = cluster.members[0].admin_url();
+    // The feature level rises shortly after the start.
+    wait_until("it has four shards", || succeeds(BINARY, format!("tenant set default --shards 4 --admin {admin}")));
+    wait_until("all members name the same masters", || succeeds("redis-cli", format!("--cluster check {}", addrs[1])));
+    Program::all_progress(&mut programs);
+    client.progress();
+    cluster.members[0].kill();
+    Program::all_progress(&mut programs);
+    client.progress();
     programs.into_iter().for_each(Program::finish);
 }
 

@@ -1,5 +1,6 @@
 //! CLUSTER: shows a tenant with one shard as a primary with replicas. With several, each member is the master of the buckets that it
-//! leads, and has no replicas, because clients expect one role for each address.
+//! leads. Clients expect one role for each address, so only members that lead no shard appear as replicas. Without those, a client could
+//! learn of a single master, and be lost when that dies.
 //!
 //! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like Redis without cluster support,
 //! because some plain clients probe with CLUSTER NODES.
@@ -99,7 +100,9 @@ impl Nodes {
                 masters.iter().filter(|(id, _)| *id == member.status.id).fold(0, |all, (_, more)| all | more)
             };
             members.retain(|member| member.serves() || led(member) != 0 || member.status.id == status.id);
-            return Self { buckets: members.iter().map(led).collect(), status, members, group };
+            members.sort_by_key(|member| led(member) == 0);
+            let masters = members.iter().filter(|member| led(member) != 0).count().max(1);
+            return Self { buckets: members.iter().take(masters).map(led).collect(), status, members, group };
         }
         let leads = |member: &Listed| status.leader == Some(member.status.id) && member.presence != Presence::Down;
         members
@@ -117,7 +120,8 @@ impl Nodes {
 
     /// The master at this position, and its replicas.
     fn shard(&self, at: usize) -> impl Iterator<Item = &Listed> {
-        self.members.get(at).into_iter().chain(self.members.iter().skip(self.buckets.len()))
+        let replicas = self.members.iter().skip(self.buckets.len()).filter(move |_| at == 0);
+        self.members.get(at).into_iter().chain(replicas)
     }
 
     /// The line of the member at this position in CLUSTER NODES.
@@ -235,9 +239,12 @@ fn replicas<'a>(
             Some(at) if at >= nodes.buckets.len() => {
                 return Err(CmdError::fixed("ERR The specified node is not a master"));
             }
-            Some(_) => out.array(nodes.members.len() - nodes.buckets.len()),
+            Some(0) => {
+                out.array(nodes.members.len() - nodes.buckets.len());
+                (nodes.buckets.len()..nodes.members.len()).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
+            }
+            Some(_) => out.array(0),
         }
-        (nodes.buckets.len()..nodes.members.len()).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
         Ok(())
     })
 }
