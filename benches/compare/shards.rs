@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use quorate_testkit::ports::PortBlock;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, wait_for, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, RedisServer, wait_for, wait_until};
 
 use crate::failover::{Gaps, Route, Writers};
 use crate::load::{self, Keys, Mix, Plan, Wait};
 use crate::options::Options;
 use crate::rounds::quartiles;
 
-const WRITERS: usize = 8;
+const WRITERS: usize = 16;
 const WARM: Duration = Duration::from_millis(200);
 /// With three shards, `a` is in the last one and `b` in the first.
 const ACROSS: [(&str, [&str; 2]); 2] =
@@ -49,6 +49,15 @@ fn observe(addrs: &[SocketAddr], change: impl FnOnce() -> anyhow::Result<()>) ->
     let seen = format!("{took:.1?}, longest gap {longest:.0?}, {errors} errors, {lost} lost writes");
     println!("  {seen}");
     Ok(seen)
+}
+
+/// The cumulative histogram of the pauses that moves have caused: upper bounds in seconds, and counts.
+fn pauses(member: &Member) -> anyhow::Result<Vec<(f64, u64)>> {
+    let text = member.ask("/metrics")?.body;
+    let rows = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("quorate_move_pause_seconds_bucket{le=\"")?.split_once("\"} "));
+    rows.map(|(bound, count)| Ok((bound.parse()?, count.parse()?))).collect()
 }
 
 fn start_redis(ports: &mut PortBlock) -> anyhow::Result<Vec<RedisServer>> {
@@ -133,15 +142,22 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     let redis = observe(&theirs, || run("redis-cli", &rebalance).map(drop))?;
     writeln!(out, "| from three shards to two | {redis} | {} |", observe(&ours, || reshard(2).map(drop))?)?;
 
+    out += "\n| plain clients during moves | requests that have waited | median | p99 | all reshardings |\n";
+    out += "|---|---:|---:|---:|---|\n";
     let (mut conn, element) = (Conn::open(plain)?, "x".repeat(1 << 20));
-    for _ in 0..options.large_mb {
-        conn.call(&["RPUSH", "a:{a}", &element])?.as_int().context("the large key is refused")?;
+    for (megabytes, counts) in [(0, [6, 2].repeat(options.rounds)), (options.large_mb, vec![3, 2])] {
+        for _ in 0..megabytes {
+            conn.call(&["RPUSH", "a:{a}", &element])?.as_int().context("the large key is refused")?;
+        }
+        let before = pauses(&cluster.members[0])?;
+        let seen = observe(&[plain], || counts.iter().try_for_each(|shards| reshard(*shards).map(drop)))?;
+        let added = |((bound, after), (_, before)): ((f64, u64), (f64, u64))| (bound, after - before);
+        let within: Vec<_> = pauses(&cluster.members[0])?.into_iter().zip(before).map(added).collect();
+        let all = within.last().context("the member has no histogram of pauses")?.1;
+        let bound = |percent| within.iter().find(|(_, count)| count * 100 >= all * percent).map_or(0.0, |row| row.0);
+        let (median, p99) = (bound(50) * 1000.0, bound(99) * 1000.0);
+        println!("  {all} pauses: median below {median:.1} ms, p99 below {p99:.1} ms");
+        writeln!(out, "| a moving list of {megabytes} MB | {all} | < {median:.1} ms | < {p99:.1} ms | {seen} |")?;
     }
-    let moved = observe(&[plain], || reshard(3).map(drop))?;
-    writeln!(
-        out,
-        "\nFrom two shards to three, with plain clients and a list of {} MB that moves: {moved}.",
-        options.large_mb
-    )?;
     Ok(out)
 }

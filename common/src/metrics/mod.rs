@@ -108,6 +108,8 @@ pub struct Metrics {
     pub apply: Histogram,
     /// Nanoseconds that reads waited for their barrier.
     pub barrier: Histogram,
+    /// Nanoseconds that requests waited because their keys were moving to another shard.
+    pub move_pause: Histogram,
 
     /// Unix time in seconds of the last checkpoint; that of the start if there was none since, as in Redis.
     pub last_checkpoint_s: Gauge,
@@ -185,6 +187,7 @@ impl Metrics {
             propose: Histogram::new(),
             apply: Histogram::new(),
             barrier: Histogram::new(),
+            move_pause: Histogram::new(),
             backups: Backups::new(),
             memory_at_start: Gauge::new(),
             memory: Gauge::new(),
@@ -334,6 +337,12 @@ impl Metrics {
             "Time that reads waited for the read barrier.",
             Unit::Nanoseconds,
             &self.barrier,
+        );
+        page.histogram(
+            "quorate_move_pause_seconds",
+            "Time that a move of their keys to another shard has added to requests.",
+            Unit::Nanoseconds,
+            &self.move_pause,
         );
         let cpu = process::cpu_times();
         page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process::resident_bytes() as f64);

@@ -45,7 +45,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, Prefetch, ReadRun};
-use quorate_shard::executor::{ANSWER_BYTES, ExecError, Retries, Unit};
+use quorate_shard::executor::{ANSWER_BYTES, ExecError, Unit};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -295,7 +295,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 continue;
             }
             at += answered;
-            self.route.retries = Retries::default();
+            if let Some(pause) = self.route.retries.end() {
+                self.shared.metrics.move_pause.record(pause.as_nanos() as u64);
+            }
             if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
                 self.state.caching = false;
             }

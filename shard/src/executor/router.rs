@@ -217,6 +217,12 @@ impl Retries {
         self.began.is_some()
     }
 
+    /// Ends a request. Returns the time since its first refusal, if it has had one.
+    #[inline]
+    pub fn end(&mut self) -> Option<Duration> {
+        self.began.take().map(|began| began.elapsed())
+    }
+
     /// Waits before the next attempt. Returns false if the attempts have taken longer than `limit`.
     pub async fn pause(&mut self, limit: Duration) -> bool {
         let Some(began) = self.began else {
