@@ -63,6 +63,22 @@ fn find_for(
     }
 }
 
+/// Checks the number of groups that the cluster would have with this new or changed tenant. Shards count before they exist.
+fn check_groups(catalog: &Catalog, tenant: &Tenant) -> Result<(), ApiError> {
+    let groups = |tenant: &Tenant| {
+        let shards = Some(tenant.sharding.wanted).filter(|shards| *shards > 1).unwrap_or(0);
+        usize::from(tenant.name != DEFAULT_TENANT) + shards
+    };
+    let all = Tenant::all(catalog).into_values().chain([Tenant::of_default(catalog)]);
+    let others: usize =
+        all.filter(|one| one.shard_of.is_none() && one.name != tenant.name).map(|one| groups(&one)).sum();
+    if others + groups(tenant) > MAX_TENANTS {
+        let why = format!("a cluster can have at most {MAX_TENANTS} tenants and shards together");
+        return Err(refused(409, "too_many_tenants", why));
+    }
+    Ok(())
+}
+
 /// Returns the record with the options, unless one of them is invalid.
 fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
     let invalid = |why: String| Err(refused(400, "bad_request", why));
@@ -256,6 +272,7 @@ impl AdminService {
                     check_replicas(&options, catalog, &voters)?;
                     let (id, tenant) = find_for(catalog, main.group().id(), &name, &options)?;
                     let tenant = amend(tenant, &options)?;
+                    check_groups(catalog, &tenant)?;
                     check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
                 })
                 .await?;
@@ -306,13 +323,7 @@ impl AdminService {
             if is_reserved || find(catalog, name).is_ok() {
                 return Err(refused(409, "tenant_exists", format!("the name {name} is in use")));
             }
-            if catalog.records.len() >= MAX_TENANTS {
-                return Err(refused(
-                    409,
-                    "too_many_tenants",
-                    format!("a cluster can have at most {MAX_TENANTS} tenants"),
-                ));
-            }
+            check_groups(catalog, tenant)?;
             check_unique_port(catalog, tenant)
         };
         check_name(name).map_err(|why| refused(400, "bad_request", why))?;

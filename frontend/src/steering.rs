@@ -1,4 +1,4 @@
-//! What cluster clients are told: which member is the master of a shard, and at which address.
+//! The master of each shard and its address, as Cluster clients see them.
 
 use quorate_common::config::FollowerMode;
 use quorate_raft::MemberId;

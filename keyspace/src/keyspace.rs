@@ -21,6 +21,7 @@ use bytes::{Bytes, BytesMut};
 
 pub use self::eviction::Evictor;
 pub use self::moves::Parcel;
+use self::units::Sender;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
@@ -340,7 +341,7 @@ impl KeyspaceState {
     fn run<'e>(
         &mut self,
         unit: Unit<'e>,
-        sender: Option<(u128, u64)>,
+        sender: Sender,
         args: &mut Vec<&'e [u8]>,
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
@@ -359,7 +360,7 @@ impl KeyspaceState {
     fn run_permitted<'e>(
         &mut self,
         unit: Unit<'e>,
-        sender: Option<(u128, u64)>,
+        sender: Sender,
         args: &mut Vec<&'e [u8]>,
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {

@@ -17,6 +17,7 @@ mod keys;
 mod limits;
 mod links;
 mod lists;
+mod moves;
 mod once;
 mod options;
 mod panics;

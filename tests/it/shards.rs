@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::thread;
 
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
+use quorate_testkit::cluster::hosts_of;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
+use serde_json::json;
 
 use crate::backup::{quorate, said};
 use crate::tenants::{create, has, log_in, run, shown, try_run};
@@ -29,6 +31,18 @@ fn try_reshard(member: &Member, words: &str) -> Result<String, String> {
 
 fn reshard(member: &Member, words: &str) {
     try_reshard(member, words).unwrap();
+}
+
+/// Changes the number of shards of `default`, and returns when its first move has begun.
+fn begin_move(member: &Member, shards: usize) {
+    let moves = || member.ask("/v1/shards").ok().map(|answer| answer.json()["resharding"].clone());
+    let body = json!({ "shards": shards });
+    let set = || http::request(member.admin, "PATCH", "/v1/tenants/default", Some(&body), &[], TIMEOUT).ok();
+    wait_until("the group takes the number", || set().filter(http::Answer::is_ok));
+    wait_until("a move begins", || {
+        let state = moves()?[0]["state"].as_str().map(str::to_owned);
+        state.is_none_or(|state| state.contains("buckets") || state.contains("checkpoint")).then_some(())
+    });
 }
 
 fn int(conn: &mut Conn, line: &str) -> i64 {
@@ -93,30 +107,44 @@ fn a_bank_keeps_its_total_through_splits_merges_kills_and_backups() {
             if transfer(open, turn) { _ = acknowledged.fetch_add(1, Relaxed) } else { conn = None }
         }
     };
-    let file = cluster.root().join("bank.backup").display().to_string();
+    let (file, mut backups) = (cluster.root().join("bank.backup").display().to_string(), Vec::new());
     thread::scope(|scope| {
         let _stop = Stop(&is_over);
         for addr in cluster.members.iter().map(|member| member.client) {
             scope.spawn(move || work(addr));
         }
-        for (victim, shards) in [3, 2].into_iter().enumerate() {
-            reshard(&cluster.members[2], &format!("default {shards}"));
-            run(&cluster.members[2], &format!("backup {file}.{shards}"));
-            cluster.members[victim].kill();
+        let go_on = || {
             let before = acknowledged.load(Relaxed);
             wait_until("transfers go on", || (acknowledged.load(Relaxed) > before + 20).then_some(()));
+        };
+        let mut back_up = |member: &Member| {
+            let file = format!("{file}.{}", backups.len());
+            wait_until("a backup succeeds", || try_run(member, &format!("backup {file}")).ok());
+            backups.push(file);
+        };
+        go_on();
+        for (victim, shards) in [4, 3, 1].into_iter().enumerate() {
+            let (survivor, cut_off) = ((victim + 1) % 3, (victim + 2) % 3);
+            begin_move(&cluster.members[survivor], shards);
+            cluster.members[victim].kill();
+            go_on();
+            back_up(&cluster.members[survivor]);
             cluster.members[victim].start();
             cluster.members[victim].wait_ready();
+            cluster.members[cut_off].pause();
+            go_on();
+            cluster.members[cut_off].resume();
+            reshard(&cluster.members[survivor], &format!("default {shards}"));
         }
     });
     let (sum, transfers) = wait_until("the bank replies", || audit(&mut cluster.members[0].conn()));
     assert_eq!(sum, 0);
     assert!((acknowledged.load(Relaxed)..=sent.load(Relaxed)).contains(&transfers));
 
-    for shards in [3, 2] {
+    for file in backups {
         let mut restored = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
         let member = &mut restored.members[0];
-        let output = quorate(&["restore", &format!("{file}.{shards}"), "--dir", member.dir.to_str().unwrap()]);
+        let output = quorate(&["restore", &file, "--dir", member.dir.to_str().unwrap()]);
         assert!(output.status.success(), "{}", said(&output));
         member.start();
         member.wait_ready();
@@ -133,6 +161,11 @@ fn clients_keep_their_state_while_their_keys_move() {
     fill(&mut conn, 300);
     ["SET a 1 EX 1000", "ACL SETUSER reader on >pw +@read ~*"].iter().for_each(|line| ok(&mut conn, line));
     conn.cmd("FUNCTION LOAD \"#!lua name=l\\nredis.register_function('f', function(k) return k[1] end)\"").unwrap();
+    let count_once = |conn: &mut Conn| {
+        ok(conn, "CLIENT IDEMPOTENCY-KEY first");
+        assert_eq!(int(conn, "INCR k0"), 1);
+    };
+    count_once(&mut conn);
     ok(&mut calm, "WATCH a k1 k2 k3");
     ok(&mut changed, "WATCH a k9");
     blocked.send(&["BLPOP", "queue", "0"]).unwrap();
@@ -148,6 +181,7 @@ fn clients_keep_their_state_while_their_keys_move() {
     assert!(scan(&mut conn));
     reshard(member, "default 3");
     ok(&mut conn, "SET k9 9");
+    count_once(&mut conn);
     assert!(scan(&mut conn));
     reshard(member, "default 2");
     while scan(&mut conn) {}
@@ -171,6 +205,7 @@ fn clients_keep_their_state_while_their_keys_move() {
         assert_eq!(conn.cmd(&format!("FCALL f 1 {key}")).unwrap(), Value::bulk(key));
     }
     reshard(member, "default 1");
+    count_once(&mut conn);
     ok(&mut conn, "AUTH reader pw");
     assert_eq!(int(&mut conn, "DBSIZE"), 303);
     fails(&mut conn, "SET a 2", "NOPERM");
@@ -222,4 +257,48 @@ fn a_script_in_any_shard_can_be_killed_through_any_member() {
         wait_until("it is killed", || (killer.cmd("SCRIPT KILL").unwrap() == Value::ok()).then_some(()));
         assert!(String::from_utf8_lossy(&runner.read_raw().unwrap()).contains("killed"));
     }
+}
+
+#[test]
+fn a_quota_limits_the_sum_of_all_shards_also_during_moves() {
+    let cluster = one_member();
+    let member = &cluster.members[0];
+    create(member, "shop --maxmemory 4mb --shards 2");
+    let (mut conn, value) = (log_in(member, "shop"), "x".repeat(32 << 10));
+    let mut set = |n: usize| conn.cmd(&format!("SET k{n} {value}")).unwrap();
+    let accepted = (0..1000).take_while(|n| set(*n) == Value::ok()).count();
+    assert!((60..200).contains(&accepted), "{accepted} values of 32 KB");
+    assert!(set(accepted).error().unwrap().starts_with("OOM"));
+    reshard(member, "shop 3");
+    (0..accepted).for_each(|n| has(&mut conn, &format!("k{n}"), &value));
+
+    run(member, "tenant set shop --maxmemory-policy allkeys-lru");
+    (1000..1400).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
+    wait_until("the shards have evicted", || (60..=128).contains(&int(&mut conn, "DBSIZE")).then_some(()));
+}
+
+#[test]
+fn shards_spread_over_members_and_return() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
+    fill(&mut cluster.members[0].conn(), 300);
+    let is_whole = |member: &Member| {
+        let mut conn = member.conn();
+        assert_eq!(int(&mut conn, "DBSIZE"), 300);
+        (0..300).step_by(7).for_each(|n| has(&mut conn, &format!("k{n}"), &n.to_string()));
+    };
+    reshard(&cluster.members[0], "default 2");
+    let shards = cluster.wait_placed(0, |_, shards| shards.len() == 2);
+    assert!(shards.iter().all(|shard| hosts_of(shard).len() == 3));
+    assert_ne!(hosts_of(&shards[0]), hosts_of(&shards[1]));
+    cluster.members.iter().for_each(is_whole);
+    reshard(&cluster.members[0], "default 1");
+    cluster.members.iter().for_each(is_whole);
+}
+
+#[test]
+fn cluster_clients_learn_of_members_that_lead_no_shard() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--follower-mode redirect"));
+    reshard(&cluster.members[0], "default 2");
+    let slots = shown(&mut cluster.members[0].conn(), "CLUSTER SLOTS");
+    assert!(cluster.addrs().iter().all(|addr| slots.contains(&format!(":{}\r\n", addr.port()))), "{slots}");
 }

@@ -250,7 +250,19 @@ fn a_link_stops_rather_than_lose_data() {
 
 #[test]
 fn a_group_follows_a_cluster_through_a_failover_and_a_resharding() {
-    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    follow_cluster(&group(1, ""), true);
+}
+
+#[test]
+fn shards_follow_a_cluster_with_other_slots() {
+    let group = group(1, "");
+    // The feature level rises shortly after the start.
+    wait_until("it has two shards", || quorate(&group, "tenant set default --shards 2").ok());
+    follow_cluster(&group, false);
+}
+
+fn follow_cluster(group: &Cluster, can_verify: bool) {
+    let mut ports = PortBlock::take();
     let mut start = || {
         let bus = ports.next_port().to_string();
         let settings = [
@@ -293,7 +305,7 @@ fn a_group_follows_a_cluster_through_a_failover_and_a_resharding() {
         });
     };
     increment(&mut conns, 0);
-    follow(&group, &format!("redis://{}", nodes[1].0.addr));
+    follow(group, &format!("redis://{}", nodes[1].0.addr));
     increment(&mut conns, 0);
     wait_for(["2"; 3]);
 
@@ -316,10 +328,12 @@ fn a_group_follows_a_cluster_through_a_failover_and_a_resharding() {
     [2, 1, 3].into_iter().for_each(|at| run(&mut conns[at], &[&format!("CLUSTER SETSLOT 7365 NODE {}", ids[2])]));
     run(&mut conns[2], &["INCR c"]);
     wait_for(["3", "4", "3"]);
-    wait_until("the link has the new slots", || {
-        quorate(&group, "follow verify").ok().filter(|said| said.contains("3 keys: 0 differ"))
-    });
-    wait_until("all nodes agree on them", || quorate(&group, "follow promote").ok());
+    if can_verify {
+        wait_until("the link has the new slots", || {
+            quorate(group, "follow verify").ok().filter(|said| said.contains("3 keys: 0 differ"))
+        });
+    }
+    wait_until("all nodes agree on them", || quorate(group, "follow promote").ok());
     assert!(conns[2].cmd("INCR a").unwrap().error().unwrap().starts_with("NOREPLICAS"));
     assert_eq!(group.members[0].conn().cmd("FCALL one 0").unwrap(), Value::Int(1));
 }

@@ -1,0 +1,109 @@
+//! The steps of moves and of transactions across shards, between two keyspaces.
+
+use quorate_keyspace::entry::{UnitKind, encode_ping_unit, has_steps};
+use quorate_keyspace::steps::Step;
+use quorate_keyspace::{Decision, Keyspace, Lock, Move, Obstacle, Parcel, bucket_of, slot_of};
+
+use crate::common::{Member, shown};
+
+/// A source with the keys `a` and `b`, and a new shard.
+fn shards() -> (Member, Member) {
+    let (mut source, mut target) = (Member::newest(), Member::over(Keyspace::new(16, [7, 11]).without_buckets()));
+    source.run("MSET a 1 b 2");
+    target.apply(source.keyspace.founding().unwrap().encode());
+    (source, target)
+}
+
+/// Begins to move the bucket of `a`.
+fn release(source: &mut Member) {
+    source.apply(Step::Release(Move { number: 1, to: 2, buckets: bucket_of(slot_of(b"a")), is_first: true }).encode());
+}
+
+fn adopt(source: &Member, target: &mut Member) -> String {
+    target.keyspace.offer(Parcel::of(1, &source.keyspace.released(1).unwrap()));
+    target.apply(Step::Adopt(source.keyspace.adoption(1, &mut Vec::new()).unwrap()).encode())
+}
+
+fn lock(shard: &mut Member, key: Option<&str>, part: &[u8]) -> Option<Obstacle> {
+    let slots = key.map(|key| vec![slot_of(key.as_bytes())]);
+    let entry =
+        shard.entry(&[Step::Lock(9, Lock { coordinator: 1, slots, gathers: false, part }, Vec::new()).encode()]);
+    assert!(has_steps(&entry), "it would not be synced");
+    Obstacle::of(&shard.keyspace.apply(&entry, true).unwrap()[0])
+}
+
+fn obstacle_to(shard: &mut Member, line: &str) -> Option<Obstacle> {
+    let entry = shard.entry(&[shard.unit(UnitKind::Batch, &[], &[line])]);
+    Obstacle::of(&shard.keyspace.apply(&entry, true).unwrap()[0])
+}
+
+#[test]
+fn a_watched_key_never_gets_its_revision_again_in_the_target() {
+    let (mut source, mut target) = shards();
+    (0..20).for_each(|_| _ = source.run("INCR a"));
+    let watch = [source.watch("a")];
+    release(&mut source);
+    adopt(&source, &mut target);
+    assert_eq!(target.transaction(&watch, &["PING"]), shown(b"*1\r\n+PONG\r\n"));
+    for _ in 0..40 {
+        target.run("INCR a");
+        assert_eq!(target.transaction(&watch, &["PING"]), shown(b"*-1\r\n"));
+    }
+}
+
+#[test]
+fn an_expired_key_stays_gone_in_a_target_with_an_earlier_clock() {
+    let (mut source, mut target) = shards();
+    source.run("PEXPIRE a 100");
+    source.now_ms += 200;
+    release(&mut source);
+    adopt(&source, &mut target);
+    target.expect("SETNX a new", ":1\r\n");
+}
+
+#[test]
+fn repeated_steps_change_nothing() {
+    let (mut source, mut target) = shards();
+    release(&mut source);
+    assert_eq!(obstacle_to(&mut source, "INCR a"), Some(Obstacle::Moved(1)));
+    adopt(&source, &mut target);
+    target.expect("INCR a", ":2\r\n");
+    adopt(&source.restored(), &mut target);
+    target.expect("INCR a", ":3\r\n");
+    source.apply(Step::Drop(1).encode());
+    release(&mut source);
+    assert_eq!(source.keyspace.layout().outgoing, None);
+    source.expect("INCR b", ":3\r\n");
+}
+
+#[test]
+fn a_move_waits_for_a_lock_and_takes_its_changes_along() {
+    let (mut source, mut target) = shards();
+    let part = source.unit(UnitKind::Transaction, &[], &["INCR a"]);
+    assert_eq!(lock(&mut source, Some("a"), &part), None);
+    release(&mut source);
+    let mut source = source.restored();
+    assert_eq!(obstacle_to(&mut source, "INCR a"), Some(Obstacle::Locked));
+    assert!(source.keyspace.released(1).is_none());
+    source.apply(Step::Commit(9, Decision { now_ms: source.now_ms, ..Decision::default() }).encode());
+    adopt(&source, &mut target);
+    target.expect("INCR a", ":3\r\n");
+}
+
+#[test]
+fn an_aborted_transaction_cannot_commit() {
+    let (mut source, _) = shards();
+    let part = source.unit(UnitKind::Transaction, &[], &["INCR a"]);
+    assert_eq!(lock(&mut source, Some("a"), &part), None);
+    source.apply(Step::Abort(9).encode());
+    source.apply(Step::Decide(9, Decision::default(), Vec::new()).encode());
+    source.expect("INCR a", ":2\r\n");
+}
+
+#[test]
+fn a_new_shard_takes_no_lock_that_would_keep_it_from_adopting() {
+    let (mut source, mut target) = shards();
+    assert_eq!(lock(&mut target, None, &encode_ping_unit()), Some(Obstacle::Moved(0)));
+    release(&mut source);
+    assert_eq!(adopt(&source, &mut target), shown(b"+OK\r\n"));
+}
