@@ -180,7 +180,10 @@ fn clients_keep_their_state_while_their_keys_move() {
     };
     assert!(scan(&mut conn));
     reshard(member, "default 3");
+    wait_until("it waits in its shard", || (conn.info("clients", "total_blocking_keys") == "1").then_some(()));
+    ok(&mut conn, "SAVE");
     ok(&mut conn, "SET k9 9");
+    assert_ne!(conn.info("persistence", "rdb_changes_since_last_save"), "0");
     count_once(&mut conn);
     assert!(scan(&mut conn));
     reshard(member, "default 2");

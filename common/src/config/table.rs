@@ -67,9 +67,9 @@ settings! {
 
     ["Security"]
     Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password of the user 'default', until an ACL command sets its passwords";
-    RequirepassFile "requirepass-file", Kind::Text, "", FIXED | PATH, "File with the value of requirepass, which it overrides";
+    RequirepassFile "requirepass-file", Kind::Text, "", PINNED | PATH, "File with the value of requirepass, which it overrides";
     Aclfile "aclfile", Kind::Text, "", FIXED | PATH, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
-    User "user", Kind::Text, "", FIXED | REPEATED | SENSITIVE | NEVER_SHOWN,
+    User "user", Kind::Text, "", PINNED | REPEATED | SENSITIVE | NEVER_SHOWN,
         "Name and ACL rules of a user of a new group; can be repeated";
     AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,
         "Channels of the users and selectors that are created through this member";
@@ -80,10 +80,10 @@ settings! {
         "Reject clients from other machines while no password is set";
     Secret "secret", Kind::Text, "", PINNED | SENSITIVE | NEVER_SHOWN,
         "Shared secret that authenticates members to each other";
-    SecretFile "secret-file", Kind::Text, "", FIXED | PATH, "File with the value of secret, which it overrides";
+    SecretFile "secret-file", Kind::Text, "", PINNED | PATH, "File with the value of secret, which it overrides";
     AdminToken "admin-token", Kind::Text, "", PINNED | SENSITIVE | NEVER_SHOWN,
         "Bearer token that admin HTTP requires";
-    AdminTokenFile "admin-token-file", Kind::Text, "", FIXED | PATH, "File with the value of admin-token, which it overrides";
+    AdminTokenFile "admin-token-file", Kind::Text, "", PINNED | PATH, "File with the value of admin-token, which it overrides";
     EnableDebugCommand "enable-debug-command", Kind::Enum(ALLOWANCES), "no", FIXED,
         "Clients that may use DEBUG: none (no), all (yes), or those on this machine (local)";
 
@@ -115,7 +115,7 @@ settings! {
         "Name of the service that Sentinel clients ask for; the same on all members";
     SentinelRequirepass "sentinel-requirepass", Kind::Text, "", SENSITIVE,
         "Password of the Sentinel port; SENTINEL FAILOVER needs one";
-    SentinelRequirepassFile "sentinel-requirepass-file", Kind::Text, "", FIXED | PATH,
+    SentinelRequirepassFile "sentinel-requirepass-file", Kind::Text, "", PINNED | PATH,
         "File with the value of sentinel-requirepass, which it overrides";
     TlsSentinel "tls-sentinel", Kind::Bool, "no", PINNED, "Whether the Sentinel port requires TLS, as tls-port does";
     ClusterEnabled "cluster-enabled", Kind::Bool, "no", NONE,
@@ -167,10 +167,10 @@ settings! {
         "Maximum total memory for long replies in progress; reads beyond it return an error";
 
     ["Replication"]
-    InitialMembers "initial-members", Kind::Shaped(shapes::addresses), "", FIXED | WORDS,
+    InitialMembers "initial-members", Kind::Shaped(shapes::addresses), "", PINNED | WORDS,
         "Admin addresses of all members of a new group, this one included. If the data directory is empty, the member forms \
          the group with the others, or joins theirs";
-    Join "join", Kind::Shaped(shapes::addresses), "", FIXED | WORDS,
+    Join "join", Kind::Shaped(shapes::addresses), "", PINNED | WORDS,
         "Admin addresses of members of the group to join, if the data directory is empty";
     ExpectedGroup "expected-group", Kind::Shaped(shapes::uuid), "", PINNED,
         "UUID of the only group that this member may join or run in; with it, the member never creates a group";

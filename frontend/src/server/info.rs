@@ -4,13 +4,16 @@
 //! the feature. No value is made up. `tests/peers/fields.rs` lists the fields of Redis that are missing, and why.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_common::metrics::process::{cpu_times, human_bytes, machine_bytes};
+use quorate_keyspace::View;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 use quorate_raft::{GroupStatus, Role};
+use quorate_shard::executor::Executor;
 use quorate_shard::export::series_id;
 
 use super::REDIS_VERSION;
@@ -137,8 +140,11 @@ fn clients(facts: &Facts<'_>, out: &mut String) {
     let totals = facts.cx.clients.totals();
     // The call of a client that has disconnected stays in the keyspace until the log has cancelled it.
     let own = facts.group.members.iter().find(|member| member.id == facts.group.id).filter(|_| totals.blocked > 0);
+    let owner = own.map(|own| own.member.incarnation.as_u128());
+    let of_shard = |shard: &Arc<Executor>| Some(shard.engine().known(View::clone).blocking_keys(owner?));
+    let shards = facts.cx.shards().unwrap_or_default();
     let (blocking_keys, on_removal) =
-        own.map_or((0, 0), |own| facts.cx.keyspace().blocking_keys(own.member.incarnation.as_u128()));
+        shards.iter().filter_map(of_shard).fold((0, 0), |sum, more| (sum.0 + more.0, sum.1 + more.1));
     fields!(out,
         "connected_clients" => totals.connected,
         "cluster_connections" => 0,
@@ -226,6 +232,9 @@ fn persistence(facts: &Facts<'_>, out: &mut String) {
     let policy = setting(facts, "appendfsync");
     let status = |failed: bool| if failed { "err" } else { "ok" };
     let seconds = |time: Option<Duration>| time.map_or(-1, |time| time.as_secs().cast_signed());
+    let unsaved = |shard: &Arc<Executor>| {
+        shard.engine().known(View::writes).saturating_sub(shard.engine().memory().checkpoint_writes.get())
+    };
     fields!(out,
         "loading" => u8::from(storage.loading.is_some()),
         "async_loading" => 0,
@@ -233,7 +242,7 @@ fn persistence(facts: &Facts<'_>, out: &mut String) {
         "current_cow_size" => 0,
         "current_cow_size_age" => 0,
         "current_fork_perc" => "0.00",
-        "rdb_changes_since_last_save" => facts.cx.keyspace().writes().saturating_sub(storage.checkpoint_writes),
+        "rdb_changes_since_last_save" => facts.cx.shards().unwrap_or_default().iter().map(unsaved).sum::<u64>(),
         "rdb_bgsave_in_progress" => u8::from(facts.group.checkpoint_running.is_some()),
         "rdb_last_save_time" => storage.last_checkpoint_s,
         "rdb_last_bgsave_status" => status(facts.group.checkpoint_failed),
