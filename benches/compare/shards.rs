@@ -145,9 +145,14 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     out += "\n| plain clients during moves | requests that have waited | median | p99 | all reshardings |\n";
     out += "|---|---:|---:|---:|---|\n";
     let (mut conn, element) = (Conn::open(plain)?, "x".repeat(1 << 20));
-    for (megabytes, counts) in [(0, [6, 2].repeat(options.rounds)), (options.large_mb, vec![3, 2])] {
+    for (megabytes, counts) in [(0, [6, 2].repeat(options.rounds.into())), (options.large_mb, vec![4])] {
         for _ in 0..megabytes {
-            conn.call(&["RPUSH", "a:{a}", &element])?.as_int().context("the large key is refused")?;
+            // It moves together with the key of the first writer.
+            conn.call(&["RPUSH", "{key:000000000000}list", &element])?.as_int().context("the large key is refused")?;
+        }
+        // The checkpoints of these writes would delay the move.
+        for member in &cluster.members {
+            Conn::open_with(member.client, Duration::from_secs(600))?.cmd("SAVE")?;
         }
         let before = pauses(&cluster.members[0])?;
         let seen = observe(&[plain], || counts.iter().try_for_each(|shards| reshard(*shards).map(drop)))?;
