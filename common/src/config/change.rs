@@ -157,6 +157,7 @@ impl Settings {
     pub fn replicated_text(&self, name: &str, number: i64) -> String {
         let word = self.index(name).and_then(|index| match self.spec_at(index).kind {
             Kind::Enum(words) => words.get(usize::try_from(number).ok()?),
+            Kind::Bool => Some(if number == 0 { &"no" } else { &"yes" }),
             _ => None,
         });
         word.map_or_else(|| number.to_string(), |word| (*word).to_owned())

@@ -435,7 +435,10 @@ fn the_settings_of_the_group_are_those_that_the_keyspace_knows() {
         assert!(keyspace.by_name(spec.name).is_some(), "the keyspace does not know {}", spec.name);
     }
     let settings = Settings::default();
-    for (name, _) in keyspace.all() {
-        assert!(settings.set_replicated(name, &get(&settings, name)), "{name} is not replicated here");
+    for (name, number) in keyspace.all() {
+        assert!(
+            settings.set_replicated(name, &settings.replicated_text(name, number)),
+            "{name} is not replicated here"
+        );
     }
 }
