@@ -44,10 +44,10 @@ fn a_watched_key_never_gets_its_revision_again_in_the_target() {
     let watch = [source.watch("a")];
     release(&mut source);
     adopt(&source, &mut target);
-    assert_eq!(target.transaction(&watch, &["PING"]), shown(b"*1\r\n+PONG\r\n"));
+    assert_eq!(target.transaction(&watch, &["EXISTS a"]), shown(b"*1\r\n:1\r\n"));
     for _ in 0..40 {
         target.run("INCR a");
-        assert_eq!(target.transaction(&watch, &["PING"]), shown(b"*-1\r\n"));
+        assert_eq!(target.transaction(&watch, &["EXISTS a"]), shown(b"*-1\r\n"));
     }
 }
 
