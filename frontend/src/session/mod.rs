@@ -295,7 +295,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 continue;
             }
             at += answered;
-            if let Some(pause) = self.route.retries.end() {
+            // The time of a blocking command includes its wait for data.
+            if let Some(pause) = self.route.retries.end()
+                && !calls[at - 1].as_ref().is_ok_and(routing::may_block)
+            {
                 self.shared.metrics.move_pause.record(pause.as_nanos() as u64);
             }
             if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
