@@ -361,10 +361,6 @@ impl Plan {
         if plan.clocks_outvoted && plan.faults.contains(&Fault::Clock) {
             plan.retriers = 0;
         }
-        // Without faults no write may time out, so the log must take more than a few writes in each round trip.
-        if plan.faults.is_empty() {
-            plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
-        }
         // See `LEAST_MAXMEMORY`. Only a new group takes its policy from the configuration.
         let is_slow = plan.think.as_millis() >= 15 && (plan.workers == 0 || plan.push_every.as_millis() >= 70);
         if is_slow && plan.padding == 0 && preload == 0 && plan.tuning.known_level == LEVEL {
@@ -375,6 +371,11 @@ impl Plan {
             let drains = plan.faults.len().div_ceil(4);
             plan.faults.extend([Fault::Drain].repeat(drains));
             plan.has_shards = Chance::new(seed.rotate_left(28)).one_in(2);
+        }
+        // The log must take more than a few writes in each round trip: without faults none may time out, and with shards each
+        // attempt on a locked key takes a unit, so the backlog would outlast the time for recovery.
+        if plan.faults.is_empty() || plan.has_shards {
+            plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
         }
         // Each change of a user locks all shards for several entries. Slow ones would keep the keys locked most of the time.
         if plan.has_shards && plan.faults.is_empty() && plan.admins > 0 {
