@@ -56,6 +56,8 @@ pub struct GroupClock {
     /// after.
     version: AtomicU64,
     copy: [AtomicI64; 4],
+    /// The index of the latest membership in this member's log. Others read it with the wall clock.
+    pub(crate) membership: AtomicU64,
 }
 
 impl fmt::Debug for GroupClock {
@@ -85,6 +87,7 @@ impl GroupClock {
             mapping: Mutex::new(mapping),
             version: AtomicU64::new(0),
             copy: Default::default(),
+            membership: AtomicU64::new(0),
         };
         clock.publish(mapping);
         clock

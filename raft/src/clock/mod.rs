@@ -6,7 +6,7 @@ mod readings;
 
 pub use self::group_clock::GroupClock;
 pub(crate) use self::group_clock::monotonic_us;
-pub(crate) use self::readings::{Clocks, Reading};
+pub(crate) use self::readings::{Clocks, Reading, Voters};
 
 #[cfg(test)]
 mod tests {

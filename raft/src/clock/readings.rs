@@ -1,9 +1,14 @@
 //! Readings of the members' wall clocks, and the time on which a majority of the voters agrees.
 //!
 //! Wall clocks decide nothing but this bound on group time: see [`GroupClock`].
+//!
+//! Invariant: former voters agree on nothing. A member that replays the log passes through old memberships, in which one wrong
+//! clock can be a majority. So it ignores the clocks of members that know a later one. Every majority of former voters has such
+//! a member, because a majority of them has stored the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -57,6 +62,14 @@ struct MemberClock {
     best: Reading,
     /// The monotonic clock at the last answer, in microseconds.
     last: i64,
+    /// The index of the latest membership that it knows.
+    membership: u64,
+}
+
+/// The voters of a membership, and its index in the log.
+pub(crate) struct Voters {
+    pub(crate) ids: BTreeSet<MemberId>,
+    pub(crate) index: u64,
 }
 
 #[derive(Default)]
@@ -70,16 +83,18 @@ struct Readings {
 }
 
 impl Readings {
-    fn add(&mut self, id: MemberId, reading: Reading) {
+    fn add(&mut self, id: MemberId, reading: Reading, membership: u64) {
         let best = self.clocks.get(&id).map_or(reading, |clock| clock.best.or_newer(reading));
-        self.clocks.insert(id, MemberClock { best, last: reading.at });
+        self.clocks.insert(id, MemberClock { best, last: reading.at, membership });
     }
 
     /// Returns the time on which a majority of the voters agrees. `None`: the last agreement stands.
-    fn agree(&mut self, now: i64, voters: &BTreeSet<MemberId>) -> Option<Span> {
+    fn agree(&mut self, now: i64, voters: &Voters) -> Option<Span> {
         self.clocks.retain(|_, clock| now - clock.last <= FORGOTTEN_AFTER);
-        let spans: Vec<Span> = voters.iter().filter_map(|id| Some(self.clocks.get(id)?.best.span(now))).collect();
-        let agreed = agreement(voters.len(), &spans)?;
+        let clocks = voters.ids.iter().filter_map(|id| self.clocks.get(id));
+        let spans: Vec<Span> =
+            clocks.filter(|clock| clock.membership <= voters.index).map(|clock| clock.best.span(now)).collect();
+        let agreed = agreement(voters.ids.len(), &spans)?;
         if agreed.is_exact() {
             self.exact = Some(agreed);
         }
@@ -104,9 +119,14 @@ impl Clocks {
         Self { clock, readings: Mutex::default() }
     }
 
-    /// Records a reading of another member's clock.
-    pub(crate) fn add(&self, id: MemberId, reading: Reading) {
-        self.readings.lock().add(id, reading);
+    /// Records a reading of another member's clock, and the index of the latest membership that it knows.
+    pub(crate) fn add(&self, id: MemberId, reading: Reading, membership: u64) {
+        self.readings.lock().add(id, reading, membership);
+    }
+
+    /// Notes the index of the latest membership in this member's log.
+    pub(crate) fn note_membership(&self, index: u64) {
+        self.clock.membership.store(index, Relaxed);
     }
 
     /// Returns whether a majority of the voters' clocks has agreed exactly, or no further clock could help.
@@ -120,13 +140,13 @@ impl Clocks {
     }
 
     /// Reads this member's own clock, and bounds group time by what a majority of the voters agrees on.
-    pub(crate) fn agree(&self, me: MemberId, voters: &BTreeSet<MemberId>) {
+    pub(crate) fn agree(&self, me: MemberId, voters: &Voters) {
         let asked = monotonic_us();
         let wall = self.clock.wall_us();
         let own = Reading::new(asked, wall, monotonic_us());
         let mut readings = self.readings.lock();
         // Reading this member's own clock takes no time, so the newest reading is the best.
-        readings.clocks.insert(me, MemberClock { best: own, last: own.at });
+        readings.clocks.insert(me, MemberClock { best: own, last: own.at, membership: voters.index });
         if let Some(span) = readings.agree(own.at, voters) {
             self.clock.bound(span);
         }
@@ -163,6 +183,10 @@ mod tests {
     const MS: i64 = 1000;
     const HOUR: i64 = 3_600_000_000;
 
+    fn first_three() -> Voters {
+        Voters { ids: BTreeSet::from([1, 2, 3]), index: 0 }
+    }
+
     #[test]
     fn a_reading_contains_the_offset_for_any_delay() {
         let mut chance = super::super::tests::chance(5);
@@ -187,36 +211,47 @@ mod tests {
 
     #[test]
     fn the_last_agreement_holds_without_a_majority() {
-        let voters = BTreeSet::from([1, 2, 3]);
+        let voters = first_three();
         let mut readings = Readings::default();
         let reading = |at: i64, offset: i64| Reading { at, offset, error: 1 };
         for id in 1..=3 {
-            readings.add(id, reading(0, 5 * MS));
+            readings.add(id, reading(0, 5 * MS), 0);
         }
         assert_eq!(readings.agree(0, &voters).map(Span::middle), Some(5 * MS));
         // Two clocks are silent for a long time, and the third one is set to another time.
-        readings.add(1, reading(2 * FORGOTTEN_AFTER, HOUR));
+        readings.add(1, reading(2 * FORGOTTEN_AFTER, HOUR), 0);
         assert_eq!(readings.agree(2 * FORGOTTEN_AFTER, &voters), None);
         assert_eq!(readings.exact.map(Span::middle), Some(5 * MS));
         // Of two one must be wrong: together they only bound the time.
-        readings.add(2, reading(2 * FORGOTTEN_AFTER, 5 * MS));
+        readings.add(2, reading(2 * FORGOTTEN_AFTER, 5 * MS), 0);
         assert!(readings.agree(2 * FORGOTTEN_AFTER, &voters).is_some_and(|span| !span.is_exact()));
         assert_eq!(readings.exact.map(Span::middle), Some(5 * MS));
     }
 
     #[test]
     fn a_wrong_clock_settles_nothing_until_the_others_are_read() {
-        let voters = BTreeSet::from([1, 2, 3]);
+        let voters = first_three();
         for (third, is_exact) in [(5 * MS, true), (-HOUR, false)] {
             let mut readings = Readings::default();
             assert!(!readings.are_settled(&BTreeSet::new()), "the group is not known yet");
             for (id, offset, settled) in [(1, 5 * MS, false), (2, HOUR, false), (3, third, true)] {
-                readings.add(id, Reading { at: 0, offset, error: 1 });
+                readings.add(id, Reading { at: 0, offset, error: 1 }, 0);
                 readings.agree(0, &voters);
-                assert_eq!(readings.are_settled(&voters), settled, "{id}");
+                assert_eq!(readings.are_settled(&voters.ids), settled, "{id}");
             }
             assert_eq!(readings.exact.is_some(), is_exact);
         }
+    }
+
+    #[test]
+    fn former_voters_agree_on_nothing() {
+        let mut readings = Readings::default();
+        // Of five voters, the first two are wrong, and one of them lags too.
+        for (id, offset, membership) in [(1, HOUR, 0), (2, HOUR, 9), (3, 0, 9), (4, 0, 9), (5, 0, 9)] {
+            readings.add(id, Reading { at: 0, offset, error: 1 }, membership);
+        }
+        assert_eq!(readings.agree(0, &first_three()), None);
+        assert_eq!(readings.agree(0, &Voters { ids: (1..=5).collect(), index: 9 }).map(Span::middle), Some(0));
     }
 
     #[test]
@@ -225,9 +260,9 @@ mod tests {
         for (id, ahead) in [(2, 0), (3, HOUR), (4, HOUR), (5, HOUR)] {
             let now = monotonic_us();
             let wall = clocks.clock.wall_us();
-            clocks.add(id, Reading::new(now, wall + ahead, monotonic_us()));
+            clocks.add(id, Reading::new(now, wall + ahead, monotonic_us()), 0);
         }
-        clocks.agree(1, &BTreeSet::from([1, 2, 3]));
+        clocks.agree(1, &first_three());
         let skews = clocks.skews_ms();
         let hours: Vec<i64> = skews.values().map(|ms| (ms + 1000) / 3_600_000).collect();
         assert_eq!(hours, [0, 0, 1, 1, 1]);

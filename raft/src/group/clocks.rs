@@ -1,7 +1,7 @@
 //! Reads the other members' clocks a few times per second, over the connections that exist. So each member knows the
 //! agreed time before it leads.
 
-use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::replica::Replica;
 use crate::api::{BoxFuture, Pieces, Service};
-use crate::clock::{GroupClock, Reading, monotonic_us};
+use crate::clock::{GroupClock, Reading, Voters, monotonic_us};
 use crate::types::MemberId;
 
-/// The service that returns a member's clocks in 16 bytes: its wall clock in microseconds and group time in
-/// milliseconds. A member of an older version does not offer it and counts as silent.
+/// The service that returns a member's clocks: its wall clock in microseconds, group time in milliseconds, and the index
+/// of its latest membership. A member of an older version omits the index, or does not offer it and counts as silent.
 pub(crate) const SERVICE: u8 = 254;
 
 /// The pause between two rounds of readings.
@@ -33,8 +33,8 @@ impl Service for ClockService {
     fn call(&self, _from: MemberId, _body: Bytes) -> BoxFuture<Pieces> {
         let clock = self.0.clone();
         Box::pin(async move {
-            let answer = [clock.wall_us().to_be_bytes(), clock.now_ms().to_be_bytes()].concat();
-            vec![answer.into()]
+            let answer = [clock.wall_us().cast_unsigned(), clock.now_ms(), clock.membership.load(Relaxed)];
+            vec![answer.map(u64::to_be_bytes).concat().into()]
         })
     }
 }
@@ -54,19 +54,20 @@ impl Replica {
     async fn read_clocks(&self) -> Duration {
         let (me, metrics) = (self.me.member, self.consensus.metrics());
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
+        let index = metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index);
+        let voters = Voters { ids: membership.voter_ids().collect(), index };
         self.clocks.agree(me, &voters);
         let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != me && self.transport.is_connected(*id));
         let mut answers: FuturesUnordered<_> =
             others.map(|id| async move { (id, self.read_clock(id).await) }).collect();
         while let Some((id, reading)) = answers.next().await {
-            if let Some(reading) = reading {
-                self.clocks.add(id, reading);
+            if let Some((reading, membership)) = reading {
+                self.clocks.add(id, reading, membership);
                 self.clocks.agree(me, &voters);
             }
         }
         self.warn_of_clocks();
-        if self.clocks.are_settled(&voters) { READ_EVERY } else { READ_AT_FIRST_EVERY }
+        if self.clocks.are_settled(&voters.ids) { READ_EVERY } else { READ_AT_FIRST_EVERY }
     }
 
     /// The leader warns about all clocks, the others about their own.
@@ -89,13 +90,13 @@ impl Replica {
         }
     }
 
-    async fn read_clock(&self, id: MemberId) -> Option<Reading> {
+    async fn read_clock(&self, id: MemberId) -> Option<(Reading, u64)> {
         let asked = monotonic_us();
         let answer = self.transport.call(id, SERVICE, Bytes::new(), TIMEOUT).await.ok()?;
-        let wall = i64::from_be_bytes(answer.get(..8)?.try_into().ok()?);
-        let group_ms = u64::from_be_bytes(answer.get(8..16)?.try_into().ok()?);
+        let mut fields = answer.as_chunks().0.iter().copied().map(u64::from_be_bytes);
+        let (wall, group_ms) = (fields.next()?.cast_signed(), fields.next()?);
         // A restarted member does not know how long it was down. The others do, even if no majority agrees.
         self.clocks.observe(group_ms);
-        Some(Reading::new(asked, wall, monotonic_us()))
+        Some((Reading::new(asked, wall, monotonic_us()), fields.next().unwrap_or(0)))
     }
 }

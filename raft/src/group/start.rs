@@ -1,6 +1,6 @@
 //! Starts and stops this member's part in a group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -10,12 +10,12 @@ use tokio::sync::Notify;
 use super::cut_off::CutOff;
 use super::replica::{Handle, LeaderInfo, Replica};
 use super::{clocks, comparison, watch};
-use crate::clock::Clocks;
+use crate::clock::{Clocks, Voters};
 use crate::config::{NodeConfig, Start};
 use crate::consensus::Consensus;
 use crate::error::NodeError;
 use crate::runtime::{self, Instant};
-use crate::types::{Member, MemberId};
+use crate::types::Member;
 
 impl Handle {
     /// Takes over a replica whose consensus runs, starts its background tasks and lets peers in.
@@ -42,16 +42,18 @@ impl Handle {
         });
         let memberships = replica.consensus.raft.with_raft_state(|state| {
             let members = &state.membership_state;
-            (members.effective().membership().clone(), members.committed().membership().clone())
+            let index = members.effective().log_id().as_ref().map_or(0, |id| id.index);
+            (index, members.effective().membership().clone(), members.committed().membership().clone())
         });
-        let (effective, committed) = memberships.await.map_err(|e| NodeError::Raft(e.to_string()))?;
+        let (index, effective, committed) = memberships.await.map_err(|e| NodeError::Raft(e.to_string()))?;
         // Before any peer gets in: without known members, a removed one would pass.
         replica.publish_members(&effective, &committed);
         // A new group has no voters yet. It stamps its first entry with the time of this member's own clock.
         let me = config.identity.member;
         let is_new = matches!(start, Start::Bootstrap(_)) && effective.voter_ids().next().is_none();
-        let voters: BTreeSet<MemberId> = effective.voter_ids().chain(is_new.then_some(me)).collect();
+        let voters = Voters { ids: effective.voter_ids().chain(is_new.then_some(me)).collect(), index };
         if !self.is_dependent() {
+            replica.clocks.note_membership(index);
             replica.clocks.agree(me, &voters);
             tokio::spawn(clocks::watch(Arc::downgrade(&replica)));
             self.siblings.remove(self.id);

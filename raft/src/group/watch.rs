@@ -175,8 +175,9 @@ impl Watch {
     fn follow_members(&mut self, metrics: &Metrics) {
         let replica = &self.replica;
         // The first metrics, from before openraft has started, name no members. An open group has some.
-        if metrics.membership_config.log_id().is_none() {
-            return;
+        let Some(id) = metrics.membership_config.log_id() else { return };
+        if !replica.is_dependent() {
+            replica.clocks.note_membership(id.index);
         }
         let effective = metrics.membership_config.membership();
         let members: BTreeMap<MemberId, Member> = effective.nodes().map(|(id, member)| (*id, member.clone())).collect();

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::record::history::{Act, Listing, Outcome, Ret};
 use crate::workloads::operations::now_ms;
+use crate::world::process;
 
 use super::script::{EXPIRING, NOTES, ScenarioResult, Stage, expect, say};
 
@@ -73,6 +74,29 @@ pub async fn one_wrong_clock_changes_no_ttl(s: Stage) -> ScenarioResult {
         s.wait(NOTICED_MS).await;
     }
     Ok(())
+}
+
+/// The first member has a wrong clock. It was the only voter in the part of the log that a new member receives first.
+pub async fn a_wrong_clock_changes_no_ttl_while_a_new_member_replays(s: Stage) -> ScenarioResult {
+    let mut client = s.connection(1).await?;
+    for _ in 0..1000 {
+        say(&mut client, &["INCR", "entries"]).await?;
+    }
+    for voters in [2, 3] {
+        let (_, group) = s.taken_in_by(1).await?;
+        s.until("it votes", || group.members().iter().filter(|(_, _, votes)| *votes).count() == voters).await?;
+    }
+    s.wait(NOTICED_MS).await;
+    set_clock(&s, 1, HOUR_US)?;
+    set(&s, 1, EXPIRING, Act::SetPx("minutes;".into(), 600_000)).await?;
+    let new = s.run.add_machine();
+    new.sync_us.store(400_000, Relaxed);
+    process::boot(&new);
+    s.wait(4000).await;
+    new.sync_us.store(2000, Relaxed);
+    s.serves(new.number).await?;
+    s.wait(NOTICED_MS).await;
+    is_there(&s, 1, EXPIRING, true, "after the new member has caught up").await
 }
 
 /// An older build, or a majority of wrong clocks, has left group time an hour ahead. Until real time has caught up, a

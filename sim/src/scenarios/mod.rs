@@ -94,6 +94,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(reads::a_restart_never_shows_an_empty_store),
     scenario!(reads::a_change_with_a_crash_never_shows_an_empty_store),
     scenario!(clocks::one_wrong_clock_changes_no_ttl),
+    scenario!(clocks::a_wrong_clock_changes_no_ttl_while_a_new_member_replays, |plan| plan.machines = 1),
     scenario!(clocks::ttls_stay_right_while_group_time_is_an_hour_ahead),
     scenario!(clocks::what_has_expired_stays_gone_under_a_slower_clock),
     scenario!(clocks::a_key_that_a_listing_left_out_stays_gone, |plan| plan.clients = 0),
