@@ -8,7 +8,7 @@ use std::time::Duration;
 pub const NAME: &str = "recovery after faults";
 /// Maximum time to form a group without faults.
 pub const TOGETHER: Duration = Duration::from_secs(5);
-/// Maximum time after the last fault until all members serve and agree.
+/// Maximum time after the last fault until all members serve and agree, besides the time that they replay scripts.
 pub const BACK: Duration = Duration::from_secs(10);
 
 pub const PLACEMENT: &str = "placement converges, and then stays";

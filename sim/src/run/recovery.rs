@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use madsim::runtime::Handle;
+use quorate_keyspace::View;
 use quorate_shard::tenants::Tenant;
 use tokio::time::sleep;
 
@@ -12,14 +14,35 @@ use crate::invariants::convergence;
 use crate::record::coverage;
 use crate::run::verdict;
 use crate::workloads::client::Client;
+use crate::world::machine::Machine;
 use crate::world::run::Run;
+
+/// When the members must have recovered. Scripts run on the simulator's slow threads, so a replay of their log can take as long as
+/// the run that wrote it. The time in which some member gets on with that does not count.
+fn deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
+    const SAMPLE: Duration = Duration::from_millis(100);
+    let (end, samples) = (run.trace.now() + convergence::BACK, Arc::new(AtomicU32::new(0)));
+    let (run, replayed) = (run.clone(), samples.clone());
+    if run.plan.scripts {
+        tokio::spawn(async move {
+            let revision = |machine: &Arc<Machine>| Some(machine.engine.lock().upgrade()?.with(View::revision));
+            let revisions = || run.machines().iter().filter_map(revision).sum::<u64>();
+            while SAMPLE * replayed.load(Relaxed) < run.plan.duration {
+                let before = revisions();
+                sleep(SAMPLE).await;
+                replayed.fetch_add(u32::from(revisions() > before), Relaxed);
+            }
+        });
+    }
+    move || end + SAMPLE * samples.load(Relaxed)
+}
 
 /// After healing, the group must recover.
 pub async fn check(run: &Arc<Run>) {
-    let deadline = run.trace.now() + convergence::BACK;
+    let deadline = deadline(run);
     let mut looks = Vec::new();
     for machine in run.machines() {
-        let number = machine.number;
+        let (number, deadline) = (machine.number, deadline.clone());
         let mut client = Client::new(100 + number, run.clone());
         let ip = [10, 0, 2, number as u8];
         let node = Handle::current().create_node().name(format!("last-{number}")).ip(ip.into()).build();
@@ -33,7 +56,7 @@ pub async fn check(run: &Arc<Run>) {
         }
     }
     while let Err(why) = converged(run).await {
-        if run.trace.now() > deadline {
+        if run.trace.now() > deadline() {
             run.trace
                 .violation(convergence::NAME, format!("the members still have different data after the faults: {why}"));
             return;

@@ -571,11 +571,11 @@ impl Client {
 
     /// After the faults: reads every object through one machine's port, and writes there, until all succeed or the
     /// deadline passes. Returns the last error.
-    pub async fn last_look(&mut self, machine: usize, deadline: Duration) -> Result<(), String> {
+    pub async fn last_look(&mut self, machine: usize, deadline: impl Fn() -> Duration) -> Result<(), String> {
         let mut last = "no connection".to_owned();
         for draft in operations::last_look(machine, self.run.plan.scenario.is_some()) {
             loop {
-                if self.run.trace.now() > deadline {
+                if self.run.trace.now() > deadline() {
                     return Err(last);
                 }
                 if self.connection.is_none() {
