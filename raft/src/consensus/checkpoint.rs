@@ -85,6 +85,8 @@ pub(crate) struct Checkpoints {
     limits: OnceLock<Limits>,
     /// A caller waits for the checkpoint.
     hurry: AtomicBool,
+    /// A move of buckets waits for it.
+    pub(crate) ends_move: AtomicBool,
     /// A snapshot is being installed, or waits for that.
     pub(crate) installing: AtomicBool,
     /// Limits how many groups write a snapshot at the same time.
@@ -105,6 +107,7 @@ impl Checkpoints {
             log_bytes: AtomicU64::new(0),
             limits: OnceLock::new(),
             hurry: AtomicBool::new(false),
+            ends_move: AtomicBool::new(false),
             installing: AtomicBool::new(false),
             install_turn: OnceLock::new(),
             written: Notify::new(),
@@ -292,10 +295,11 @@ impl Job {
         if self.checkpoints.hurry.load(SeqCst) {
             return Pace::Urgent;
         }
+        let speed = if self.checkpoints.ends_move.load(SeqCst) { pace::MOVE_SPEED } else { 1 };
         let seen = Progress {
             done: self.done as f64 / self.total.max(1) as f64,
             log_bytes: self.checkpoints.log_bytes.load(Relaxed) - self.log_then,
-            elapsed: self.begun.elapsed(),
+            elapsed: self.begun.elapsed() * speed,
             state_bytes: match self.stage {
                 // Discarding is cheap.
                 Stage::Discard => self.total * DISCARD_BYTES / 8,
@@ -446,6 +450,7 @@ impl Builder {
         };
         checkpoints.counters.checkpoint_since.store(0, Relaxed);
         checkpoints.hurry.store(false, SeqCst);
+        checkpoints.ends_move.store(false, SeqCst);
         checkpoints.ended.notify();
         match outcome {
             Some(Ok(Outcome::Written)) => {

@@ -13,6 +13,8 @@ use crate::config::Limits;
 pub(crate) const PAUSE: Duration = Duration::from_millis(4);
 /// Minimum bytes per second, even without writes.
 const LEAST_RATE: u64 = 4 << 20;
+/// The clock counts this many times while a move waits for the checkpoint. Full speed would delay clients.
+pub(crate) const MOVE_SPEED: u32 = 8;
 /// Smaller states count as this many bytes.
 const LEAST_STATE: u64 = 4 << 20;
 /// If it is behind schedule by more than this part, it runs at normal priority.

@@ -1,5 +1,7 @@
 //! Removes an entry from the logs of all replicas, so that none applies it again: not after a restart, and not as a new member.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use futures_util::future::join_all;
 
 use super::Group;
@@ -54,6 +56,7 @@ impl Replica {
                 let _ = consensus.raft.trigger().purge_log(index).await;
             }
         } else if consensus.machine.applied_index() >= Some(index) {
+            consensus.machine.checkpoints().ends_move.store(true, SeqCst);
             // openraft ignores this while it writes a checkpoint.
             let _ = consensus.raft.trigger().snapshot().await;
         }
