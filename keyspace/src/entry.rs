@@ -493,13 +493,20 @@ pub fn is_definition(unit: &[u8]) -> bool {
 /// The [steps](Step) in an entry, not decoded. Damaged bytes end them.
 fn steps_of(entry: &[u8]) -> impl Iterator<Item = Reader<'_>> {
     let mut units = Entry::open(entry, level::LEVEL).ok().map(|entry| entry.units);
-    std::iter::from_fn(move || units.as_mut()?.bytes().ok()).filter_map(|unit| {
-        let mut reader = Reader::new("unit", unit);
-        if unit.first() == Some(&ORIGIN) {
-            reader.u8().and_then(|_| Origin::read(&mut reader)).ok()?;
-        }
-        (reader.u8().ok()? == STEP).then_some(reader)
-    })
+    std::iter::from_fn(move || units.as_mut()?.bytes().ok()).filter_map(step_in)
+}
+
+fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
+    let mut reader = Reader::new("unit", unit);
+    if unit.first() == Some(&ORIGIN) {
+        reader.u8().and_then(|_| Origin::read(&mut reader)).ok()?;
+    }
+    (reader.u8().ok()? == STEP).then_some(reader)
+}
+
+/// Whether a unit is a [step](Step).
+pub fn is_step(unit: &[u8]) -> bool {
+    step_in(unit).is_some()
 }
 
 /// Whether other shards may rely on an entry.
@@ -549,7 +556,15 @@ impl<'a> Entry<'a> {
             return Ok(None);
         }
         self.left -= 1;
-        let mut reader = Reader::new("unit", self.units.bytes()?);
+        Unit::read_with_origin(self.units.bytes()?).map(Some)
+    }
+}
+
+impl<'a> Unit<'a> {
+    /// Decodes a unit, and its origin if it has one.
+    #[inline]
+    pub(crate) fn read_with_origin(bytes: &'a [u8]) -> Result<(Option<Origin>, Self), Corrupt> {
+        let mut reader = Reader::new("unit", bytes);
         let mut kind = reader.u8()?;
         let mut origin = None;
         if kind == ORIGIN {
@@ -559,11 +574,9 @@ impl<'a> Entry<'a> {
                 return Err(reader.corrupt("unknown kind"));
             }
         }
-        Ok(Some((origin, Unit::of_kind(kind, reader)?)))
+        Ok((origin, Self::of_kind(kind, reader)?))
     }
-}
 
-impl<'a> Unit<'a> {
     /// Decodes a unit without an origin.
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("unit", bytes);

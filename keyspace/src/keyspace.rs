@@ -3,6 +3,7 @@
 //! All changes go through `apply`. It depends only on the entry's bytes: time and randomness are part of the entry, and
 //! time never goes back. Reads hide expired keys at once; only entries remove them.
 
+mod claims;
 mod eviction;
 mod idempotency;
 mod link;
@@ -19,6 +20,7 @@ use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 
+pub use self::claims::Claim;
 pub use self::eviction::Evictor;
 pub use self::moves::Parcel;
 use self::units::Sender;

@@ -63,7 +63,7 @@ pub use entry::{
     encode_panic_unit, encode_script_unit, encode_setting_unit, encode_suspend_unit, encode_unit,
     encode_waiting_call_unit,
 };
-pub use keyspace::{Applied, ApplyOptions, Evictor, Keyspace, Parcel};
+pub use keyspace::{Applied, ApplyOptions, Claim, Evictor, Keyspace, Parcel};
 pub use portable::Portable;
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};

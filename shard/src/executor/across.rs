@@ -78,7 +78,7 @@ impl Routes {
     /// Keeps all keys and definitions of the tenant as they are, for a second at most.
     pub(crate) async fn freeze(&self) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
-        let locked = Transaction { parts: &parts, gathers: false, client: None }.lock().await?;
+        let locked = Transaction { parts: &parts, gathers: false, client: None }.lock(self.home().deadline()).await?;
         locked.map_err(|_| ExecError::unavailable("A shard has refused its lock"))
     }
 }

@@ -46,7 +46,7 @@ pub enum Refusal {
     #[error("TRYAGAIN The keys are moving to another shard; nothing was done")]
     Moved,
     /// A transaction across shards has held the keys until the timeout.
-    #[error("TRYAGAIN A transaction holds the keys, and one of its shards does not respond; nothing was done")]
+    #[error("TRYAGAIN Transactions across shards held the keys until write-timeout; nothing was done")]
     Locked,
     /// Another member has sent this line. It is passed on unchanged.
     #[error("{0}")]

@@ -19,6 +19,7 @@ mod feeding;
 mod follower_reads;
 mod lag;
 mod level;
+mod lock_queue;
 mod long_reads;
 mod obstacles;
 mod once;
@@ -100,6 +101,7 @@ pub struct Executor {
     heard_moves: AtomicU64,
     /// Decisions of this group that all shards have followed.
     followed: parking_lot::Mutex<Vec<TransactionId>>,
+    lock_queue: lock_queue::LockQueue,
 }
 
 /// The result of an attempt.
@@ -178,6 +180,7 @@ impl Executor {
             shards,
             heard_moves: AtomicU64::new(0),
             followed: parking_lot::Mutex::default(),
+            lock_queue: lock_queue::LockQueue::default(),
             node,
             group,
             engine,
@@ -245,9 +248,14 @@ impl Executor {
         if is_definition(&unit.bytes) { Box::pin(self.define(unit)).await } else { self.write_to_group(unit).await }
     }
 
-    async fn write_to_group(&self, unit: Unit) -> Result<Pieces, ExecError> {
+    fn write_to_group(&self, unit: Unit) -> impl Future<Output = Result<Pieces, ExecError>> {
+        self.write_with_patience(unit, self.write_timeout())
+    }
+
+    /// `patience`: how long the unit waits for locks.
+    async fn write_with_patience(&self, unit: Unit, patience: Duration) -> Result<Pieces, ExecError> {
         let began = Instant::now();
-        let deadline = self.begin()?;
+        let mut deadline = self.begin()?;
         let has_origins = self.engine.level() >= SCRIPTS;
         let origin = self.engine.calls().owner().filter(|_| has_origins).and_then(|owner| unit.origin(owner));
         loop {
@@ -271,7 +279,9 @@ impl Executor {
                 let Some(obstacle) = obstacles::obstacle_in(&replies) else {
                     return ExecError::unless_outdated(replies);
                 };
-                Box::pin(self.overcome(obstacle, unlocks, deadline)).await?;
+                Box::pin(self.overcome(obstacle, unlocks, began + patience, patience)).await?;
+                // The leader has answered, and may let the next attempt wait in its queue.
+                deadline = self.deadline();
             }
         }
     }
@@ -394,6 +404,8 @@ impl Executor {
     }
 
     async fn write_here(&self, unit: Bytes, deadline: Instant) -> Attempt<Bytes> {
+        // Boxed, to keep the future of every session small.
+        let _place = if self.may_queue(&unit) { Box::pin(self.turn_of(&unit)).await } else { None };
         self.follow_connections();
         self.propose(self.group.propose(unit), deadline).await
     }

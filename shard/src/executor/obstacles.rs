@@ -26,11 +26,18 @@ pub(super) fn obstacle_in(replies: &[Bytes]) -> Option<Obstacle> {
 }
 
 impl Executor {
-    /// Waits for a lock to end. `unlocks` is the engine's count from before the unit was sent.
+    /// Waits for a lock to end. `unlocks` is the engine's count from before the unit was sent. The request began
+    /// `patience` before its deadline.
     ///
     /// # Errors
     /// If the unit must not be sent to this shard again.
-    pub(super) async fn overcome(&self, obstacle: Obstacle, unlocks: u64, deadline: Instant) -> Result<(), ExecError> {
+    pub(super) async fn overcome(
+        &self,
+        obstacle: Obstacle,
+        unlocks: u64,
+        deadline: Instant,
+        patience: Duration,
+    ) -> Result<(), ExecError> {
         if let Obstacle::Moved(number) = obstacle {
             self.heard_moves.fetch_max(number, Relaxed);
             return Err(ExecError::MOVED);
@@ -38,9 +45,9 @@ impl Executor {
         let Some(left) = deadline.checked_duration_since(Instant::now()) else {
             return Err(ExecError::NotDone(Refusal::Locked));
         };
-        // Each attempt of a write costs an entry, and a lock that has lasted long may wait for an election.
-        let patience = self.write_timeout().saturating_sub(left) / 8;
-        let pause = patience.max(if self.engine.is_fed() { BLIND_PAUSE } else { UNLOCK_TIMEOUT });
+        // A lock that has lasted long may wait for an election.
+        let waited = patience.saturating_sub(left);
+        let pause = (waited / 8).max(if self.engine.is_fed() { BLIND_PAUSE } else { UNLOCK_TIMEOUT });
         let _ = timeout(pause, self.engine.unlocked().until(|| self.engine.unlocks() != unlocks)).await;
         Ok(())
     }

@@ -106,7 +106,7 @@ impl Executor {
                     };
                     reads.out.truncate(mark);
                     let deadline = *reads.deadline.get_or_insert_with(|| self.deadline());
-                    Box::pin(self.overcome(obstacle, unlocks, deadline)).await?;
+                    Box::pin(self.overcome(obstacle, unlocks, deadline, self.write_timeout())).await?;
                 }
                 Attempt::Again => Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?,
             }

@@ -372,14 +372,9 @@ impl Plan {
             plan.faults.extend([Fault::Drain].repeat(drains));
             plan.has_shards = Chance::new(seed.rotate_left(28)).one_in(2);
         }
-        // The log must take more than a few writes in each round trip: without faults none may time out, and with shards each
-        // attempt on a locked key takes a unit, so the backlog would outlast the time for recovery.
-        if plan.faults.is_empty() || plan.has_shards {
+        // Without faults no write may time out, so the log must take more than a few in each round trip.
+        if plan.faults.is_empty() {
             plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
-        }
-        // Each change of a user locks all shards for several entries. Slow ones would keep the keys locked most of the time.
-        if plan.has_shards && plan.faults.is_empty() && plan.admins > 0 {
-            (plan.tuning.step_us, plan.tuning.write_timeout_ms) = (0, 5000);
         }
         plan
     }

@@ -155,6 +155,9 @@ pub const ALL: &[Scenario] = &[
     }),
     scenario!(shards::blackouts_leave_no_lock_and_no_half_transaction, |plan| plan.latency_ms = (1, 8)),
     scenario!(shards::a_transaction_on_all_shards_misses_no_moving_bucket),
+    scenario!(shards::transactions_on_one_hot_key_take_turns, |plan| {
+        (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (1, 2), 500);
+    }),
     scenario!(shards::a_write_costs_no_more_in_a_larger_cluster, |plan| {
         (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (0, 0), 100);
         (plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (500, 2000);

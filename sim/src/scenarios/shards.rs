@@ -113,6 +113,40 @@ pub async fn a_transaction_on_all_shards_misses_no_moving_bucket(s: Stage) -> Sc
     bank.inspect(&s).await
 }
 
+/// Clients of all members want one key in transactions across shards. Those of its leader have no advantage.
+pub async fn transactions_on_one_hot_key_take_turns(s: Stage) -> ScenarioResult {
+    const CLIENTS: usize = 12;
+    const TRANSACTIONS: i64 = 360;
+    reshard(&s, TENANT, 4).await?;
+    s.run.until_placed().await?;
+    let mut tasks = Vec::new();
+    for (number, machine) in s.numbers().into_iter().cycle().take(CLIENTS).enumerate() {
+        let (mut client, own) = (s.connection(machine).await?, format!("{{a}}{number}"));
+        tasks.push(tokio::spawn(async move {
+            loop {
+                let script = "return {redis.call('incr', KEYS[1]), redis.call('incr', KEYS[2])}";
+                match say(&mut client, &["EVAL", script, "2", "b", &own]).await? {
+                    Reply::Array(both) => match both[..] {
+                        [Reply::Int(TRANSACTIONS..), Reply::Int(own)] => return Ok(own),
+                        _ => continue,
+                    },
+                    other => return Err(format!("a transaction has returned {other:?}")),
+                }
+            }
+        }));
+    }
+    let mut shares = Vec::new();
+    for task in tasks {
+        shares.push(task.await.map_err(|error| error.to_string())??);
+    }
+    s.note(format!("the clients have run {shares:?} transactions"));
+    let fair = TRANSACTIONS / CLIENTS as i64;
+    expect(
+        shares.iter().all(|share| share.abs_diff(fair) <= 3),
+        format!("the clients have run {shares:?} transactions"),
+    )
+}
+
 /// The cluster grows from 3 to 30 members, over which the replicas of four shards spread.
 pub async fn a_write_costs_no_more_in_a_larger_cluster(s: Stage) -> ScenarioResult {
     reshard(&s, TENANT, 4).await?;

@@ -51,7 +51,10 @@ impl Executor {
     }
 
     async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
-        let reply = self.write_to_group(Unit::of_member(step.encode()).sent_by(client)).await?;
+        // A transaction that waits for longer would lose the locks that it has.
+        let is_queued = matches!(step, Step::Lock(_, Lock { slots: Some(_), .. }, _));
+        let patience = if is_queued { self.longest_wait() } else { self.write_timeout() };
+        let reply = self.write_with_patience(Unit::of_member(step.encode()).sent_by(client), patience).await?;
         Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
     }
 }
@@ -60,7 +63,7 @@ impl Transaction<'_> {
     pub(super) async fn run(&self) -> Result<Ended, ExecError> {
         let deadline = self.parts[0].shard.deadline();
         loop {
-            match self.lock().await {
+            match self.lock(deadline).await {
                 Ok(Ok(locked)) => match locked.commit().await? {
                     Some(replies) => return Ok(Ended::Committed(replies)),
                     None if Instant::now() < deadline => {}
@@ -77,8 +80,17 @@ impl Transaction<'_> {
         }
     }
 
-    /// Takes all locks. The inner error is the reply of a shard that refuses the transaction.
-    pub(super) async fn lock(&self) -> Result<Result<Locked, Bytes>, ExecError> {
+    /// Takes all locks, and begins anew if one takes long. The inner error is the reply of a shard that refuses the transaction.
+    pub(super) async fn lock(&self, deadline: Instant) -> Result<Result<Locked, Bytes>, ExecError> {
+        loop {
+            match self.try_to_lock().await {
+                Err(ExecError::NotDone(Refusal::Locked)) if Instant::now() < deadline => {}
+                done => return done,
+            }
+        }
+    }
+
+    async fn try_to_lock(&self) -> Result<Result<Locked, Bytes>, ExecError> {
         let (first, gathers, client) = (&self.parts[0], self.gathers, self.client);
         let id = u128::from(first.shard.engine.random()) << 64 | u128::from(first.shard.engine.random());
         let mut locked = Locked { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), gathers, client };

@@ -1,0 +1,84 @@
+//! The slots that a unit needs, so that a leader can let it wait for locks before it takes room in the log.
+//!
+//! Invariant: a claim decides only when a unit is proposed. Whether it runs is decided when it is applied (`obstacles.rs`).
+
+use crate::base::buckets::{Buckets, bucket_of};
+use crate::base::error::Corrupt;
+use crate::base::hasher::slot_of;
+use crate::commands::{self, Reach, named_keys, reach};
+use crate::entry::{Commands, Unit};
+use crate::state::view::View;
+use crate::steps::Step;
+
+/// The slots that a unit uses or locks.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// Sorted. A lock without slots takes the whole shard.
+    slots: Vec<u16>,
+    /// The buckets of the slots. Most claims have none in common.
+    buckets: Buckets,
+    is_lock: bool,
+}
+
+impl Claim {
+    /// The claim of a unit, with or without its origin. `None` if it is malformed, or if it must not wait: a blocking call would be
+    /// overtaken by its cancellation.
+    pub fn of(unit: &[u8]) -> Option<Self> {
+        let (slots, is_lock) = match Unit::read_with_origin(unit).ok()?.1 {
+            Unit::Commands(commands) => (slots_of(commands).ok()?, false),
+            Unit::Step(step) => match *step {
+                Step::Lock(_, lock, _) => (lock.slots.unwrap_or_default(), true),
+                Step::Release(_) | Step::Adopt(_) => (Vec::new(), false),
+                _ => return None,
+            },
+            _ => return None,
+        };
+        Some(Self { buckets: slots.iter().fold(0, |all, slot| all | bucket_of(*slot)), slots, is_lock })
+    }
+
+    /// Whether it takes a lock.
+    pub fn is_lock(&self) -> bool {
+        self.is_lock
+    }
+
+    /// Whether it locks the whole shard.
+    pub fn is_whole(&self) -> bool {
+        self.is_lock && self.slots.is_empty()
+    }
+
+    /// Whether one of the two locks a slot of the other.
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        (self.is_lock || other.is_lock)
+            && self.buckets & other.buckets != 0
+            && self.slots.iter().any(|slot| other.slots.binary_search(slot).is_ok())
+    }
+}
+
+fn slots_of(mut commands: Commands<'_>) -> Result<Vec<u16>, Corrupt> {
+    let (mut slots, mut args) = (Vec::new(), Vec::new());
+    while let Some((_, key, _)) = commands.next_watch()? {
+        slots.push(slot_of(key));
+    }
+    while commands.next_command(&mut args)?.is_some() {
+        let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+        match reach(command, &args) {
+            Reach::Slot(slot) | Reach::Around(slot) => slots.push(slot),
+            _ => slots.extend(named_keys(command, &args).into_iter().map(slot_of)),
+        }
+    }
+    slots.sort_unstable();
+    slots.dedup();
+    Ok(slots)
+}
+
+impl View {
+    /// Whether any transaction has a lock.
+    pub fn has_locks(&self) -> bool {
+        !self.locks.is_empty()
+    }
+
+    /// Whether a lock keeps a unit with this claim from running.
+    pub fn delays(&self, claim: &Claim) -> bool {
+        self.locks.whole.is_some() || claim.slots.iter().any(|slot| self.locks.cover(*slot))
+    }
+}
