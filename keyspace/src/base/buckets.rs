@@ -48,6 +48,9 @@ impl Obstacle {
     /// No longer reply is an obstacle.
     pub const MAX_BYTES: usize = MOVED.len() + 20;
 
+    /// The reply that stands for [`Obstacle::Locked`].
+    pub const LOCKED_REPLY: &[u8] = LOCKED;
+
     /// The obstacle that a reply stands for, if any.
     #[inline]
     pub fn of(reply: &[u8]) -> Option<Self> {

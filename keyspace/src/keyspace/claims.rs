@@ -7,33 +7,40 @@ use crate::base::error::Corrupt;
 use crate::base::hasher::slot_of;
 use crate::commands::{self, Reach, named_keys, reach};
 use crate::entry::{Commands, Unit};
+use crate::state::locks::TransactionId;
 use crate::state::view::View;
 use crate::steps::Step;
 
 /// The slots that a unit uses or locks.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// Sorted. A lock without slots takes the whole shard.
+    /// Sorted.
     slots: Vec<u16>,
     /// The buckets of the slots. Most claims have none in common.
     buckets: Buckets,
     is_lock: bool,
+    /// If it locks the whole shard: the transaction and its coordinator.
+    whole: Option<(TransactionId, u64)>,
 }
 
 impl Claim {
     /// The claim of a unit, with or without its origin. `None` if it is malformed, or if it must not wait: a blocking call would be
     /// overtaken by its cancellation.
     pub fn of(unit: &[u8]) -> Option<Self> {
+        let mut whole = None;
         let (slots, is_lock) = match Unit::read_with_origin(unit).ok()?.1 {
             Unit::Commands(commands) => (slots_of(commands).ok()?, false),
             Unit::Step(step) => match *step {
-                Step::Lock(_, lock, _) => (lock.slots.unwrap_or_default(), true),
+                Step::Lock(id, lock, _) => {
+                    whole = lock.slots.is_none().then_some((id, lock.coordinator));
+                    (lock.slots.unwrap_or_default(), true)
+                }
                 Step::Release(_) | Step::Adopt(_) => (Vec::new(), false),
                 _ => return None,
             },
             _ => return None,
         };
-        Some(Self { buckets: slots.iter().fold(0, |all, slot| all | bucket_of(*slot)), slots, is_lock })
+        Some(Self { buckets: slots.iter().fold(0, |all, slot| all | bucket_of(*slot)), slots, is_lock, whole })
     }
 
     /// Whether it takes a lock.
@@ -41,16 +48,17 @@ impl Claim {
         self.is_lock
     }
 
-    /// Whether it locks the whole shard.
-    pub fn is_whole(&self) -> bool {
-        self.is_lock && self.slots.is_empty()
+    /// The coordinator, if it locks the whole shard.
+    pub fn coordinator_of_whole(&self) -> Option<u64> {
+        self.whole.map(|(_, coordinator)| coordinator)
     }
 
-    /// Whether one of the two locks a slot of the other.
+    /// Whether one of the two locks a slot of the other, or both lock the whole shard.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        (self.is_lock || other.is_lock)
-            && self.buckets & other.buckets != 0
-            && self.slots.iter().any(|slot| other.slots.binary_search(slot).is_ok())
+        self.whole.is_some() && other.whole.is_some()
+            || (self.is_lock || other.is_lock)
+                && self.buckets & other.buckets != 0
+                && self.slots.iter().any(|slot| other.slots.binary_search(slot).is_ok())
     }
 }
 
@@ -75,6 +83,11 @@ impl View {
     /// Whether any transaction has a lock.
     pub fn has_locks(&self) -> bool {
         !self.locks.is_empty()
+    }
+
+    /// Whether the whole shard is promised to the transaction with this claim.
+    pub fn is_promised(&self, claim: &Claim) -> bool {
+        claim.whole.is_some_and(|(id, _)| self.locks.whole == Some(id))
     }
 
     /// Whether a lock keeps a unit with this claim from running.

@@ -4,8 +4,9 @@
 //! and the leader's own clients would always win. So a unit is proposed once no lock delays it, and all earlier units that
 //! conflict with it are applied.
 //!
-//! A lock of the whole shard takes no place, because it keeps the shards before this one waiting. The log promises it the shard
-//! as soon as it arrives (`keyspace/src/keyspace/transactions.rs`).
+//! A lock of the whole shard waits only for others of its kind, and only at its coordinator, where it keeps no shard waiting. Then
+//! the log promises it the shard (`keyspace/src/keyspace/transactions.rs`). If it had to wait, it first leaves the shards free for as
+//! long as the last one has held them. Otherwise a series of them would starve all other requests, including reads.
 //!
 //! Nothing deadlocks, because a unit waits only for earlier ones of its shard, and for transactions that have already passed that
 //! shard. Only fairness depends on the queue, so it is lost with the leadership.
@@ -17,9 +18,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_keyspace::entry::is_step;
-use quorate_keyspace::{Claim, View};
+use quorate_keyspace::{Claim, Obstacle, View};
 use quorate_raft::Signal;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Executor;
 
@@ -35,9 +36,13 @@ struct Waiter {
     has_left: Signal,
 }
 
-/// The units that wait or are in the log, in the order of their arrival.
 #[derive(Default)]
-pub(super) struct LockQueue(Mutex<BTreeMap<u64, Arc<Waiter>>>);
+pub(super) struct LockQueue {
+    /// The units that wait or are in the log, in the order of their arrival.
+    waiters: Mutex<BTreeMap<u64, Arc<Waiter>>>,
+    /// When the last lock of the whole shard was proposed, or when the next one may be.
+    whole_at: Mutex<Option<Instant>>,
+}
 
 /// A place in the queue. Drop it when the unit is applied.
 pub(super) struct Place<'a> {
@@ -48,8 +53,10 @@ pub(super) struct Place<'a> {
 
 impl LockQueue {
     fn enter(&self, claim: Claim) -> Option<Place<'_>> {
-        let (mut waiters, waiter) =
-            (self.0.lock(), Arc::new(Waiter { claim, is_gone: AtomicBool::new(false), has_left: Signal::default() }));
+        let (mut waiters, waiter) = (
+            self.waiters.lock(),
+            Arc::new(Waiter { claim, is_gone: AtomicBool::new(false), has_left: Signal::default() }),
+        );
         let number = waiters.last_key_value().map_or(0, |(last, _)| last + 1);
         (waiters.len() < MOST_WAITERS).then(|| {
             waiters.insert(number, waiter.clone());
@@ -57,8 +64,15 @@ impl LockQueue {
         })
     }
 
-    fn oldest(&self) -> Option<Arc<Waiter>> {
-        self.0.lock().values().next().cloned()
+    /// Waits until the next lock of the whole shard may be proposed. `has_waited`: the last one has only just ended.
+    async fn leave_shard_free(&self, has_waited: bool, longest: Duration) {
+        let now = Instant::now();
+        let last = self.whole_at.lock().unwrap_or(now);
+        let next = last.max(if has_waited { now + now.duration_since(last).min(longest) } else { now });
+        *self.whole_at.lock() = Some(next);
+        if next > now {
+            sleep_until(next).await;
+        }
     }
 }
 
@@ -71,7 +85,7 @@ impl Waiter {
 impl Place<'_> {
     /// The nearest earlier unit that conflicts with this one. Waiting for that alone, a unit is woken about once.
     fn predecessor(&self) -> Option<Arc<Waiter>> {
-        let waiters = self.queue.0.lock();
+        let waiters = self.queue.waiters.lock();
         let mut earlier = waiters.range(..self.number).map(|(_, other)| other);
         earlier.rfind(|other| other.claim.conflicts_with(&self.waiter.claim)).cloned()
     }
@@ -85,7 +99,7 @@ impl Place<'_> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.queue.0.lock().remove(&self.number);
+        self.queue.waiters.lock().remove(&self.number);
         self.waiter.is_gone.store(true, SeqCst);
         self.waiter.has_left.notify();
     }
@@ -101,33 +115,47 @@ impl Executor {
     #[inline]
     pub(super) fn may_queue(&self, unit: &[u8]) -> bool {
         self.engine.moves() > 0
-            && (is_step(unit) || !self.lock_queue.0.lock().is_empty() || self.engine.with(View::has_locks))
+            && (is_step(unit) || !self.lock_queue.waiters.lock().is_empty() || self.engine.with(View::has_locks))
     }
 
     /// Waits until a unit should be proposed.
-    pub(super) async fn turn_of(&self, unit: &[u8]) -> Option<Place<'_>> {
-        let (claim, is_delayed) = (Claim::of(unit)?, |claim: &Claim| self.engine.with(|view| view.delays(claim)));
-        if claim.is_whole() {
-            // Those that the last such lock has delayed go first. Otherwise a series of them would starve all others.
-            let oldest = self.lock_queue.oldest().filter(|oldest| !is_delayed(&oldest.claim))?;
-            let _ = timeout(self.longest_wait(), oldest.until_gone()).await;
-            return None;
-        }
-        let place = self.lock_queue.enter(claim)?;
-        let is_free = || !is_delayed(&place.waiter.claim);
-        if place.predecessor().is_none() && is_free() {
+    ///
+    /// # Errors
+    /// The reply to a lock of the whole shard that has waited in vain. In the log, it could take the time that is left to others.
+    pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, &'static [u8]> {
+        let waits_here = |claim: &Claim| {
+            let is_first =
+                |coordinator| coordinator == self.group.id() && !self.engine.with(|view| view.is_promised(claim));
+            claim.coordinator_of_whole().is_none_or(is_first)
+        };
+        let Some(place) = Claim::of(unit).filter(waits_here).and_then(|claim| self.lock_queue.enter(claim)) else {
+            return Ok(None);
+        };
+        let claim = &place.waiter.claim;
+        let (is_whole, is_free) =
+            (claim.coordinator_of_whole().is_some(), || !self.engine.with(|view| view.delays(claim)));
+        if !is_whole && place.predecessor().is_none() && is_free() {
             // A later lock enters the log after this unit in any case.
-            return Some(place).filter(|place| place.waiter.claim.is_lock());
+            return Ok(claim.is_lock().then_some(place));
         }
         let turn = async {
-            tokio::select! {
-                biased;
-                () = self.group.leadership().until(|| !self.group.is_leader()) => {}
-                () = async { place.until_first().await; self.engine.unlocked().until(is_free).await } => {}
+            place.until_first().await;
+            let has_waited = !is_free();
+            self.engine.unlocked().until(is_free).await;
+            if is_whole {
+                self.lock_queue.leave_shard_free(has_waited, self.longest_wait() / 2).await;
             }
         };
-        let _ = timeout(self.longest_wait(), turn).await;
-        Some(place)
+        // A lock of the whole shard holds no other lock yet, so it can keep its place for longer.
+        let longest = if is_whole { self.write_timeout() * 3 / 4 } else { self.longest_wait() };
+        tokio::select! {
+            biased;
+            () = self.group.leadership().until(|| !self.group.is_leader()) => {}
+            turn = timeout(longest, turn) => if turn.is_err() && is_whole {
+                return Err(Obstacle::LOCKED_REPLY);
+            }
+        }
+        Ok(Some(place))
     }
 }
 
@@ -161,7 +189,7 @@ mod tests {
             let first = places.extract_if(.., |place| place.until_first().now_or_never().is_some()).collect::<Vec<_>>();
             assert_eq!(first.iter().map(|place| place.number).collect::<Vec<_>>(), expected);
         }
-        assert!(queue.0.lock().is_empty());
+        assert!(queue.waiters.lock().is_empty());
     }
 
     #[test]

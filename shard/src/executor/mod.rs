@@ -405,7 +405,11 @@ impl Executor {
 
     async fn write_here(&self, unit: Bytes, deadline: Instant) -> Attempt<Bytes> {
         // Boxed, to keep the future of every session small.
-        let _place = if self.may_queue(&unit) { Box::pin(self.turn_of(&unit)).await } else { None };
+        let turn = if self.may_queue(&unit) { Box::pin(self.turn_of(&unit)).await } else { Ok(None) };
+        let _place = match turn {
+            Ok(place) => place,
+            Err(reply) => return Attempt::Done(Ok(Bytes::from_static(reply))),
+        };
         self.follow_connections();
         self.propose(self.group.propose(unit), deadline).await
     }

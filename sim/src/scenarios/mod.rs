@@ -158,6 +158,10 @@ pub const ALL: &[Scenario] = &[
     scenario!(shards::transactions_on_one_hot_key_take_turns, |plan| {
         (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (1, 2), 500);
     }),
+    scenario!(shards::a_series_of_locks_on_all_shards_starves_no_client, |plan| {
+        (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (0, 1), 8000);
+        (plan.tuning.batch_units, plan.tuning.step_us, plan.tuning.write_timeout_ms) = (4, 2000, 5000);
+    }),
     scenario!(shards::a_write_costs_no_more_in_a_larger_cluster, |plan| {
         (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (0, 0), 100);
         (plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (500, 2000);

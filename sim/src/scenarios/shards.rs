@@ -10,6 +10,7 @@ use madsim::net::NetSim;
 use quorate::admin::api::{Request, ShardRequest};
 use quorate::resp::Reply;
 use quorate_keyspace::slot_of;
+use quorate_shard::executor::Router;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -85,19 +86,39 @@ pub async fn a_bank_keeps_its_total_while_shards_come_and_go(s: Stage) -> Scenar
     Ok(())
 }
 
-/// All members lose their power, each time at another step of a transaction.
+/// All members lose their power, each time at another step of a transaction. Chance alone seldom hits the moment at which a
+/// decision is deleted.
 pub async fn blackouts_leave_no_lock_and_no_half_transaction(s: Stage) -> ScenarioResult {
     let (mut bank, mut chance) = (Bank::open(&s, 3).await?, s.caller().chance);
-    for _ in 0..12 {
+    for round in 0..16 {
         let before = bank.transfers.acknowledged.load(Relaxed);
         s.until("transfers go on", || bank.transfers.acknowledged.load(Relaxed) > before + 5).await?;
         s.wait(chance.between(0, 200)).await;
+        if round % 2 == 0 {
+            until_a_decision_is_deleted(&s).await?;
+        }
         s.numbers().into_iter().try_for_each(|number| s.cut_power(number))?;
         s.wait(10).await;
         s.numbers().into_iter().try_for_each(|number| s.start(number))?;
     }
     bank.stop_clients().await?;
     bank.inspect(&s).await
+}
+
+async fn until_a_decision_is_deleted(s: &Stage) -> ScenarioResult {
+    let (deadline, mut known) = (s.deadline(), Vec::new());
+    loop {
+        let homes = s.run.machines().into_iter().filter_map(|machine| machine.tenant(BANK));
+        let leaders = homes.flat_map(|home| Router::new(home).groups()).filter(|shard| shard.group().is_leader());
+        let decided: Vec<_> =
+            leaders.flat_map(|shard| shard.engine().with(|view| Vec::from_iter(view.decided()))).collect();
+        if known.iter().any(|id| !decided.contains(id)) {
+            return Ok(());
+        }
+        expect(s.run.trace.now() < deadline, "no decision is deleted")?;
+        known = decided;
+        s.wait(1).await;
+    }
 }
 
 /// A transaction locks the shards one after the other, so buckets can leave one that it has yet to lock.
@@ -145,6 +166,41 @@ pub async fn transactions_on_one_hot_key_take_turns(s: Stage) -> ScenarioResult 
         shares.iter().all(|share| share.abs_diff(fair) <= 3),
         format!("the clients have run {shares:?} transactions"),
     )
+}
+
+/// Each change of the functions locks all shards. Although one is always waiting, clients of all members get through.
+pub async fn a_series_of_locks_on_all_shards_starves_no_client(s: Stage) -> ScenarioResult {
+    const ADMINS: usize = 6;
+    reshard(&s, TENANT, 4).await?;
+    s.run.until_placed().await?;
+    let (changes, mut admins) = (Arc::new(Transfers::default()), Vec::<JoinHandle<ScenarioResult>>::new());
+    for machine in s.numbers().into_iter().cycle().take(ADMINS) {
+        let (mut admin, changes) = (s.connection(machine).await?, changes.clone());
+        admins.push(tokio::spawn(async move {
+            while !changes.is_over.load(Relaxed) {
+                let reply = say(&mut admin, &["FUNCTION", "FLUSH"]).await?;
+                expect(reply.error().is_none(), format!("a change has returned {reply:?}"))?;
+                changes.acknowledged.fetch_add(1, Relaxed);
+            }
+            Ok(())
+        }));
+    }
+    for (machine, key) in s.numbers().into_iter().cycle().zip(ACCOUNTS) {
+        let mut client = s.connection(machine).await?;
+        for words in [&["RPUSH", key, "1"][..], &["LLEN", key], &["BLPOP", key, "0"], &["DEL", key, "other"]] {
+            let before = changes.acknowledged.load(Relaxed);
+            let reply = say(&mut client, words).await?;
+            let passed = changes.acknowledged.load(Relaxed) - before;
+            let outcome = format!("{words:?} has returned {reply:?} after {passed} changes");
+            s.note(&outcome);
+            expect(reply.error().is_none() && passed < ADMINS as i64, outcome)?;
+        }
+    }
+    changes.is_over.store(true, Relaxed);
+    for admin in admins {
+        admin.await.map_err(|error| error.to_string())??;
+    }
+    expect(changes.acknowledged.load(Relaxed) > ADMINS as i64, "clients have starved the changes")
 }
 
 /// The cluster grows from 3 to 30 members, over which the replicas of four shards spread.
