@@ -108,6 +108,11 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         writeln!(out, "| {name} | {one:.2} ms | {two:.2} ms | {ratio:.1} |")?;
     }
 
+    let plan = Plan { clients: 50, pipeline: 1, mix: Mix::only(ACROSS[0].1[1]), wait: Wait::No, keys: Keys::Random(1) };
+    let hot = load::run(plain, plan, WARM, Duration::from_secs_f64(options.seconds * f64::from(options.rounds)))?;
+    let (rate, longest, errors) = (hot.per_second(), hot.percentile_ms(100.0), hot.errors);
+    writeln!(out, "\nThe same MSET of 50 clients: {rate:.0}/s, longest wait {longest:.0} ms, {errors} errors")?;
+
     out += "\n| Cluster clients | Redis Cluster | Quorate |\n|---|---|---|\n";
     for command in ["set", "get"] {
         let rate = |addr| throughput(addr, command, options);
