@@ -22,7 +22,7 @@ use quorate_raft::{MemberId, Pieces};
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep};
 
-use super::{Attempt, ExecError, Executor, Unit, response_grace};
+use super::{Attempt, ExecError, Executor, Unit};
 use crate::engine::{CallOutcome, Step, Ticket, UndeliveredReply};
 
 /// Pause before a member retries a proposal for its clients.
@@ -143,12 +143,7 @@ impl Executor {
         while calls.epoch().is_none_or(|epoch| Some(epoch) == seen) {
             let (epoch, keep) = self.engine.next_epoch();
             let unit = encode_open_unit(owner, epoch, keep);
-            let opened = loop {
-                let attempt = self.write_on(self.leader_elsewhere(), None, &unit, deadline, response_grace()).await;
-                if let Some(opened) = self.end_of(attempt, deadline).await {
-                    break opened;
-                }
-            };
+            let opened = self.write_idempotent(&unit, deadline).await;
             // Opening a second epoch is harmless.
             let applied = async {
                 match opened {

@@ -87,6 +87,16 @@ impl Executor {
         }
     }
 
+    /// Writes a unit that may run twice, so it needs no epoch.
+    pub(super) async fn write_idempotent(&self, unit: &Bytes, deadline: Instant) -> Result<Pieces, ExecError> {
+        loop {
+            let attempt = self.write_on(self.leader_elsewhere(), None, unit, deadline, response_grace()).await;
+            if let Some(done) = self.end_of(attempt, deadline).await {
+                return done;
+            }
+        }
+    }
+
     /// Opens the next epoch, and waits until the log shows whether a write has run. Returns [`Fate::Missed`] if this
     /// remains unknown at the deadline.
     async fn find_fate(&self, sent: &mut SentWrite, deadline: Instant) -> Fate {

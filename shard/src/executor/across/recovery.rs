@@ -12,6 +12,7 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep};
 
 use crate::executor::calls::PAUSE;
+use crate::executor::obstacles::obstacle_in;
 use crate::executor::{ExecError, Executor};
 
 /// A transaction that has held a lock for this time is aborted, unless it is decided.
@@ -122,13 +123,14 @@ impl Executor {
             let target = self.sibling(outgoing.to);
             let done = match (view.adoption(self.group.id(), &mut definitions), target) {
                 (Some(adoption), Some(target)) if adoption.number == outgoing.number => {
-                    target.step(&Step::Adopt(adoption)).await
+                    // Clients wait for this, and opening an epoch in a new shard would take longer than the step itself.
+                    target.write_idempotent(&Step::Adopt(adoption).encode(), target.deadline()).await
                 }
                 _ => Err(ExecError::MOVED),
             };
             match done {
-                Ok(_) => adopted = outgoing.number,
-                Err(_) => sleep(crate::executor::RETRY_PAUSE).await,
+                Ok(reply) if obstacle_in(&reply).is_none() => adopted = outgoing.number,
+                _ => sleep(crate::executor::RETRY_PAUSE).await,
             }
         }
     }
