@@ -177,6 +177,8 @@ impl Machine {
     pub fn forget_process(&self) {
         *self.live.lock() = None;
         *self.wal.lock() = None;
+        // After a failed entry its keyspace stays locked, and a look at it would hang the run.
+        *self.engine.lock() = Weak::new();
         self.tenants.lock().clear();
     }
 
