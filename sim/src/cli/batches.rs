@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::ops::Range;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Sender};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,6 +18,8 @@ use crate::run::report::{Figures, Report};
 
 /// Maximum number of seeds per process.
 const BATCH: u64 = 25;
+/// A seed that takes this long in real time hangs. The slowest ones take about half a minute.
+const HANGS_AFTER: Duration = Duration::from_secs(300);
 
 /// What to run.
 pub struct BatchOptions {
@@ -135,13 +137,9 @@ fn progress(done: u64, count: u64, failed: usize, sum: &Figures, began: Instant)
     println!("{done} of {count} seeds, {failed} failed, {rate:.0} seeds a minute; {sum}");
 }
 
-/// Runs one process. Returns false if nothing is left to do, or if the receiver is gone.
+/// Runs one batch. Returns false if nothing is left to do, or if the receiver is gone.
 fn batch(options: &BatchOptions, began: Instant, todo: &Mutex<Range<u64>>, sender: &Sender<Verdict>) -> bool {
-    let left = options.limit.map(|limit| limit.saturating_sub(began.elapsed()));
-    if left.is_some_and(|left| left.is_zero()) {
-        return false;
-    }
-    let mine = {
+    let mut seeds = {
         let mut todo = todo.lock();
         // Batches shrink towards the end, so that all jobs finish at about the same time.
         let fair = (todo.end - todo.start).div_ceil(2 * options.jobs.max(1) as u64);
@@ -150,31 +148,59 @@ fn batch(options: &BatchOptions, began: Instant, todo: &Mutex<Range<u64>>, sende
         todo.start = to;
         mine
     };
-    if mine.is_empty() {
-        return false;
-    }
-    let mut child = match start(options, &mine, left) {
-        Ok(child) => child,
-        Err(error) => panic!("cannot start another process: {error}"),
-    };
-    let mut seeds = mine.clone();
-    let lines = child.stdout.take().map(|out| BufReader::new(out).lines()).into_iter().flatten();
-    for verdict in lines.map_while(Result::ok).filter_map(|line| parse(&line)) {
-        seeds.start = verdict.seed + 1;
-        if sender.send(verdict).is_err() {
-            let _ = child.kill();
-            let _ = child.wait();
+    loop {
+        let left = options.limit.map(|limit| limit.saturating_sub(began.elapsed()));
+        if seeds.is_empty() || left.is_some_and(|left| left.is_zero()) {
             return false;
         }
+        let mut child =
+            start(options, &seeds, left).unwrap_or_else(|error| panic!("cannot start another process: {error}"));
+        let ended = relay(&mut child, &mut seeds, sender, HANGS_AFTER);
+        let _ = child.kill();
+        let _ = child.wait();
+        let why = match ended {
+            Ok(goes_on) => return goes_on,
+            Err(why) => why,
+        };
+        // Another process runs the seeds after this one.
+        let seed = seeds.next().unwrap_or(seeds.end - 1);
+        let (text, broken) = (format!("\nseed {seed}: {why}\n"), Some("the simulator itself".to_owned()));
+        if sender.send(Verdict { seed, fingerprint: 0, figures: Figures::default(), broken, text }).is_err() {
+            return false;
+        }
+        if seeds.is_empty() {
+            return true;
+        }
     }
-    let ended = child.wait();
-    if ended.as_ref().is_ok_and(|status| status.success()) {
-        return true;
+}
+
+/// Passes the verdicts of a process on, and removes their seeds from `seeds`. Returns false if the receiver is gone.
+///
+/// # Errors
+/// Why the next seed has no verdict.
+fn relay(child: &mut Child, seeds: &mut Range<u64>, sender: &Sender<Verdict>, limit: Duration) -> Result<bool, String> {
+    let (give, verdicts) = mpsc::channel();
+    let lines = child.stdout.take().map(|out| BufReader::new(out).lines()).into_iter().flatten();
+    std::thread::spawn(move || {
+        lines.map_while(Result::ok).filter_map(|line| parse(&line)).try_for_each(|one| give.send(one).ok())
+    });
+    loop {
+        match verdicts.recv_timeout(limit) {
+            Ok(verdict) => {
+                seeds.start = verdict.seed + 1;
+                if sender.send(verdict).is_err() {
+                    return Ok(false);
+                }
+            }
+            Err(RecvTimeoutError::Timeout) => return Err(format!("no result after {limit:?} of real time; killed")),
+            Err(RecvTimeoutError::Disconnected) => {
+                return match child.wait() {
+                    Ok(status) if status.success() => Ok(true),
+                    ended => Err(format!("the process ended during the run: {ended:?}")),
+                };
+            }
+        }
     }
-    let seed = seeds.start;
-    let text = format!("\nseed {seed}: the process ended during the run: {ended:?}\n");
-    let broken = Some("the simulator itself".to_owned());
-    sender.send(Verdict { seed, fingerprint: 0, figures: Figures::default(), broken, text }).is_ok()
 }
 
 fn start(options: &BatchOptions, seeds: &Range<u64>, left: Option<Duration>) -> std::io::Result<Child> {
@@ -185,4 +211,18 @@ fn start(options: &BatchOptions, seeds: &Range<u64>, left: Option<Duration>) -> 
         command.args(["--seconds", &left.as_secs().max(1).to_string()]);
     }
     command.stdout(Stdio::piped()).spawn()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_that_hangs_is_given_up() {
+        let mut child = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().unwrap();
+        let ended = relay(&mut child, &mut (7..9), &mpsc::channel().0, Duration::from_millis(1));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(ended, Err("no result after 1ms of real time; killed".to_owned()));
+    }
 }
