@@ -8,7 +8,6 @@ use quorate_keyspace::View;
 use quorate_raft::{GroupStatus, HistogramSnapshot, Role};
 use quorate_shard::executor::{Executor, Router};
 use quorate_shard::process::ProcessCx;
-use quorate_storage::wal::Buckets;
 
 /// Adds the metrics of the process, its keys and its log.
 pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
@@ -41,9 +40,9 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     );
     tenant_metrics(page, process);
     let wal = node.wal_stats();
-    bounded_histogram(page, "quorate_log_sync_seconds", "Duration of one log sync.", &wal.sync_us, 1e-6);
-    bounded_histogram(page, "quorate_log_batch_bytes", "Bytes written by one log sync.", &wal.batch_bytes, 1.0);
-    bounded_histogram(page, "quorate_log_batch_operations", "Log operations in one sync.", &wal.batch_ops, 1.0);
+    page.bounded_histogram("quorate_log_sync_seconds", "Duration of one log sync.", &wal.sync_us, 1e-6);
+    page.bounded_histogram("quorate_log_batch_bytes", "Bytes written by one log sync.", &wal.batch_bytes, 1.0);
+    page.bounded_histogram("quorate_log_batch_operations", "Log operations in one sync.", &wal.batch_ops, 1.0);
     page.gauge("quorate_log_bytes", "Bytes of log data that are still needed.", wal.live_bytes as f64);
     page.gauge("quorate_log_disk_bytes", "Disk space used by the log files.", wal.disk_bytes as f64);
     page.gauge("quorate_log_segments", "Number of log segments in use.", wal.live_segments as f64);
@@ -97,19 +96,6 @@ fn tenant_metrics(page: &mut Page, member: &ProcessCx) {
     };
     gauges.into_iter().for_each(|(name, help, value)| page.gauges(name, help, rows(value)));
     counters.into_iter().for_each(|(name, help, value)| page.counters(name, help, rows(value)));
-}
-
-/// Converts a histogram of the `storage` crate, whose buckets are not cumulative.
-fn bounded_histogram(page: &mut Page, name: &str, help: &str, of: &Buckets, scale: f64) {
-    let mut below = 0;
-    let bounds = of.bounds.iter().zip(&of.counts);
-    let cumulated: Vec<(f64, u64)> = bounds
-        .map(|(bound, count)| {
-            below += count;
-            (*bound as f64 * scale, below)
-        })
-        .collect();
-    page.buckets(name, help, &cumulated, of.sum as f64 * scale, of.count());
 }
 
 /// Adds the group's metrics.

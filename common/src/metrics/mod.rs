@@ -34,6 +34,10 @@ use text::{Page, Unit};
 /// Like Redis, stop distinguishing error prefixes after this many, because scripts can invent new ones.
 const ERROR_KINDS: usize = 128;
 
+/// A pause should stay below 20 ms, which powers of two cannot show.
+const MOVE_PAUSE_BOUNDS_US: [u64; 12] =
+    [1000, 2000, 5000, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000, 200_000, 1_000_000, 5_000_000];
+
 /// The reasons in the order of [`Metrics::denials`].
 const DENIALS: [&str; 3] = ["command", "key", "channel"];
 
@@ -108,7 +112,7 @@ pub struct Metrics {
     pub apply: Histogram,
     /// Nanoseconds that reads waited for their barrier.
     pub barrier: Histogram,
-    /// Nanoseconds that requests waited because their keys were moving to another shard.
+    /// Microseconds that requests waited because their keys were moving to another shard.
     pub move_pause: Histogram,
 
     /// Unix time in seconds of the last checkpoint; that of the start if there was none since, as in Redis.
@@ -187,7 +191,7 @@ impl Metrics {
             propose: Histogram::new(),
             apply: Histogram::new(),
             barrier: Histogram::new(),
-            move_pause: Histogram::new(),
+            move_pause: Histogram::with_bounds(&MOVE_PAUSE_BOUNDS_US),
             backups: Backups::new(),
             memory_at_start: Gauge::new(),
             memory: Gauge::new(),
@@ -338,11 +342,11 @@ impl Metrics {
             Unit::Nanoseconds,
             &self.barrier,
         );
-        page.histogram(
+        page.bounded_histogram(
             "quorate_move_pause_seconds",
             "Time that a move of their keys to another shard has added to requests.",
-            Unit::Nanoseconds,
-            &self.move_pause,
+            &self.move_pause.buckets(),
+            1e-6,
         );
         let cpu = process::cpu_times();
         page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process::resident_bytes() as f64);

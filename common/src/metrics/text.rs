@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::histogram::Histogram;
+use quorate_storage::histogram::{Buckets, Histogram};
 
 /// The unit of a histogram's values, for conversion to base units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +128,17 @@ impl Page {
             let _ = writeln!(self.out, "{name}_sum{} {}", braces(&labels, None), histogram.sum() as f64 * unit.scale());
             let _ = writeln!(self.out, "{name}_count{} {all}", braces(&labels, None));
         }
+    }
+
+    /// A histogram with bounds of its own, which `scale` converts to base units.
+    pub fn bounded_histogram(&mut self, name: &str, help: &str, of: &Buckets, scale: f64) {
+        let mut below = 0;
+        let cumulate = |(bound, count): (&u64, &u64)| {
+            below += count;
+            (*bound as f64 * scale, below)
+        };
+        let cumulated: Vec<(f64, u64)> = of.bounds.iter().zip(&of.counts).map(cumulate).collect();
+        self.buckets(name, help, &cumulated, of.sum as f64 * scale, of.count());
     }
 
     /// A histogram with externally counted, cumulative buckets: `(upper bound, count up to it)`, then sum and count.

@@ -299,7 +299,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if let Some(pause) = self.route.retries.end()
                 && !calls[at - 1].as_ref().is_ok_and(routing::may_block)
             {
-                self.shared.metrics.move_pause.record(pause.as_nanos() as u64);
+                self.shared.metrics.move_pause.record(pause.as_micros() as u64);
             }
             if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
                 self.state.caching = false;
