@@ -136,12 +136,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Whether to redirect the client to the leader (`follower-mode redirect`, `cluster-client-port`, CLIENT CAPA redirect).
     pub(super) fn must_redirect(&self, run: Admitted<'_>) -> bool {
         let (first, group) = (run.first(), || self.route.group(&self.shared).group());
-        // During an election, it is better to forward the command of a client that only can follow redirections.
-        let knows_leader = || self.shared.is_loaded() && self.route.routes.is_none() && group().leader().is_some();
         // Other members may not know of a move yet, and would send the client back.
         let has_master =
             || self.route.routes.is_none() || self.route.shard().is_some() && !self.route.retries.have_begun();
-        (self.redirects() || self.state.follows_redirects && knows_leader())
+        (self.redirects() || self.state.follows_redirects && self.route.routes.is_none())
             && !(self.state.read_only && first.entry.class != Class::Write)
             && self.shared.is_loaded()
             && has_master()
@@ -208,9 +206,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.route.shard().map_or(&self.shared.metrics, |shard| shard.engine().memory())
     }
 
-    /// Replies with `-MOVED` to each command that names a key. Returns false if none does: then the leader must serve
-    /// the run.
+    /// Replies with `-MOVED` to each command that names a key. Returns false if none does, or during an election or
+    /// a transfer of the leadership: then the run is forwarded, and waits for the leader.
     pub(super) fn redirect(&mut self, run: Admitted<'_>) -> bool {
+        let group = self.route.group(&self.shared).group();
+        let Some((id, leader)) = group.leader().filter(|(id, _)| *id != group.member_id()) else { return false };
         let slot = |permit: Permit<'_>| {
             let args = slices(permit.request);
             let (first, _) = *spec::keys_of(permit.entry.meta, &args)?.first()?;
@@ -222,18 +222,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         for (key, permit) in keys.into_iter().zip(run.iter()) {
             self.shared.metrics.commands.rejected(permit.entry.index);
-            let line = match (self.route.group(&self.shared).group().leader(), key) {
-                (Some((_, leader)), _) if !self.redirects() => {
-                    format!("REDIRECT {}", leader.client)
-                }
-                (Some((id, leader)), slot) => {
-                    format!(
-                        "MOVED {} {}",
-                        slot.unwrap_or(0),
-                        self.shared.address_for(Some(&self.client), id, &leader.client)
-                    )
-                }
-                (None, _) => "CLUSTERDOWN No leader is known; nothing was done".into(),
+            let line = if self.redirects() {
+                let address = self.shared.address_for(Some(&self.client), id, &leader.client);
+                format!("MOVED {} {address}", key.unwrap_or(0))
+            } else {
+                format!("REDIRECT {}", leader.client)
             };
             self.out.error(&line);
             self.shared.metrics.error_reply(line.as_bytes());

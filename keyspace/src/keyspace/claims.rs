@@ -6,6 +6,7 @@ use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::error::Corrupt;
 use crate::base::hasher::slot_of;
 use crate::commands::{self, Reach, named_keys, reach};
+use crate::cx::PROBE;
 use crate::entry::{Commands, Unit};
 use crate::state::locks::TransactionId;
 use crate::state::view::View;
@@ -18,45 +19,46 @@ pub struct Claim {
     slots: Vec<u16>,
     /// The buckets of the slots. Most claims have none in common.
     buckets: Buckets,
-    is_lock: bool,
-    /// If it locks the whole shard: the transaction and its coordinator.
-    whole: Option<(TransactionId, u64)>,
+    /// If it takes a lock: the coordinator of the transaction.
+    coordinator: Option<u64>,
+    /// The transaction, if it locks the whole shard.
+    whole: Option<TransactionId>,
 }
 
 impl Claim {
-    /// The claim of a unit, with or without its origin. `None` if it is malformed, or if it must not wait: a blocking call would be
+    /// The claim of a unit, with or without its origin or a probe. `None` if it is malformed, or if it must not wait: a blocking call would be
     /// overtaken by its cancellation.
     pub fn of(unit: &[u8]) -> Option<Self> {
-        let mut whole = None;
-        let (slots, is_lock) = match Unit::read_with_origin(unit).ok()?.1 {
-            Unit::Commands(commands) => (slots_of(commands).ok()?, false),
+        let (unit, mut whole) = (unit.strip_prefix(&[PROBE]).unwrap_or(unit), None);
+        let (slots, coordinator) = match Unit::read_with_origin(unit).ok()?.1 {
+            Unit::Commands(commands) => (slots_of(commands).ok()?, None),
             Unit::Step(step) => match *step {
                 Step::Lock(id, lock, _) => {
-                    whole = lock.slots.is_none().then_some((id, lock.coordinator));
-                    (lock.slots.unwrap_or_default(), true)
+                    whole = lock.slots.is_none().then_some(id);
+                    (lock.slots.unwrap_or_default(), Some(lock.coordinator))
                 }
-                Step::Release(_) | Step::Adopt(_) => (Vec::new(), false),
+                Step::Release(_) | Step::Adopt(_) => (Vec::new(), None),
                 _ => return None,
             },
             _ => return None,
         };
-        Some(Self { buckets: slots.iter().fold(0, |all, slot| all | bucket_of(*slot)), slots, is_lock, whole })
+        Some(Self { buckets: slots.iter().fold(0, |all, slot| all | bucket_of(*slot)), slots, coordinator, whole })
     }
 
-    /// Whether it takes a lock.
-    pub fn is_lock(&self) -> bool {
-        self.is_lock
+    /// If it takes a lock: the coordinator of the transaction, which is the first shard that it locks.
+    pub fn coordinator(&self) -> Option<u64> {
+        self.coordinator
     }
 
-    /// The coordinator, if it locks the whole shard.
-    pub fn coordinator_of_whole(&self) -> Option<u64> {
-        self.whole.map(|(_, coordinator)| coordinator)
+    /// Whether it locks the whole shard.
+    pub fn is_whole(&self) -> bool {
+        self.whole.is_some()
     }
 
     /// Whether one of the two locks a slot of the other, or both lock the whole shard.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         self.whole.is_some() && other.whole.is_some()
-            || (self.is_lock || other.is_lock)
+            || self.coordinator.or(other.coordinator).is_some()
                 && self.buckets & other.buckets != 0
                 && self.slots.iter().any(|slot| other.slots.binary_search(slot).is_ok())
     }
@@ -87,7 +89,7 @@ impl View {
 
     /// Whether the whole shard is promised to the transaction with this claim.
     pub fn is_promised(&self, claim: &Claim) -> bool {
-        claim.whole.is_some_and(|(id, _)| self.locks.whole == Some(id))
+        claim.whole.is_some_and(|id| self.locks.whole == Some(id))
     }
 
     /// Whether a lock keeps a unit with this claim from running.

@@ -8,6 +8,8 @@
 //! the log promises it the shard (`keyspace/src/keyspace/transactions.rs`). If it had to wait, it first leaves the shards free for as
 //! long as the last one has held them. Otherwise a series of them would starve all other requests, including reads.
 //!
+//! Reads take no place. They run when the lock on their keys ends, before the next one has passed the log.
+//!
 //! Nothing deadlocks, because a unit waits only for earlier ones of its shard, and for transactions that have already passed that
 //! shard. Only fairness depends on the queue, so it is lost with the leadership.
 
@@ -20,14 +22,15 @@ use parking_lot::Mutex;
 use quorate_keyspace::entry::is_step;
 use quorate_keyspace::{Claim, Obstacle, View};
 use quorate_raft::Signal;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Executor;
 
-/// After this time a unit is proposed anyway, so that its member gets a reply. A transaction then gives up the locks that it has,
-/// before their leaders abort it (`across/recovery.rs`).
+/// A transaction that has locks in other shards waits for this time. Then it gives them up, before their leaders abort it
+/// (`across/recovery.rs`).
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
-/// Further units race through the log. Each waiter may hold one of a member's calls, and the steps that end locks need some too.
+/// Further units race through the log, and further reads poll. Each waiter may hold one of a member's calls, and the steps that end locks need some too.
 const MOST_WAITERS: usize = 256;
 
 struct Waiter {
@@ -36,12 +39,18 @@ struct Waiter {
     has_left: Signal,
 }
 
-#[derive(Default)]
 pub(super) struct LockQueue {
     /// The units that wait or are in the log, in the order of their arrival.
     waiters: Mutex<BTreeMap<u64, Arc<Waiter>>>,
     /// When the last lock of the whole shard was proposed, or when the next one may be.
     whole_at: Mutex<Option<Instant>>,
+    readers: Semaphore,
+}
+
+impl Default for LockQueue {
+    fn default() -> Self {
+        Self { waiters: Mutex::default(), whole_at: Mutex::default(), readers: Semaphore::new(MOST_WAITERS) }
+    }
 }
 
 /// A place in the queue. Drop it when the unit is applied.
@@ -106,7 +115,7 @@ impl Drop for Place<'_> {
 }
 
 impl Executor {
-    /// How long a unit waits in the queue. The rest of `write-timeout` is for the log.
+    /// How long a transaction waits in the queue if it has locks in other shards.
     pub(super) fn longest_wait(&self) -> Duration {
         LONGEST_WAIT.min(self.write_timeout() / 2)
     }
@@ -118,25 +127,33 @@ impl Executor {
             && (is_step(unit) || !self.lock_queue.waiters.lock().is_empty() || self.engine.with(View::has_locks))
     }
 
+    /// Waits a while for the locks on the keys of another member's reads. That member learns of their end too late.
+    pub(super) async fn until_readable(&self, unit: &[u8]) {
+        if self.may_queue(unit)
+            && let Some(claim) = Claim::of(unit)
+            && let Ok(_waiting) = self.lock_queue.readers.try_acquire()
+        {
+            let is_free = || !self.engine.with(|view| view.delays(&claim));
+            let _ = timeout(self.longest_wait(), self.engine.unlocked().until(is_free)).await;
+        }
+    }
+
     /// Waits until a unit should be proposed.
     ///
     /// # Errors
     /// The reply to a lock of the whole shard that has waited in vain. In the log, it could take the time that is left to others.
     pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, &'static [u8]> {
-        let waits_here = |claim: &Claim| {
-            let is_first =
-                |coordinator| coordinator == self.group.id() && !self.engine.with(|view| view.is_promised(claim));
-            claim.coordinator_of_whole().is_none_or(is_first)
-        };
+        let has_locks = |claim: &Claim| claim.coordinator().is_some_and(|first| first != self.group.id());
+        let waits_here =
+            |claim: &Claim| !claim.is_whole() || !has_locks(claim) && !self.engine.with(|view| view.is_promised(claim));
         let Some(place) = Claim::of(unit).filter(waits_here).and_then(|claim| self.lock_queue.enter(claim)) else {
             return Ok(None);
         };
         let claim = &place.waiter.claim;
-        let (is_whole, is_free) =
-            (claim.coordinator_of_whole().is_some(), || !self.engine.with(|view| view.delays(claim)));
+        let (is_whole, is_free) = (claim.is_whole(), || !self.engine.with(|view| view.delays(claim)));
         if !is_whole && place.predecessor().is_none() && is_free() {
             // A later lock enters the log after this unit in any case.
-            return Ok(claim.is_lock().then_some(place));
+            return Ok(claim.coordinator().map(|_| place));
         }
         let turn = async {
             place.until_first().await;
@@ -146,8 +163,8 @@ impl Executor {
                 self.lock_queue.leave_shard_free(has_waited, self.longest_wait() / 2).await;
             }
         };
-        // A lock of the whole shard holds no other lock yet, so it can keep its place for longer.
-        let longest = if is_whole { self.write_timeout() * 3 / 4 } else { self.longest_wait() };
+        // A unit that is proposed out of turn loses its place, so it waits while its member does. The rest is for the log.
+        let longest = if has_locks(claim) { self.longest_wait() } else { self.write_timeout() * 3 / 4 };
         tokio::select! {
             biased;
             () = self.group.leadership().until(|| !self.group.is_leader()) => {}

@@ -110,6 +110,7 @@ impl Executor {
                 if self.engine.level() >= SCRIPTS { response.at(self.revision()) } else { response }
             }
             Request::Read { unit, quorum, revision, no_memory } => {
+                self.until_readable(&unit).await;
                 let seen = if revision { self.revision() } else { 0 };
                 let mut out = ReplyBuf::new(Proto::Resp2);
                 let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };

@@ -66,6 +66,7 @@ impl Executor {
         }
         let (mark, start) = (out.mark(), out.bytes().len());
         let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
+        let mut waits_until = None;
         loop {
             let (is_fed, is_local) = (self.engine.is_fed(), mode == ReadMode::Local);
             if is_local && is_fed {
@@ -82,7 +83,7 @@ impl Executor {
                 None => self.read_here(&mut reads).await,
                 Some(leader) => {
                     let reading = self.follower_reads.enter();
-                    let may_share = mode == ReadMode::Lease && !reading.is_alone;
+                    let may_share = mode == ReadMode::Lease && !reading.is_alone && waits_until.is_none();
                     let is_current = may_share && !is_fed && self.catch_up_for_read(leader).await;
                     let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
                     match is_current.then(|| self.read_quickly(&mut reads, is_whole)) {
@@ -105,8 +106,11 @@ impl Executor {
                         return Ok(ReadReplies { replies: ExecError::unless_outdated(answer.replies)?, ..answer });
                     };
                     reads.out.truncate(mark);
-                    let deadline = *reads.deadline.get_or_insert_with(|| self.deadline());
+                    let deadline =
+                        *waits_until.get_or_insert_with(|| reads.deadline.unwrap_or_else(|| self.deadline()));
                     Box::pin(self.overcome(obstacle, unlocks, deadline, self.write_timeout())).await?;
+                    // The leader has answered, and may let the next attempt wait.
+                    reads.deadline = None;
                 }
                 Attempt::Again => Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?,
             }

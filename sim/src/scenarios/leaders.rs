@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use quorate::admin::api::{Request, TransferTo};
 use quorate::resp::Reply;
+use tokio::task::JoinHandle;
 
 use crate::record::history::{Act, Outcome};
 use crate::world::process;
 
-use super::script::{NOTES, ScenarioResult, Stage, expect, text_of};
+use super::script::{NOTES, ScenarioResult, Stage, expect, say, text_of};
 
 /// Followers must apply the entries that they store, or they would have nothing to serve after the leader's death.
 pub async fn after_the_leaders_death_the_others_serve_everything(s: Stage) -> ScenarioResult {
@@ -49,6 +50,33 @@ pub async fn a_group_that_was_killed_comes_back_and_stays_calm(s: Stage) -> Scen
     s.wait(5000).await;
     let after = s.run.oracles.main.elections.count();
     expect(before == after, format!("{} elections were won although nothing was broken", after - before))
+}
+
+/// For a moment no member knows a leader to which it could redirect them.
+pub async fn a_transfer_costs_cluster_clients_no_error(s: Stage) -> ScenarioResult {
+    let mut clients = Vec::<JoinHandle<ScenarioResult>>::new();
+    for machine in s.numbers() {
+        let mut client = s.connection(machine).await?;
+        clients.push(tokio::spawn(async move {
+            loop {
+                let reply = say(&mut client, &["GET", "unused"]).await?;
+                expect(
+                    reply.error().is_none_or(|error| error.starts_with(b"MOVED ")),
+                    format!("GET has returned {reply:?}"),
+                )?;
+            }
+        }));
+    }
+    for to in s.numbers().into_iter().cycle().take(10) {
+        s.hand_over(to).await?;
+    }
+    for client in clients {
+        if client.is_finished() {
+            return client.await.map_err(|error| error.to_string())?;
+        }
+        client.abort();
+    }
+    Ok(())
 }
 
 /// As in a quick rolling restart. Otherwise such a member takes no part in elections for a while.

@@ -71,6 +71,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(leaders::after_the_leaders_death_the_others_serve_everything),
     scenario!(leaders::a_group_that_was_killed_comes_back_and_stays_calm, |plan| plan.clients = 4),
     scenario!(leaders::a_member_that_has_just_restarted_accepts_a_transfer, |plan| plan.tuning.election_ms = 600),
+    scenario!(leaders::a_transfer_costs_cluster_clients_no_error, |plan| plan.tuning.follower_mode = "redirect"),
     scenario!(leaders::a_leader_cut_off_and_killed_forks_no_history),
     scenario!(leaders::a_leader_that_hangs_is_not_waited_for, |plan| plan.clients = 0),
     scenario!(leaders::slow_commands_unseat_no_leader, |plan| {
@@ -157,6 +158,10 @@ pub const ALL: &[Scenario] = &[
     scenario!(shards::a_transaction_on_all_shards_misses_no_moving_bucket),
     scenario!(shards::transactions_on_one_hot_key_take_turns, |plan| {
         (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (1, 2), 500);
+    }),
+    scenario!(shards::transactions_keep_their_turn_on_slow_links, |plan| {
+        (plan.has_tenant, plan.latency_ms, plan.clients) = (true, (15, 20), 0);
+        (plan.tuning.heartbeat_ms, plan.tuning.election_ms, plan.tuning.write_timeout_ms) = (60, 400, 5000);
     }),
     scenario!(shards::a_series_of_locks_on_all_shards_starves_no_client, |plan| {
         (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (0, 1), 8000);

@@ -14,7 +14,7 @@ use quorate_shard::executor::Router;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::script::{ScenarioResult, Stage, expect, say};
+use super::script::{ScenarioResult, Stage, expect, number_in, say};
 use super::tenants::{PASSWORD, ask, back_up, create};
 use crate::faults::operator::with_shards;
 use crate::plan::TENANT;
@@ -134,10 +134,19 @@ pub async fn a_transaction_on_all_shards_misses_no_moving_bucket(s: Stage) -> Sc
     bank.inspect(&s).await
 }
 
-/// Clients of all members want one key in transactions across shards. Those of its leader have no advantage.
+/// Clients of all members want one key in transactions across shards. Those of its leader have no advantage, and reads
+/// get through between them.
 pub async fn transactions_on_one_hot_key_take_turns(s: Stage) -> ScenarioResult {
+    take_turns(s, 360).await
+}
+
+/// The same if each transaction waits for seconds.
+pub async fn transactions_keep_their_turn_on_slow_links(s: Stage) -> ScenarioResult {
+    take_turns(s, 120).await
+}
+
+async fn take_turns(s: Stage, transactions: i64) -> ScenarioResult {
     const CLIENTS: usize = 12;
-    const TRANSACTIONS: i64 = 360;
     reshard(&s, TENANT, 4).await?;
     s.run.until_placed().await?;
     let mut tasks = Vec::new();
@@ -148,7 +157,7 @@ pub async fn transactions_on_one_hot_key_take_turns(s: Stage) -> ScenarioResult 
                 let script = "return {redis.call('incr', KEYS[1]), redis.call('incr', KEYS[2])}";
                 match say(&mut client, &["EVAL", script, "2", "b", &own]).await? {
                     Reply::Array(both) => match both[..] {
-                        [Reply::Int(TRANSACTIONS..), Reply::Int(own)] => return Ok(own),
+                        [Reply::Int(all), Reply::Int(own)] if all >= transactions => return Ok(own),
                         _ => continue,
                     },
                     other => return Err(format!("a transaction has returned {other:?}")),
@@ -156,12 +165,22 @@ pub async fn transactions_on_one_hot_key_take_turns(s: Stage) -> ScenarioResult 
             }
         }));
     }
+    for machine in s.numbers() {
+        let (mut reader, mut counts) = (s.connection(machine).await?, Vec::new());
+        while counts.len() < 8 {
+            let reply = say(&mut reader, &["GET", "b"]).await?;
+            expect(reply.error().is_none(), format!("a read has returned {reply:?}"))?;
+            counts.extend(number_in(&reply));
+        }
+        let overtaken = counts.windows(2).any(|pair| pair[1] > pair[0] + 3);
+        expect(!overtaken, format!("transactions starve reads on machine {machine}: {counts:?}"))?;
+    }
     let mut shares = Vec::new();
     for task in tasks {
         shares.push(task.await.map_err(|error| error.to_string())??);
     }
     s.note(format!("the clients have run {shares:?} transactions"));
-    let fair = TRANSACTIONS / CLIENTS as i64;
+    let fair = transactions / CLIENTS as i64;
     expect(
         shares.iter().all(|share| share.abs_diff(fair) <= 3),
         format!("the clients have run {shares:?} transactions"),

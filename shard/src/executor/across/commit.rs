@@ -52,8 +52,9 @@ impl Executor {
 
     async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
         // A transaction that waits for longer would lose the locks that it has.
-        let is_queued = matches!(step, Step::Lock(_, Lock { slots: Some(_), .. }, _));
-        let patience = if is_queued { self.longest_wait() } else { self.write_timeout() };
+        let is_later_lock =
+            matches!(step, Step::Lock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id());
+        let patience = if is_later_lock { self.longest_wait() } else { self.write_timeout() };
         let reply = self.write_with_patience(Unit::of_member(step.encode()).sent_by(client), patience).await?;
         Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
     }
