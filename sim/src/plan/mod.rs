@@ -375,6 +375,10 @@ impl Plan {
         // Without faults no write may time out, so the log must take more than a few in each round trip.
         if plan.faults.is_empty() {
             plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
+            // A transaction on three shards takes five rounds of the log, each up to 400 ms here. That needs the default timeout.
+            if plan.has_shards && (plan.latency_ms.1 > 10 || plan.tuning.step_us > 0) {
+                plan.tuning.write_timeout_ms = 5000;
+            }
         }
         plan
     }
