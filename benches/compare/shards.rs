@@ -147,10 +147,11 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     let redis = observe(&theirs, || run("redis-cli", &rebalance).map(drop))?;
     writeln!(out, "| from three shards to two | {redis} | {} |", observe(&ours, || reshard(2).map(drop))?)?;
 
-    out += "\n| plain clients during moves | requests that have waited | median | p99 | all reshardings |\n";
-    out += "|---|---:|---:|---:|---|\n";
+    out += "\n| plain clients during moves | requests that have waited | median | p99 | longest | all reshardings |\n";
+    out += "|---|---:|---:|---:|---:|---|\n";
     let (mut conn, element) = (Conn::open(plain)?, "x".repeat(1 << 20));
-    for (megabytes, counts) in [(0, [6, 2].repeat(options.rounds.into())), (options.large_mb, vec![4])] {
+    // A change meets about ten requests, and a p99 needs hundreds.
+    for (megabytes, counts) in [(0, [6, 2].repeat(4 * usize::from(options.rounds))), (options.large_mb, vec![4])] {
         for _ in 0..megabytes {
             // It moves together with the key of the first writer.
             conn.call(&["RPUSH", "{key:000000000000}list", &element])?.as_int().context("the large key is refused")?;
@@ -165,9 +166,9 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         let within: Vec<_> = pauses(&cluster.members[0])?.into_iter().zip(before).map(added).collect();
         let all = within.last().context("the member has no histogram of pauses")?.1;
         let bound = |percent| within.iter().find(|(_, count)| count * 100 >= all * percent).map_or(0.0, |row| row.0);
-        let (median, p99) = (bound(50) * 1000.0, bound(99) * 1000.0);
-        println!("  {all} pauses: median below {median:.1} ms, p99 below {p99:.1} ms");
-        writeln!(out, "| a moving list of {megabytes} MB | {all} | < {median:.1} ms | < {p99:.1} ms | {seen} |")?;
+        let row = [50, 99, 100].map(|percent| format!("≤ {:.0} ms", bound(percent) * 1000.0)).join(" | ");
+        println!("  {all} pauses: {row}");
+        writeln!(out, "| a moving list of {megabytes} MB | {all} | {row} | {seen} |")?;
     }
     Ok(out)
 }
