@@ -81,6 +81,7 @@ impl Router {
         let moving = sharding.moving.as_ref().map(|open| (sharding.moves, open.from, open.to, open.set()));
         let is_complete = owners.iter().chain(moving.iter().map(|(_, _, to, _)| to)).all(|id| groups.contains_key(id));
         if is_complete {
+            moving.iter().for_each(|(_, from, to, _)| prepare_target(groups.get(from), &groups[to]));
             self.home.shards.set(has_shards.then(|| Arc::new(Routes { home, groups, owners, moving })), next_group);
         }
         is_complete
@@ -89,6 +90,16 @@ impl Router {
     /// The feature level that all groups have reached.
     pub fn level(&self) -> Level {
         self.home.engine().level()
+    }
+}
+
+/// Opens an epoch in the target of a move if this member writes to its source. Otherwise its clients would wait for that, too.
+fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
+    let has_epoch = |shard: &Arc<Executor>| shard.engine.calls().epoch().is_some();
+    if !has_epoch(target) && source.is_some_and(|source| has_epoch(source) || source.group.is_leader()) {
+        let target = target.clone();
+        // If it fails, the first write tries again.
+        tokio::spawn(async move { _ = target.open_epoch(None).await });
     }
 }
 
@@ -209,6 +220,7 @@ impl Executor {
 #[derive(Default)]
 pub struct Retries {
     began: Option<Instant>,
+    has_retried: bool,
 }
 
 impl Retries {
@@ -227,9 +239,13 @@ impl Retries {
     pub async fn pause(&mut self, limit: Duration) -> bool {
         let Some(began) = self.began else {
             // The refusal has corrected the route.
-            self.began = Some(Instant::now());
+            *self = Self { began: Some(Instant::now()), has_retried: false };
             return true;
         };
+        // The attempt has only just overtaken the adoption, most likely.
+        if !std::mem::replace(&mut self.has_retried, true) {
+            return true;
+        }
         sleep((began.elapsed() / 8).clamp(Duration::from_micros(500), Duration::from_millis(50))).await;
         began.elapsed() < limit
     }
