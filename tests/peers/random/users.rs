@@ -116,15 +116,30 @@ fn compare(conns: &mut [Conn; 2], calls: &[Call], is_old: bool) -> io::Result<Op
 }
 
 /// Leaves out deliberate differences. Redis guesses the keys if their count is malformed, and checks no destination that has
-/// no source. Quorate's denials are text, so they change a binary key.
+/// no source. Quorate's denials are text, so they change a binary key. A malformed BITFIELD is a write in Redis.
 fn has_clear_keys(call: &Call) -> bool {
     let args: Vec<&[u8]> = call.words.iter().map(Vec::as_slice).collect();
     let command = commands::lookup(args[0]).filter(|command| command.meta.arity_fits(args.len()));
     let Some(command) = command else { return true };
+    if command.meta.name == "bitfield" && !has_whole_operations(&args[2..]) {
+        return false;
+    }
     let has_sources = ["pfmerge", "zdiffstore", "zinterstore", "zunionstore"].contains(&command.meta.name);
     let is_known = |at: usize| KEYS.iter().any(|key| key.as_bytes() == args[at]);
     keys_of(&command.meta, &args)
         .is_some_and(|keys| keys.iter().all(|key| is_known(key.0)) && (keys.len() > 1 || !has_sources))
+}
+
+/// Whether each operation of a BITFIELD has all its arguments.
+fn has_whole_operations(args: &[&[u8]]) -> bool {
+    let Some(operation) = args.first() else { return true };
+    let words = match &operation.to_ascii_lowercase()[..] {
+        b"overflow" => 2,
+        b"get" => 3,
+        b"set" | b"incrby" => 4,
+        _ => return false,
+    };
+    args.get(words..).is_some_and(has_whole_operations)
 }
 
 /// The data would diverge if the user may run such a call, but not its companion.
