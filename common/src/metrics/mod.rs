@@ -34,9 +34,9 @@ use text::{Page, Unit};
 /// Like Redis, stop distinguishing error prefixes after this many, because scripts can invent new ones.
 const ERROR_KINDS: usize = 128;
 
-/// A pause should stay below 20 ms, which powers of two cannot show.
+/// A pause should stay below 20 ms, which powers of two cannot show. Times 1e-6, each prints as a short decimal.
 const MOVE_PAUSE_BOUNDS_US: [u64; 12] =
-    [1000, 2000, 5000, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000, 200_000, 1_000_000, 5_000_000];
+    [1000, 2000, 5000, 10_000, 15_000, 20_000, 30_000, 60_000, 125_000, 250_000, 1_000_000, 5_000_000];
 
 /// The reasons in the order of [`Metrics::denials`].
 const DENIALS: [&str; 3] = ["command", "key", "channel"];

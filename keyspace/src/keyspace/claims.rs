@@ -26,8 +26,8 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The claim of a unit, with or without its origin or a probe. `None` if it is malformed, or if it must not wait: a blocking call would be
-    /// overtaken by its cancellation.
+    /// The claim of a unit, with or without its origin or a probe. `None` if it is malformed, or if it must not wait:
+    /// a blocking call would be overtaken by its cancellation.
     pub fn of(unit: &[u8]) -> Option<Self> {
         let (unit, mut whole) = (unit.strip_prefix(&[PROBE]).unwrap_or(unit), None);
         let (slots, coordinator) = match Unit::read_with_origin(unit).ok()?.1 {
