@@ -347,7 +347,7 @@ impl KeyspaceState {
         args: &mut Vec<&'e [u8]>,
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
-        (self.account.user, self.account.no_touch) = (None, false);
+        (self.account.user, self.account.no_touch, self.account.has_no_memory) = (None, false, false);
         self.open_account();
         if self.has_obstacles()
             && let Some(obstacle) = self.obstacle(&unit, args)?
@@ -420,6 +420,7 @@ impl KeyspaceState {
             return false;
         };
         (self.account.user, self.account.no_touch) = (user.cloned(), admission.no_touch);
+        self.account.has_no_memory = admission.has_no_memory;
         true
     }
 

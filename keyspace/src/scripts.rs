@@ -220,10 +220,8 @@ pub(crate) trait Runner {
     fn calls(&mut self) -> &mut ScriptCalls;
     /// Whether the script runs again with a higher budget if it exceeds this one. Others are waiting for it meanwhile.
     fn is_trial(&self) -> bool;
-    /// Whether commands that may need memory are refused.
-    fn has_no_memory(&self) -> bool {
-        false
-    }
+    /// Whether commands that may need memory are refused, until the script has written.
+    fn has_no_memory(&self) -> bool;
     /// Whether it runs on copies of other shards' values.
     fn gathers(&self) -> bool {
         false
@@ -330,6 +328,8 @@ impl ScriptHost<'_> {
             }
             self.runner.calls().note_undeclared();
         }
+        // As in Redis, a full memory does not leave a script half done.
+        self.no_memory &= flags & flag::WRITE == 0;
         Ok((command, at))
     }
 

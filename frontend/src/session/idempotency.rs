@@ -3,9 +3,9 @@
 //! Invariant: a write whose key was refused does not run, because clients send both without waiting for the first reply.
 
 use quorate_common::resp::Command;
-use quorate_keyspace::Admission;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
+use quorate_keyspace::{Admission, level};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
@@ -49,7 +49,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// The admission of commands that run through the log.
     pub(super) fn write_admission<'c>(&self, mut calls: impl Iterator<Item = Permit<'c>>) -> Admission<'_> {
-        let Some(IdempotencyKey::Given(key)) = &self.state.idempotency_key else { return self.state.admission() };
+        let Some(IdempotencyKey::Given(key)) = &self.state.idempotency_key else {
+            // Not every script was tried as a read, which would have refused it.
+            let has_no_memory = self.memory_is_used_up()
+                && self.shared.level() >= level::USERS
+                && calls.any(|permit| permit.entry.runs_script);
+            return Admission { has_no_memory, ..self.state.admission() };
+        };
         // A repetition needs no memory, so the group decides. A script cannot be tried as a read first.
         let needs_memory = |permit: Permit<'_>| permit.entry.has(flag::DENYOOM) || permit.entry.runs_script;
         let has_no_memory = self.memory_is_used_up() && calls.any(needs_memory);

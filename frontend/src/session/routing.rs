@@ -302,7 +302,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let (admission, buckets) = (self.state.admission(), self.own_buckets(&routes));
         let request = Across {
             head: UnitHead { kind: UnitKind::Transaction, proto, watches },
-            admission: &admission,
+            admission,
             read_mode: only_reads.then(|| self.read_mode()),
             buckets: if buckets == 0 { ALL_BUCKETS } else { buckets },
             client: self.sender(permits()),

@@ -28,7 +28,8 @@ pub struct Admission<'a> {
     pub no_touch: bool,
     /// CLIENT IDEMPOTENCY-KEY.
     pub idempotency_key: Option<&'a [u8]>,
-    /// With an idempotency key: the member has reached `maxmemory`, so only a repetition gets a reply.
+    /// The member has reached `maxmemory`. With an idempotency key, only a repetition gets a reply. Without one, the first write of a
+    /// script must not need memory.
     pub has_no_memory: bool,
 }
 

@@ -160,6 +160,10 @@ impl Runner for Writing<'_> {
         self.is_trial
     }
 
+    fn has_no_memory(&self) -> bool {
+        self.state.account.has_no_memory
+    }
+
     fn gathers(&self) -> bool {
         self.state.account.gathers
     }

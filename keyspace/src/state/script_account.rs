@@ -36,6 +36,8 @@ pub(crate) struct ScriptAccount {
     pub(crate) user: Option<Arc<StoredUser>>,
     /// CLIENT NO-TOUCH.
     pub(crate) no_touch: bool,
+    /// See [`Admission::has_no_memory`](crate::Admission::has_no_memory).
+    pub(crate) has_no_memory: bool,
     /// No client waits here, although the reply is built for a record.
     pub(crate) is_muted: bool,
 }
@@ -43,7 +45,8 @@ pub(crate) struct ScriptAccount {
 impl ScriptAccount {
     /// An empty account for the same client.
     pub(crate) fn renewed(&self) -> Self {
-        Self { user: self.user.clone(), no_touch: self.no_touch, is_muted: self.is_muted, ..Self::default() }
+        let Self { no_touch, has_no_memory, is_muted, .. } = *self;
+        Self { user: self.user.clone(), no_touch, has_no_memory, is_muted, ..Self::default() }
     }
 }
 

@@ -25,7 +25,7 @@ pub struct Across<'a, P> {
     /// The protocol version and the watched keys.
     pub head: UnitHead<'a>,
     /// Who runs them.
-    pub admission: &'a Admission<'a>,
+    pub admission: Admission<'a>,
     /// Each with its database.
     pub commands: Vec<(u16, P)>,
     /// `None` if they need the log. Local reads would not see one instant, so they use the lease too.
@@ -53,11 +53,16 @@ impl Routes {
     ///
     /// # Errors
     /// Like [`Executor::write`]. After [`ExecError::MOVED`], get the routes again.
-    pub async fn run<'a, P: Permitted<'a>>(&self, request: Across<'a, P>) -> Result<Joined, ExecError> {
+    pub async fn run<'a, P: Permitted<'a>>(&self, mut request: Across<'a, P>) -> Result<Joined, ExecError> {
         let refused = |error: CmdError| ExecError::NotDone(Refusal::Forwarded(error.text().to_owned()));
-        let plan = Plan::of(self, &request).map_err(refused)?;
-        if request.needs_memory && plan.parts.iter().any(|part| !part.shard.engine.has_memory()) {
-            return Err(refused(CmdError::OUT_OF_MEMORY));
+        let mut plan = Plan::of(self, &request).map_err(refused)?;
+        if request.read_mode.is_none() && plan.parts.iter().any(|part| !part.shard.engine.has_memory()) {
+            if request.needs_memory {
+                return Err(refused(CmdError::OUT_OF_MEMORY));
+            }
+            // Only its run shows whether a script needs memory.
+            request.admission.has_no_memory = true;
+            plan = Plan::of(self, &request).map_err(refused)?;
         }
         if let Some(mode) = request.read_mode.filter(|_| plan.may_read())
             && let Some(read) = plan.read(mode, request.buckets).await?

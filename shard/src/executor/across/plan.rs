@@ -205,8 +205,11 @@ impl Plan {
                 draft.commands = std::mem::take(&mut whole);
             }
             let head = UnitHead { kind: UnitKind::Transaction, proto, watches: &draft.watches };
-            let unit =
-                encode_admitted_unit(head, request.admission, draft.commands.iter().map(|(db, args)| (*db, &args[..])));
+            let unit = encode_admitted_unit(
+                head,
+                &request.admission,
+                draft.commands.iter().map(|(db, args)| (*db, &args[..])),
+            );
             let planned = shards.iter().find(|(shard, _)| plan.is_whole && shard.group.id() == group);
             let buckets =
                 draft.slots.iter().fold(planned.map_or(0, |(_, all)| *all), |all, slot| all | bucket_of(*slot));
