@@ -217,6 +217,13 @@ impl Engine {
         }
     }
 
+    /// Records the shard's part of the tenant's data, for the quota.
+    pub(crate) fn note_size(&self, view: &keyspace_view::View) {
+        if let Some(sizes) = self.memory.shard_sizes().filter(|_| view.layout().moves > 0) {
+            sizes.note(view.footprint(), view.layout());
+        }
+    }
+
     /// Whether the group has an eviction policy.
     pub fn has_policy(&self) -> bool {
         self.has_policy.load(Ordering::Relaxed)

@@ -281,6 +281,45 @@ fn a_quota_limits_the_sum_of_all_shards_also_during_moves() {
 }
 
 #[test]
+#[test]
+fn a_tenant_below_its_quota_loses_no_key_to_a_move_or_to_a_burst_in_one_shard() {
+    let cluster = one_member();
+    let member = &cluster.members[0];
+    create(member, "shop --maxmemory 16mb --maxmemory-policy allkeys-lru --shards 8");
+    let (mut conn, value) = (log_in(member, "shop"), "x".repeat(32 << 10));
+    (0..200).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
+    assert_eq!(conn.call(&["SET", "large", &"x".repeat(6 << 20)]).unwrap(), Value::ok());
+    for shards in [2, 1] {
+        reshard(member, &format!("shop {shards}"));
+        assert_eq!(int(&mut conn, "DBSIZE"), 201);
+    }
+}
+
+#[test]
+fn a_script_cannot_begin_to_add_data_above_the_quota() {
+    let cluster = one_member();
+    let member = &cluster.members[0];
+    create(member, "shop --maxmemory 1mb --shards 4");
+    let mut conn = log_in(member, "shop");
+    let add = "EVAL \"redis.call('set', KEYS[1], ARGV[1]); return redis.call('set', KEYS[2], ARGV[1])\" 2";
+    let mut queued = log_in(member, "shop");
+    ok(&mut queued, "MULTI");
+    queued.cmd(&format!("{add} {{a}}1 {{a}}2 1")).unwrap();
+    let value = "x".repeat(400 << 10);
+    let mut fill = vec!["MSET"];
+    fill.extend(ACCOUNTS.iter().flat_map(|key| [*key, &value]));
+    assert_eq!(conn.call(&fill).unwrap(), Value::ok());
+    for key in ["a", "b"] {
+        wait_until("the shard is full", || conn.cmd(&format!("APPEND {key} x")).unwrap().error().map(drop));
+    }
+    assert!(shown(&mut queued, "EXEC").contains("-OOM "));
+    fails(&mut conn, &format!("{add} {{a}}1 {{b}}1 1"), "OOM ");
+    assert_eq!(int(&mut conn, "EXISTS {a}1 {a}2 {b}1"), 0);
+    // As in Redis, a script that has written may go on.
+    ok(&mut conn, "EVAL \"redis.call('del', KEYS[1]); return redis.call('set', KEYS[2], 1)\" 2 a {b}1");
+    assert_eq!(int(&mut conn, "EXISTS a {b}1"), 1);
+}
+
 fn shards_spread_over_members_and_return() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
     fill(&mut cluster.members[0].conn(), 300);

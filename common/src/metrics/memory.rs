@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize,
 use parking_lot::Mutex;
 
 use super::process::human_bytes;
+use super::shard_sizes::ShardSizes;
 use super::{Metrics, allocator};
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
@@ -88,7 +89,10 @@ pub(super) struct Accounting {
     has_evictable_keys: AtomicBool,
     /// These are of a shard of `default`, whose limit is the member's.
     shares_limit: bool,
-    /// For a member: how many such shards can evict a key.
+    /// For a shard of another tenant: its part of the quota, or 0 while it has all of it.
+    share: AtomicU64,
+    shard_sizes: ShardSizes,
+    /// For a member: how many shards of `default` can evict a key.
     evictable_shards: AtomicU64,
     /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
     fed_room: AtomicU8,
@@ -158,7 +162,26 @@ impl Metrics {
     pub fn for_shard(self: &Arc<Self>) -> Self {
         let mut shard = self.member.as_ref().unwrap_or(self).for_tenant();
         shard.accounting.shares_limit = self.member.is_none();
+        shard.accounting.shard_sizes = self.accounting.shard_sizes.for_sibling();
         shard
+    }
+
+    /// The sizes to which a quota applies. `None` for `default`, which has no quota.
+    pub fn shard_sizes(&self) -> Option<&ShardSizes> {
+        (self.is_of_tenant() && !self.accounting.shares_limit).then_some(&self.accounting.shard_sizes)
+    }
+
+    /// Sets the size down to which this shard has to shrink while its tenant exceeds the quota. `None`: it is the only shard.
+    pub fn set_share(&self, bytes: Option<u64>) {
+        self.accounting.share.store(bytes.map_or(0, |bytes| bytes.max(1)), Relaxed);
+    }
+
+    /// The limit, or this shard's part of it.
+    fn own_limit(&self) -> u64 {
+        match self.accounting.share.load(Relaxed) {
+            0 => self.memory_limit.get(),
+            share => share.min(self.memory_limit.get()),
+        }
     }
 
     fn limiting_member(&self) -> Option<&Self> {
@@ -191,23 +214,27 @@ impl Metrics {
         if let Some(member) = self.limiting_member() {
             return member.beyond_limit();
         }
-        match self.memory_limit.get() {
-            0 => 0,
-            limit => self.counted_memory(self.allocated_bytes()).saturating_sub(limit),
+        let limit = self.memory_limit.get();
+        if limit == 0 {
+            return 0;
         }
+        let own = self.counted_memory(self.allocated_bytes());
+        // A share is older than the last write or move, so it never decides alone.
+        let all = if self.accounting.share.load(Relaxed) == 0 { own } else { self.accounting.shard_sizes.total() };
+        own.saturating_sub(self.own_limit()).min(all.saturating_sub(limit))
     }
 
     /// The bytes that eviction should free; 0 if there is room, or no key to evict.
     pub fn excess_memory(&self) -> u64 {
         let beyond = if self.evicts() { self.beyond_limit() } else { 0 };
         let shards = self.limiting_member().map_or(1, |member| member.accounting.evictable_shards.load(Relaxed).max(1));
-        if beyond == 0 { 0 } else { (beyond + self.memory_limit.get() / AHEAD_PARTS).div_ceil(shards) }
+        if beyond == 0 { 0 } else { (beyond + self.own_limit() / AHEAD_PARTS).div_ceil(shards) }
     }
 
     /// Whether commands that need memory have to wait for eviction.
     #[inline]
     pub fn is_eviction_behind(&self) -> bool {
-        let is_behind = || self.evicts() && self.beyond_limit() > self.memory_limit.get() / SLACK_PARTS;
+        let is_behind = || self.evicts() && self.beyond_limit() > self.own_limit() / SLACK_PARTS;
         self.fed_room().map_or_else(is_behind, |room| room == Room::Evicting)
     }
 

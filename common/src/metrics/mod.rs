@@ -13,6 +13,7 @@ pub mod latency;
 pub mod memory;
 pub mod process;
 pub mod sampler;
+pub mod shard_sizes;
 pub mod slowlog;
 pub mod text;
 

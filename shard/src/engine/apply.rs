@@ -125,6 +125,9 @@ impl Engine {
         let (new_moves, has_unlocked) =
             (Some(keyspace.layout().moves).filter(|now| *now != moves), keyspace.unlocks() != unlocks);
         new_moves.inspect(|_| self.note_moved_at(index));
+        if !self.is_fed() {
+            self.note_size(&keyspace);
+        }
         // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
         drop(keyspace);

@@ -88,7 +88,7 @@ pub(crate) fn start(
         Task::on(&runtime, method!(hand_over_buckets)),
         Task::on(&runtime, method!(finish_transactions)),
         Task::on(&runtime, method!(forget_decisions)),
-        Task::on(&runtime, quota::share_quota(process.clone(), group())),
+        Task::on(&runtime, quota::share_quota(group())),
         Task::on(&runtime, subscribers::drop_lost_subscribers(group())),
         Task::on(&runtime, cached_values::limit_staleness(group(), process.hub.clone(), process.settings.clone())),
     ];
