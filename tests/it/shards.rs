@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::thread;
 
-use quorate_testkit::cluster::hosts_of;
+use quorate_testkit::cluster::{hosts_of, index_of};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 use serde_json::json;
 
@@ -343,4 +343,18 @@ fn cluster_clients_learn_of_members_that_lead_no_shard() {
     reshard(&cluster.members[0], "default 2");
     let slots = shown(&mut cluster.members[0].conn(), "CLUSTER SLOTS");
     assert!(cluster.addrs().iter().all(|addr| slots.contains(&format!(":{}\r\n", addr.port()))), "{slots}");
+}
+
+#[test]
+fn cluster_clients_of_a_tenant_learn_of_masters_outside_its_first_group() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4).args("--follower-mode redirect"));
+    create(&cluster.members[0], "shop --shards 4");
+    cluster.wait_placed(0, |_, shards| {
+        shards[1..].iter().any(|shard| !hosts_of(&shards[0]).contains(&index_of(&shard["leader"])))
+    });
+    for member in &cluster.members {
+        let slots = log_in(member, "shop").cmd("CLUSTER SLOTS").unwrap();
+        let length = |range: &Value| range.items()[1].as_int().unwrap() - range.items()[0].as_int().unwrap() + 1;
+        assert_eq!(slots.items().iter().map(length).sum::<i64>(), 16_384, "{slots:?}");
+    }
 }

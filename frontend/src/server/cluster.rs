@@ -39,7 +39,8 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
         let has_leaders = routes.map_or(status.leader.is_some(), |routes| {
             routes.shards().iter().all(|(shard, _)| shard.group().leader().is_some())
         });
-        let size = Nodes::list(cx).await.buckets.iter().filter(|buckets| **buckets != 0).count().max(1);
+        let nodes = Nodes::list(cx).await;
+        let size = nodes.buckets.iter().filter(|buckets| **buckets != 0).count().max(1);
         let (state, served) = if has_leaders { ("ok", SLOTS) } else { ("fail", 0) };
         let text = format!(
             "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{served}\r\n\
@@ -47,7 +48,7 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
              cluster_current_epoch:{term}\r\ncluster_my_epoch:{term}\r\ncluster_stats_messages_sent:0\r\n\
              cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
             SLOTS - served,
-            status.members.len(),
+            status.members.len().max(nodes.members.len()),
             term = status.term,
         );
         out.verbatim("txt", text.as_bytes());
@@ -89,13 +90,20 @@ impl Nodes {
     async fn list(cx: &ServerCx<'_>) -> Self {
         let (status, group) = (cx.group().await, cx.facts().group.clone());
         let mut members = cx.members(&status);
+        // Other clients may send each command to any member.
+        let routes = cx.executor().ok().and_then(|home| home.routes()).filter(|_| cx.redirects());
+        let mut masters = Vec::new();
+        for (shard, buckets) in routes.iter().flat_map(|routes| routes.shards()) {
+            masters.push((master_of(shard), buckets));
+            // A tenant's first group is not on all members that have its shards.
+            members.extend(cx.members(&shard.group().status().await));
+        }
+        members.sort_by_key(|member| member.status.id);
+        members.dedup_by_key(|member| member.status.id);
         for Listed { status, .. } in &mut members {
             status.member.client = cx.address_for(cx.caller, status.id, &status.member.client);
         }
-        // Other clients may send each command to any member.
-        if let Some(routes) = cx.executor().ok().and_then(|home| home.routes()).filter(|_| cx.redirects()) {
-            let masters: Vec<_> =
-                routes.shards().into_iter().map(|(shard, buckets)| (master_of(shard), buckets)).collect();
+        if !masters.is_empty() {
             let led = |member: &Listed| {
                 masters.iter().filter(|(id, _)| *id == member.status.id).fold(0, |all, (_, more)| all | more)
             };
