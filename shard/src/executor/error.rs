@@ -48,6 +48,11 @@ pub enum Refusal {
     /// A transaction across shards has held the keys until the timeout.
     #[error("TRYAGAIN Transactions across shards held the keys until write-timeout; nothing was done")]
     Locked,
+    /// Each attempt of a transaction across shards was aborted, because it held its first lock for too long.
+    #[error(
+        "TRYAGAIN The write could not reach all its shards within a second; nothing was done. Retry, or write large values one by one"
+    )]
+    TooSlow,
     /// Another member has sent this line. It is passed on unchanged.
     #[error("{0}")]
     Forwarded(String),

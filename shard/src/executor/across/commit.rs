@@ -68,7 +68,7 @@ impl Transaction<'_> {
                 Ok(Ok(locked)) => match locked.commit().await? {
                     Some(replies) => return Ok(Ended::Committed(replies)),
                     None if Instant::now() < deadline => {}
-                    None => return Err(ExecError::NotDone(Refusal::Locked)),
+                    None => return Err(ExecError::NotDone(Refusal::TooSlow)),
                 },
                 Ok(Err(reply)) => return Ok(Ended::Refused(reply)),
                 // A lock changes nothing.
