@@ -76,9 +76,12 @@ impl From<ChangeError> for ApiError {
         let message = error.to_string();
         match error {
             ChangeError::NotLeader { .. } => Self::not_leader(),
-            ChangeError::NoSuchMember(_) => {
-                Self::new(404, "no_such_member", message, "list the members to see their ids")
-            }
+            ChangeError::NoSuchMember(_) => Self::new(
+                404,
+                "no_such_member",
+                message,
+                "list the members to see their ids; a tenant has only those with its replicas",
+            ),
             ChangeError::Refused(_) => Self::new(409, "refused", message, "nothing was changed"),
             ChangeError::NoRoom(_) => {
                 Self::new(507, "no_room", message, "free disk space on this member, then try again")

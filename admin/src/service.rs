@@ -88,6 +88,9 @@ impl AdminService {
     }
 
     pub(super) fn links(&self) -> Result<&Arc<Links>, ApiError> {
+        if self.backend.local().process().is_some_and(|process| process.shard_of().is_some()) {
+            return Err(ChangeError::Refused("this concerns all shards of a tenant: name the tenant".into()).into());
+        }
         self.links
             .get()
             .ok_or_else(|| ApiError::new(503, "loading", "this member is still loading its data", "try again"))

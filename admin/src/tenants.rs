@@ -147,6 +147,9 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
         router.map_or_else(Vec::new, Router::groups)
     };
     let total = |of: fn(&View) -> u64| groups.iter().map(|group| group.engine().known(of)).sum();
+    let routes = router.and_then(Router::routes).filter(|_| tenant.shard_of.is_none());
+    let has_shard_without_leader =
+        routes.is_some_and(|routes| routes.shards().iter().any(|(shard, _)| shard.group().leader().is_none()));
     let state = match () {
         () if tenant.restoring_on.is_some() => "restoring",
         // Its creation was interrupted, unless it is still running.
@@ -158,7 +161,7 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
             "no password"
         }
         () if executor.is_none() || open.is_none_or(|open| open.ready().is_none()) => "loading",
-        () if leader.is_none() => "no leader",
+        () if leader.is_none() || has_shard_without_leader => "no leader",
         () => "ok",
     };
     TenantView {

@@ -1,8 +1,9 @@
 //! `quorate leader`, `quorate snapshot`, `quorate check` and `quorate reset-default-user`.
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{ApiError, CheckView, MembersView, TransferTo};
-use serde_json::json;
+use quorate_admin::api::{ApiError, CheckView, MembersView, ShardsView, TransferTo};
+use quorate_shard::tenants::DEFAULT_TENANT;
+use serde_json::{Value, json};
 
 use super::Target;
 use super::http::{self, Problem};
@@ -104,20 +105,19 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn run(&self) -> Result<(), Problem> {
-        let client = self.target.client_for_long_requests()?;
-        let answer = client.post("/v1/check", &json!({}))?;
+        let (mut answer, mut are_same) = self.compare(self.target.access.tenant.as_deref(), "the data")?;
+        for shard in self.further_shards()? {
+            if !self.target.json {
+                println!();
+            }
+            let (of_shard, is_same) = self.compare(Some(&shard), &format!("the shard {shard}"))?;
+            are_same &= is_same;
+            (answer["shards"][&shard], answer["same"]) = (of_shard, are_same.into());
+        }
         if self.target.json {
             http::print_json(&answer);
         }
-        let view: CheckView = http::view(&client, answer)?;
-        if !self.target.json {
-            println!("Compared the data at log entry {}.\n", view.index);
-            for member in &view.members {
-                let reason = member.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
-                println!("  member {}  {}{reason}", member.id, member.result);
-            }
-        }
-        if view.same {
+        if are_same {
             return Ok(());
         }
         Err(Problem::Refused(ApiError::new(
@@ -127,5 +127,39 @@ impl Check {
             "a member that differs stops: remove it from the group, empty its data directory and let it join again; if \
              a result is unknown, run the check again",
         )))
+    }
+
+    /// The same member, for requests about a tenant or a shard, or about the whole cluster.
+    fn target_for(&self, tenant: Option<&str>) -> Target {
+        let mut target = self.target.clone();
+        target.access.tenant = tenant.map(str::to_owned);
+        target
+    }
+
+    /// Compares the replicas of one group. Returns the response, and whether they are the same.
+    fn compare(&self, group: Option<&str>, what: &str) -> Result<(Value, bool), Problem> {
+        let client = self.target_for(group).client_for_long_requests()?;
+        let answer = client.post("/v1/check", &json!({}))?;
+        let view: CheckView = http::view(&client, answer.clone())?;
+        if !self.target.json {
+            println!("Compared {what} at log entry {}.\n", view.index);
+            for member in &view.members {
+                let reason = member.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+                println!("  member {}  {}{reason}", member.id, member.result);
+            }
+        }
+        Ok((answer, view.same))
+    }
+
+    /// The names of the tenant's groups, except the first.
+    fn further_shards(&self) -> Result<Vec<String>, Problem> {
+        let client = self.target_for(None).client()?;
+        let view: ShardsView = match client.get("/v1/shards") {
+            // Some member runs a version without shards.
+            Err(Problem::Refused(error)) if matches!(&*error.code, "not_found" | "too_old") => return Ok(Vec::new()),
+            answer => http::view(&client, answer?)?,
+        };
+        let prefix = format!("{}:", self.target.access.tenant.as_deref().unwrap_or(DEFAULT_TENANT));
+        Ok(view.shards.into_iter().map(|shard| shard.tenant).filter(|name| name.starts_with(&prefix)).collect())
     }
 }

@@ -274,13 +274,13 @@ fn a_quota_limits_the_sum_of_all_shards_also_during_moves() {
     assert!(set(accepted).error().unwrap().starts_with("OOM"));
     reshard(member, "shop 3");
     (0..accepted).for_each(|n| has(&mut conn, &format!("k{n}"), &value));
+    assert_eq!(run(member, "check --tenant shop").matches("Compared the shard shop:").count(), 3);
 
     run(member, "tenant set shop --maxmemory-policy allkeys-lru");
     (1000..1400).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
     wait_until("the shards have evicted", || (60..=128).contains(&int(&mut conn, "DBSIZE")).then_some(()));
 }
 
-#[test]
 #[test]
 fn a_tenant_below_its_quota_loses_no_key_to_a_move_or_to_a_burst_in_one_shard() {
     let cluster = one_member();
@@ -320,6 +320,7 @@ fn a_script_cannot_begin_to_add_data_above_the_quota() {
     assert_eq!(int(&mut conn, "EXISTS a {b}1"), 1);
 }
 
+#[test]
 fn shards_spread_over_members_and_return() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
     fill(&mut cluster.members[0].conn(), 300);
