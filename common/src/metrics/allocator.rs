@@ -81,18 +81,22 @@ fn flush() {
 /// The memory that a block takes: mimalloc has four sizes for each power of two, and untouched pages take none.
 #[inline(always)]
 fn rounded(size: usize) -> isize {
-    let step = 1 << ((size.wrapping_sub(1) | 64).ilog2() - 2).min(12);
+    // Not `min`: the crate that has the global allocator is optimized too little to inline it.
+    let step = if size > 16 << 10 { 4 << 10 } else { 1 << ((size.wrapping_sub(1) | 64).ilog2() - 2) };
     (size.wrapping_add(step - 1) & !(step - 1)) as isize
 }
 
 /// The allocator of the server. Keys are small objects, so it determines the memory per key: see `Cargo.toml`.
 pub struct CountingAllocator;
 
-// Safety: each function passes its arguments and its result on unchanged. Counting neither allocates nor panics.
+// Safety: each function passes its arguments and its result on unchanged. All blocks of mimalloc have the alignment of a word.
+// Counting neither allocates nor panics.
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        counted(unsafe { MiMalloc.alloc(layout) }, rounded(layout.size()))
+        let is_aligned = layout.align() <= size_of::<usize>();
+        let block = if is_aligned { mi_malloc(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } };
+        counted(block, rounded(layout.size()))
     }
 
     #[inline]
@@ -128,6 +132,7 @@ pub static PURGE_REQUESTS: Notify = Notify::const_new();
 // Safety: these are the signatures in `mimalloc.h`, and any thread may call the functions at any time. They ignore an
 // unknown option.
 unsafe extern "C" {
+    safe fn mi_malloc(size: usize) -> *mut u8;
     safe fn mi_collect(force: bool);
     safe fn mi_option_get(option: c_int) -> c_long;
     safe fn mi_option_set(option: c_int, value: c_long);
