@@ -263,6 +263,34 @@ fn a_script_in_any_shard_can_be_killed_through_any_member() {
 }
 
 #[test]
+fn an_import_replaces_the_same_databases_as_with_one_shard() {
+    let cluster = one_member();
+    let (member, file) = (&cluster.members[0], cluster.root().join("file.aof"));
+    reshard(member, "default 4");
+    let mut conn = member.conn();
+    ok(&mut conn, "SELECT 1");
+    // The last has a key in one shard, and the database has one in another.
+    for (commands, old, replaces) in [
+        ("SET a 1,SELECT 1,SET gone 1,DEL gone", 100, false),
+        ("SELECT 1,SET gone 1,FLUSHALL,SELECT 0,SET a 1", 100, false),
+        ("SET a 1,MOVE a 1", 100, true),
+        ("SET a 1,SWAPDB 0 1", 100, true),
+        ("SELECT 1,SET a 1", 1, true),
+    ] {
+        let bulk = |word: &str| format!("${}\r\n{word}\r\n", word.len());
+        let array =
+            |line: &str| format!("*{}\r\n", line.split(' ').count()) + &line.split(' ').map(bulk).collect::<String>();
+        std::fs::write(&file, commands.split(',').map(array).collect::<String>()).unwrap();
+        ok(&mut conn, "FLUSHALL");
+        fill(&mut conn, old);
+        assert_eq!(try_run(member, &format!("import {}", file.display())).is_err(), replaces, "{commands}");
+        assert_eq!(int(&mut conn, "DBSIZE"), old as i64, "{commands}");
+        run(member, &format!("import {} --replace", file.display()));
+        assert_eq!(int(&mut conn, "DBSIZE"), if replaces { 1 } else { old as i64 }, "{commands}");
+    }
+}
+
+#[test]
 fn a_quota_limits_the_sum_of_all_shards_also_during_moves() {
     let cluster = one_member();
     let member = &cluster.members[0];

@@ -261,6 +261,22 @@ fn shards_follow_a_cluster_with_other_slots() {
     follow_cluster(&group, false);
 }
 
+#[test]
+fn a_command_across_shards_stops_the_link_before_its_transaction() {
+    let (source, group) = (RedisServer::start(&mut PortBlock::take(), &SOURCE), group(1, ""));
+    wait_until("it has four shards", || quorate(&group, "tenant set default --shards 4").ok());
+    let (mut theirs, mut ours) = (source.conn(), group.members[0].conn());
+    run(&mut theirs, &["MSET a 0 b 0 c 0 d 0 {a}old 0"]);
+    follow(&group, &format!("redis://{}", source.addr));
+    run(&mut theirs, &["MULTI", "RENAME {a}old {b}new", "INCR a", "INCR b", "INCR c", "INCR d", "EXEC"]);
+    wait_for_status(&group, "stopped");
+    assert_eq!(ours.cmd("MGET a b c d {a}old").unwrap().items(), ["0"; 5].map(Value::bulk));
+    quorate(&group, "follow resume").unwrap();
+    wait_until("it has a new copy", || {
+        (ours.cmd("MGET a b c d").unwrap().items() == ["1"; 4].map(Value::bulk)).then_some(())
+    });
+}
+
 fn follow_cluster(group: &Cluster, can_verify: bool) {
     let mut ports = PortBlock::take();
     let mut start = || {

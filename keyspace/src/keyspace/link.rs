@@ -1,7 +1,8 @@
 //! Applies the units of a link ([`crate::state::link`]).
 //!
-//! In a tenant with several shards, each unit is a transaction on all of them, and each runs the commands on its own keys. A
-//! command that fails stops only its shard's part of the unit, so the link can then continue only with a new full copy.
+//! In a tenant with several shards, each unit is a transaction on all of them, and each runs the commands on its own keys. No part of
+//! a unit runs if the keys of a command span shards. Any other failure stops only its shard's part of the unit, so the link can then
+//! continue only with a new full copy.
 
 use std::collections::BTreeSet;
 use std::mem::{replace, swap, take};
@@ -28,11 +29,13 @@ use crate::state::view::View;
 /// end of a load.
 const PARTIAL: &[u8] = b"partial";
 const FUNCTIONS: &[u8] = b"functions";
-/// The databases for which a load has keys of other shards, two bytes each.
-const ELSEWHERE: &[u8] = b"elsewhere";
+
+/// The flags of [`KeyspaceState::use_of_databases`].
+const HAS_KEYS: u8 = 1;
+const HAS_STAGED: u8 = 2;
 
 const SPANS_SHARDS: CmdError =
-    CmdError::fixed("ERR its keys are in several shards: follow with one shard, and add others later");
+    CmdError::fixed("ERR its keys are in several shards: move the data into one shard, and add others later");
 
 /// Commands in the stream of a source that change no data here.
 const IGNORED: [&str; 8] = ["ping", "replconf", "multi", "exec", "pfcount", "xcfgset", "xidmprecord", "debug"];
@@ -94,9 +97,26 @@ impl KeyspaceState {
             LinkStep::Set(link) => {
                 stopped.filter(|_| link.error.is_empty() && !link.is_loading).or_else(|| self.in_the_way(link))
             }
-            LinkStep::Commands { .. } => stopped,
+            LinkStep::Commands { is_partial: true, .. } => stopped,
+            LinkStep::Commands { bytes, .. } => stopped.or_else(|| self.command_across_shards(bytes)),
             LinkStep::Commit(_) => stopped.or_else(|| self.overwritten(current.filter(|link| link.is_loading)?)),
             LinkStep::End => None,
+        }
+    }
+
+    /// The error for the first command of a unit whose keys are in this shard and in another.
+    fn command_across_shards(&self, bytes: &[u8]) -> Option<CmdError> {
+        let start = self.link_items.get(self.hasher.hash(PARTIAL), PARTIAL).and_then(Item::as_str);
+        let joined = start.map(|start| [&start.whole(), bytes].concat());
+        let (mut rest, mut args) = (joined.as_deref().unwrap_or(bytes), Vec::new());
+        loop {
+            rest = &rest[read_command(rest, &mut args).ok()?..];
+            if !is_ignored(&args)
+                && let Some((command, _)) = self.known_command(&args)
+                && let Err(error) = self.own_part(command, &args)
+            {
+                return Some(CmdError::new(format!("ERR {}", failure(&args, &error))));
+            }
         }
     }
 
@@ -123,7 +143,7 @@ impl KeyspaceState {
             self.garbage.database((take(slots), take(due)));
             slots.moved(self.view.revision);
         }
-        [PARTIAL, FUNCTIONS, ELSEWHERE].into_iter().for_each(|name| drop(self.take_aside(name)));
+        [PARTIAL, FUNCTIONS].into_iter().for_each(|name| drop(self.take_aside(name)));
     }
 
     fn put_aside(&mut self, name: &[u8], bytes: &[u8]) {
@@ -220,17 +240,13 @@ impl KeyspaceState {
                 at.db = u16::try_from(number(db)?).unwrap_or(u16::MAX);
                 Ok(())
             }
-            [] => Ok(()),
-            [name, ..] if IGNORED.iter().any(|ignored| is(name, ignored)) => Ok(()),
+            _ if is_ignored(args) => Ok(()),
             _ if at.db >= self.databases() => Err(CmdError::new(format!(
                 "ERR it is in database {}, but the group has {} databases",
                 at.db,
                 self.databases()
             ))),
-            [b"LOAD" | b"EXTEND", key, ..] if is_loading && !self.owns(key) => {
-                self.note_elsewhere(at.db);
-                Ok(())
-            }
+            [b"LOAD" | b"EXTEND", key, ..] if is_loading && !self.owns(key) => Ok(()),
             [b"LOAD", key, expiry, value] if is_loading => {
                 load::load(&mut WriteCx::new(self, self.now_ms, at.db), key, number(expiry)?, value)
             }
@@ -255,32 +271,17 @@ impl KeyspaceState {
         !self.layout.is_sharded() || self.layout.buckets & bucket_of(slot_of(key)) != 0
     }
 
-    /// Whether the load has keys in a database, in this shard or in another.
-    fn has_staged(&self, db: u16) -> bool {
-        let elsewhere = self.link_items.get(self.hasher.hash(ELSEWHERE), ELSEWHERE).and_then(Item::as_str);
-        elsewhere.is_some_and(|dbs| dbs.whole().as_chunks().0.contains(&db.to_le_bytes()))
-            || !self.in_link && self.staged[usize::from(db)].len() > 0
-    }
-
-    fn note_elsewhere(&mut self, db: u16) {
-        if self.link().is_some_and(|link| link.is_loading) && !self.has_staged(db) {
-            self.put_aside(ELSEWHERE, &db.to_le_bytes());
-        }
+    /// For each database, whether it has keys and whether the load has any for it. During a commit, this covers all shards.
+    pub(super) fn use_of_databases(&self) -> Vec<u8> {
+        let has_staged = |db: u16| self.staged.get(usize::from(db)).is_some_and(|staged| staged.len() > 0);
+        let flags = |db: u16| u8::from(self.dbsize(db) > 0) * HAS_KEYS + u8::from(has_staged(db)) * HAS_STAGED;
+        self.use_in_all_shards.clone().unwrap_or_else(|| (0..self.databases()).map(flags).collect())
     }
 
     /// This shard's part of a command: none if it has no arguments.
-    fn own_part<'a>(
-        &mut self,
-        db: u16,
-        command: &Command<Handler>,
-        args: &[&'a [u8]],
-    ) -> Result<Vec<&'a [u8]>, CmdError> {
+    fn own_part<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, CmdError> {
         let keys = named_keys(command, args);
         let own = keys.iter().filter(|key| self.owns(key)).count();
-        // Also for its own keys, which may be gone again at the end.
-        if !keys.is_empty() {
-            self.note_elsewhere(db);
-        }
         let width = match (reach(command, args), command.meta.name) {
             (Reach::Nothing, _) if !self.layout.is_home => return Ok(Vec::new()),
             (Reach::Unknown, _) => return Err(SPANS_SHARDS),
@@ -294,12 +295,16 @@ impl KeyspaceState {
         Ok([args[0]].into_iter().chain(kept.flatten().copied()).collect())
     }
 
+    /// The same on all members, whether they know a later level's command or not.
+    fn known_command(&self, args: &[&[u8]]) -> Option<(&'static Command<Handler>, usize)> {
+        commands::lookup_full(args).ok().filter(|(command, _)| command.meta.level <= self.level)
+    }
+
     /// Runs a command that no member has checked.
     fn run_foreign(&mut self, db: u16, args: &[&[u8]]) -> Result<(), CmdError> {
-        // The same error on all members, whether they know a later level's command or not.
-        let known = commands::lookup_full(args).ok().filter(|(command, _)| command.meta.level <= self.level);
+        let known = self.known_command(args);
         let (command, at) = known.ok_or(CmdError::fixed("ERR the command is not supported, or has wrong arguments"))?;
-        let own = self.layout.is_sharded().then(|| self.own_part(db, command, args)).transpose()?;
+        let own = self.layout.is_sharded().then(|| self.own_part(command, args)).transpose()?;
         let args = own.as_deref().unwrap_or(args);
         if args.is_empty() {
             return Ok(());
@@ -315,8 +320,10 @@ impl KeyspaceState {
 
     /// The error if a load would replace keys although it may not.
     fn overwritten(&self, link: &Link) -> Option<CmdError> {
-        let is_lost = |db: &u16| self.dbsize(*db) > 0 && self.has_staged(*db);
-        let db = (0..self.databases()).find(is_lost).filter(|_| !link.replaces && !link.follows)?;
+        if link.replaces || link.follows {
+            return None;
+        }
+        let db = self.use_of_databases().iter().position(|flags| *flags == HAS_KEYS | HAS_STAGED)?;
         Some(CmdError::new(format!("ERR database {db} of the group is not empty: to discard its keys, pass --replace")))
     }
 
@@ -350,8 +357,8 @@ impl KeyspaceState {
             return Ok(done);
         }
         self.revision += 1;
-        for db in 0..self.databases() {
-            if link.follows || self.has_staged(db) {
+        for (db, flags) in (0..self.databases()).zip(self.use_of_databases()) {
+            if link.follows || flags & HAS_STAGED != 0 {
                 let (view, at) = (&mut self.view, usize::from(db));
                 view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
                 swap(&mut self.due[at], &mut self.staged_due[at]);
@@ -366,6 +373,10 @@ impl KeyspaceState {
         self.change_position.id = 0;
         Ok(Ok(()))
     }
+}
+
+fn is_ignored(args: &[&[u8]]) -> bool {
+    args.first().is_none_or(|name| IGNORED.iter().any(|ignored| is(name, ignored)))
 }
 
 fn reason(error: &CmdError) -> &str {

@@ -23,6 +23,7 @@ use crate::spec::Handler;
 use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::Layout;
+use crate::state::link::LinkStep;
 use crate::state::locks::{Decision, Lock, TransactionId};
 use crate::state::view::View;
 use crate::steps::{GATHERED_BYTES, Step, StepReply};
@@ -68,6 +69,7 @@ impl KeyspaceState {
             obstacle.put(out);
             return Ok(());
         }
+        let commits_load = commits_load(&part);
         if !self.accepts(part, out)? {
             return Ok(());
         }
@@ -75,7 +77,10 @@ impl KeyspaceState {
             self.add_lock(id, lock);
         }
         if !out.is_muted() {
-            let values = self.pack_keys(keys.iter().flat_map(|key| self.items_named(key))).map(Into::into);
+            let values = match commits_load {
+                true => Some(self.use_of_databases().into()),
+                false => self.pack_keys(keys.iter().flat_map(|key| self.items_named(key))).map(Into::into),
+            };
             let (clocks, buckets) = ([self.revision, self.now_ms], self.layout.buckets);
             out.raw(&StepReply::Granted { clocks, buckets, values }.encode());
         }
@@ -196,10 +201,19 @@ impl KeyspaceState {
                     None => self.run_commands(&mut commands, sender, args, out).map(drop),
                 }
             }
-            (part, _) => {
+            (part, values) => {
+                if commits_load(&part) {
+                    // All shards must replace the same databases, or refuse together.
+                    if let Some(values) = values {
+                        let of_all =
+                            |db: usize| values.iter().filter_map(|one| one.get(db)).fold(0, |all, one| all | one);
+                        decision.changes = (0..self.dbs.len()).map(of_all).collect();
+                    }
+                    self.use_in_all_shards = Some(decision.changes.to_vec());
+                }
                 self.users_version = Some(decision.revision + 1);
                 let done = self.run_permitted(part, sender, args, out);
-                self.users_version = None;
+                (self.users_version, self.use_in_all_shards) = (None, None);
                 done
             }
         };
@@ -298,6 +312,10 @@ impl KeyspaceState {
         let view = Some(View::unpack(packed)?).filter(|view| view.databases() == self.databases());
         view.ok_or(Corrupt::Bytes { what: "transaction", why: "values of another tenant" })
     }
+}
+
+fn commits_load(part: &Unit<'_>) -> bool {
+    matches!(part, Unit::Link { step: LinkStep::Commit(_), .. })
 }
 
 fn runs_script<'e>(part: &Unit<'e>, args: &mut Vec<&'e [u8]>) -> Result<bool, Corrupt> {

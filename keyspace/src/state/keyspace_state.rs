@@ -30,6 +30,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) parcel: Option<(u64, Vec<(Slots, Expiries)>)>,
     /// The version that a change of the users gets in all shards.
     pub(crate) users_version: Option<u64>,
+    /// While all shards commit a load: which databases have keys in any of them, and which have staged ones.
+    pub(crate) use_in_all_shards: Option<Vec<u8>>,
     /// Counts what may have ended an obstacle. No part of the state.
     pub(crate) unlocks: u64,
     pub(crate) record_index: RecordIndex,
@@ -100,6 +102,7 @@ impl KeyspaceState {
             released_due,
             parcel: None,
             users_version: None,
+            use_in_all_shards: None,
             unlocks: 0,
             record_index,
             in_link: false,
