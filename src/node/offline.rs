@@ -181,10 +181,12 @@ pub fn restore_with(
 /// Reports what the directory of a stopped member holds.
 ///
 /// # Errors
-/// If it holds no member, is in use, or is damaged. The text is for operators.
+/// If it holds no member or only a part of a tenant, is in use, or is damaged. The text is for operators.
 pub fn examine(dir: &Path) -> anyhow::Result<Report> {
     let (lock, found) = member_of(dir)?;
-    Ok(report(dir, &found, &look(&lock, &found)?))
+    let all = look(&lock, &found)?;
+    check_shards(&all)?;
+    Ok(report(dir, &found, &all))
 }
 
 /// Creates a single-member group from a member's directory.
@@ -194,6 +196,7 @@ pub fn examine(dir: &Path) -> anyhow::Result<Report> {
 pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     let (lock, old) = member_of(dir)?;
     let all = look(&lock, &old)?;
+    check_shards(&all)?;
     let (report, survey) = (report(dir, &old, &all), &all.main);
     let found = identity::of_new_group(old.member);
     let others = survey.members.iter().map(|(id, ..)| *id).filter(|id| *id != old.member);
@@ -207,20 +210,6 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     };
     let part = begin(dir, |node, part| {
         let mut catalog = Catalog { draining: BTreeSet::new(), ..survey.catalog().clone() };
-        let records = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant.clone(), data.is_some()));
-        let records: Vec<_> = records.chain([(FIRST_GROUP, Tenant::of_default(all.main.catalog()), true)]).collect();
-        for (home, tenant, _) in
-            records.iter().filter(|(id, ..)| records.iter().any(|(_, one, _)| one.shard_of == Some(*id)))
-        {
-            let own = || records.iter().filter(|(id, one, _)| id == home || one.shard_of == Some(*home));
-            let is_whole = own().all(|(.., is_here)| *is_here) && tenant.sharding.moving.is_none();
-            anyhow::ensure!(
-                is_whole || own().all(|(.., is_here)| !is_here),
-                "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
-                 use a member that holds all of them, or restore a backup",
-                tenant.name
-            );
-        }
         if dir.join(TENANTS).exists() {
             // So that the old one is set aside, even if no tenant is left.
             OsDisk.create_dir_all(&part.join(TENANTS))?;
@@ -239,6 +228,25 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
     Ok((CreatedGroup { group, member, index: report.last_index, kept }, report))
+}
+
+/// Fails if the directory has only a part of a tenant.
+fn check_shards(all: &Found) -> anyhow::Result<()> {
+    let records = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant.clone(), data.is_some()));
+    let records: Vec<_> = records.chain([(FIRST_GROUP, Tenant::of_default(all.main.catalog()), true)]).collect();
+    for (home, tenant, _) in
+        records.iter().filter(|(id, ..)| records.iter().any(|(_, one, _)| one.shard_of == Some(*id)))
+    {
+        let own = || records.iter().filter(|(id, one, _)| id == home || one.shard_of == Some(*home));
+        let is_whole = own().all(|(.., is_here)| *is_here) && tenant.sharding.moving.is_none();
+        anyhow::ensure!(
+            is_whole || own().all(|(.., is_here)| !is_here),
+            "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
+                 use a member that holds all of them, or restore a backup",
+            tenant.name
+        );
+    }
+    Ok(())
 }
 
 /// The record of a tenant whose group begins with a state on one member.
