@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_keyspace::{Link, LinkPosition, LinkStep, View, level};
+use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
 use serde::{Deserialize, Serialize};
@@ -306,7 +306,7 @@ impl Links {
             sources: if nodes.is_empty() { description.sources } else { nodes },
             error: Some(link.error).filter(|error| !error.is_empty()).or_else(|| progress.error.clone()),
             has_copy: link.has_loaded,
-            loaded_keys: self.executor.engine().with(View::staged_keys),
+            loaded_keys: self.executor.totals().staged_keys(),
             skipped_keys: description.skipped_keys,
             offsets: link.positions.iter().filter(|_| !link.is_loading).map(|at| at.offset).collect(),
             lag_bytes: progress.spools.iter().map(|spool| spool.waiting.load(Relaxed)).sum(),

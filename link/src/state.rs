@@ -84,7 +84,9 @@ impl<'a> Writer<'a> {
         let has_full_shard =
             self.executor.routes().is_some_and(|routes| routes.shards().iter().any(|(shard, _)| is_full(shard)));
         if matches!(step, LinkStep::Commands { .. }) && (is_full(self.executor) || has_full_shard) {
-            return Err(Error::Fatal("the group has reached maxmemory: raise it on all members".into()));
+            let has_quota = self.executor.engine().memory().is_of_tenant();
+            let or_quota = if has_quota { ", or the tenant's with 'quorate tenant set'" } else { "" };
+            return Err(Error::Fatal(format!("the group has reached maxmemory: raise it on all members{or_quota}")));
         }
         let reply = self.executor.write(Unit::of_member(encode_link_unit(self.id, self.version, step))).await?.concat();
         let text = String::from_utf8_lossy(reply.trim_ascii_end());

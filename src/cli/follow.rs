@@ -137,8 +137,7 @@ impl Follow {
             _ => show(&http::view(&client, answer)?),
         }
         if has_stopped && !self.target.json {
-            let hint =
-                "remove the cause, then run 'quorate follow resume'; 'quorate follow skip' omits a command that fails";
+            let hint = "remove the cause, then run 'quorate follow resume'; with one shard, 'quorate follow skip' omits a command that fails";
             return Err(refused("stopped", "the link has stopped".into(), hint));
         }
         Ok(())

@@ -316,6 +316,7 @@ fn a_tenant_below_its_quota_loses_no_key_to_a_move_or_to_a_burst_in_one_shard() 
     create(member, "shop --maxmemory 16mb --maxmemory-policy allkeys-lru --shards 8");
     let (mut conn, value) = (log_in(member, "shop"), "x".repeat(32 << 10));
     (0..200).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
+    assert!(conn.info("memory", "used_memory").parse::<usize>().unwrap() >= 200 * value.len());
     assert_eq!(conn.call(&["SET", "large", &"x".repeat(6 << 20)]).unwrap(), Value::ok());
     for shards in [2, 1] {
         reshard(member, &format!("shop {shards}"));

@@ -137,7 +137,7 @@ impl View {
     /// Adds the totals of another shard's databases, for statistics.
     pub fn add_totals(&mut self, other: &Self) {
         let (all, others) = (self.dbs.iter_mut().chain([&mut self.records]), other.dbs.iter().chain([&other.records]));
-        all.zip(others).for_each(|(own, other)| own.add_totals(other));
+        all.zip(others).chain(self.staged.iter_mut().zip(&other.staged)).for_each(|(own, other)| own.add_totals(other));
     }
 
     /// The group's link.
