@@ -105,12 +105,18 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn run(&self) -> Result<(), Problem> {
+        // First, because a member that differs stops.
+        let shards = self.further_shards()?;
         let (mut answer, mut are_same) = self.compare(self.target.access.tenant.as_deref(), "the data")?;
-        for shard in self.further_shards()? {
+        for shard in shards {
             if !self.target.json {
                 println!();
             }
-            let (of_shard, is_same) = self.compare(Some(&shard), &format!("the shard {shard}"))?;
+            let (of_shard, is_same) =
+                self.compare(Some(&shard), &format!("the shard {shard}")).unwrap_or_else(|problem| {
+                    eprintln!("quorate: cannot compare the shard {shard}: {problem}");
+                    (json!(problem.as_api()), false)
+                });
             are_same &= is_same;
             (answer["shards"][&shard], answer["same"]) = (of_shard, are_same.into());
         }
