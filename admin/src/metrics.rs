@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use quorate_common::metrics::text::Page;
-use quorate_keyspace::View;
 use quorate_raft::{GroupStatus, HistogramSnapshot, Role};
 use quorate_shard::executor::{Executor, Router};
 use quorate_shard::process::ProcessCx;
@@ -20,10 +19,9 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     );
     let Some(main) = process.router().map(Router::main) else { return };
     let (now, node) = (main.engine().now_ms(), main.node());
-    let databases = main.engine().known(|keyspace| {
-        let all = 0..keyspace.databases();
-        all.map(|db| (db, keyspace.keyspace_info(db, now))).filter(|(_, info)| info.keys > 0).collect::<Vec<_>>()
-    });
+    let totals = main.totals();
+    let databases = (0..totals.databases()).map(|db| (db, totals.keyspace_info(db, now)));
+    let databases: Vec<_> = databases.filter(|(_, info)| info.keys > 0).collect();
     let label = |db: &u16| vec![("db", db.to_string())];
     let keys = databases.iter().map(|(db, info)| (label(db), info.keys as f64));
     page.gauges("quorate_db_keys", "Number of keys in a database.", keys);
@@ -63,12 +61,10 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
 fn tenant_metrics(page: &mut Page, member: &ProcessCx) {
     type Value = fn(&ProcessCx, &Executor) -> u64;
     let gauges: [(&str, &str, Value); 7] = [
-        ("quorate_tenant_keys", "Number of keys of a tenant.", |_, main| main.engine().known(View::keys)),
-        ("quorate_tenant_data_bytes", "Estimated size of a tenant's data.", |_, main| {
-            main.engine().known(View::footprint)
-        }),
+        ("quorate_tenant_keys", "Number of keys of a tenant.", |_, main| main.totals().keys()),
+        ("quorate_tenant_data_bytes", "Estimated size of a tenant's data.", |_, main| main.totals().footprint()),
         ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |tenant, _| {
-            tenant.tenant.as_ref().map_or(0, |_| tenant.settings.maxmemory())
+            tenant.tenant.as_ref().filter(|_| tenant.shard_of().is_none()).map_or(0, |_| tenant.settings.maxmemory())
         }),
         ("quorate_tenant_clients", "Open connections of a tenant.", |tenant, _| tenant.metrics.clients.get()),
         ("quorate_tenant_is_leader", "1 if this member leads a tenant.", |_, main| main.group().is_leader().into()),

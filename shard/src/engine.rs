@@ -218,8 +218,8 @@ impl Engine {
     }
 
     /// Records the shard's part of the tenant's data, for the quota.
-    pub(crate) fn note_size(&self, view: &keyspace_view::View) {
-        if let Some(sizes) = self.memory.shard_sizes().filter(|_| view.layout().moves > 0) {
+    fn note_size(&self, view: &keyspace_view::View) {
+        if let Some(sizes) = self.memory.shard_sizes() {
             sizes.note(view.footprint(), view.layout());
         }
     }

@@ -317,6 +317,8 @@ fn a_tenant_below_its_quota_loses_no_key_to_a_move_or_to_a_burst_in_one_shard() 
     let (mut conn, value) = (log_in(member, "shop"), "x".repeat(32 << 10));
     (0..200).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
     assert!(conn.info("memory", "used_memory").parse::<usize>().unwrap() >= 200 * value.len());
+    assert!(member.ask("/metrics").unwrap().body.contains("quorate_tenant_keys{tenant=\"shop\"} 200\n"));
+    assert!(member.ask("/v1/tenants/shop/metrics").unwrap().body.contains("quorate_db_keys{db=\"0\"} 200\n"));
     assert_eq!(conn.call(&["SET", "large", &"x".repeat(6 << 20)]).unwrap(), Value::ok());
     for shards in [2, 1] {
         reshard(member, &format!("shop {shards}"));

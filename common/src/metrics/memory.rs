@@ -171,7 +171,7 @@ impl Metrics {
         (self.is_of_tenant() && !self.accounting.shares_limit).then_some(&self.accounting.shard_sizes)
     }
 
-    /// Sets the size down to which this shard has to shrink while its tenant exceeds the quota. `None`: it is the only shard.
+    /// Sets the size down to which this shard has to shrink while its tenant exceeds the quota. `None`: to the quota itself.
     pub fn set_share(&self, bytes: Option<u64>) {
         self.accounting.share.store(bytes.map_or(0, |bytes| bytes.max(1)), Relaxed);
     }
@@ -271,11 +271,11 @@ impl Metrics {
         self.memory_at_start.set(self.refresh_memory());
     }
 
-    /// Samples the allocated bytes and returns them.
+    /// Samples the allocated bytes and returns them. For a tenant, that is the size of its data, wherever its shards are.
     pub fn refresh_memory(&self) -> u64 {
         let data = self.accounting.data.load(SeqCst);
         let was_held = HOLDS.load(SeqCst) > 0;
-        let bytes = self.allocated_bytes();
+        let bytes = self.shard_sizes().map_or_else(|| self.allocated_bytes(), ShardSizes::total);
         if !was_held && HOLDS.load(SeqCst) == 0 {
             self.accounting.rest.store(bytes.cast_signed() - data.cast_signed(), Relaxed);
             self.accounting.sampled_data.store(data, Relaxed);

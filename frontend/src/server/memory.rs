@@ -55,10 +55,8 @@ impl MemoryUse {
     pub(super) fn of(cx: &ServerCx<'_>) -> Self {
         let (metrics, storage) = (&cx.metrics, cx.storage());
         let _ = cx.executor().inspect(|executor| executor.note_overhead());
-        let (sampled, keyspace) = (metrics.refresh_memory(), cx.keyspace());
-        // A tenant's data may be in other shards, and on other members.
-        let total = if metrics.is_of_tenant() { keyspace.footprint() } else { sampled };
-        let [.., scripts, libraries] = keyspace.script_counts();
+        let total = metrics.refresh_memory();
+        let [.., scripts, libraries] = cx.keyspace().script_counts();
         Self {
             total,
             not_counted: total - metrics.counted_memory(total),

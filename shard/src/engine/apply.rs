@@ -273,6 +273,9 @@ impl StateMachine for Engine {
         self.note_moved_at(index);
         self.clock.observe(keyspace.now_ms());
         self.note_data(data_of(&keyspace));
+        if !self.is_fed() {
+            self.note_size(&keyspace);
+        }
         self.note_link(&keyspace);
         self.changes.add(keyspace.change_position(), 0, Bytes::new());
         // Freeing millions of keys takes a while.

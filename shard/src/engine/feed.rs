@@ -187,7 +187,10 @@ impl Engine {
         (*position, *self.feed.summary.write()) = (None, None);
         self.feed.is_fed.store(false, SeqCst);
         self.memory.set_fed_room(None);
-        self.with(|view| self.note_link(view));
+        self.with(|view| {
+            self.note_link(view);
+            self.note_size(view);
+        });
         self.share_settings(true);
         self.reached(last.revision);
         self.reconfigured.notify();

@@ -22,15 +22,12 @@ pub(super) async fn share_quota(executor: Arc<Executor>) {
     let Some(sizes) = memory.shard_sizes() else { return };
     engine.reconfigured().until(|| engine.moves() > 0).await;
     loop {
-        let (own, buckets) = engine.known(|view| {
-            // This also covers snapshots, and changes between a replica and a feed.
-            engine.note_size(view);
-            (view.footprint(), view.layout().buckets)
-        });
+        let (own, buckets) = engine.known(|view| (view.footprint(), view.layout().buckets));
         let shards = executor.routes().map_or(1, |routes| routes.shards().len() as u64);
+        let quota = memory.memory_limit.get();
         // The home of several shards has no data.
-        let is_divided = buckets != 0 && buckets != ALL_BUCKETS;
-        memory.set_share(is_divided.then(|| share(memory.memory_limit.get(), own, sizes.total().max(own), shards)));
+        let is_divided = quota > 0 && buckets != 0 && buckets != ALL_BUCKETS;
+        memory.set_share(is_divided.then(|| share(quota, own, sizes.total().max(own), shards)));
         sleep(SHARE_EVERY).await;
     }
 }
