@@ -127,7 +127,8 @@ pub async fn a_transaction_on_all_shards_misses_no_moving_bucket(s: Stage) -> Sc
     bank.stop_clients().await?;
     bank.transfers.is_over.store(false, Relaxed);
     bank.tasks.push(tokio::spawn(count_keys(s.clone(), bank.transfers.clone())));
-    for shards in [4, 2, 4, 1] {
+    // Few moves meet a transaction between two of its locks.
+    for shards in [4, 2, 4, 1].repeat(3) {
         reshard(&s, BANK, shards).await?;
     }
     bank.stop_clients().await?;
