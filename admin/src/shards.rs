@@ -124,11 +124,7 @@ impl AdminService {
                 self.change_catalog(|catalog, voters| {
                     members.iter().find(|(member, ..)| *member == id).ok_or(ChangeError::NoSuchMember(id))?;
                     if drains {
-                        check_drain(
-                            catalog,
-                            id,
-                            catalog.hosts(&voters).into_iter().filter(|other| *other != id).count(),
-                        )?;
+                        check_drain(catalog, catalog.hosts(&voters).into_iter().filter(|other| *other != id).count())?;
                     }
                     Ok(CatalogChange::Draining(id, drains))
                 })
@@ -289,9 +285,10 @@ impl AdminService {
     }
 }
 
-fn check_drain(catalog: &Catalog, id: MemberId, others: usize) -> Result<(), ApiError> {
-    let mut hosted = Tenant::all(catalog).into_values().filter(|tenant| tenant.number_on(id).is_some());
-    let why = match hosted.find(|tenant| tenant.placement.len().min(tenant.replicas) > others) {
+/// All tenants count, not only those on the member: a replica that leaves another drained member may need this one.
+fn check_drain(catalog: &Catalog, others: usize) -> Result<(), ApiError> {
+    let mut tenants = Tenant::all(catalog).into_values();
+    let why = match tenants.find(|tenant| tenant.placement.len().min(tenant.replicas) > others) {
         Some(tenant) => format!(
             "the tenant {} has {} replicas, but only {others} other members could hold them",
             tenant.name,

@@ -257,6 +257,8 @@ fn a_drain_shows_what_moves_and_why_it_waits() {
     let said = try_run(&cluster.members[leader], &format!("member drain {} --wait 1", drained + 1)).unwrap_err();
     assert!(said.contains("1 replicas with") && said.contains("the drain goes on"), "{said}");
     shows(&cluster, &["waiting", "draining"]);
+    let said = try_run(&cluster.members[leader], &format!("member drain {} --wait 1", spare + 1)).unwrap_err();
+    assert!(said.contains("only 2 other members"), "{said}");
     cluster.members[spare].start();
     let (copying, leaving) = (format!("{} (copying ", spare + 1), format!("{} (leaving)", drained + 1));
     shows(&cluster, &["moving", &copying, " %)", &leaving, "is drained"]);
