@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -82,8 +83,8 @@ impl Replica {
         // From here on the followers may elect the successor at any moment, so lease reads end.
         self.consensus.lease.revoke(term);
         self.consensus.raft.trigger().transfer_leader(target).await.map_err(|_| ChangeError::Stopped)?;
-        self.consensus.successor.name(term, target);
-        self.step_aside(term, target).await;
+        // The successor's request waits for its name. It must get to openraft after this member's own vote, because a leader rejects it.
+        join(self.step_aside(term, target), async { self.consensus.successor.name(term, target) }).await;
         // If the successor has died meanwhile, the others elect one of them, or this member.
         let deadline = Instant::now() + self.timings.election_max * 2;
         let done = self.consensus.wait_for(deadline, |m| m.current_leader.is_some() && m.current_term > term).await;
