@@ -125,6 +125,12 @@ impl GroupClock {
         (mapping.at(now) - mapping.agreed.upper - now).max(0)
     }
 
+    /// Returns whether any clocks have agreed since this member started. Until then its time lacks the outage, if all members
+    /// were down.
+    pub(super) fn is_bounded(&self) -> bool {
+        self.read().agreed != UNKNOWN
+    }
+
     /// Sets the agreed span of the wall clocks, minus this member's monotonic clock.
     pub(super) fn bound(&self, agreed: Span) {
         let now = monotonic_us();

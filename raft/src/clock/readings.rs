@@ -152,6 +152,19 @@ impl Clocks {
         }
     }
 
+    /// Bounds group time by the voters of a dependent group that this member leads, unless a majority of all members has done
+    /// that. They may return first after an outage, and serve clients for any time. One clock alone is never believed.
+    pub(crate) fn agree_at_first(&self, voters: impl Iterator<Item = MemberId>) {
+        if self.clock.is_bounded() {
+            return;
+        }
+        let (voters, readings, now) = (voters.collect::<Vec<_>>(), self.readings.lock(), monotonic_us());
+        let spans: Vec<Span> = voters.iter().filter_map(|id| Some(readings.clocks.get(id)?.best.span(now))).collect();
+        if let Some(span) = agreement(voters.len(), &spans).filter(|span| spans.len() > 1 && span.is_exact()) {
+            self.clock.bound(span);
+        }
+    }
+
     /// Returns how far each clock is ahead of the agreed time, in milliseconds. Empty until there is an agreement.
     pub(crate) fn skews_ms(&self) -> BTreeMap<MemberId, i64> {
         let readings = self.readings.lock();
@@ -266,6 +279,25 @@ mod tests {
         let skews = clocks.skews_ms();
         let hours: Vec<i64> = skews.values().map(|ms| (ms + 1000) / 3_600_000).collect();
         assert_eq!(hours, [0, 0, 1, 1, 1]);
+    }
+
+    #[test]
+    fn the_voters_of_a_dependent_group_agree_only_while_all_members_have_not() {
+        let clocks = Clocks::new(Arc::default());
+        let read =
+            |id, ahead| clocks.add(id, Reading::new(monotonic_us(), clocks.clock.wall_us() + ahead, monotonic_us()), 0);
+        let hours_ahead = || (clocks.clock.now_ms() as i64 * MS - clocks.clock.wall_us() + HOUR / 2).div_euclid(HOUR);
+        for (id, ahead) in [(1, 0), (2, 0), (4, HOUR), (5, HOUR)] {
+            read(id, ahead);
+        }
+        for voters in [&[4][..], &[4, 6, 7], &[2, 4, 6]] {
+            clocks.agree_at_first(voters.iter().copied());
+            assert!(!clocks.clock.is_bounded(), "{voters:?}");
+        }
+        clocks.agree_at_first([1, 2, 3].into_iter());
+        assert_eq!(hours_ahead(), 0);
+        clocks.agree_at_first([1, 4, 5].into_iter());
+        assert_eq!(hours_ahead(), 0);
     }
 
     #[test]

@@ -103,6 +103,9 @@ impl Watch {
         }
         let me = replica.me.member;
         let facts = LeaseFacts::of(me, metrics, &replica.consensus.last_contact);
+        if let Some(main) = replica.main.as_ref().filter(|_| facts.leads) {
+            main.clocks.agree_at_first(metrics.membership_config.voter_ids());
+        }
         replica.consensus.lease.update(me, &facts, replica.timings.election_max);
         replica.siblings.set_leading(replica.id, (facts.leads && !replica.is_stopping()).then_some(facts.term));
         if !replica.is_dependent() {

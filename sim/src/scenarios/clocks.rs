@@ -6,6 +6,7 @@ use crate::record::history::{Act, Listing, Outcome, Ret};
 use crate::workloads::operations::now_ms;
 use crate::world::process;
 
+use super::placement::holders;
 use super::script::{EXPIRING, NOTES, ScenarioResult, Stage, expect, say};
 
 const HOUR_US: i64 = 3_600_000_000;
@@ -97,6 +98,21 @@ pub async fn a_wrong_clock_changes_no_ttl_while_a_new_member_replays(s: Stage) -
     s.serves(new.number).await?;
     s.wait(NOTICED_MS).await;
     is_there(&s, 1, EXPIRING, true, "after the new member has caught up").await
+}
+
+/// After a power failure only two of a tenant's three replicas return, which is no majority of the five members.
+pub async fn a_tenant_that_returns_before_the_majority_knows_the_time(s: Stage) -> ScenarioResult {
+    let returning = holders(&s).0[..2].to_vec();
+    set(&s, returning[0], EXPIRING + 1, Act::SetPx("short;".into(), 5000)).await?;
+    s.numbers().into_iter().try_for_each(|machine| s.cut_power(machine))?;
+    s.wait(10_000).await;
+    returning.iter().try_for_each(|machine| s.start(*machine))?;
+    s.client(returning[0]).write(NOTES).await?;
+    is_there(&s, returning[0], EXPIRING + 1, false, "5 s after its end").await?;
+    set(&s, returning[0], EXPIRING, Act::SetPx("long;".into(), 9000)).await?;
+    s.numbers().into_iter().try_for_each(|machine| s.start(machine))?;
+    s.wait(NOTICED_MS).await;
+    is_there(&s, returning[0], EXPIRING, true, "after the others have returned").await
 }
 
 /// An older build, or a majority of wrong clocks, has left group time an hour ahead. Until real time has caught up, a

@@ -99,6 +99,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(clocks::ttls_stay_right_while_group_time_is_an_hour_ahead),
     scenario!(clocks::what_has_expired_stays_gone_under_a_slower_clock),
     scenario!(clocks::a_key_that_a_listing_left_out_stays_gone, |plan| plan.clients = 0),
+    scenario!(clocks::a_tenant_that_returns_before_the_majority_knows_the_time, Plan::use_tenant),
     scenario!(clocks::keys_past_due_by_the_groups_time_alone_hold_nobody_up),
     scenario!(reads::local_reads_never_go_back_while_a_snapshot_comes, with_snapshots),
     scenario!(crashes::a_follower_that_restarts_keeps_what_is_committed, |plan| plan.clients = 4),

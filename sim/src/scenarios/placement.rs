@@ -10,7 +10,7 @@ use crate::record::history::Outcome;
 use crate::workloads::client::Connection;
 
 /// The machines with a replica of the tenant, and the others.
-fn holders(s: &Stage) -> (Vec<usize>, Vec<usize>) {
+pub(super) fn holders(s: &Stage) -> (Vec<usize>, Vec<usize>) {
     let tenant = |number: &usize| s.machine(*number).ok()?.tenant(TENANT)?.group().replica_number();
     s.numbers().into_iter().partition(|number| tenant(number).is_some())
 }
