@@ -55,8 +55,8 @@ pub struct ProcessCx {
     pub active_expire: AtomicBool,
     /// Held while the keyspace gets its seed, level, settings and users, which takes several entries.
     pub(crate) initializing: tokio::sync::Mutex<()>,
-    /// `maxmemory-policy` in the configuration. The group's replaces it in the settings.
-    configured_policy: Arc<str>,
+    /// The values of the group settings in the configuration. The group's replace them in the settings.
+    pub(crate) configured: Vec<(&'static str, String)>,
     facts: Mutex<Arc<ServerFacts>>,
     router: OnceLock<Router>,
     is_ready: AtomicBool,
@@ -98,7 +98,7 @@ impl ProcessCx {
             tenants: OtherTenants::default(),
             facts: Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env))),
             users: Arc::new(Users::new(settings.clone())),
-            configured_policy: settings.text(Id::MaxmemoryPolicy),
+            configured: settings.replicated(),
             hub: Arc::new(Hub::new(settings.clone())),
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
             long_reads: Arc::default(),
@@ -139,8 +139,9 @@ impl ProcessCx {
         else {
             return Vec::new();
         };
-        let (mut warnings, policy) = (self.tenants.problems(), &self.configured_policy);
-        if **policy != *"noeviction" && view.settings().policy().is_none() {
+        let mut warnings = self.tenants.problems();
+        let evicts = self.configured.iter().find(|(name, text)| *name == "maxmemory-policy" && text != "noeviction");
+        if let Some((_, policy)) = evicts.filter(|_| view.settings().policy().is_none()) {
             warnings.push(format!(
                 "the group evicts no keys, although this member's configuration has maxmemory-policy {policy}: to start \
                  evicting, run CONFIG SET maxmemory-policy {policy}"

@@ -114,7 +114,7 @@ impl Shard {
         executor.measure_overhead();
         if let Some(turn) = turn {
             // Before the first client is served, so that initial settings cannot overwrite a client's.
-            tasks::init_keyspace(&self.process, executor, turn).await;
+            tasks::init_keyspace(&self.process, executor, true, turn).await;
         }
         Ok(())
     }

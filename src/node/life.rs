@@ -133,6 +133,8 @@ impl Member {
                 biased;
                 loaded = self.load(&shard, &found, environment) => loaded?,
                 failure = serve_meanwhile => return Err(failure.into()),
+                // A founder's load includes its first writes, which it repeats until they succeed.
+                reason = main.group().failed(), if found.begins_group() => return Err(Failure::Stopped(reason).into()),
             }
             if !found.begins_group() && (!found.has_run_before() || !main.engine().known(View::is_created)) {
                 process.users.doubt();

@@ -3,7 +3,7 @@
 //! `strace` injects the failure: `cargo test -p quorate --test it failing_disk -- --ignored`.
 
 use crate::BINARY;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 use std::path::Path;
 
 fn set(conn: &mut Conn, number: usize) -> Option<Value> {
@@ -87,5 +87,35 @@ fn a_failed_sync_of_the_checkpoints_stops_the_member() {
     for file in ["checkpoint.next/db", "checkpoint/db"] {
         let said = stops_when_it_fails(file, "2+", |conn| drop(conn.cmd("SAVE")));
         assert!(said.contains("the disk failed while writing a checkpoint"), "{file}: {said}");
+    }
+}
+
+/// A new group stores its seed, its level and each setting in an entry of its own. Each of their syncs fails in turn.
+#[test]
+#[ignore = "needs strace"]
+fn a_founder_whose_first_start_fails_stores_its_settings_at_the_next() {
+    let args = ["--maxmemory-policy", "allkeys-lru", "--notify-keyspace-events", "Eg"].map(str::to_owned);
+    for nth in 1.. {
+        let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).args(&args.join(" ")));
+        let first = &mut cluster.members[0];
+        let (log, inject) =
+            (first.dir.join("wal/0000000000000001.wal"), format!("inject=fdatasync:error=EIO:when={nth}"));
+        first.start_through(
+            Path::new("strace"),
+            &["-D", "-f", "-qq", "-o", "/dev/null", "-P", &log.display().to_string(), "-e", &inject],
+        );
+        first.start();
+        wait_until("it serves or ends", || (first.is_ready() || first.process().ended().is_some()).then_some(()));
+        if first.process().ended().is_none() {
+            return assert!(nth > 4, "only {nth} syncs were met");
+        }
+        let mut again =
+            Member::new(BINARY.as_ref(), first.dir.clone(), &mut cluster.ports, &["--bootstrap".into()], &args);
+        again.start();
+        again.wait_ready();
+        for (name, value) in [("maxmemory-policy", "allkeys-lru"), ("notify-keyspace-events", "gE")] {
+            let found = again.conn().call(&["CONFIG", "GET", name]).unwrap();
+            assert_eq!(found, Value::Array(vec![Value::bulk(name), Value::bulk(value)]), "after sync {nth} has failed");
+        }
     }
 }

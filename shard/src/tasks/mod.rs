@@ -107,7 +107,7 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
     loop {
         executor.group().leadership().until(|| executor.group().is_leader()).await;
         // The member that has created the group may have failed before this step.
-        init_keyspace(&process, &executor, process.initializing.lock().await).await;
+        init_keyspace(&process, &executor, false, process.initializing.lock().await).await;
         if process.shard_of().unwrap_or(&process).active_expire.load(Relaxed) {
             executor.expire().await;
         }
@@ -115,8 +115,14 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
     }
 }
 
-/// Gives a new group its secret hash seed, its databases, and the users and settings of this member.
-pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor, _turn: MutexGuard<'_, ()>) {
+/// Gives a new group its secret hash seed, its databases, and the users and settings of this member. `is_founder`: this member
+/// begins the group and has served no client yet, so an earlier start may have ended between two of these entries.
+pub(crate) async fn init_keyspace(
+    process: &ProcessCx,
+    executor: &Executor,
+    is_founder: bool,
+    _turn: MutexGuard<'_, ()>,
+) {
     if let Some(home) = process.shard_of().and_then(|tenant| tenant.router()) {
         let first = home.main().engine().known(View::founding).filter(|_| !executor.engine().with(View::is_created));
         if let Some(first) = first {
@@ -125,10 +131,8 @@ pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor, _tur
         }
         return;
     }
-    if !executor.engine().with(View::is_created) {
-        // First, because the defaults of the new keyspace replace them.
-        let settings = process.settings.replicated();
-        while let Err(error) = create_keyspace(process, executor, &settings).await {
+    if is_founder || !executor.engine().with(View::is_created) {
+        while let Err(error) = create_keyspace(process, executor).await {
             tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
             sleep(RETRY_PAUSE).await;
         }
@@ -141,18 +145,14 @@ pub(crate) async fn init_keyspace(process: &ProcessCx, executor: &Executor, _tur
 }
 
 /// Repeating it changes nothing that has been done.
-async fn create_keyspace(
-    process: &ProcessCx,
-    executor: &Executor,
-    settings: &[(&str, String)],
-) -> Result<(), ExecError> {
+async fn create_keyspace(process: &ProcessCx, executor: &Executor) -> Result<(), ExecError> {
     // Zero means that the keyspace is not initialized.
     let seed = [process.env.random() | 1, process.env.random()];
     executor.write(Unit::of_member(encode_create_unit(process.settings.databases(), seed))).await?;
     // A single-member group starts with the newest level.
     next_level(process, executor).await?;
     let level = executor.engine().level();
-    for (name, text) in settings.iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
+    for (name, text) in process.configured.iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
         let (default, value) = (GroupSettings::default().by_name(name), process.settings.replicated_number(name, text));
         // Another member may have stored a client's value already.
         let is_untouched = executor.engine().with(|view| view.get_setting(name)) == default;
