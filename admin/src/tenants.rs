@@ -148,8 +148,7 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
     };
     let total = |of: fn(&View) -> u64| groups.iter().map(|group| group.engine().known(of)).sum();
     let routes = router.and_then(Router::routes).filter(|_| tenant.shard_of.is_none());
-    let has_shard_without_leader =
-        routes.is_some_and(|routes| routes.shards().iter().any(|(shard, _)| shard.group().leader().is_none()));
+    let has_shard_without_leader = routes.is_some_and(|routes| !routes.have_leaders());
     let state = match () {
         () if tenant.restoring_on.is_some() => "restoring",
         // Its creation was interrupted, unless it is still running.

@@ -277,10 +277,8 @@ fn an_import_replaces_the_same_databases_as_with_one_shard() {
         ("SET a 1,SWAPDB 0 1", 100, true),
         ("SELECT 1,SET a 1", 1, true),
     ] {
-        let bulk = |word: &str| format!("${}\r\n{word}\r\n", word.len());
-        let array =
-            |line: &str| format!("*{}\r\n", line.split(' ').count()) + &line.split(' ').map(bulk).collect::<String>();
-        std::fs::write(&file, commands.split(',').map(array).collect::<String>()).unwrap();
+        let encode = |line: &str| quorate_testkit::resp::encode(&line.split(' ').collect::<Vec<_>>());
+        std::fs::write(&file, commands.split(',').flat_map(encode).collect::<Vec<u8>>()).unwrap();
         ok(&mut conn, "FLUSHALL");
         fill(&mut conn, old);
         assert_eq!(try_run(member, &format!("import {}", file.display())).is_err(), replaces, "{commands}");

@@ -36,9 +36,7 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
         enabled(cx)?;
         let status = cx.group().await;
         let routes = cx.executor().ok().and_then(|home| home.routes());
-        let has_leaders = routes.map_or(status.leader.is_some(), |routes| {
-            routes.shards().iter().all(|(shard, _)| shard.group().leader().is_some())
-        });
+        let has_leaders = routes.map_or(status.leader.is_some(), |routes| routes.have_leaders());
         let nodes = Nodes::list(cx).await;
         let size = nodes.buckets.iter().filter(|buckets| **buckets != 0).count().max(1);
         let (state, served) = if has_leaders { ("ok", SLOTS) } else { ("fail", 0) };

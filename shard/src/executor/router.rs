@@ -168,6 +168,11 @@ impl Routes {
         &self.groups[&self.owner(slot)]
     }
 
+    /// Whether each shard has a known leader.
+    pub fn have_leaders(&self) -> bool {
+        self.shards().iter().all(|(shard, _)| shard.group().leader().is_some())
+    }
+
     /// The groups that own buckets, in the order of their ids.
     pub fn shards(&self) -> Vec<(&Arc<Executor>, Buckets)> {
         let mut owned: BTreeMap<GroupId, Buckets> = BTreeMap::new();

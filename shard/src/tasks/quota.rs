@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_keyspace::ALL_BUCKETS;
 use tokio::time::sleep;
 
 use crate::executor::Executor;
@@ -22,12 +21,12 @@ pub(super) async fn share_quota(executor: Arc<Executor>) {
     let Some(sizes) = memory.shard_sizes() else { return };
     engine.reconfigured().until(|| engine.moves() > 0).await;
     loop {
-        let (own, buckets) = engine.known(|view| (view.footprint(), view.layout().buckets));
+        // The home of several shards has no data.
+        let (own, has_part) =
+            engine.known(|view| (view.footprint(), view.layout().is_sharded() && view.layout().buckets != 0));
         let shards = executor.routes().map_or(1, |routes| routes.shards().len() as u64);
         let quota = memory.memory_limit.get();
-        // The home of several shards has no data.
-        let is_divided = quota > 0 && buckets != 0 && buckets != ALL_BUCKETS;
-        memory.set_share(is_divided.then(|| share(quota, own, sizes.total().max(own), shards)));
+        memory.set_share((quota > 0 && has_part).then(|| share(quota, own, sizes.total().max(own), shards)));
         sleep(SHARE_EVERY).await;
     }
 }
