@@ -368,6 +368,21 @@ fn shards_spread_over_members_and_return() {
 }
 
 #[test]
+fn an_error_names_the_shard_that_has_no_majority() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 1s"));
+    reshard(&cluster.members[0], "default 2");
+    let shards = cluster.wait_placed(0, |_, shards| shards.len() == 2);
+    let number = |shard: &serde_json::Value| shard["tenant"].as_str().unwrap().replace("default:", "in shard ");
+    let mut conn = cluster.members[0].conn();
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    let errors = ["a", "b"].map(|key| {
+        let mut set = || Some(shown(&mut conn, &format!("SET {key} 1")));
+        wait_until("it is refused", || set().filter(|error| error.starts_with("-CLUSTERDOWN")))
+    });
+    assert!(shards.iter().all(|shard| errors.iter().any(|error| error.contains(&number(shard)))), "{errors:?}");
+}
+
+#[test]
 fn cluster_clients_learn_of_members_that_lead_no_shard() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--follower-mode redirect"));
     reshard(&cluster.members[0], "default 2");

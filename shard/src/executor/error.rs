@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_keyspace::USERS_CHANGED;
 use quorate_keyspace::error::CmdError;
-use quorate_raft::{MemberId, Pieces};
+use quorate_raft::{GroupId, MemberId, Pieces};
 
 /// Why there is no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,18 +123,24 @@ impl ExecError {
         Self::unavailable("This member is shutting down; nothing was done")
     }
 
-    pub(super) fn cut_off(why: &str) -> Self {
-        Self::unavailable(format!("This member cannot reach a majority: {why}; nothing was done"))
+    /// `shard`: the id of the group, if it is a further shard.
+    pub(super) fn cut_off(why: &str, shard: Option<GroupId>) -> Self {
+        Self::without_majority(&format!("This member cannot reach a majority: {why}"), shard)
     }
 
     /// The error after a timeout, depending on the leader known by then.
-    pub(super) fn too_late(leader: Option<MemberId>, me: MemberId) -> Self {
+    pub(super) fn too_late(leader: Option<MemberId>, me: MemberId, shard: Option<GroupId>) -> Self {
         let why = match leader {
             None => "No leader was elected in time".to_owned(),
             Some(id) if id == me => "No majority confirmed this leader in time".to_owned(),
             Some(id) => format!("The leader, member {id}, did not respond in time"),
         };
-        Self::unavailable(format!("{why}; nothing was done"))
+        Self::without_majority(&why, shard)
+    }
+
+    fn without_majority(why: &str, shard: Option<GroupId>) -> Self {
+        let place = shard.map(|id| format!(" in shard {id}")).unwrap_or_default();
+        Self::unavailable(format!("{why}{place}; nothing was done"))
     }
 }
 

@@ -336,7 +336,11 @@ impl Executor {
     }
 
     fn too_late(&self) -> ExecError {
-        ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id())
+        ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id(), self.shard_id())
+    }
+
+    fn shard_id(&self) -> Option<GroupId> {
+        (!self.engine.is_home()).then(|| self.group.id())
     }
 
     /// A removed member receives no more entries, so its clients must neither wait nor get stale data.
@@ -345,6 +349,9 @@ impl Executor {
             false => Ok(()),
             // It was merged into others.
             true if !self.engine.is_home() && self.sibling(self.group.id()).is_none() => Err(ExecError::MOVED),
+            true if self.engine.is_home() && self.group.is_dependent() => {
+                Err(ExecError::unavailable("The tenant was deleted, or this member was removed; nothing was done"))
+            }
             true => Err(ExecError::removed()),
         }
     }
@@ -374,7 +381,7 @@ impl Executor {
     /// Returns an error for requests that need a leader, if this member can reach neither a majority nor a leader.
     fn check_reach(&self) -> Result<(), ExecError> {
         self.check_membership()?;
-        self.group.cut_off().map_or(Ok(()), |why| Err(ExecError::cut_off(&why)))
+        self.group.cut_off().map_or(Ok(()), |why| Err(ExecError::cut_off(&why, self.shard_id())))
     }
 
     /// Waits for another leader. A known leader is tried again soon, because it may only have been busy or reconnecting.
