@@ -42,8 +42,7 @@ pub(crate) use self::feed::{Summary, Update, is_urgent, share_of};
 pub(crate) use self::history::{KEPT_FOR, Position};
 pub use self::scripts::RunningScripts;
 pub use self::uses::Uses;
-pub(crate) use self::views::keyspace_of;
-pub use self::views::{keys_by_database, state_of};
+pub use self::views::{keys_by_database, keyspace_of, state_of};
 use crate::changes::ChangeLog;
 
 /// A read estimated to take longer does not run under the lock.

@@ -187,6 +187,12 @@ fn words(report: &Report, dir: &Path) -> String {
     if !report.tenants.is_empty() {
         out.push_str("  - The same for each tenant, whose log is its own: another directory may have more of it.\n");
     }
+    if report.tenants.keys().any(|name| name.contains(':')) {
+        out.push_str(
+            "  - Whether the logs of a tenant's shards end at the same instant. If this member lagged, a write across\n    \
+             shards, or a change of users or settings, may be in some shards only. A backup has no such gaps.\n",
+        );
+    }
     out.push_str(
         "  - Whether a majority of the old group is still running. If it is, do not recover: both groups would\n    \
          accept writes, and their data would diverge.\n",

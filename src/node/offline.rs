@@ -11,18 +11,18 @@ use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use quorate_common::env::SystemEnv;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
-use quorate_keyspace::{Keyspace, Restore, View};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Keyspace, Restore, View};
 use quorate_raft::{
     Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId, Survey, Surveyor,
 };
 use quorate_shard::backup::{self, Facts};
-use quorate_shard::engine::{self, Engine, state_of};
+use quorate_shard::engine::{self, Engine, keyspace_of, state_of};
 use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
 use quorate_storage::backup::Reader;
 use quorate_storage::checkpoint::CheckpointConfig;
@@ -230,23 +230,35 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     Ok((CreatedGroup { group, member, index: report.last_index, kept }, report))
 }
 
-/// Fails if the directory has only a part of a tenant.
+/// Fails if the directory has only a part of a tenant. Each shard has its own log, so they may also end on both sides of a move.
 fn check_shards(all: &Found) -> anyhow::Result<()> {
-    let records = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant.clone(), data.is_some()));
-    let records: Vec<_> = records.chain([(FIRST_GROUP, Tenant::of_default(all.main.catalog()), true)]).collect();
-    for (home, tenant, _) in
-        records.iter().filter(|(id, ..)| records.iter().any(|(_, one, _)| one.shard_of == Some(*id)))
-    {
-        let own = || records.iter().filter(|(id, one, _)| id == home || one.shard_of == Some(*home));
-        let is_whole = own().all(|(.., is_here)| *is_here) && tenant.sharding.moving.is_none();
-        anyhow::ensure!(
-            is_whole || own().all(|(.., is_here)| !is_here),
-            "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
-                 use a member that holds all of them, or restore a backup",
-            tenant.name
-        );
+    let default = Tenant::of_default(all.main.catalog());
+    let others = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant, data.as_ref()));
+    let groups: Vec<_> = others.chain([(FIRST_GROUP, &default, Some(&all.main))]).collect();
+    for (home, tenant, _) in groups.iter().filter(|(_, tenant, _)| tenant.shard_of.is_none()) {
+        let buckets_of = |id: GroupId, data: &Survey| {
+            let view = keyspace_of(&*data.view).filter(|view| id == *home || view.is_created());
+            view.map_or(0, |view| view.layout().buckets)
+        };
+        let own = groups.iter().filter(|(id, one, _)| id == home || one.shard_of == Some(*home));
+        let found: Vec<_> = own.map(|(id, _, data)| data.map(|data| buckets_of(*id, data))).collect();
+        ensure!(is_whole(&found) || found.iter().all(Option::is_none), incomplete(tenant));
     }
     Ok(())
+}
+
+/// Whether all shards are there, and each bucket is in exactly one of them.
+fn is_whole(shards: &[Option<Buckets>]) -> bool {
+    let add = |all: Buckets, more: &Option<Buckets>| more.filter(|more| all & more == 0).map(|more| all | more);
+    shards.iter().try_fold(0, add) == Some(ALL_BUCKETS)
+}
+
+fn incomplete(tenant: &Tenant) -> String {
+    format!(
+        "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
+         use a member that holds all of them, or restore a backup",
+        tenant.name
+    )
 }
 
 /// The record of a tenant whose group begins with a state on one member.
@@ -342,8 +354,14 @@ fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
     let empty = || format!("{} belongs to a member that never received data from its group", path.display());
     let main = survey(path, FIRST_GROUP)?.with_context(empty)?;
     let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
-    let tenants = Tenant::all(main.catalog()).into_iter().map(|(id, tenant)| {
+    let (records, default) = (Tenant::all(main.catalog()), Tenant::of_default(main.catalog()));
+    // The log of a move's target cannot be replayed without its source.
+    ensure!(default.sharding.moving.is_none(), incomplete(&default));
+    let tenants = records.clone().into_iter().map(|(id, tenant)| {
         let replica = replicas.iter().rfind(|replica| replica.group == id && tenant.restoring_on.is_none());
+        if let Some(home) = replica.and(records.get(&tenant.shard_of.unwrap_or(id))) {
+            ensure!(home.sharding.moving.is_none(), incomplete(home));
+        }
         let found = replica.map(|replica| survey(&replica_dir(path, *replica), replica.key())).transpose()?.flatten();
         Ok((id, tenant, found))
     });
@@ -463,4 +481,17 @@ fn old_folder(dir: &Path, part: &str) -> anyhow::Result<PathBuf> {
 /// Makes the names in a directory durable.
 fn sync_dir(dir: &Path) -> anyhow::Result<()> {
     OsDisk.sync_dir(dir).with_context(|| format!("cannot sync {}", dir.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ALL_BUCKETS, is_whole};
+
+    #[test]
+    fn shards_on_both_sides_of_a_move_are_not_whole() {
+        assert!(is_whole(&[Some(ALL_BUCKETS)]) && is_whole(&[Some(0), Some(0b11), Some(!0b11)]));
+        for (first, second) in [(Some(0b01), Some(!0b11)), (Some(0b11), Some(!0b01)), (Some(ALL_BUCKETS), None)] {
+            assert!(!is_whole(&[first, second]), "{first:?} and {second:?}");
+        }
+    }
 }

@@ -368,6 +368,20 @@ fn shards_spread_over_members_and_return() {
 }
 
 #[test]
+fn a_recovery_keeps_all_shards_and_says_what_their_logs_cannot_show() {
+    let mut cluster = one_member();
+    let member = &mut cluster.members[0];
+    fill(&mut member.conn(), 100);
+    reshard(member, "default 3");
+    member.kill();
+    let report = said(&quorate(&["recover", "--accept-data-loss", "--dir", member.dir.to_str().unwrap()]));
+    assert!(report.contains("may be in some shards only"), "{report}");
+    member.start();
+    member.wait_ready();
+    assert_eq!(int(&mut member.conn(), "DBSIZE"), 100);
+}
+
+#[test]
 fn an_error_names_the_shard_that_has_no_majority() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 1s"));
     reshard(&cluster.members[0], "default 2");

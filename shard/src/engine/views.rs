@@ -24,7 +24,7 @@ pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
 }
 
 /// The keyspace in an engine's view.
-pub(crate) fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
+pub fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
     view.as_any().downcast_ref::<KeyspaceView>().map(|view| &*view.0)
 }
 
