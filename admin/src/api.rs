@@ -663,7 +663,7 @@ pub struct TenantView {
     /// The number of replicas that it should have; null if every member has one.
     #[serde(default)]
     pub replicas: Option<usize>,
-    /// The members that vote in it.
+    /// The members that vote in it, without those that an unfinished change adds or removes.
     pub voters: Vec<u64>,
     /// Keys in all its databases.
     pub keys: u64,

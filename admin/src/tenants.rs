@@ -168,7 +168,7 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
         state: state.to_owned(),
         leader,
         replicas: Some(tenant.replicas).filter(|_| tenant.name != DEFAULT_TENANT),
-        voters: executor.map(|executor| executor.group().voters()).unwrap_or_default(),
+        voters: executor.map(|executor| executor.group().settled_voters()).unwrap_or_default(),
         keys: total(View::keys),
         shards: tenant.sharding.wanted,
         used_memory: total(View::footprint),

@@ -244,7 +244,7 @@ impl AdminService {
 
 /// Whether a majority of a tenant's replicas votes, and so does each one whose member runs.
 fn has_all_voters(main: &Executor, tenant: &Executor) -> bool {
-    let (wanted, found) = (tenant.group().placement().replicas, tenant.group().voters());
+    let (wanted, found) = (tenant.group().placement().replicas, tenant.group().settled_voters());
     found.len() > wanted.len() / 2
         && wanted.keys().all(|id| found.contains(id) || main.group().connected_run(*id).is_none())
 }

@@ -309,6 +309,18 @@ impl Group {
         id == self.member_id() || self.handle.siblings.is_alive(id)
     }
 
+    /// Returns the [`Group::voters`] without those that an unfinished change adds or removes. Until it ends, a new voter
+    /// cannot stand in for an old one.
+    pub fn settled_voters(&self) -> Vec<MemberId> {
+        let mut voters = self.voters();
+        if let Some(metrics) = self.handle.with(|replica| replica.consensus.metrics()) {
+            for stored in [&metrics.membership_config, &metrics.committed_membership_config] {
+                voters.retain(|id| stored.membership().get_joint_config().iter().all(|config| config.contains(id)));
+            }
+        }
+        voters
+    }
+
     /// Returns the ids of those [`Group::members`] that vote.
     pub fn voters(&self) -> Vec<MemberId> {
         self.members().into_iter().filter(|(.., votes)| *votes).map(|(id, ..)| id).collect()
