@@ -319,8 +319,12 @@ pub async fn close(run: &Arc<Run>) -> u64 {
     if run.jobs.lock().is_empty() {
         return u64::MAX;
     }
-    for machine in run.machines().iter().filter(|machine| machine.group().is_some_and(|group| !group.is_removed())) {
-        run.oracles.queues.lock().survives(machine.number, machine.life());
+    // A group of earlier builds puts no element back.
+    let puts_back = run.plan.tuning.known_level >= quorate_keyspace::level::KEPT_OUTCOMES;
+    for machine in run.machines() {
+        if puts_back && machine.group().is_some_and(|group| !group.is_removed()) {
+            run.oracles.queues.lock().survives(machine.number, machine.life());
+        }
     }
     let mut worker = Worker::new(99, run.clone());
     run.operator().spawn(async move { worker.close(queues).await }).await.unwrap_or(u64::MAX)
