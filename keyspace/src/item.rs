@@ -500,7 +500,8 @@ impl Element for Item {
     }
 
     fn touch(&self) -> u8 {
-        self.0.slice.iter().step_by(64).take(4).fold(0, |seen, byte| seen ^ byte)
+        let last = self.0.slice.len().saturating_sub(1);
+        [0, 64, 128, 192].iter().filter_map(|at| self.0.slice.get(last.min(*at))).fold(0, |seen, byte| seen ^ byte)
     }
 
     fn read(reader: &mut Reader<'_>, hasher: &Hasher) -> Result<(u32, Self), Corrupt> {

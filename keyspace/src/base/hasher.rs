@@ -35,27 +35,34 @@ impl Hasher {
     }
 }
 
-/// CRC16 (XMODEM), which Redis Cluster uses for slots.
-const fn crc_table() -> [u16; 256] {
-    let mut table = [0; 256];
+/// CRC16 (XMODEM), which Redis Cluster uses for slots. Table `n` has the CRC of each byte that `n` zeros follow.
+const fn crc_tables() -> [[u16; 256]; 4] {
+    let mut tables = [[0; 256]; 4];
     let mut byte = 0;
     while byte < 256 {
         let mut crc = (byte as u16) << 8;
         let mut bit = 0;
-        while bit < 8 {
+        while bit < 8 * tables.len() {
             crc = if crc & 0x8000 != 0 { (crc << 1) ^ 0x1021 } else { crc << 1 };
+            tables[bit / 8][byte] = crc;
             bit += 1;
         }
-        table[byte] = crc;
         byte += 1;
     }
-    table
+    tables
 }
 
-static CRC16: [u16; 256] = crc_table();
+static CRC16: [[u16; 256]; 4] = crc_tables();
 
+/// Takes four bytes at a time, because their look-ups don't wait for each other.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, byte| (crc << 8) ^ CRC16[usize::from((crc >> 8) as u8 ^ byte)])
+    let of = |byte: u8, zeros: usize| CRC16[zeros][usize::from(byte)];
+    let (words, rest) = bytes.as_chunks();
+    let crc = words.iter().fold(0, |crc: u16, &[first, second, third, fourth]| {
+        let [high, low] = crc.to_be_bytes();
+        of(first ^ high, 3) ^ of(second ^ low, 2) ^ of(third, 1) ^ of(fourth, 0)
+    });
+    rest.iter().fold(crc, |crc, byte| (crc << 8) ^ of((crc >> 8) as u8 ^ byte, 0))
 }
 
 /// The slot of a key. If the key contains a non-empty `{tag}`, only the tag counts.
@@ -113,6 +120,19 @@ mod tests {
             ("foo{bar}{zap}", 5061),
         ] {
             assert_eq!(slot_of(key.as_bytes()), slot, "slot of {key:?}");
+        }
+    }
+
+    #[test]
+    fn the_crc_of_any_length_is_that_of_its_definition() {
+        let shift = |crc: u16, _| if crc & 0x8000 != 0 { (crc << 1) ^ 0x1021 } else { crc << 1 };
+        let mut rng = Rng::new(1);
+        for length in 0..500 {
+            let bytes: Vec<_> = (0..length).map(|_| rng.next_u64() as u8).collect();
+            assert_eq!(
+                crc16(&bytes),
+                bytes.iter().fold(0, |crc, byte| (0..8).fold(crc ^ u16::from(*byte) << 8, shift))
+            );
         }
     }
 

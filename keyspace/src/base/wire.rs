@@ -119,6 +119,7 @@ impl<'a> Reader<'a> {
         Ok(u64::from(*byte))
     }
 
+    #[inline(never)]
     fn long_u64(&mut self) -> Result<u64, Corrupt> {
         let mut n: u64 = 0;
         for shift in (0..64).step_by(7) {
@@ -139,6 +140,7 @@ impl<'a> Reader<'a> {
         Err(self.corrupt("integer past 64 bits"))
     }
 
+    #[inline]
     pub(crate) fn u16(&mut self) -> Result<u16, Corrupt> {
         let n = self.u64()?;
         u16::try_from(n).map_err(|_| self.corrupt("number past 16 bits"))

@@ -18,6 +18,11 @@ pub(crate) struct LeafAhead<'a, I> {
 }
 
 impl<'a, T: Keyed> LeafAhead<'a, Vec<T>> {
+    /// Reads the tag at which a look-up starts. No branch depends on it.
+    pub(crate) fn touch(&self, tag: u32) -> u32 {
+        self.leaf.tags.get(self.leaf.guess(tag, self.shift)).copied().unwrap_or(0)
+    }
+
     /// Returns the item that a look-up of the tag compares first, without reading the memory that it refers to.
     pub(crate) fn first(&self, tag: u32) -> Option<&'a T> {
         self.leaf.items.get(self.leaf.lower_bound(tag, self.shift))

@@ -52,9 +52,7 @@ impl<I: Items> Leaf<I> {
     /// only, and hashes spread them evenly. So the search starts at an estimate and moves a step or two: that reads one or
     /// two cache lines, where a binary search would read three or four.
     pub(super) fn lower_bound(&self, tag: u32, shift: u32) -> usize {
-        let len = self.tags.len();
-        let free = u64::from(tag) & ((1 << shift) - 1);
-        let mut at = ((free * len as u64) >> shift) as usize;
+        let (len, mut at) = (self.tags.len(), self.guess(tag, shift));
         while at > 0 && self.tags[at - 1] >= tag {
             at -= 1;
         }
@@ -62,6 +60,12 @@ impl<I: Items> Leaf<I> {
             at += 1;
         }
         at
+    }
+
+    /// Returns the index that a tag has if the tags are spread evenly.
+    pub(super) fn guess(&self, tag: u32, shift: u32) -> usize {
+        let free = u64::from(tag) & ((1 << shift) - 1);
+        ((free * self.tags.len() as u64) >> shift) as usize
     }
 
     /// Returns the index of a key, or the index at which to insert it.
