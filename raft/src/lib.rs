@@ -21,6 +21,7 @@ mod consensus;
 mod counters;
 mod error;
 mod events;
+mod gather;
 mod group;
 pub mod inspect;
 mod node;
@@ -44,6 +45,7 @@ pub use config::{ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeC
 pub use consensus::followers::{SnapshotProgress, Trouble};
 pub use error::{CallError, ChangeError, NodeError, ProposeError, ReadError};
 pub use events::{Event, Events};
+pub use gather::gather;
 pub use group::comparison::{CheckReport, Comparison};
 pub use group::membership::Joined;
 pub use group::status::{CheckStatus, GroupStatus, MemberStatus, Role};

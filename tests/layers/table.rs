@@ -59,7 +59,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api clock config counters error events placement runtime signal skips stream throttle types unauthenticated",
+            "api clock config counters error events gather placement runtime signal skips stream throttle types unauthenticated",
             "codec",
             "transport",
             "consensus",

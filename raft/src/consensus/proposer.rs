@@ -13,7 +13,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use openraft::errors::ClientWriteError;
@@ -26,6 +25,7 @@ use crate::config::Limits;
 use crate::consensus::state_machine::RaftHandle;
 use crate::counters::Counters;
 use crate::error::ProposeError;
+use crate::gather;
 use crate::runtime::{Instant, Spawner};
 use crate::types::{Data, Member, MemberId};
 
@@ -199,23 +199,12 @@ struct Backlog {
 /// This many bytes leave as an entry whatever is in flight.
 const LARGE_BYTES: i64 = 64 << 10;
 
-/// Maximum time for which busy threads hold the next entry back, unless a single turn takes longer.
-const GATHER_FOR: Duration = Duration::from_millis(1);
-/// So many turns without a unit show that the threads are not busy.
-const QUIET_TURNS: u32 = 2;
-
 /// Holds the next entry back until it is dropped, which also happens if its runtime ends.
 struct Gathering(Arc<Backlog>);
 
 impl Gathering {
     async fn run(self, began: Instant) {
-        let mut quiet = 0;
-        while quiet < QUIET_TURNS && began.elapsed() < GATHER_FOR {
-            let added = self.0.added.load(Relaxed);
-            // tokio resumes this task after it has polled the sockets.
-            tokio::task::yield_now().await;
-            quiet = if self.0.added.load(Relaxed) == added { quiet + 1 } else { 0 };
-        }
+        gather::since(began, || self.0.added.load(Relaxed)).await;
     }
 }
 
@@ -236,10 +225,14 @@ impl Backlog {
         }
     }
 
+    /// Returns the runtime from which units have come lately.
+    fn runtime(&self) -> Option<Spawner> {
+        self.gathered_on.lock().clone()
+    }
+
     /// Records that an entry has got its replies. If few units wait, its clients get the chance to join them.
     fn settled(self: &Arc<Self>, units: i64) {
-        let runtime = self.gathered_on.lock().clone();
-        if let Some(runtime) = runtime.filter(|_| (1..2 * units).contains(&self.waiting_units.load(SeqCst))) {
+        if let Some(runtime) = self.runtime().filter(|_| (1..2 * units).contains(&self.waiting_units.load(SeqCst))) {
             self.gather(|| runtime);
         }
         self.units_in_flight.fetch_sub(units, SeqCst);
@@ -373,7 +366,14 @@ impl Worker {
                 Err(_) => batch.into_iter().for_each(|w| drop(w.tx.send(Err(ProposeError::Stopped)))),
                 Ok(()) => tokio::select! {
                     biased;
-                    answer = answer => settle(batch, answer.ok(), &counters),
+                    answer = answer => match backlog.runtime().filter(|_| batch.len() > 1) {
+                        // Each reply from this thread would take a system call to wake the other one.
+                        Some(runtime) => {
+                            let counters = counters.clone();
+                            runtime.spawn(async move { settle(batch, answer.ok(), &counters) });
+                        }
+                        None => settle(batch, answer.ok(), &counters),
+                    },
                     () = gate.wait_abandoned(before) => {
                         unknown(batch, "the leader no longer reaches a majority", &counters);
                     }
