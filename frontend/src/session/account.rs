@@ -39,7 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         // A large run has already sent some of its replies; check the rest for errors.
         let replies = self.out.bytes().get(start..).unwrap_or_default();
         // Split the replies only if there may be an error.
-        if replies.first() == Some(&b'-') || memchr::memmem::find(replies, b"\r\n-").is_some() {
+        if replies.first() == Some(&b'-') || run.len() > 1 && memchr::memmem::find(replies, b"\r\n-").is_some() {
             for (reply, index) in split_replies(replies).zip(&indexes) {
                 if let Some(line) = reply.strip_prefix(b"-") {
                     metrics.commands.failed(*index);

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use quorate_common::hub::Take;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -196,10 +197,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
         Ok(())
     }
 
-    /// Sends piece by piece, to observe how much the client takes. Like Redis, closes the connection if the client
-    /// takes nothing for `timeout`, or leaves more than the soft limit waiting for that limit's time. `behind` is the
-    /// number of bytes that follow; `soft` holds the limit and the end of its time.
+    /// Returns when the socket has taken all bytes. Like Redis, closes the connection if the client takes nothing for
+    /// `timeout`, or leaves more than the soft limit waiting for that limit's time. `behind` is the number of bytes that
+    /// follow; `soft` holds the limit and the end of its time.
     pub(super) async fn send(&mut self, bytes: &[u8], behind: usize, soft: Option<(u64, Instant)>) -> Result<()> {
+        // Most replies fit into the socket's buffer, and need no timer.
+        let sent = self.stream.write(&self.shared, &self.client, bytes).now_or_never().unwrap_or(Ok(0))?;
+        if sent == bytes.len()
+            && let Some(flushed) = self.stream.inner.flush().now_or_never()
+        {
+            return flushed;
+        }
+        Box::pin(self.send_rest(bytes, sent, behind, soft)).await
+    }
+
+    /// Sends piece by piece, to observe how much the client takes.
+    async fn send_rest(
+        &mut self,
+        bytes: &[u8],
+        mut sent: usize,
+        behind: usize,
+        soft: Option<(u64, Instant)>,
+    ) -> Result<()> {
         let began = Instant::now();
         // Like in Redis, only the limits of buffers close subscribers.
         let (subscribes, authenticate_until) =
@@ -211,7 +230,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
         let mut idle_until = idle_end();
         let large = bytes.len() + behind > KEEP_OUTPUT_BYTES;
         let mut stalled = large.then(|| Stalled::begin(&self.shared));
-        let mut sent = 0;
         loop {
             let rest = &bytes[sent..];
             let waiting = (rest.len() + behind) as u64;
