@@ -25,6 +25,8 @@ const INVALIDATION_BYTES: usize = 4 << 20;
 pub enum Notice {
     /// A message, encoded once for all its subscribers. See [`Notice::message`].
     Message(Bytes),
+    /// Several such messages.
+    Messages(Arc<[Bytes]>),
     /// Cached values of these keys are outdated. `None`: all cached values may be outdated.
     Invalidate {
         /// The keys.
@@ -43,10 +45,7 @@ pub enum Notice {
 impl Notice {
     /// A message: its kind, the pattern if it has one, the channel, and the payload.
     pub fn message(parts: &[&[u8]]) -> Self {
-        let mut out = ReplyBuf::new(Proto::Resp3);
-        out.push(parts.len());
-        parts.iter().for_each(|part| out.bulk(part));
-        Self::Message(out.take())
+        Self::Message(encode_message(parts))
     }
 
     fn is_invalidation(&self) -> bool {
@@ -56,6 +55,7 @@ impl Notice {
     fn bytes(&self) -> usize {
         let content = match self {
             Self::Message(encoded) | Self::Push(encoded) => encoded.len(),
+            Self::Messages(all) => return all.iter().map(|encoded| encoded.len() + NOTICE_BYTES).sum(),
             Self::Invalidate { keys, .. } => keys.iter().flat_map(|keys| keys.iter()).map(|key| key.len() + 16).sum(),
             Self::Command(line) => line.len(),
             Self::RedirectBroken(_) => 0,
@@ -66,11 +66,8 @@ impl Notice {
     /// Writes the notice as a push, or as an array in RESP2.
     pub fn write(&self, out: &mut ReplyBuf) {
         match self {
-            Self::Message(encoded) => {
-                // Only the first byte depends on the protocol.
-                out.raw(if out.proto() == Proto::Resp3 { b">" } else { b"*" });
-                out.raw(&encoded[1..]);
-            }
+            Self::Message(encoded) => write_message(encoded, out),
+            Self::Messages(all) => all.iter().for_each(|encoded| write_message(encoded, out)),
             Self::Invalidate { keys, as_message } => {
                 match out.proto() {
                     Proto::Resp3 => {
@@ -102,6 +99,20 @@ impl Notice {
             Self::Push(_) | Self::RedirectBroken(_) => {}
         }
     }
+}
+
+/// See [`Notice::message`].
+pub(super) fn encode_message(parts: &[&[u8]]) -> Bytes {
+    let mut out = ReplyBuf::new(Proto::Resp3);
+    out.push(parts.len());
+    parts.iter().for_each(|part| out.bulk(part));
+    out.take()
+}
+
+fn write_message(encoded: &[u8], out: &mut ReplyBuf) {
+    // Only the first byte depends on the protocol.
+    out.raw(if out.proto() == Proto::Resp3 { b">" } else { b"*" });
+    out.raw(&encoded[1..]);
 }
 
 /// Which notices a session takes from its mailbox in one step.
@@ -217,9 +228,9 @@ impl Mailbox {
     /// Drops the notices that a client in RESP2 gets only while it is subscribed.
     pub fn forget_messages(&self) {
         let mut queue = self.queue.lock();
-        queue
-            .notices
-            .retain(|notice| !matches!(notice, Notice::Message(_) | Notice::Invalidate { as_message: true, .. }));
+        queue.notices.retain(|notice| {
+            !matches!(notice, Notice::Message(_) | Notice::Messages(_) | Notice::Invalidate { as_message: true, .. })
+        });
         queue.copied = 0;
         queue.bytes = queue.taken + queue.notices.iter().map(Notice::bytes).sum::<usize>();
         queue.invalidations = queue.notices.iter().filter(|notice| notice.is_invalidation()).map(Notice::bytes).sum();

@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 use bytes::Bytes;
 use caches::{Broadcast, CacheFacts, Caches, Key, NOT_CACHING, Post, Reading, STEP_KEYS, Tracking};
 use deliveries::Deliveries;
+use mailbox::encode_message;
 use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
@@ -49,6 +50,9 @@ const LEAVE_TOPICS: usize = 1024;
 pub const DELIVERY_STEPS: usize = 10_000;
 /// The number of copied bytes that counts as a step.
 const STEP_BYTES: usize = 1024;
+/// Maximum size of adjacent messages on a channel that are posted as one notice, and their maximum number.
+const RUN_BYTES: usize = 16 << 10;
+const RUN_MESSAGES: usize = 64;
 /// Number of effects that become messages at a time.
 const EFFECTS: usize = 1024;
 /// Maximum work of comparing a channel with a pattern, see [`glob::matches_within`]. Only patterns and channels of many
@@ -173,9 +177,11 @@ impl Subscriptions {
     }
 }
 
-/// The position at which the next step continues to deliver a message.
+/// The position at which the next step continues to deliver a run of messages.
 #[derive(Default)]
 struct Place {
+    /// Number of messages in the run; 0 before its first step.
+    run: usize,
     /// Continue with the subscribers of this pattern. `None`: with those of the channel.
     pattern: Option<Bytes>,
     /// Continue with this client, or the first one after it.
@@ -207,9 +213,40 @@ impl Table {
         wanted
     }
 
-    /// Posts a message to the subscribers of a topic. Returns false if there are more for the next step.
-    fn send(&self, listeners: &Listeners, parts: &[&[u8]], place: &mut Place, steps: &mut usize) -> bool {
-        let notice = Notice::message(parts);
+    /// Returns how many of the messages, at least one, can be posted together.
+    fn run(&self, messages: &[Message]) -> usize {
+        let (first, mut bytes) = (&messages[0], 0);
+        // A client whose subscriptions overlap gets all copies of a message before the next one.
+        if !first.sharded && self.kinds[Kind::Pattern as usize] > 0 {
+            return 1;
+        }
+        let belongs = |next: &&Message| {
+            bytes += next.channel.len() + next.payload.len();
+            bytes <= RUN_BYTES && (next.sharded, &next.channel) == (first.sharded, &first.channel)
+        };
+        messages.iter().take(RUN_MESSAGES).take_while(belongs).count().max(1)
+    }
+
+    /// Posts a run to the subscribers of a topic. `head` has the parts of each message before its payload. Returns false if
+    /// there are more subscribers for the next step.
+    fn send(
+        &self,
+        listeners: &Listeners,
+        head: &[&[u8]],
+        run: &[Message],
+        place: &mut Place,
+        steps: &mut usize,
+    ) -> bool {
+        let mut bytes = 0;
+        let mut encode = |message: &Message| {
+            let encoded = encode_message(&[head, &[&message.payload]].concat());
+            bytes += encoded.len();
+            encoded
+        };
+        let notice = match run {
+            [message] => Notice::Message(encode(message)),
+            _ => Notice::Messages(run.iter().map(encode).collect()),
+        };
         for (client, mailbox) in listeners.range(place.client..) {
             if *steps == 0 {
                 place.client = *client;
@@ -219,20 +256,20 @@ impl Table {
             *steps -= 1;
             place.receivers += 1;
         }
-        *steps = steps.saturating_sub(parts.iter().map(|part| part.len()).sum::<usize>() / STEP_BYTES);
+        *steps = steps.saturating_sub(bytes / STEP_BYTES);
         true
     }
 
-    /// Delivers a message from a place on. Returns false if the rest needs another step.
-    fn message(&self, message: &Message, place: &mut Place, steps: &mut usize) -> bool {
-        let Message { sharded, channel, payload } = message;
+    /// Delivers a run from a place on. Returns false if the rest needs another step.
+    fn deliver(&self, run: &[Message], place: &mut Place, steps: &mut usize) -> bool {
+        let Message { sharded, channel, .. } = &run[0];
         if place.pattern.is_none() {
             let (kind, word) = match sharded {
                 true => (Kind::ShardChannel, &b"smessage"[..]),
                 false => (Kind::Channel, &b"message"[..]),
             };
             if let Some(listeners) = self.topics.get(&kind.topic(channel.clone()))
-                && !self.send(listeners, &[word, channel, payload], place, steps)
+                && !self.send(listeners, &[word, channel], run, place, steps)
             {
                 return false;
             }
@@ -250,7 +287,7 @@ impl Table {
                 return false;
             }
             let (fits, work) = fits(pattern, channel);
-            if fits && !self.send(listeners, &[b"pmessage", pattern, channel, payload], place, steps) {
+            if fits && !self.send(listeners, &[b"pmessage", pattern, channel], run, place, steps) {
                 return false;
             }
             // Check the limit only here, so that each step makes progress.
@@ -521,12 +558,16 @@ impl Hub {
     /// One step of a delivery. Returns whether it was the last one.
     fn deliver_some(&self, messages: &[Message], receivers: &mut Vec<usize>, place: &mut Place) -> bool {
         let (table, mut steps) = (self.table.read(), DELIVERY_STEPS);
-        while let Some(message) = messages.get(receivers.len()) {
-            if steps == 0 || !table.message(message, place, &mut steps) {
+        while let rest @ [_, ..] = &messages[receivers.len()..] {
+            if place.run == 0 {
+                place.run = table.run(rest);
+            }
+            if steps == 0 || !table.deliver(&rest[..place.run], place, &mut steps) {
                 return false;
             }
-            receivers.push(std::mem::take(place).receivers);
-            steps = steps.saturating_sub(1);
+            let done = std::mem::take(place);
+            receivers.extend(std::iter::repeat_n(done.receivers, done.run));
+            steps = steps.saturating_sub(done.run);
         }
         true
     }

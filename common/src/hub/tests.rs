@@ -279,6 +279,32 @@ fn a_burst_of_invalidations_flushes_the_cache_and_closes_nothing() {
 }
 
 #[test]
+fn adjacent_messages_share_a_notice_and_keep_their_order() {
+    let (hub, mailbox) = (hub(&[]), Arc::new(Mailbox::default()));
+    hub.subscribe(1, &mailbox, channel("a")).unwrap();
+    hub.subscribe(1, &mailbox, channel("b")).unwrap();
+    let deliver = |messages: &[(bool, &'static str, &'static str)]| {
+        let of = |&(sharded, channel, payload)| Message {
+            sharded,
+            channel: Bytes::from(channel),
+            payload: Bytes::from(payload),
+        };
+        hub.deliver(&messages.iter().map(of).collect::<Vec<_>>()).now_or_never().unwrap()
+    };
+    let twice = [(false, "a", "1"), (false, "a", "2")];
+    assert_eq!(deliver(&[twice[0], twice[1], (true, "a", "3"), (false, "b", "4"), (false, "a", "5")]), [1, 1, 0, 1, 1]);
+    assert_eq!(mailbox.size().0, 3);
+    assert_eq!(read(&mailbox), ">3 message a 1 >3 message a 2 >3 message b 4 >3 message a 5");
+    assert_eq!(deliver(&[twice[0]; 2 * RUN_MESSAGES + 1]), [1; 2 * RUN_MESSAGES + 1]);
+    assert_eq!(mailbox.size().0, 3);
+    mailbox.forget_messages();
+    assert_eq!(mailbox.size(), (0, 0));
+    hub.subscribe(1, &mailbox, Topic::Pattern("*".into())).unwrap();
+    assert_eq!(deliver(&twice), [2, 2]);
+    assert_eq!(read(&mailbox), ">3 message a 1 >4 pmessage * a 1 >3 message a 2 >4 pmessage * a 2");
+}
+
+#[test]
 fn a_monitor_sees_the_beginning_of_long_commands() {
     let (hub, mailbox) = (hub(&[]), Arc::new(Mailbox::default()));
     hub.monitor(1, &mailbox);

@@ -10,6 +10,7 @@
 //! The reverse order has an exception: if a member does not respond to a PUBLISH in time, it may deliver the messages
 //! of the client's next transaction first.
 
+mod batches;
 mod outbox;
 mod wire;
 
@@ -27,6 +28,7 @@ use quorate_shard::engine::Engine;
 use quorate_shard::executor::{Executor, Router};
 use quorate_shard::process::ProcessCx;
 
+use batches::Batches;
 use outbox::{ANSWER_TIMEOUT, Outbox};
 pub use quorate_shard::tasks::subscribers as reports;
 use wire::{
@@ -50,12 +52,13 @@ pub struct TooLarge {
 pub struct PubSub {
     process: Arc<ProcessCx>,
     outboxes: Mutex<BTreeMap<MemberId, Arc<Outbox>>>,
+    batches: Batches<Result<usize, TooLarge>>,
 }
 
 impl PubSub {
     /// The publisher of a process. Until that is ready, it knows only this member's subscribers.
     pub fn of_process(process: Arc<ProcessCx>) -> Self {
-        Self { process, outboxes: Mutex::default() }
+        Self { process, outboxes: Mutex::default(), batches: Batches::default() }
     }
 
     /// Starts to deliver the messages of other members, once the group is open.
@@ -103,6 +106,15 @@ impl PubSub {
     /// # Errors
     /// For each message that is too large for the other members. No subscriber has received it.
     pub async fn publish(&self, messages: &[Message], after: u64) -> Vec<Result<usize, TooLarge>> {
+        if after > 0 {
+            // They may have to wait, which must not delay other publishers.
+            return self.publish_now(messages, after).await;
+        }
+        let publish = |all: Vec<Message>| async move { self.publish_now(&all, 0).await };
+        self.batches.join(messages.to_vec(), publish).await.unwrap_or_else(|| vec![Ok(0); messages.len()])
+    }
+
+    async fn publish_now(&self, messages: &[Message], after: u64) -> Vec<Result<usize, TooLarge>> {
         let others = self.others();
         let limit = self
             .main()

@@ -31,7 +31,7 @@ const WAITING_BYTES: usize = 32 << 20;
 /// member takes to deliver them: it must answer within [`ANSWER_TIMEOUT`].
 const CALL_BYTES: usize = 1 << 20;
 /// Approximate memory of a message in addition to its bytes, here and on the other member.
-const MESSAGE_BYTES: usize = 256;
+pub(super) const MESSAGE_BYTES: usize = 256;
 
 /// The messages of one publisher: encoded, and the waiting receiver of the answer.
 struct Item {

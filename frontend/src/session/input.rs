@@ -11,8 +11,6 @@ use tokio::time::{Instant, Sleep};
 use super::Session;
 use super::socket::{READ_BYTES, Socket};
 
-/// Maximum number of turns of its thread in which a subscriber collects messages for one write.
-const PUBLISHER_TURNS: usize = 4;
 /// A connection frees its buffers after one to two times this long without a request.
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);
 /// The read buffer of an idle connection.
@@ -75,15 +73,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if self.client.is_killed() {
                 return Ok(false);
             }
-            // Let publishers that are ready run first, so that one write sends all their messages.
-            for _ in 0..PUBLISHER_TURNS {
-                let arrivals = self.client.mailbox.arrivals();
-                yield_now().await;
-                if self.client.mailbox.arrivals() == arrivals {
-                    break;
-                }
-            }
             self.socket.send_notices(self.state.proto, Take::All).await?;
+            if self.client.mailbox.size().0 > 0 {
+                // Many subscribers with a backlog must not keep other clients waiting.
+                yield_now().await;
+            }
         }
     }
 }
