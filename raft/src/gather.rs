@@ -6,7 +6,7 @@ use crate::runtime::Instant;
 
 /// Maximum time of gathering, unless a single turn of the runtime takes longer.
 const LONGEST: Duration = Duration::from_millis(1);
-/// So many turns without growth show that the runtime is not busy.
+/// Gathering ends after this number of consecutive turns that add nothing to the batch.
 const QUIET_TURNS: u32 = 2;
 
 /// Waits while each turn of the runtime changes the size of a batch, for a millisecond at most.

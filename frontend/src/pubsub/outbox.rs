@@ -33,7 +33,7 @@ const CALL_BYTES: usize = 1 << 20;
 /// Approximate memory of a message in addition to its bytes, here and on the other member.
 pub(super) const MESSAGE_BYTES: usize = 256;
 
-/// The messages of one publisher: encoded, and the waiting receiver of the answer.
+/// The messages of one batch of publishers: encoded, and the waiting receiver of the answer.
 struct Item {
     messages: Bytes,
     count: usize,
