@@ -26,9 +26,8 @@ use axum::routing::{MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
-use quorate_raft::ChangeError;
-use quorate_raft::{Throttle, Unauthenticated};
-use quorate_shard::backup::{Cut, Source};
+use quorate_raft::{ChangeError, Throttle, Unauthenticated, blocking};
+use quorate_shard::backup::Cut;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -479,28 +478,17 @@ async fn backup(
         Ok(source) => source,
         Err(error) => return refuse(error.into()),
     };
-    let body = Body::from_stream(futures_util::stream::unfold(source, move |source| {
+    let body = Body::from_stream(futures_util::stream::unfold(source, move |mut source| {
         let connection = connection.clone();
         async move {
-            let (piece, source) = next_piece(source).await?;
+            // Encoding takes CPU time and must not delay other tasks.
+            let (piece, source) = blocking(move || source.next().map(|piece| (piece, source))).await.ok()??;
             connection.pieces.fetch_add(1, Relaxed);
             Some((Ok::<_, std::io::Error>(piece), source))
         }
     }));
     let kind = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
     (StatusCode::OK, kind, body).into_response()
-}
-
-/// Encoding takes CPU time and must not delay other tasks.
-#[cfg(not(madsim))]
-async fn next_piece(mut source: Source) -> Option<(Bytes, Source)> {
-    tokio::task::spawn_blocking(move || source.next().map(|piece| (piece, source))).await.ok().flatten()
-}
-
-/// The simulator has only one thread.
-#[cfg(madsim)]
-async fn next_piece(mut source: Source) -> Option<(Bytes, Source)> {
-    source.next().map(|piece| (piece, source))
 }
 
 async fn promote(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {

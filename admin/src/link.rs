@@ -21,7 +21,10 @@ pub(crate) async fn answer(links: &Arc<Links>, request: LinkRequest) -> Result<V
         })
     };
     // In a task of its own: a cut-over must not end half done when its client disconnects.
-    tokio::spawn(answer).await.map_err(|_| ApiError::unknown_outcome("the request was interrupted"))?.map_err(api_error)
+    quorate_raft::spawn(answer)
+        .await
+        .map_err(|_| ApiError::unknown_outcome("the request was interrupted"))?
+        .map_err(api_error)
 }
 
 /// Converts an error of a link.

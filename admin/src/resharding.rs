@@ -163,7 +163,7 @@ impl AdminService {
                 let (leader, request) =
                     (survey.leader_of(open.to), Request::Shards(ShardRequest::Settle { group: open.to, number }));
                 let left = match leader.ok_or(ChangeError::Busy)? {
-                    leader if leader == self.cluster()?.1.group().member_id() => self.here_boxed(request).await?,
+                    leader if leader == self.cluster()?.1.group().member_id() => self.here(request).await?,
                     leader => self.ask(leader, &request, SETTLE_TIMEOUT).await?,
                 };
                 (left == json!([])).then_some(()).ok_or(ChangeError::Busy)?;

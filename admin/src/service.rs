@@ -232,12 +232,13 @@ impl AdminService {
         Bytes::from(serde_json::to_vec(&answer).unwrap_or_default())
     }
 
-    /// [`AdminService::here`] for its own handlers.
-    pub(super) fn here_boxed(&self, request: Request) -> BoxFuture<'_, Result<Value, ApiError>> {
-        Box::pin(self.here(request))
+    /// Answers a request on this member. The box lets handlers call it again, and keeps their state out of the callers' types,
+    /// which the compiler would inspect for each route.
+    pub(super) fn here(&self, request: Request) -> BoxFuture<'_, Result<Value, ApiError>> {
+        Box::pin(self.dispatch(request))
     }
 
-    pub(super) async fn here(&self, request: Request) -> Result<Value, ApiError> {
+    async fn dispatch(&self, request: Request) -> Result<Value, ApiError> {
         match request {
             Request::Tenant(request) => self.answer_tenants(request).await,
             Request::Shards(request) => self.answer_shards(request).await,

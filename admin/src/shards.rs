@@ -274,7 +274,7 @@ impl AdminService {
         }
         let me = self.cluster()?.1.group().member_id();
         let transfer = async |(leader, moves)| match (leader == me, Request::Shards(ShardRequest::Lead { moves })) {
-            (true, request) => self.here_boxed(request).await,
+            (true, request) => self.here(request).await,
             (false, request) => self.ask(leader, &request, TRANSFER_TIMEOUT).await,
         };
         join_all(by_leader.into_iter().map(transfer).collect::<Vec<_>>()).await;

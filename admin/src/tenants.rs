@@ -363,7 +363,7 @@ impl AdminService {
         let ids: Vec<_> = ids.filter(|id| *id == group.member_id() || group.connected_run(*id).is_some()).collect();
         let ask = |id: MemberId| -> crate::backend::BoxFuture<'_, Result<Value, ApiError>> {
             match id == group.member_id() {
-                true => self.here_boxed(request.clone()),
+                true => self.here(request.clone()),
                 false => Box::pin(self.ask(id, &request, FOLLOW_TIMEOUT * 2)),
             }
         };

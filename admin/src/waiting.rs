@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_common::tls::{self, Tls};
-use quorate_raft::Unauthenticated;
+use quorate_raft::{Unauthenticated, spawn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -80,7 +80,7 @@ pub async fn answer(port: &TcpListener, tls: Option<Arc<dyn Tls>>, waiting: &Arc
             Ok((stream, address)) => {
                 let (pending, replaced) = open.enter(address.ip(), CONNECTIONS);
                 let (tls, waiting) = (tls.clone(), waiting.clone());
-                tokio::spawn(async move {
+                spawn(async move {
                     tokio::select! {
                         biased;
                         _ = tokio::time::timeout(TIMEOUT, one(stream, tls, &waiting)) => {}

@@ -56,7 +56,7 @@ pub use placement::{Placement, ReplicaId};
 pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 #[cfg(not(madsim))]
 pub use runtime::lower_priority;
-pub use runtime::{Spawner, blocking};
+pub use runtime::{Spawner, blocking, spawn};
 #[cfg(madsim)]
 pub use runtime::{run_openrafts_suite, set_clock_rate};
 pub use signal::Signal;

@@ -25,7 +25,7 @@ use crate::group::service::{GroupService, Groups};
 use crate::group::siblings::{self, Siblings};
 use crate::offline::{NewGroup, chunks_of, write_group};
 use crate::placement::ReplicaId;
-use crate::runtime::{self, Instant, Spawner};
+use crate::runtime::{self, Instant, Spawner, spawn};
 use crate::transport::{Directory, Security, Transport};
 use crate::types::{GroupId, Member, MemberId};
 
@@ -198,7 +198,7 @@ impl Node {
             let main = main.handle.replica().ok_or_else(|| NodeError::Config("the main group is not open".into()))?;
             let consensus = self.open_consensus(&group, number, machine, &config, checkpoints.clone()).await?;
             let replica = group.handle.attach(consensus, &config, &Start::Open(Member::default()), Some(main)).await?;
-            tokio::spawn(replica.found(founders));
+            spawn(replica.found(founders));
             runtime::blocking(move || checkpoints.suspend()).await.map_err(storage)
         })
     }

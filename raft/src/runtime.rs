@@ -12,7 +12,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft_rt::{AsyncRuntime, OptionalSend};
+use tokio::task::JoinHandle;
 
 /// A moment on a clock that continues while the machine is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,6 +106,14 @@ pub(crate) fn random_u128() -> u128 {
     }
 }
 
+/// Starts a task on the runtime of the caller.
+///
+/// tokio's `spawn` is compiled four times for each type of future. Behind a box, all futures with one output share that code.
+#[track_caller]
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(task.boxed())
+}
+
 /// Starts tasks on one runtime from any other.
 ///
 /// Consensus and client connections have different threads. Work that one requests from the other must run on the
@@ -128,15 +138,12 @@ impl Spawner {
     }
 
     /// Starts a task on that runtime.
-    pub fn spawn<T: Send + 'static>(
-        &self,
-        task: impl Future<Output = T> + Send + 'static,
-    ) -> tokio::task::JoinHandle<T> {
+    pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         // The simulator has one thread, and a task belongs to the member that starts it.
         #[cfg(madsim)]
-        return tokio::spawn(task);
+        return spawn(task);
         #[cfg(not(madsim))]
-        self.handle.spawn(task)
+        self.handle.spawn(task.boxed())
     }
 }
 
@@ -147,7 +154,7 @@ where
     T: Send + 'static,
 {
     #[cfg(madsim)]
-    let done = tokio::spawn(taking_its_time(work));
+    let done = spawn(taking_its_time(work));
     #[cfg(not(madsim))]
     let done = tokio::task::spawn_blocking(work);
     done.await.map_err(io::Error::other)
@@ -313,7 +320,7 @@ pub struct Runtime {
 
 impl AsyncRuntime for Runtime {
     type JoinError = tokio::task::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = tokio::task::JoinHandle<T>;
+    type JoinHandle<T: OptionalSend + 'static> = JoinHandle<T>;
     type Sleep = tokio::time::Sleep;
     type Instant = Instant;
     type TimeoutError = Elapsed;
@@ -329,7 +336,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        tokio::spawn(future)
+        spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 pub use quorate_keyspace::export::Target;
 use quorate_keyspace::{ChangePosition, export};
-use quorate_raft::blocking;
+use quorate_raft::{blocking, spawn};
 use tokio::sync::mpsc;
 
 use crate::backup;
@@ -89,7 +89,7 @@ impl Export {
                 if cfg!(madsim) { sender.try_send(piece).is_ok() } else { sender.blocking_send(piece).is_ok() };
             if is_sent { Continue(()) } else { Break(()) }
         };
-        tokio::spawn(self.look(move |file| _ = file.write(&mut { send })));
+        spawn(self.look(move |file| _ = file.write(&mut { send })));
         receiver
     }
 }

@@ -165,6 +165,6 @@ impl MemberEnvironment for Process {
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {
         let mut bounds = quorate_admin::http::HttpConfig::new(settings.admin_token().map(|token| token.to_string()));
         bounds.tls = self.tls();
-        tokio::spawn(quorate_admin::http::serve(port, admin, bounds, async move { stopped.notified().await }));
+        quorate_raft::spawn(quorate_admin::http::serve(port, admin, bounds, async move { stopped.notified().await }));
     }
 }

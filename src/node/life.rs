@@ -16,7 +16,7 @@ use quorate_frontend::server::{Forwarded, catalog};
 use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
 use quorate_keyspace::View;
-use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips, Spawner};
+use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips, Spawner, spawn};
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
 use quorate_shard::roster::Listed;
@@ -159,7 +159,7 @@ impl Member {
         if found.has_run_before() {
             let access = Access::new(&self.process.settings, environment.tls());
             let (uuid, peer) = (found.cluster.to_string(), self.process.addresses().peer);
-            tokio::spawn(moved::find_members(group.clone(), uuid, peer, urls, access));
+            spawn(moved::find_members(group.clone(), uuid, peer, urls, access));
         }
         self.ports.open(&admin, environment);
         environment.up(node, group);

@@ -83,7 +83,7 @@ pub fn run(
     let consensus = threads.consensus();
     let result = threads.sessions().block_on(async move {
         let stop = Arc::new(Stop::default());
-        let signals = tokio::spawn(wait_for_signals(stop.clone(), parent_exit));
+        let signals = quorate_raft::spawn(wait_for_signals(stop.clone(), parent_exit));
         let result = match Process::new(consensus, &settings) {
             Ok(process) => serve(settings, start, &process, stop).await,
             Err(error) => Err(error),

@@ -110,7 +110,7 @@ async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
 }
 
 async fn detached(work: impl Future<Output = Result<Value, ApiError>> + Send + 'static) -> Result<Value, ApiError> {
-    tokio::spawn(work).await.map_err(|_| ApiError::unknown_outcome("the request was interrupted"))?
+    quorate_raft::spawn(work).await.map_err(|_| ApiError::unknown_outcome("the request was interrupted"))?
 }
 
 #[derive(Deserialize)]

@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use quorate_raft::{Binding, BoxFuture, PeerTls, RejectionThrottle, Stream};
+use quorate_raft::{Binding, BoxFuture, PeerTls, RejectionThrottle, Stream, spawn};
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{ConnectionCommon, Error, InvalidMessage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -60,7 +60,7 @@ pub fn open(settings: &Settings) -> anyhow::Result<Arc<dyn Tls>> {
         let refused = |why: String| format!("Unable to update TLS configuration. {why}");
         settings.on_change(id, move |_| certificates.reload().map_err(refused));
     }
-    tokio::spawn(certificates.clone().watch());
+    spawn(certificates.clone().watch());
     Ok(certificates)
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::metrics::Metrics;
-use quorate_raft::{CallError, MemberId, Node, ServiceId};
+use quorate_raft::{CallError, MemberId, Node, ServiceId, spawn};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -70,7 +70,7 @@ impl Outbox {
     /// Starts to send what is pushed.
     pub(super) fn start(node: Node, to: MemberId, service: ServiceId, metrics: Arc<Metrics>) -> Arc<Self> {
         let outbox = Arc::new(Self::new(metrics));
-        tokio::spawn(outbox.clone().run(node, to, service));
+        spawn(outbox.clone().run(node, to, service));
         outbox
     }
 

@@ -93,7 +93,7 @@ fn bgsave(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     args.end()?;
     cx.executor()?.check_replica()?;
     for group in replicas(cx)? {
-        tokio::spawn(async move { group.checkpoint_soon().await });
+        quorate_raft::spawn(async move { group.checkpoint_soon().await });
     }
     out.simple("Background saving started");
     Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_common::acl::Proof;
 use quorate_common::tls::Tls;
-use quorate_raft::{Stream, Throttle};
+use quorate_raft::{Stream, Throttle, spawn};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -45,7 +45,7 @@ impl Listener {
 /// Serves clients on an open port. With `tls`, all of them must use it.
 pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tls>>) -> Listener {
     let addr = listener.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
-    let accepting = tokio::spawn(async move {
+    let accepting = spawn(async move {
         let mut failures = Throttle::default();
         loop {
             match listener.accept().await {
@@ -69,7 +69,7 @@ pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tl
 #[cfg(not(madsim))]
 pub fn listen_locally(shared: Arc<Shared>, listener: tokio::net::UnixListener) -> Listener {
     let addr = SocketAddr::from(([127, 0, 0, 1], 0));
-    let accepting = tokio::spawn(async move {
+    let accepting = spawn(async move {
         let mut failures = Throttle::default();
         loop {
             match listener.accept().await {
@@ -100,7 +100,7 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
     let Some(mut open) = Open::new(shared, peer, local) else {
         // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes.
         if let Incoming::Ready(mut stream) = incoming {
-            tokio::spawn(async move { refuse(&mut stream, TOO_MANY).await });
+            spawn(async move { refuse(&mut stream, TOO_MANY).await });
         }
         return;
     };
@@ -110,7 +110,7 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
         shared.clients.expect_authentication(&client, shared.settings.authentication_timeout());
     }
     let shared = shared.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         let (mut stream, names) = match incoming {
             Incoming::Ready(stream) => (stream, Vec::new()),
             Incoming::Handshake(stream, tls) => tokio::select! {

@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use crate::consensus::lease::LastContact;
 use crate::consensus::state_machine::RaftHandle;
 use crate::error::ReadError;
-use crate::runtime::{self, Instant};
+use crate::runtime::{self, Instant, spawn};
 use crate::types::{MemberId, Vote};
 
 /// Maximum number of concurrent rounds.
@@ -35,7 +35,7 @@ pub(crate) struct Barrier {
 impl Barrier {
     pub(crate) fn start(raft: RaftHandle, me: MemberId, last_contact: LastContact, timeout: Duration) -> Self {
         let (queue, rx) = mpsc::channel(QUEUE);
-        tokio::spawn(run(Confirmer { raft, me, last_contact, timeout }, rx));
+        spawn(run(Confirmer { raft, me, last_contact, timeout }, rx));
         Self { queue }
     }
 
@@ -65,7 +65,7 @@ async fn run(confirmer: Confirmer, mut queue: mpsc::Receiver<oneshot::Sender<Out
             callers.push(caller);
         }
         let confirmer = confirmer.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let outcome = confirmer.round().await;
             for caller in callers {
                 let _ = caller.send(outcome.clone());

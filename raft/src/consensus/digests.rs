@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::api::View;
 use crate::consensus::health::Health;
-use crate::runtime::{self, Instant};
+use crate::runtime::{self, Instant, spawn};
 
 /// Bytes and chunks that are digested in one step, and the pause after it: about a tenth of one core.
 const STEP_BYTES: usize = 512 << 10;
@@ -59,7 +59,7 @@ impl Digests {
     pub(crate) fn mark(self: &Arc<Self>, index: u64, view: Arc<dyn View>, hurry: bool, health: Arc<Health>) {
         self.state.lock().running = Some(index);
         let digests = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(reason) = digests.compute(index, view, hurry).await {
                 health.report_damage(reason).await;
             }

@@ -26,7 +26,7 @@ use crate::consensus::state_machine::RaftHandle;
 use crate::counters::Counters;
 use crate::error::ProposeError;
 use crate::gather;
-use crate::runtime::{Instant, Spawner};
+use crate::runtime::{Instant, Spawner, spawn};
 use crate::types::{Data, Member, MemberId};
 
 type Outcome = Result<Bytes, ProposeError>;
@@ -139,7 +139,7 @@ impl Proposer {
             gate: gate.clone(),
             backlog: backlog.clone(),
         };
-        tokio::spawn(worker.run(rx));
+        spawn(worker.run(rx));
         Self { queue, unit_limit: limits.unit_bytes, backlog, gate }
     }
 
@@ -360,7 +360,7 @@ impl Worker {
         let (responder, answer) = ProgressResponder::complete_only();
         let handed_in = self.raft.client_write_ff(Data::App(entry.freeze()), Some(responder)).await;
         let (counters, gate, backlog) = (self.counters.clone(), self.gate.clone(), self.backlog.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             match handed_in {
                 // openraft has stopped and never saw the entry.
                 Err(_) => batch.into_iter().for_each(|w| drop(w.tx.send(Err(ProposeError::Stopped)))),

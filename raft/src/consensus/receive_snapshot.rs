@@ -66,7 +66,7 @@ impl PartialStore {
 
     fn keep(&self, begin: Bytes, partial: Partial) {
         let (times, kept) = (self.put(begin, partial), self.clone());
-        tokio::spawn(async move {
+        crate::runtime::spawn(async move {
             tokio::time::sleep(KEEP_PARTIAL).await;
             kept.expire(times);
         });

@@ -11,7 +11,7 @@ use super::replica::Handle;
 use super::seat::Seat;
 use super::siblings::{Leads, SERVICE, Siblings};
 use crate::codec::wire::{Malformed, Reader};
-use crate::runtime::{Instant, Spawner};
+use crate::runtime::{Instant, Spawner, spawn};
 use crate::types::MemberId;
 
 impl Siblings<Handle> {
@@ -78,7 +78,7 @@ impl Siblings<Handle> {
                 (peer.run, peer.leads, has_changed) = (run, Leads::default(), true);
             }
             if run.is_some() && !std::mem::replace(&mut peer.is_asked, true) {
-                tokio::spawn(self.clone().ask(main.clone(), id, run, peer.leads.version));
+                spawn(self.clone().ask(main.clone(), id, run, peer.leads.version));
             }
         }
         has_changed

@@ -19,7 +19,7 @@ use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
 use crate::error::ChangeError;
 use crate::placement::listing;
-use crate::runtime::{self, Instant};
+use crate::runtime::{self, Instant, spawn};
 use crate::throttle::Throttle;
 use crate::types::{Data, Member, MemberId, Metrics};
 
@@ -138,7 +138,7 @@ impl Maintenance {
             return;
         }
         self.is_marked = true;
-        tokio::spawn(async move {
+        spawn(async move {
             let begun = replica.consensus.begun.clone();
             let write =
                 move || if begun.exists() { Ok(()) } else { begun.write("this directory holds the log of a group") };
@@ -188,7 +188,7 @@ impl Maintenance {
         let turn = is_dependent.then(|| self.replica.siblings.checkpoint_turns.clone().try_acquire_owned());
         let Ok(turn) = turn.transpose() else { return };
         let replica = self.replica.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let ended = replica.consensus.machine.checkpoints().ended.next();
             // openraft ignores this while it writes another checkpoint.
             if replica.consensus.raft.trigger().snapshot().await.is_ok() && turn.is_some() {
@@ -221,7 +221,7 @@ impl Maintenance {
             return;
         }
         let raft = consensus.raft.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let _ = raft.trigger().purge_log(upto).await;
         });
     }
@@ -235,7 +235,7 @@ impl Maintenance {
             && let Ok(turn) = self.replica.siblings.checkpoint_turns.clone().try_acquire_owned()
         {
             let (log, id) = (consensus.log.clone(), self.replica.id);
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Err(error) = runtime::blocking(move || log.relocate()).await.and_then(|moved| moved) {
                     tracing::warn!(group = id, %error, "cannot move old entries to the end of the log");
                 }
@@ -256,7 +256,7 @@ impl Maintenance {
         self.busy.store(true, SeqCst);
         let (replica, busy, announced) = (self.replica.clone(), self.busy.clone(), self.announced.clone());
         let failures = self.failures.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let announces = matches!(task, MaintenanceTask::ReportAddresses(_));
             if replica.perform(task, &failures).await && announces {
                 announced.store(true, SeqCst);

@@ -58,7 +58,7 @@ impl Replica {
         let groups: Vec<Arc<Replica>> = dependents.chain([self.clone()]).collect();
         let gates: Vec<_> = groups.iter().map(|group| group.consensus.proposer.gate().close()).collect();
         let main = self.clone();
-        tokio::spawn(async move {
+        crate::runtime::spawn(async move {
             let _ = tokio::time::timeout(LIMIT, main.resumed.next()).await;
             drop(gates);
         });

@@ -14,7 +14,7 @@ use super::majority::no_majority;
 use super::replica::Replica;
 use crate::consensus::lease::LeaseFacts;
 use crate::consensus::proposer::ClosedGate;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, spawn};
 use crate::types::Metrics;
 
 /// Decides whether one group sleeps on this member.
@@ -58,7 +58,7 @@ impl Sleep {
         match missing.filter(|_| self.has_served && (facts.leads || leader.is_none())) {
             Some(_) if facts.leads => {
                 let (replica, term) = (replica.clone(), facts.term);
-                tokio::spawn(async move { replica.step_down(term, None).await });
+                spawn(async move { replica.step_down(term, None).await });
             }
             Some(why) if replica.cut_off.reason().is_none() => {
                 replica.cut_off.begin(why);
@@ -83,7 +83,7 @@ impl Sleep {
             consensus.raft.runtime_config().tick(true);
             if let Some(gate) = self.gate.take() {
                 let replica = replica.clone();
-                tokio::spawn(async move {
+                spawn(async move {
                     let _ = replica.consensus.barrier.wait().await;
                     drop(gate);
                 });
@@ -93,7 +93,7 @@ impl Sleep {
             consensus.raft.runtime_config().tick(false);
             let raft = consensus.raft.clone();
             // Followers need the last commit index, however late the previous heartbeats were.
-            tokio::spawn(async move { raft.trigger().heartbeat().await });
+            spawn(async move { raft.trigger().heartbeat().await });
         }
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaseWhileAsleep) {

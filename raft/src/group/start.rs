@@ -14,7 +14,7 @@ use crate::clock::{Clocks, Voters};
 use crate::config::{NodeConfig, Start};
 use crate::consensus::Consensus;
 use crate::error::NodeError;
-use crate::runtime::{self, Instant};
+use crate::runtime::{self, Instant, spawn};
 use crate::types::Member;
 
 impl Handle {
@@ -55,7 +55,7 @@ impl Handle {
         if !self.is_dependent() {
             replica.clocks.note_membership(index);
             replica.clocks.agree(me, &voters);
-            tokio::spawn(clocks::watch(Arc::downgrade(&replica)));
+            spawn(clocks::watch(Arc::downgrade(&replica)));
             self.siblings.remove(self.id);
             self.hearsay.term.store(0, SeqCst);
         } else {
@@ -65,10 +65,10 @@ impl Handle {
         if self.removed.load(SeqCst) {
             replica.was_removed();
         }
-        tokio::spawn(watch::watch(replica.clone()));
-        tokio::spawn(comparison::watch(Arc::downgrade(&replica), replica.limits.check_interval));
+        spawn(watch::watch(replica.clone()));
+        spawn(comparison::watch(Arc::downgrade(&replica), replica.limits.check_interval));
         self.transport.add_group(replica.consensus.group, replica.consensus.requests.clone());
-        tokio::spawn(stand_for_election(replica.clone()));
+        spawn(stand_for_election(replica.clone()));
         self.catalog_changed.notify();
         self.leader_changed.notify();
         Ok(replica)

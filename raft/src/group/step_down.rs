@@ -18,7 +18,7 @@ use quorate_storage::mutants::{self, Mutant};
 use super::majority::no_majority;
 use super::replica::Replica;
 use crate::consensus::lease::LeaseFacts;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, spawn};
 use crate::types::{LeaderId, LogId, MemberId, Vote};
 
 /// No member has this id. A vote for it elects no member, and any member's own request in the same term outranks it.
@@ -70,7 +70,7 @@ impl QuorumWatch {
             return;
         }
         let (replica, asking, leads) = (replica.clone(), self.asking.clone(), self.leads);
-        tokio::spawn(async move {
+        spawn(async move {
             replica.ask_for_signs_of_life(leads).await;
             asking.store(false, SeqCst);
         });

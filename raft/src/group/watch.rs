@@ -15,7 +15,7 @@ use super::step_down::QuorumWatch;
 use crate::consensus::lease::LeaseFacts;
 use crate::error::plain;
 use crate::events::Event;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, spawn};
 use crate::types::{Member, MemberId, Metrics};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
@@ -167,7 +167,7 @@ impl Watch {
     /// of this one, which answers them. But a member that does not reach the next leader can't wait for that.
     fn abandon_proposals_soon(&self) {
         let replica = self.replica.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             tokio::time::sleep(replica.timings.election_max).await;
             if !replica.consensus.raft.is_leader() {
                 replica.consensus.proposer.abandon();

@@ -41,7 +41,7 @@ pub(super) async fn accept_loop(listener: TcpListener, shared: Arc<Shared>) {
         };
         let (pending, replaced) = handshakes.enter(address.ip(), HANDSHAKES);
         let shared = shared.clone();
-        tokio::spawn(async move {
+        crate::runtime::spawn(async move {
             let greeted = tokio::select! {
                 biased;
                 greeted = greet(stream, address, &shared) => greeted,

@@ -46,7 +46,7 @@ pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
 use crate::api::{Pieces, Service, ServiceId};
 use crate::error::CallError;
-use crate::runtime::{Instant, Spawner};
+use crate::runtime::{Instant, Spawner, spawn};
 use crate::types::{GroupId, Member, MemberId};
 
 /// The pause before a member that did not answer is asked again.
@@ -121,7 +121,7 @@ impl Transport {
         let listener = TcpListener::bind(listen).await?;
         let local = listener.local_addr()?;
         let shared = Arc::new(Shared::new(directory, security, frame_limit));
-        tokio::spawn(accept::accept_loop(listener, shared.clone()));
+        spawn(accept::accept_loop(listener, shared.clone()));
         let transport = Self { shared, local };
         transport.serve(relay::SERVICE, Arc::new(relay::Relay(Arc::downgrade(&transport.shared))));
         Ok(transport)

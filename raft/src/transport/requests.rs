@@ -84,7 +84,7 @@ impl Requests {
             Kind::PreVote => Election::PreVote(read_vote_request(body)?),
             _ => Election::Vote(read_vote_request(body)?),
         };
-        tokio::spawn(handler.elect(election, answers));
+        crate::runtime::spawn(handler.elect(election, answers));
         Ok(())
     }
 
@@ -109,7 +109,7 @@ impl Requests {
         let (tx, requests) = mpsc::channel(STREAM_DEPTH);
         let _ = tx.try_send(request);
         self.streams.insert(stream, tx);
-        tokio::spawn(handler.append(requests, answers));
+        crate::runtime::spawn(handler.append(requests, answers));
         Ok(())
     }
 
@@ -126,7 +126,7 @@ impl Requests {
         }
         let (tx, frames) = mpsc::channel(snapshot::WINDOW + 2);
         self.snapshots.insert(request, tx);
-        tokio::spawn(handler.snapshot(begin, frames, answers));
+        crate::runtime::spawn(handler.snapshot(begin, frames, answers));
         Ok(())
     }
 

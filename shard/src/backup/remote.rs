@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_common::wire::{get_bytes, put_bytes};
 use quorate_keyspace::{Restore, View};
-use quorate_raft::{BoxFuture, Capture, MemberId, Pieces, Service, blocking};
+use quorate_raft::{BoxFuture, Capture, MemberId, Pieces, Service, blocking, spawn};
 use quorate_storage::backup::PIECE_BYTES;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -79,7 +79,7 @@ impl Service for Holder {
             let facts = [view.revision(), view.keys(), view.layout().is_sharded().into()];
             let (requests, asked) = mpsc::channel(1);
             held.lock().insert((from, token), requests);
-            tokio::spawn(async move {
+            spawn(async move {
                 hold(state, asked).await;
                 held.lock().remove(&(from, token));
             });
@@ -189,7 +189,7 @@ impl HeldState {
         };
         let mut facts = timeout(2 * APPLY_TIMEOUT, ask(hold)).await.ok()??;
         let (puller, mut pulls) = mpsc::channel::<(Option<Label>, oneshot::Sender<Bytes>)>(1);
-        tokio::spawn(async move {
+        spawn(async move {
             loop {
                 match timeout(KEEP_EVERY, pulls.recv()).await {
                     Ok(Some((label, done))) => {

@@ -16,7 +16,7 @@ use quorate_common::config::Settings;
 use quorate_common::env::Env;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
-use quorate_raft::Group;
+use quorate_raft::{Group, spawn};
 
 use super::archive::archive;
 use super::{Cut, Existing, Facts, Source, save, utc};
@@ -54,12 +54,12 @@ fn run(
     metrics: Arc<Metrics>,
 ) {
     let Some(dir) = settings.backup_dir() else { return };
-    tokio::spawn(async move {
+    spawn(async move {
         let names = BackupFiles::new(&group, dir);
         let mut rhythm = Schedule::new(group.member_id(), Instant::now(), names.age_of_newest());
         let (gap, files) = (Arc::new(AtomicBool::new(false)), names.clone());
         let oldest = move || files.indexed().first().map_or(0, |(index, _)| *index);
-        tokio::spawn(archive(changes, names.dir.join(format!("{}changes", names.prefix)), gap.clone(), oldest));
+        spawn(archive(changes, names.dir.join(format!("{}changes", names.prefix)), gap.clone(), oldest));
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Read the setting each time, because it can change meanwhile.

@@ -17,7 +17,7 @@ use quorate_keyspace::{
     Admission, CallId, CallOwner, CallReply, Proto, encode_cancel_unit, encode_close_unit, encode_open_unit,
     encode_suspend_unit, slot_of, undo_pop,
 };
-use quorate_raft::{MemberId, Pieces};
+use quorate_raft::{MemberId, Pieces, spawn};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep};
@@ -309,7 +309,7 @@ impl Executor {
                 });
                 // The first poll puts the unit into the queue, before the write that follows.
                 if (&mut proposal).now_or_never().is_none() {
-                    tokio::spawn(proposal);
+                    spawn(proposal);
                 }
             }
         }

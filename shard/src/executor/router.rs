@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, Level, View, bucket_of};
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
 #[cfg(doc)]
@@ -99,7 +99,7 @@ fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
     if !has_epoch(target) && source.is_some_and(|source| has_epoch(source) || source.group.is_leader()) {
         let target = target.clone();
         // If it fails, the first write tries again.
-        tokio::spawn(async move { _ = target.open_epoch(None).await });
+        spawn(async move { _ = target.open_epoch(None).await });
     }
 }
 

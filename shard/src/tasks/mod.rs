@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::{Admission, View, encode_create_unit, encode_level_unit, encode_setting_unit};
-use quorate_raft::{NodeError, Spawner};
+use quorate_raft::{NodeError, Spawner, spawn};
 use tokio::sync::MutexGuard;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -60,7 +60,7 @@ pub(crate) fn start(
 ) -> Vec<Task<()>> {
     // It ends with the group, so that it still logs the last checkpoint.
     let events = events::log_events(executor.group().events(), process.metrics.clone(), process.env.clone());
-    tokio::spawn(events.in_current_span());
+    spawn(events.in_current_span());
     let (runtime, group, evicting) = (Spawner::current(), || executor.clone(), executor.clone());
     macro_rules! method {
         ($name:ident) => {{

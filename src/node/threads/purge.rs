@@ -60,7 +60,7 @@ async fn purge(consensus: &quorate_raft::Spawner) {
         return allocator::collect(false);
     }
     for _ in 0..workers {
-        tokio::spawn(async {
+        quorate_raft::spawn(async {
             allocator::collect(true);
             std::thread::sleep(OCCUPY);
         });

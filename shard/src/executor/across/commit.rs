@@ -176,7 +176,7 @@ impl Drop for Locked {
         for (shard, _) in self.shards.drain(..) {
             // Nothing else may keep a stopped member's groups alive.
             if tokio::runtime::Handle::try_current().is_ok() {
-                tokio::spawn(async move { _ = shard.step(&Step::Abort(id)).await });
+                quorate_raft::spawn(async move { _ = shard.step(&Step::Abort(id)).await });
             }
         }
     }
