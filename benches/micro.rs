@@ -2,7 +2,6 @@
 //! single-member group on the real disk. `cargo bench --bench micro`.
 
 use bytes::{Bytes, BytesMut};
-use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use quorate::engine::Engine;
 use quorate::env::SystemEnv;
 use quorate::metrics::Metrics;
@@ -12,7 +11,7 @@ use quorate_keyspace::{Budget, Keyspace, Moment, Proto, UnitHead, UnitKind, enco
 use quorate_raft::{Group, Identity, Member, Node, NodeConfig, Start};
 use std::hint::black_box;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 const SEED: [u64; 2] = [11, 22];
@@ -26,27 +25,30 @@ fn set(number: u64) -> [Vec<u8>; 3] {
     [b"SET".to_vec(), key(number), vec![b'v'; 100]]
 }
 
-fn parse(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("parse");
+/// Repeats `work` for four seconds, and prints the quartiles of its time for each of its `commands`.
+fn measure<T>(what: &str, commands: u64, mut work: impl FnMut() -> T) {
+    let (end, mut times) = (Instant::now() + Duration::from_secs(4), Vec::new());
+    while Instant::now() < end {
+        let began = Instant::now();
+        black_box(work());
+        times.push(began.elapsed().as_nanos() / u128::from(commands));
+    }
+    times.sort_unstable();
+    let [low, median, high] = [1, 2, 3].map(|quartile| times[times.len() * quartile / 4]);
+    println!("{what:40} {median:8} ns a command ({low} to {high})");
+}
+
+fn parse() {
     let mut pipeline = BytesMut::new();
     for number in 0..BATCH {
         encode_command(&set(number), &mut pipeline);
     }
-    let pipeline = pipeline.freeze();
-    group.throughput(Throughput::Elements(BATCH));
-    group.bench_function("a pipeline of 256 SETs", |bencher| {
-        let fresh = || (Parser::new(), BytesMut::from(&pipeline[..]));
-        bencher.iter_batched(
-            fresh,
-            |(mut parser, mut buffer)| {
-                while let Ok(Some(command)) = parser.next(&mut buffer, &Limits::DEFAULT) {
-                    black_box(&command);
-                }
-            },
-            BatchSize::SmallInput,
-        );
+    measure("parse a pipeline of 256 SETs", BATCH, || {
+        let (mut parser, mut buffer) = (Parser::new(), pipeline.clone());
+        while let Ok(Some(command)) = parser.next(&mut buffer, &Limits::DEFAULT) {
+            black_box(&command);
+        }
     });
-    group.finish();
 }
 
 fn unit(commands: &[Vec<Vec<u8>>]) -> Bytes {
@@ -71,9 +73,7 @@ fn filled() -> Keyspace {
     keyspace
 }
 
-fn apply(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("apply");
-    group.throughput(Throughput::Elements(BATCH));
+fn apply() {
     // Spread over all keys, like real requests.
     let numbers = || (0..BATCH).map(|number| number * 7919 % 100_000);
     let sets: Vec<Bytes> = numbers().map(|number| unit(&[set(number).into()])).collect();
@@ -83,19 +83,14 @@ fn apply(criterion: &mut Criterion) {
         let entry = entry(units);
         for (whose, want_replies) in [("with replies", true), ("on a follower", false)] {
             let mut keyspace = filled();
-            group.bench_function(format!("{name} {whose}"), |bencher| {
-                bencher.iter(|| black_box(keyspace.apply(&entry, want_replies)));
-            });
+            measure(&format!("apply {name} {whose}"), BATCH, || keyspace.apply(&entry, want_replies));
         }
     }
     let keyspace = filled();
     let gets: Vec<Vec<Vec<u8>>> = numbers().map(|number| vec![b"GET".to_vec(), key(number)]).collect();
     let gets = unit(&gets);
     let all = Budget { steps: u64::MAX, bytes: usize::MAX, first_bytes: usize::MAX, must: true, may_need_memory: true };
-    group.bench_function("256 GETs", |bencher| {
-        bencher.iter(|| black_box(keyspace.read_unit(&Moment::new(1_700_000_000_000, 1), &gets, all)));
-    });
-    group.finish();
+    measure("read 256 GETs", BATCH, || keyspace.read_unit(&Moment::new(1_700_000_000_000, 1), &gets, all));
 }
 
 async fn group_of_one(dir: &std::path::Path) -> (Node, Group) {
@@ -112,33 +107,23 @@ async fn group_of_one(dir: &std::path::Path) -> (Node, Group) {
     (node, group)
 }
 
-fn propose(criterion: &mut Criterion) {
+fn propose() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let (node, group) = runtime.block_on(group_of_one(dir.path()));
-    let mut benchmarks = criterion.benchmark_group("propose");
     for at_once in [1_u64, 50, 800] {
         let units: Vec<Bytes> = (0..at_once).map(|number| unit(&[set(number).into()])).collect();
-        benchmarks.throughput(Throughput::Elements(at_once));
-        benchmarks.bench_function(format!("{at_once} at once, on the real disk"), |bencher| {
-            bencher.iter(|| {
-                runtime.block_on(async {
-                    let proposals = units.iter().map(|unit| group.propose(unit.clone()));
-                    for outcome in futures_util::future::join_all(proposals).await {
-                        outcome.expect("acknowledged");
-                    }
-                });
-            });
+        measure(&format!("propose {at_once} at once, on the real disk"), at_once, || {
+            let proposals = units.iter().map(|unit| group.propose(unit.clone()));
+            runtime.block_on(async { futures_util::future::try_join_all(proposals).await }).expect("acknowledged")
         });
     }
-    benchmarks.finish();
     runtime.block_on(node.shutdown(Duration::from_secs(10)));
 }
 
-criterion_group! {
-    name = benches;
-    config = Criterion::default().sample_size(20).measurement_time(Duration::from_secs(4));
-    targets = parse, apply, propose
+fn main() {
+    parse();
+    apply();
+    propose();
 }
-criterion_main!(benches);
