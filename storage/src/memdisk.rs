@@ -123,11 +123,15 @@ impl NameChange {
     }
 }
 
+/// `Vec::resize` fills byte by byte unless it is fully optimized.
+fn set_len(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.extend_from_slice(&vec![0; len - bytes.len()]);
+}
+
 fn put(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
     let end = offset + data.len();
-    if bytes.len() < end {
-        bytes.resize(end, 0);
-    }
+    set_len(bytes, end.max(bytes.len()));
     bytes[offset..end].copy_from_slice(data);
 }
 
@@ -135,7 +139,7 @@ impl Change {
     fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
             Self::Write { offset, data } => put(bytes, *offset, data),
-            Self::SetLen(len) => bytes.resize(*len, 0),
+            Self::SetLen(len) => set_len(bytes, *len),
         }
     }
 
@@ -584,7 +588,7 @@ impl DiskFile for MemFile {
             state.grow(self.file, bytes)?;
             state.change()?;
             let file = state.file(self.file)?;
-            file.now.resize(bytes, 0);
+            set_len(&mut file.now, bytes);
             file.changes.push(Change::SetLen(bytes));
             Ok(())
         })

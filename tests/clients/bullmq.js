@@ -1,11 +1,13 @@
 // A queue of BullMQ: every job whose addition was acknowledged is completed.
 
 import { Queue, Worker } from 'bullmq';
-import { connection, done, fail, sleep, state, tolerate } from './run.js';
+import { connection, done, fail, sleep, state, strict, tolerate } from './run.js';
 
 const queue = new Queue('jobs', { connection });
 // A worker that loses its connection also loses its jobs; others take them over after these times.
-const options = { connection, concurrency: 8, lockDuration: 3000, stalledInterval: 1000, maxStalledCount: 100 };
+// One that keeps its connection has the default, so that a slow machine takes no job from it.
+const lockDuration = strict ? 30000 : 3000;
+const options = { connection, concurrency: 8, lockDuration, stalledInterval: 1000, maxStalledCount: 100 };
 const worker = new Worker('jobs', async () => sleep(1), options);
 worker.on('completed', (job) => done(job.id));
 queue.on('error', tolerate);

@@ -23,4 +23,5 @@ export const fail = (message) => {
 };
 
 // Connections break when members die, but with --strict the program's own member stays.
-export const tolerate = (error) => process.argv.includes('--strict') && fail(error);
+export const strict = process.argv.includes('--strict');
+export const tolerate = (error) => strict && fail(error);

@@ -3,23 +3,29 @@
 use crate::backup::{quorate, said};
 use crate::relay::Relay;
 use crate::{BINARY, fails};
-use quorate_testkit::{Cluster, ClusterOptions, Value, http, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, http, wait_until};
 use serde_json::{Value as Json, json};
 
 const BYTES: u64 = 8_000_000;
 /// Makes a snapshot of `BYTES` take some seconds, with a log that holds nothing of it.
 const SLOW: &str = "--checkpoint-log-bytes 1mb --keep-log-bytes 0 --snapshot-rate 2mb";
 
-/// Writes `bytes` bytes and waits until the log is purged.
-fn fill(cluster: &Cluster, leader: usize, bytes: u64) {
-    let mut conn = cluster.members[leader].conn();
-    for n in 0..bytes / 2000 {
-        assert_eq!(conn.cmd(&format!("SET key:{n} {}", "x".repeat(2000))).unwrap(), Value::ok());
+/// Sets `BYTES / 2000` keys, in a hundred entries.
+fn set_keys(member: &Member, value: &str) {
+    let (mut conn, keys) = (member.conn(), (0..BYTES / 2000).map(|n| format!("key:{n}")).collect::<Vec<_>>());
+    for keys in keys.chunks(keys.len() / 100) {
+        let line: Vec<&str> = ["MSET"].into_iter().chain(keys.iter().flat_map(|key| [key, value])).collect();
+        assert_eq!(conn.call(&line).unwrap(), Value::ok());
     }
+}
+
+/// Writes `BYTES` bytes and waits until the log is purged.
+fn fill(cluster: &Cluster, leader: usize) {
+    set_keys(&cluster.members[leader], &"x".repeat(2000));
     for at in cluster.running() {
         wait_until("its log was cut", || {
             let _ = http::post(cluster.members[at].admin, "/v1/snapshot", &json!({}));
-            (cluster.members[at].status()?["purged"].as_u64()? > 1000).then_some(())
+            (cluster.members[at].status()?["purged"].as_u64()? > 50).then_some(())
         });
     }
 }
@@ -27,7 +33,7 @@ fn fill(cluster: &Cluster, leader: usize, bytes: u64) {
 #[test]
 fn an_interrupted_snapshot_resumes() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(SLOW));
-    fill(&cluster, 0, BYTES);
+    fill(&cluster, 0);
     let new = cluster.add_member();
     let relay = Relay::start(cluster.ports.next_port(), cluster.members[new].peer);
     let advertised = ["--advertise-peer".to_owned(), relay.addr.to_string()];
@@ -71,7 +77,7 @@ fn join_held(cluster: &mut Cluster, bytes: u64) -> (usize, Relay) {
 #[test]
 fn a_slow_snapshot_shows_its_progress_and_is_consistent() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(SLOW));
-    fill(&cluster, 0, BYTES);
+    fill(&cluster, 0);
     let (new, relay) = join_held(&mut cluster, BYTES / 3);
     let peer = relay.addr.to_string();
     let (bytes, total) =
@@ -83,10 +89,7 @@ fn a_slow_snapshot_shows_its_progress_and_is_consistent() {
         .iter()
         .for_each(|(line, code)| fails(&mut early, line, code));
     // Overwrite keys that were already sent, and keys that were not.
-    let mut conn = cluster.members[0].conn();
-    for n in 0..BYTES / 2000 {
-        assert_eq!(conn.cmd(&format!("SET key:{n} new")).unwrap(), Value::ok());
-    }
+    set_keys(&cluster.members[0], "new");
     relay.go_on();
     cluster.members[new].wait_ready();
     cluster.wait_settled();
@@ -102,7 +105,7 @@ fn a_slow_snapshot_shows_its_progress_and_is_consistent() {
 fn the_next_leader_sends_a_snapshot_whose_sender_was_killed() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(SLOW));
     let leader = cluster.leader();
-    fill(&cluster, leader, BYTES);
+    fill(&cluster, leader);
     let (new, relay) = join_held(&mut cluster, BYTES / 3);
     cluster.members[leader].kill();
     relay.go_on();

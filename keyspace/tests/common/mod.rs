@@ -40,16 +40,20 @@ pub fn chi_square(seen: &BTreeMap<String, u32>) -> f64 {
 
 /// Splits a line at blanks. Supports `"..."` with `\xHH`, `\n`, `\r`, `\t`, `\\` and `\"`.
 pub fn words(line: &str) -> Vec<Vec<u8>> {
+    // The same result, much faster for long values.
+    if !line.contains('"') {
+        return line.as_bytes().split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).map(Vec::from).collect();
+    }
     let mut words = Vec::new();
     let mut chars = line.chars().peekable();
     while let Some(first) = chars.next() {
-        if first.is_whitespace() {
+        if first.is_ascii_whitespace() {
             continue;
         }
         let mut word = Vec::new();
         if first != '"' {
             word.extend(first.to_string().bytes());
-            while let Some(c) = chars.next_if(|c| !c.is_whitespace()) {
+            while let Some(c) = chars.next_if(|c| !c.is_ascii_whitespace()) {
                 word.extend(c.to_string().bytes());
             }
             words.push(word);

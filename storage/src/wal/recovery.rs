@@ -268,9 +268,7 @@ impl<'a> Pieces<'a> {
         let left = self.size.saturating_sub(offset);
         let wanted = bytes.min(left);
         if offset < self.start || offset + wanted > self.start + self.bytes.len() as u64 {
-            self.bytes.resize(wanted.max(PIECE).min(left) as usize, 0);
-            // Release the memory of an exceptionally large batch.
-            self.bytes.shrink_to(PIECE as usize);
+            self.bytes = vec![0; wanted.max(PIECE).min(left) as usize];
             self.start = offset;
             self.file.read_at(&mut self.bytes, offset).map_err(|error| WalError::io("read", self.path, error))?;
         }
