@@ -46,7 +46,6 @@ struct Inner {
     siblings: Arc<Siblings<Handle>>,
     /// The runtime on which the node was opened.
     consensus: Spawner,
-    opened_at: Instant,
     stopped: AtomicBool,
 }
 
@@ -100,11 +99,10 @@ impl Node {
 
     /// Like [`Node::open`], over a log and checkpoints that the caller has opened.
     pub async fn open_with(config: NodeConfig, stores: Stores) -> Result<Node, NodeError> {
-        let opened_at = Instant::now();
         if config.limits.unit_bytes + (1 << 20) > config.limits.frame_bytes {
             return Err(NodeError::Config("a unit at its limit must fit into a frame, with 1 MiB to spare".into()));
         }
-        raft_config(&config.timings, true)?;
+        raft_config(&config.timings)?;
         let directory = Directory::new(config.identity);
         let security = Security { secret: config.secret.clone(), tls: config.tls.clone() };
         let transport = Transport::listen(directory, &config.listen, security, config.limits.frame_bytes)
@@ -117,7 +115,6 @@ impl Node {
             groups: Arc::default(),
             siblings: Arc::default(),
             consensus: Spawner::current(),
-            opened_at,
             stopped: AtomicBool::new(false),
         });
         inner.transport.serve(messages::SERVICE, Arc::new(GroupService(Arc::downgrade(&inner.groups))));
@@ -218,7 +215,7 @@ impl Node {
         let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
         let (host, log) =
             (Host { is_dependent: handle.is_dependent(), stand_back, events }, node.stores.wal.group(id.key()));
-        Consensus::open(host, machine, config, log, checkpoints, &node.transport, node.opened_at).await
+        Consensus::open(host, machine, config, log, checkpoints, &node.transport).await
     }
 
     fn log(&self, key: u64) -> LogStore {

@@ -4,6 +4,9 @@
 //! and a leader that wakes up would trust a lease that expired long ago. So this clock is CLOCK_BOOTTIME, which goes
 //! on. Nothing else in this crate reads a clock to decide about leadership.
 
+#[cfg(madsim)]
+mod watch;
+
 use std::fmt;
 use std::future::Future;
 use std::io;
@@ -274,6 +277,14 @@ impl openraft_rt::Instant for Instant {
     fn now() -> Self {
         Instant::now()
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
+    }
 }
 
 /// The error of a [`Timeout`].
@@ -373,9 +384,8 @@ impl AsyncRuntime for Runtime {
     type Mpsc = openraft_rt_tokio::TokioMpsc;
     #[cfg(not(madsim))]
     type Watch = openraft_rt_tokio::TokioWatch;
-    // tokio's `watch` wakes its waiters in a random order that depends on a thread-local generator.
     #[cfg(madsim)]
-    type Watch = openraft_rt_sim::SimWatch;
+    type Watch = watch::OrderedWatch;
     type Oneshot = openraft_rt_tokio::TokioOneshot;
     type Mutex<T: OptionalSend + 'static> = openraft_rt_tokio::TokioMutex<T>;
 

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::TryStreamExt;
 use openraft::StorageError;
 use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
+use openraft::storage::{RaftLogReader, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore, MemRows};
 use quorate_storage::disk::{Disk, OsDisk};
@@ -13,6 +15,7 @@ use quorate_storage::memdisk::MemDisk;
 use quorate_storage::wal::{Wal, WalConfig};
 
 use crate::api::{ApplyError, Restore, StateMachine, View};
+use crate::codec::entry::payload_bytes;
 use crate::config::LoadProgress;
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::health::Health;
@@ -21,7 +24,7 @@ use crate::consensus::marker::Marker;
 use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::counters::Counters;
-use crate::types::{Entry, LeaderId, LogId, Member, MemberId, Membership, Payload, TypeConfig, Vote};
+use crate::types::{Data, Entry, LeaderId, LogId, Member, MemberId, Membership, Payload, TypeConfig, Vote};
 use crate::{Group, Identity, Node, NodeConfig, Start, Stores};
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
@@ -127,6 +130,20 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, tempfile::TempDir> 
         machine.allow_gaps();
         Ok((dir, log, machine))
     }
+}
+
+#[tokio::test]
+async fn entries_that_wait_to_be_applied_hold_no_data() {
+    let (_dir, mut log, _) = Builder(|| Arc::new(MemDisk::new())).build().await.unwrap();
+    let mut written = entries(0..9).entries;
+    for entry in &mut written[1..] {
+        entry.payload = Payload::Normal(Data::App(vec![entry.index() as u8; 400_000].into()));
+    }
+    log.blocking_append(written.clone()).await.unwrap();
+    let waiting: Vec<Entry> = log.entries_stream(0..9).await.try_collect().await.unwrap();
+    assert_eq!(waiting[0], written[0], "openraft needs the membership");
+    assert_eq!(waiting[1..].iter().map(payload_bytes).sum::<usize>(), 0);
+    assert!(waiting.into_iter().map(|entry| log.complete(entry).unwrap()).eq(written));
 }
 
 #[test]

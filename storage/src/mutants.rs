@@ -25,8 +25,6 @@ pub enum Mutant {
     StaleLeaseCheck,
     /// Installing a snapshot keeps the old membership.
     SnapshotWithoutMembership,
-    /// A restarted leader keeps leading in its old term.
-    LeaderRestored,
     /// A member does not reconnect to a peer after the connection broke.
     NoReconnect,
     /// Slow work runs in place: reads under the lock, entries on the consensus thread.

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use crate::codec::entry::{HEADER_BYTES, decode_entry, payload_bytes, put_entry};
@@ -10,7 +10,7 @@ use crate::codec::wire::{Malformed, Reader, put_bool, put_log_id, put_maybe_log_
 use crate::types::{TypeConfig, Vote};
 
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendAnswer = StreamAppendResult<TypeConfig>;
+pub(crate) type AppendAnswer = AppendResult<TypeConfig>;
 
 pub(crate) fn put_append(out: &mut BytesMut, request: &Append) {
     let size: usize = request.entries.iter().map(|e| 4 + HEADER_BYTES + payload_bytes(e)).sum();
@@ -54,11 +54,11 @@ pub(crate) fn put_append_answer(out: &mut BytesMut, answer: &AppendAnswer) {
             out.put_u8(0);
             put_maybe_log_id(out, matching.as_ref());
         }
-        Err(StreamAppendError::Conflict(at)) => {
+        Err(AppendError::Conflict { log_id: at, hint: _ }) => {
             out.put_u8(1);
             put_log_id(out, at);
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(2);
             put_vote(out, vote);
         }
@@ -69,8 +69,8 @@ pub(crate) fn read_append_answer(body: Bytes) -> Result<AppendAnswer, Malformed>
     let mut reader = Reader(body);
     let answer = match reader.u8()? {
         0 => Ok(reader.maybe_log_id()?),
-        1 => Err(StreamAppendError::Conflict(reader.log_id()?)),
-        2 => Err(StreamAppendError::HigherVote(reader.vote()?)),
+        1 => Err(AppendError::Conflict { log_id: reader.log_id()?, hint: None }),
+        2 => Err(AppendError::HigherVote(reader.vote()?)),
         _ => return Err(Malformed::Bytes("append answer")),
     };
     reader.end()?;
@@ -80,13 +80,14 @@ pub(crate) fn read_append_answer(body: Bytes) -> Result<AppendAnswer, Malformed>
 pub(crate) fn put_vote_request(out: &mut BytesMut, request: &VoteRequest<TypeConfig>) {
     put_vote(out, &request.vote);
     put_maybe_log_id(out, request.last_log_id.as_ref());
-    put_bool(out, request.leadership_transfer);
+    put_bool(out, request.leadership_transfer_from.is_some());
 }
 
 pub(crate) fn read_vote_request(body: Bytes) -> Result<VoteRequest<TypeConfig>, Malformed> {
     let mut reader = Reader(body);
     let mut request = VoteRequest::new(reader.vote()?, reader.maybe_log_id()?);
-    request.leadership_transfer = reader.bool()?;
+    // The message does not say which leader has named the sender, so any vote will do (`consensus/successor.rs`).
+    request.leadership_transfer_from = reader.bool()?.then_some(request.vote);
     reader.end()?;
     Ok(request)
 }
@@ -156,8 +157,8 @@ mod tests {
         for answer in [
             Ok(None),
             Ok(Some(id(4))),
-            Err(StreamAppendError::Conflict(id(5))),
-            Err(StreamAppendError::HigherVote(Vote::new(9, 1))),
+            Err(AppendError::Conflict { log_id: id(5), hint: None }),
+            Err(AppendError::HigherVote(Vote::new(9, 1))),
         ] {
             let mut out = BytesMut::new();
             put_append_answer(&mut out, &answer);

@@ -122,10 +122,7 @@ impl Followers {
     /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still answer.
     pub(crate) fn matches(&self, id: MemberId, replica: u32, vote: Vote, index: u64) {
         let mut all = self.matched.lock();
-        if all
-            .get(&id)
-            .is_none_or(|matched| matched.vote != vote || (matched.replica, matched.index) < (replica, index))
-        {
+        if all.get(&id).is_none_or(|matched| (matched.vote, matched.replica, matched.index) < (vote, replica, index)) {
             all.insert(id, Matched { vote, replica, index, lost_data: false });
         }
     }

@@ -5,9 +5,8 @@
 //! speed: one may be 5 % too slow and another 5 % too fast. Its clock continues while the machine sleeps. So a check
 //! after the read covers any pause between the two.
 //!
-//! openraft reports such a time, but up to one round trip too late: it counts an answer for all requests that end at
-//! the same entry, including those sent later (0.10.0-alpha.37, `InflightAppendQueue::drain_acked`). [`LastContact`]
-//! counts request by request, and the lease uses the earlier of the two.
+//! openraft estimates that time from the positions in the answers. [`LastContact`] counts request by request, and the lease
+//! uses the earlier of the two.
 //!
 //! Once a transfer of leadership has begun, there is no lease for the rest of the term, even if the transfer fails: the
 //! followers no longer keep their promise.
@@ -36,11 +35,9 @@ impl LastContact {
     /// Records that a member has answered a request that was sent at `sent`.
     pub(crate) fn record(&self, member: MemberId, under: Vote, sent: Instant) {
         let mut all = self.sent.lock();
-        match all.get_mut(&member) {
-            Some((vote, at)) if *vote == under => *at = sent.max(*at),
-            _ => {
-                all.insert(member, (under, sent));
-            }
+        // Answers to an earlier leadership may still arrive.
+        if all.get(&member).is_none_or(|known| *known < (under, sent)) {
+            all.insert(member, (under, sent));
         }
         drop(all);
         self.answered.notify();

@@ -26,8 +26,10 @@ use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vo
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
-/// Maximum bytes of entries in one message to a follower, and in one step of applying.
+/// Maximum bytes of entries in one message to a follower, and in one step of reading.
 const READ_BYTES: u64 = 1 << 20;
+/// Stands for the data of an entry that waits to be applied.
+const LEFT_OUT: Payload = Payload::Normal(Data::App(Bytes::new()));
 /// The log of a deleted group is purged up to this index.
 pub const DELETED: u64 = u64::MAX - 1;
 
@@ -133,17 +135,31 @@ impl LogStore {
     }
 
     pub(crate) fn entries(&self, from: u64, to: u64, limit: u64) -> io::Result<Vec<Entry>> {
-        let found = self.log.read_limited(from..to, limit)?;
-        // openraft's task that applies entries outlives its shutdown.
-        if found.is_empty() && self.is_deleted() {
-            return Err(io::Error::other("the group was deleted"));
-        }
-        let entries = found.into_iter().map(|(index, bytes)| read_entry(index, bytes));
+        let entries = self.stored(from, to, limit)?;
         let amend = |entry| match (&self.skips, &self.machine) {
             (Some(skips), Some(machine)) => skips.amend(&**machine, entry),
             _ => entry,
         };
         entries.map(|entry| entry.map(amend)).collect()
+    }
+
+    fn stored(&self, from: u64, to: u64, limit: u64) -> io::Result<impl Iterator<Item = io::Result<Entry>> + use<>> {
+        let found = self.log.read_limited(from..to, limit)?;
+        // openraft's task that applies entries outlives its shutdown.
+        if found.is_empty() && self.is_deleted() {
+            return Err(io::Error::other("the group was deleted"));
+        }
+        Ok(found.into_iter().map(|(index, bytes)| read_entry(index, bytes)))
+    }
+
+    /// Reads the data that [`RaftLogReader::entries_stream`] has left out of an entry.
+    pub(crate) fn complete(&self, entry: Entry) -> io::Result<Entry> {
+        if entry.payload != LEFT_OUT {
+            return Ok(entry);
+        }
+        let index = entry.log_id.index();
+        let whole = self.entries(index, index + 1, u64::MAX)?.pop().filter(|whole| whole.log_id == entry.log_id);
+        whole.ok_or_else(|| io::Error::other(format!("entry {index} has left the log before it was applied")))
     }
 }
 
@@ -184,31 +200,38 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(start, end, READ_BYTES)
     }
 
+    /// openraft collects all committed entries before it applies the first, and a lagging member may have gigabytes of them. So
+    /// they come without their data, until [`LogStore::complete`].
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend {
-        let (from, to) = bounds(&range);
-        let store = self.clone();
-        // In steps, because a lagging member may have gigabytes to apply.
-        futures_util::stream::unfold((store, from, Vec::new().into_iter()), move |(store, next, mut step)| async move {
-            if let Some(entry) = step.next() {
-                return Some((Ok(entry), (store, next, step)));
-            }
-            if next >= to {
-                return None;
-            }
-            match store.entries(next, to, READ_BYTES) {
-                Ok(entries) => {
-                    let mut step = entries.into_iter();
-                    // No more entries: the range ends after the log. The state machine detects gaps.
-                    let first = step.next()?;
-                    let next = first.log_id.index() + 1 + step.len() as u64;
-                    Some((Ok(first), (store, next, step)))
+        let (mut next, to) = bounds(&range);
+        let mut entries = Vec::new();
+        let read = async {
+            while next < to {
+                if !entries.is_empty() {
+                    // Heartbeats go between the steps.
+                    tokio::task::yield_now().await;
                 }
-                Err(error) => Some((Err(error), (store, to, step))),
+                let from = next;
+                for entry in self.stored(from, to, READ_BYTES)? {
+                    let mut entry = entry?;
+                    if let Payload::Normal(Data::App(_)) = entry.payload {
+                        entry.payload = LEFT_OUT;
+                    }
+                    next = entry.log_id.index() + 1;
+                    entries.push(entry);
+                }
+                // The range ends after the log. The state machine detects gaps.
+                if next == from {
+                    break;
+                }
             }
-        })
+            Ok(())
+        };
+        let error = read.await.err();
+        futures_util::stream::iter(entries.into_iter().map(Ok).chain(error.map(Err)))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -218,7 +241,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
             return self.vote_of_last_entry();
         }
         let mut reader = Reader(bytes);
-        reader.vote().and_then(|v| reader.end().map(|()| Some(v))).map_err(damaged)
+        let vote = reader.vote().map_err(damaged)?;
+        // Only a committed vote tells openraft that a leader may rely on this member.
+        #[cfg(madsim)]
+        let vote = Vote { committed: vote.committed && !mutants::on(Mutant::NoRestartGuard), ..vote };
+        reader.end().map(|()| Some(vote)).map_err(damaged)
     }
 }
 

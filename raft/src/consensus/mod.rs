@@ -33,8 +33,6 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{SnapshotPolicy, StepDownPolicy};
 use quorate_storage::checkpoint::CheckpointStore;
-#[cfg(madsim)]
-use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 use tokio::sync::broadcast;
 
@@ -104,7 +102,6 @@ impl Consensus {
         log: GroupLog,
         store: CheckpointStore,
         transport: &Transport,
-        opened_at: Instant,
     ) -> Result<Self, NodeError> {
         let (me, timings, limits) = (config.identity.member, &config.timings, &config.limits);
         let (group, durable, counters) = (log.id(), Durable::default(), Arc::new(Counters::sending_to(events)));
@@ -119,12 +116,9 @@ impl Consensus {
         let purged = log.purged().map(|(index, _)| index);
         check_directory(config, &adapter, purged, log_store.is_empty(), &begun, &damaged)?;
 
-        // What this member promised before it stopped may bind it for one more election timeout.
+        // What this member promised before it stopped may bind it, so openraft grants no vote for one election timeout.
         let is_new = log_store.is_empty() && adapter.applied_index().is_none();
         let guard = if is_new { Duration::ZERO } else { timings.election_max };
-        #[cfg(madsim)]
-        let guard = if mutants::on(Mutant::NoRestartGuard) { Duration::ZERO } else { guard };
-        let votes_from = opened_at + guard;
 
         let (followers, last_contact) = (Arc::new(Followers::default()), LastContact::default());
         let network = Network {
@@ -141,8 +135,9 @@ impl Consensus {
             snapshot_rate: limits.snapshot_rate,
         };
         adapter.begin_replay(log.bytes_after(adapter.applied_index()), config.progress.clone());
-        let raft_config = Arc::new(raft_config(timings, Instant::now() >= votes_from)?);
-        let start = |log_store| RaftHandle::new(me, raft_config.clone(), network.clone(), log_store, adapter.clone());
+        let raft_config = Arc::new(raft_config(timings)?);
+        let applying = adapter.applying(log_store.clone());
+        let start = |log_store| RaftHandle::new(me, raft_config.clone(), network.clone(), log_store, applying.clone());
         let raft = match start(log_store.clone()).await {
             Err(_) if adapter.has_deferred() => start(log_store.without_replay()).await,
             started => started,
@@ -166,8 +161,6 @@ impl Consensus {
             activity: activity.clone(),
             raft: raft.clone(),
             log: log.clone(),
-            votes_from,
-            is_released: false.into(),
             catch_up: catch_up.clone(),
             successor: successor.clone(),
             snapshots,
@@ -323,12 +316,8 @@ fn check_directory(
 }
 
 /// Translates the timings into openraft's configuration, and validates them.
-pub(crate) fn raft_config(timings: &RaftTimings, may_elect: bool) -> Result<openraft::Config, NodeError> {
+pub(crate) fn raft_config(timings: &RaftTimings) -> Result<openraft::Config, NodeError> {
     let ms = |d: Duration| d.as_millis() as u64;
-    // The state is in memory, so a restarted leader has to be elected again.
-    let leader_restored = false;
-    #[cfg(madsim)]
-    let leader_restored = leader_restored || mutants::on(Mutant::LeaderRestored);
     openraft::Config {
         heartbeat_interval: ms(timings.heartbeat),
         election_timeout_min: ms(timings.election_min),
@@ -337,10 +326,10 @@ pub(crate) fn raft_config(timings: &RaftTimings, may_elect: bool) -> Result<open
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        enable_leader_restore: Some(leader_restored),
+        // A restarted leader would begin an election without a pre-vote, even if it has been removed.
+        enable_leader_restore: Some(false),
         // openraft would transfer the leadership by itself, while lease reads still run.
         removed_leader_step_down: StepDownPolicy::Never,
-        enable_elect: may_elect,
         // Committed entries wait here while a long one is applied. A full queue would stop heartbeats.
         state_machine_channel_size: Some(1 << 24),
         // `network` decides about members that have lost entries. openraft would stop the leader.

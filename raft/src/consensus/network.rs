@@ -18,8 +18,7 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use quorate_storage::wal::{GroupLog, SyncPolicy};
 
@@ -37,7 +36,7 @@ use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
 use crate::types::{GroupId, Member, MemberId, TypeConfig, Vote};
 
-type AppendResult = StreamAppendResult<TypeConfig>;
+type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 type RpcError = RPCError<TypeConfig>;
 
 /// Maximum number of requests of one stream without an answer. The receiver allows more.
@@ -54,6 +53,9 @@ const SPARE_INTERVAL: Duration = Duration::from_millis(3);
 /// A request of this size, or with this many entries, shows that the member lags, so the next one follows at once.
 const SPARE_BYTES: usize = 512 << 10;
 const SPARE_ENTRIES: usize = 64;
+/// The pauses after failed requests.
+const FIRST_BACKOFF: Duration = Duration::from_millis(10);
+const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Creates openraft's clients, and holds what they share.
 #[derive(Clone)]
@@ -235,7 +237,7 @@ impl<S> AppendStream<S> {
     fn check(&mut self, answer: AppendResult, sent: Instant) -> Result<AppendResult, RpcError> {
         let Some(vote) = self.vote else { return Ok(answer) };
         // Even if its log conflicts, the member has accepted this leader.
-        if matches!(answer, Ok(_) | Err(StreamAppendError::Conflict(_))) {
+        if matches!(answer, Ok(_) | Err(AppendError::Conflict { .. })) {
             self.network.last_contact.record(self.target, vote, sent);
         }
         match &answer {
@@ -243,7 +245,7 @@ impl<S> AppendStream<S> {
                 self.network.followers.matches(self.target, self.network.replica(), vote, id.index());
                 self.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
             }
-            Err(StreamAppendError::Conflict(at)) => {
+            Err(AppendError::Conflict { log_id: at, .. }) => {
                 // With another policy a power failure may take acknowledged entries.
                 if self.network.log.sync_policy() == SyncPolicy::Always
                     && let Some(is_news) =
@@ -274,14 +276,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult, RpcError> {
         let input = futures_util::stream::iter([rpc]);
         let mut output = self.stream_append(input, option).await?;
-        match output.next().await {
-            Some(Ok(result)) => Ok(result.into()),
-            Some(Err(error)) => Err(error),
-            None => Err(RPCError::Network(NetworkError::from_string("the stream ended without an answer"))),
-        }
+        let ended = || Err(RPCError::Network(NetworkError::from_string("the stream ended without an answer")));
+        output.next().await.unwrap_or_else(ended)
     }
 
     fn stream_append<'s, S>(
@@ -293,17 +292,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let timeout = option.soft_ttl();
-            let late = Instant::now() + timeout;
-            let mut exchange = match self.peer.open(self.network.group, timeout).await {
-                Ok(exchange) => exchange,
-                Err(error) => {
-                    // openraft does not pause between attempts to open a stream: without this sleep it would retry in a
-                    // tight loop.
-                    tokio::time::sleep(late - Instant::now()).await;
-                    return Err(unreachable(&error));
-                }
-            };
+            let opened = self.peer.open(self.network.group, option.soft_ttl()).await;
+            let mut exchange = opened.map_err(|error| unreachable(&error))?;
             exchange.at_end(Some(Kind::AppendEnd));
             let stream = AppendStream {
                 network: self.network.clone(),
@@ -323,8 +313,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
             let output = futures_util::stream::unfold(stream, |mut stream| async move {
                 stream.next().await.map(|item| (item, stream))
             });
-            let output: BoxStream<'s, _> = Box::pin(output);
-            Ok(output)
+            // openraft sends no further heartbeat before this one has ended.
+            Ok(if self.lane == Lane::Urgent {
+                output.take_until(sleep(option.hard_ttl())).boxed()
+            } else {
+                output.boxed()
+            })
         })
     }
 
@@ -404,10 +398,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // The transport pauses between attempts to dial. This only keeps openraft from a tight loop.
-        Some(Backoff::new(std::iter::successors(Some(Duration::from_millis(20)), |d| {
-            Some((*d * 2).min(Duration::from_millis(200)))
-        })))
+        let (transport, target) = (self.network.transport.clone(), self.target);
+        // Only a member that rejects requests gets longer pauses. One that returns needs its entries at once.
+        let next = move |pause: &Duration| {
+            Some(if transport.is_connected(target) { (*pause * 2).min(LONGEST_BACKOFF) } else { FIRST_BACKOFF })
+        };
+        Some(Backoff::new(std::iter::successors(Some(FIRST_BACKOFF), next)))
     }
 }
 

@@ -246,10 +246,10 @@ impl SnapshotReceiver {
         if !held.await.map_err(|fatal| fatal.to_string())? {
             return Ok(None);
         }
-        // openraft answers this when all entries that have arrived are on disk.
+        // openraft answers this when the entries up to `last` are on disk.
         let confirmation = Append { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
         let answer = self.raft.append_entries(confirmation).await.map_err(|error| error.to_string())?;
-        Ok(answer.is_success().then_some(vote))
+        Ok(answer.is_ok().then_some(vote))
     }
 
     /// Checks that the disk has room for the log, and for the last snapshot that was rejected.
@@ -334,7 +334,7 @@ mod tests {
     async fn a_snapshot_that_the_log_already_covers_is_not_installed() {
         let (_node, group) = in_memory(2, Start::Open(Member::default())).await;
         let (consensus, vote) = (&group.handle.replica().unwrap().consensus, Vote::new_committed(1, 1));
-        consensus.raft.append_entries(entries(0..6)).await.unwrap();
+        consensus.raft.append_entries(entries(0..6)).await.unwrap().unwrap();
         let receiver = SnapshotReceiver::new(
             1,
             consensus.raft.clone(),
@@ -356,7 +356,7 @@ mod tests {
         receiver.receive(Begin::read(begin.freeze()).unwrap(), rx, answers).await;
         assert_eq!(kinds(), [Kind::Reply as u8; 2], "the beginning and the end were answered");
         assert_eq!(group.applied_index(), None, "nothing is known to be committed, so nothing was installed");
-        consensus.raft.append_entries(entries(6..8)).await.unwrap();
+        consensus.raft.append_entries(entries(6..8)).await.unwrap().unwrap();
         assert_eq!(consensus.log.last_index(), Some(7));
     }
 }

@@ -1,10 +1,12 @@
 //! Answers the requests that other members send to this group: entries, votes, transfers and snapshots.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use futures_util::StreamExt;
-use openraft::async_runtime::WatchReceiver;
+#[cfg(madsim)]
+use openraft::raft::VoteRequest;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
@@ -16,48 +18,15 @@ use crate::consensus::catch_up::CatchUp;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
-use crate::runtime::Instant;
 use crate::transport::{Answers, Election, Frame, RequestHandler, code};
 
 pub(crate) struct Requests {
     pub(crate) raft: RaftHandle,
     pub(crate) log: GroupLog,
     pub(crate) activity: Arc<Activity>,
-    /// This member does not vote before: a lease that it granted before its restart may still run.
-    pub(crate) votes_from: Instant,
-    /// The leader has ended its lease with a transfer, so this member votes at once.
-    pub(crate) is_released: AtomicBool,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
     pub(crate) snapshots: SnapshotReceiver,
-}
-
-impl Requests {
-    /// Answers a request without entries, as every heartbeat is. openraft's own answer waits until all entries that have
-    /// arrived are on disk, and if one is large, the leader would lose its lease meanwhile. This answer waits only for the
-    /// entries that it confirms.
-    async fn confirm(&self, request: Append) -> Result<AppendAnswer, String> {
-        let (vote, last) = (request.vote, request.prev_log_id);
-        let is_confirmed = async {
-            // openraft answers this question after it has taken the request, which renews this member's promise not to
-            // vote for another leader.
-            let follows = self.raft.with_raft_state(move |state| {
-                let has_last = last.is_none_or(|last| state.log_ids.get(last.index()) == Some(last));
-                has_last && *state.vote_ref() == vote
-            });
-            let mut on_disk = self.raft.watch_log_progress();
-            let is_on_disk =
-                on_disk.wait_until(|to| to.as_ref().is_some_and(|to| to.vote == vote && to.last_log_id >= last));
-            follows.await.unwrap_or(false) && is_on_disk.await.is_ok()
-        };
-        tokio::select! {
-            biased;
-            answer = self.raft.append_entries(request) => {
-                answer.map(|answer| answer.into_stream_result(last, last)).map_err(|error| error.to_string())
-            }
-            true = is_confirmed => Ok(Ok(last)),
-        }
-    }
 }
 
 impl RequestHandler for Requests {
@@ -66,7 +35,7 @@ impl RequestHandler for Requests {
         self.catch_up.leader_committed(&request.vote, request.leader_commit.as_ref());
     }
 
-    fn append(self: Arc<Self>, mut requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
+    fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
         Box::pin(async move {
             // Returns whether the stream goes on.
             let answer = |answer: Result<AppendAnswer, String>| match answer {
@@ -76,25 +45,16 @@ impl RequestHandler for Requests {
                     false
                 }
             };
-            let mut first = requests.recv().await;
-            if let Some(request) = first.take_if(|request| request.entries.is_empty())
-                && !answer(self.confirm(request).await)
-            {
-                return;
-            }
-            let state = (first, requests, self.log.clone(), answers.clone());
-            let input = futures_util::stream::unfold(state, |(mut first, mut requests, log, answers)| async move {
-                let request = match first.take() {
-                    Some(request) => request,
-                    None => requests.recv().await?,
-                };
+            let state = (requests, self.log.clone(), answers.clone());
+            let input = futures_util::stream::unfold(state, |(mut requests, log, answers)| async move {
+                let request = requests.recv().await?;
                 // Heartbeats go on: they take next to nothing.
                 if !request.entries.is_empty() && !log.has_reserve() {
                     // This ends the stream: later requests can't be accepted without this one.
                     answers.fail(code::NO_ROOM, "the disk of this member has no room for the log");
                     return None;
                 }
-                Some((request, (None, requests, log, answers)))
+                Some((request, (requests, log, answers)))
             });
             let mut output = std::pin::pin!(self.raft.stream_append(input));
             while let Some(next) = output.next().await {
@@ -107,15 +67,6 @@ impl RequestHandler for Requests {
 
     fn elect(self: Arc<Self>, request: Election, answers: Answers) -> BoxFuture<()> {
         Box::pin(async move {
-            if let Election::Transfer(transfer) = &request
-                && *transfer.from_leader() == self.raft.metrics().borrow_watched().vote
-            {
-                self.is_released.store(true, SeqCst);
-            }
-            if Instant::now() < self.votes_from && !self.is_released.load(SeqCst) {
-                answers.fail(code::GUARD, "this member has just started and does not vote yet");
-                return;
-            }
             // The sender lacks a heartbeat.
             self.activity.request();
             let outcome = match request {
@@ -124,10 +75,14 @@ impl RequestHandler for Requests {
                     return;
                 }
                 Election::PreVote(request) => {
-                    let request = self.successor.without_mark(request).await;
                     self.raft.pre_vote(request).await.map(Some).map_err(|error| error.to_string())
                 }
                 Election::Vote(request) => {
+                    #[cfg(madsim)]
+                    if mutants::on(Mutant::StaleTransferVoteAccepted) && request.leadership_transfer_from.is_some() {
+                        let leader = self.raft.with_raft_state(|state| *state.vote_ref()).await.ok();
+                        let _ = self.raft.vote(VoteRequest { leadership_transfer_from: leader, ..request }).await;
+                    }
                     let request = self.successor.without_mark(request).await;
                     self.raft.vote(request).await.map(Some).map_err(|error| error.to_string())
                 }
@@ -189,22 +144,23 @@ mod tests {
         let opened = in_memory_with(disk, wal, 2, Start::Open(Member::default()));
         let (_node, group) = with_disk(&mut driver, opened).await;
         let requests = &group.handle.replica().unwrap().consensus.requests;
-        with_disk(&mut driver, requests.raft.append_entries(entries(0..3))).await.unwrap();
+        with_disk(&mut driver, requests.raft.append_entries(entries(0..3))).await.unwrap().unwrap();
 
         let mut append = pin!(requests.raft.append_entries(entries(3..4)));
         assert!(append.as_mut().now_or_never().is_none());
         // This request would confirm the new entry.
-        let mut too_early = pin!(requests.confirm(entries(4..4)));
+        let mut too_early = pin!(requests.raft.append_entries(entries(4..4)));
         assert!(too_early.as_mut().now_or_never().is_none());
         let heartbeat = entries(3..3);
         let last = heartbeat.prev_log_id;
-        let answer = tokio::time::timeout(std::time::Duration::from_secs(30), requests.confirm(heartbeat)).await;
+        let answer =
+            tokio::time::timeout(std::time::Duration::from_secs(30), requests.raft.append_entries(heartbeat)).await;
         assert_eq!(answer.expect("an answer without the disk").unwrap(), Ok(last));
         assert!(append.as_mut().now_or_never().is_none() && too_early.as_mut().now_or_never().is_none());
 
-        with_disk(&mut driver, append).await.unwrap();
+        with_disk(&mut driver, append).await.unwrap().unwrap();
         assert_eq!(with_disk(&mut driver, too_early).await.unwrap(), Ok(entries(4..4).prev_log_id));
-        let unknown = with_disk(&mut driver, requests.confirm(entries(9..9))).await.unwrap();
+        let unknown = with_disk(&mut driver, requests.raft.append_entries(entries(9..9))).await.unwrap();
         assert!(unknown.is_err(), "this member lacks the entry before");
     }
 }

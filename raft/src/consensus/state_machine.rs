@@ -26,6 +26,7 @@ use crate::config::LoadProgress;
 use crate::consensus::checkpoint::{Applied, Builder, Checkpoints, Contents, Job, corrupt};
 use crate::consensus::digests::{DigestAt, Digests};
 use crate::consensus::health::Health;
+use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
 use crate::runtime::{self, Instant};
 use crate::signal::Signal;
@@ -40,6 +41,9 @@ const STOP_EVERY: Duration = Duration::from_millis(100);
 const ENTRY_HEAD_BYTES: u64 = 64;
 /// Minimum time between two log lines about the progress of loading.
 const LOG_EVERY: Duration = Duration::from_secs(2);
+
+/// How long short entries are applied without a break, in which heartbeats can be sent and answered.
+const LONGEST_TURN: Duration = Duration::from_millis(5);
 
 /// The handle on openraft's core.
 pub(crate) type RaftHandle = openraft::Raft<TypeConfig, StateMachineAdapter>;
@@ -64,6 +68,8 @@ impl SnapshotData {
 #[derive(Clone)]
 pub(crate) struct StateMachineAdapter {
     shared: Arc<Shared>,
+    /// Has the data of the entries that openraft applies.
+    log: Option<LogStore>,
 }
 
 struct Shared {
@@ -198,7 +204,7 @@ impl StateMachineAdapter {
             panics,
             skips: OnceLock::new(),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self { shared: Arc::new(shared), log: None })
     }
 
     /// Applies all entries after the checkpoint, committed or not. Only for a node that does not run.
@@ -213,6 +219,11 @@ impl StateMachineAdapter {
     /// Reports the entries that are applied from now on.
     pub(crate) fn report_to(&self, skips: Arc<Skips>) {
         let _ = self.shared.skips.set(skips);
+    }
+
+    /// A handle for openraft, which applies the entries of this log.
+    pub(crate) fn applying(&self, log: LogStore) -> Self {
+        Self { shared: self.shared.clone(), log: Some(log) }
     }
 
     /// Announces that this many bytes of the log are about to be replayed.
@@ -446,8 +457,16 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let mut turn_began = Instant::now();
         while let Some(item) = entries.next().await {
-            let (entry, responder) = item?;
+            if turn_began.elapsed() >= LONGEST_TURN {
+                tokio::task::yield_now().await;
+                turn_began = Instant::now();
+            }
+            let (mut entry, responder) = item?;
+            if let Some(log) = &self.log {
+                entry = log.complete(entry)?;
+            }
             let replies = self.apply_entry(entry.payload, entry.log_id, responder.is_some()).await?;
             if let Some(responder) = responder {
                 responder.send(replies);

@@ -196,7 +196,7 @@ impl Replica {
         let is_missing = |id: &MemberId| own.get_node(id).is_none() && stays(id) && self.siblings.is_alive(*id);
         let is_ready = |id: &MemberId| is_wanted(id) && self.siblings.is_alive(*id) && has_caught_up(id);
         (placement.replicas.iter().find(|(id, _)| is_missing(id)).map(|(id, number)| Adjustment::Add(*id, *number)))
-            .or_else(|| own.learner_ids().find(is_ready).map(Adjustment::Promote))
+            .or_else(|| own.non_write_voter_ids().find(is_ready).map(Adjustment::Promote))
             .or_else(|| own.nodes().map(|(id, _)| *id).find(may_go).map(Adjustment::Remove))
     }
 

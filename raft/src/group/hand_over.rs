@@ -95,12 +95,13 @@ impl Replica {
         }
     }
 
-    /// Votes for the successor at once. openraft would wait for its request. If that never came, it would continue as a
-    /// leader that rejects every write (0.10.0-alpha.37).
+    /// Votes for the successor at once. openraft would wait for its request. If that never came, it would reject
+    /// every write until the transfer has timed out.
     async fn step_aside(&self, term: u64, successor: MemberId) {
         // The lease of a leader that has stepped down ends anyway, a few milliseconds later.
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaderWaitsForSuccessor) || mutants::on(Mutant::LeaseDuringTransfer) {
+            self.allow_elections(!mutants::on(Mutant::LeaderWaitsForSuccessor));
             return;
         }
         self.step_down(term, Some(successor)).await;

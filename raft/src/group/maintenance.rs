@@ -311,7 +311,7 @@ impl Maintenance {
             return Some(MaintenanceTask::ClearLeaving(applied.system.catalog.version));
         }
         let last = metrics.last_log_index.unwrap_or(0);
-        let candidate = membership.learner_ids().find(|id| {
+        let candidate = membership.non_write_voter_ids().find(|id| {
             let wants_vote = membership.get_node(id).is_some_and(|m| m.wants_vote);
             let matched = metrics.replication.as_ref().and_then(|r| r.get(id).cloned().flatten());
             let answered = metrics.heartbeat.as_ref().and_then(|h| h.get(id).cloned().flatten());

@@ -202,7 +202,7 @@ impl Replica {
         }
     }
 
-    /// Changes the membership, through a joint configuration if necessary.
+    /// Changes the membership. One voter comes or goes in a single entry; earlier versions may have left a joint configuration.
     pub(crate) async fn change(&self, changes: Changes, retain: bool) -> Result<(), ChangeError> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -218,8 +218,8 @@ impl Replica {
                 }
                 Err(_) => return Err(ChangeError::Unknown("no majority responded in time".into())),
             };
-            // Nothing has begun, and it may work in a moment: the last change is not committed yet, or no majority has
-            // answered since this member was elected.
+            // Nothing has begun, and it may work in a moment: the last change or this leader's first entry is not
+            // committed yet, or no majority has answered since this member was elected.
             let again = matches!(error, ChangeError::Busy | ChangeError::NotLeader { leader: None });
             if !again || self.leading().is_err() || Instant::now() + RETRY_EVERY >= deadline {
                 return Err(self.while_leading(error));
@@ -241,7 +241,9 @@ impl Replica {
                 ClientWriteError::LogEntryDiscarded(_) => {
                     ChangeError::Unknown("this member lost leadership before the change was committed".into())
                 }
-                ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => ChangeError::Busy,
+                ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                ) => ChangeError::Busy,
                 other => ChangeError::Refused(other.to_string()),
             },
         }

@@ -193,7 +193,16 @@ impl Replica {
     /// This member was removed from the group, and asks for no more votes.
     pub(crate) fn was_removed(&self) {
         self.consensus.lease.end();
-        self.consensus.raft.runtime_config().elect(false);
         self.set_removed();
+        self.allow_elections(false);
+    }
+
+    /// Starts or stops the election timer. That of a removed member stays off.
+    pub(crate) fn allow_elections(&self, is_wanted: bool) {
+        let (config, is_allowed) = (self.consensus.raft.runtime_config(), || is_wanted && !self.removed.load(SeqCst));
+        // Each call wakes openraft. The loop notices a removal on another thread.
+        while config.is_elect_enabled() != is_allowed() {
+            config.elect(is_allowed());
+        }
     }
 }

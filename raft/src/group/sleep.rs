@@ -48,13 +48,13 @@ impl Sleep {
         if facts.leads {
             self.lead(replica, now, facts.own_applied && missing.is_none());
         } else {
-            self.gate = None;
+            if self.gate.take().is_some() {
+                consensus.raft.runtime_config().tick(true);
+            }
             // Without a majority, elections would only cost time.
-            consensus
-                .raft
-                .runtime_config()
-                .tick(!follows && missing.is_none() && facts.votes && replica.is_listed(now));
+            replica.allow_elections(!follows && missing.is_none() && facts.votes && replica.is_listed(now));
         }
+
         match missing.filter(|_| self.has_served && (facts.leads || leader.is_none())) {
             Some(_) if facts.leads => {
                 let (replica, term) = (replica.clone(), facts.term);
@@ -80,8 +80,8 @@ impl Sleep {
             !may_sleep || has_moved || consensus.proposer.waiting() > 0 || replica.changing.try_lock().is_err();
         if consensus.activity.take_request(is_idle) || is_busy {
             self.active_at = Instant::now();
-            consensus.raft.runtime_config().tick(true);
             if let Some(gate) = self.gate.take() {
+                consensus.raft.runtime_config().tick(true);
                 let replica = replica.clone();
                 spawn(async move {
                     let _ = replica.consensus.barrier.wait().await;

@@ -14,7 +14,7 @@ use crate::clock::{Clocks, Voters};
 use crate::config::{NodeConfig, Start};
 use crate::consensus::Consensus;
 use crate::error::NodeError;
-use crate::runtime::{self, Instant, spawn};
+use crate::runtime::spawn;
 use crate::types::Member;
 
 impl Handle {
@@ -68,7 +68,6 @@ impl Handle {
         spawn(watch::watch(replica.clone()));
         spawn(comparison::watch(Arc::downgrade(&replica), replica.limits.check_interval));
         self.transport.add_group(replica.consensus.group, replica.consensus.requests.clone());
-        spawn(stand_for_election(replica.clone()));
         self.catalog_changed.notify();
         self.leader_changed.notify();
         Ok(replica)
@@ -95,27 +94,15 @@ impl Replica {
         if raft.is_initialized().await.map_err(|e| NodeError::Raft(e.to_string()))? {
             return Ok(());
         }
-        raft.initialize(BTreeMap::from([(me.member, own)]))
-            .await
-            .map_err(|e| NodeError::Raft(format!("the group can't be bootstrapped: {e}")))?;
-        // The caller records that the group exists. After a power failure, a member with that record and an empty log could
-        // never continue.
-        let mut on_disk = raft.watch_log_progress();
-        let has_entry = on_disk.wait_until(|to| to.as_ref().is_some_and(|to| to.last_log_id.is_some()));
-        has_entry.await.map(drop).map_err(|e| NodeError::Raft(format!("the first log entry could not be written: {e}")))
+        // This returns when the entry is on disk. The caller records that the group exists, and a member with that record and an
+        // empty log could never continue.
+        let initialized = raft.initialize(BTreeMap::from([(me.member, own)])).await;
+        initialized.map_err(|e| NodeError::Raft(format!("the group can't be bootstrapped: {e}")))
     }
 
     /// Begins an orderly stop: no more lease reads, and no failure is reported from here on.
     pub(crate) fn begin_stop(&self) {
         self.consensus.health.stop();
         self.stop.notify_one();
-    }
-}
-
-/// Lets this member stand for election once it may vote.
-async fn stand_for_election(replica: Arc<Replica>) {
-    runtime::sleep(replica.consensus.requests.votes_from - Instant::now()).await;
-    if !replica.removed.load(SeqCst) {
-        replica.consensus.raft.runtime_config().elect(true);
     }
 }

@@ -131,7 +131,7 @@ impl Replica {
         // Greater than any log: this vote must not depend on what this member has appended. A successor's own request
         // does.
         let mut request = VoteRequest::new(Vote::new(next.term, next.node_id), Some(LogId::new(next, u64::MAX)));
-        request.leadership_transfer = successor.is_some();
+        request.leadership_transfer_from = successor.map(|_| Vote::new_committed(term, self.me.member));
         self.consensus.raft.vote(request).await.is_ok_and(|answer| answer.vote_granted)
     }
 

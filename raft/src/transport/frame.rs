@@ -131,7 +131,7 @@ pub(crate) mod code {
     pub(crate) const BUSY: u8 = 3;
     /// openraft has rejected the request, or has stopped.
     pub(crate) const RAFT: u8 = 4;
-    /// This member has just started and does not vote yet.
+    /// This member does not vote now.
     pub(crate) const GUARD: u8 = 5;
     /// The snapshot is invalid.
     pub(crate) const SNAPSHOT: u8 = 6;

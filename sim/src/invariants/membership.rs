@@ -2,8 +2,8 @@
 //! removed members have no influence (Raft paper, section 6; Ongaro's dissertation, section 4.1, and its later
 //! correction: no change before the leader has committed an entry of its own term).
 //!
-//! * Adjacent committed configurations differ by one step: into a joint configuration that changes one voter, out of it
-//!   (or on to the next one over the shared set), or without a change of voters.
+//! * Adjacent committed configurations differ by one step: by one voter, after an entry of the same leader; into a joint
+//!   configuration that changes one voter, or out of it (or on to the next one over the shared set); or not in their voters.
 //! * A leader's log never holds more than one uncommitted configuration of its own term.
 //! * Once a member's removal is committed, it is never elected in a later term, and no entry of it is committed there. A
 //!   tenant may add it again with a new replica.
@@ -122,7 +122,7 @@ impl Members {
     pub fn judge(&self, elected: &BTreeSet<LeaderId>) -> Result<(), String> {
         let mut before: Option<&Configuration> = None;
         let mut removed: BTreeMap<u64, (u64, LeaderId)> = BTreeMap::new();
-        let mut last = None;
+        let (mut last, mut last_leader) = (None, None);
         for (index, (leader_id, found)) in &self.committed {
             if last.is_some_and(|last| last + 1 != *index) {
                 // Some entries were purged before they were seen.
@@ -130,6 +130,7 @@ impl Members {
                 removed.retain(|_, _| !self.may_return);
             }
             last = Some(*index);
+            let follows_own = last_leader.replace(leader_id) == Some(leader_id);
             if let Some((at, by)) = removed.get(&leader_id.1)
                 && leader_id > by
             {
@@ -137,7 +138,8 @@ impl Members {
             }
             let Some(now) = found else { continue };
             if let Some(before) = before {
-                step(before, now).map_err(|why| format!("entry {index}: {why}: {before:?}, then {now:?}"))?;
+                step(before, now, follows_own)
+                    .map_err(|why| format!("entry {index}: {why}: {before:?}, then {now:?}"))?;
                 for id in before.members.difference(&now.members) {
                     removed.insert(*id, (*index, *leader_id));
                 }
@@ -157,11 +159,12 @@ impl Members {
     }
 }
 
-/// Checks the step from one configuration to the next.
-fn step(before: &Configuration, after: &Configuration) -> Result<(), &'static str> {
+/// Checks the step from one configuration to the next. `follows_own`: its leader has written the entry before it too.
+fn step(before: &Configuration, after: &Configuration, follows_own: bool) -> Result<(), &'static str> {
     let one_apart = |a: &BTreeSet<u64>, b: &BTreeSet<u64>| a.symmetric_difference(b).count() <= 1;
     match (&before.voters[..], &after.voters[..]) {
         (a, b) if a == b => Ok(()),
+        ([a], [b]) if one_apart(a, b) => follows_own.then_some(()).ok_or("this is its leader's first entry"),
         // A new leader that finds an unfinished change may go from one joint configuration directly to another:
         // majorities before and after both need a majority of the shared set.
         ([a] | [_, a], [b, c]) if a == b => {

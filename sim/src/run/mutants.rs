@@ -89,14 +89,6 @@ fn busy_queues(plan: &mut Plan) {
     plan.push_every = Duration::from_millis(20);
 }
 
-/// Consumers that hardly ever wait, most of them on followers. So a leader that dies owes many replies.
-fn full_queues(plan: &mut Plan) {
-    busy_queues(plan);
-    plan.push_every = Duration::from_millis(4);
-    plan.machines = 3;
-    plan.tuning.follower_mode = "proxy";
-}
-
 /// Publishers and subscribers.
 fn with_messages(plan: &mut Plan) {
     plan.messengers = 6;
@@ -320,15 +312,6 @@ pub const ROWS: &[MutantSpec] = &[
         faults: LOSSES,
         needs: nothing,
     },
-    // Breaks `a_leader_cut_off_and_killed`, `a_group_that_was_killed`.
-    MutantSpec {
-        mutant: Mutant::Inside(Inside::LeaderRestored),
-        words: "a restarted leader continues to lead in the same term",
-        within: 5,
-        oracles: &[election_safety::NAME],
-        faults: &[Fault::Kill, Fault::Blackout],
-        needs: |plan| plan.fault_every = Duration::from_millis(600),
-    },
     // Breaks `an_isolated_leader`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::NoReconnect),
@@ -398,10 +381,10 @@ pub const ROWS: &[MutantSpec] = &[
     MutantSpec {
         mutant: Mutant::Inside(Inside::BlockingCallRepeated),
         words: "a blocking command with an unknown outcome is proposed again",
-        within: 50,
+        within: 1,
         oracles: &[queues::NAME],
-        faults: &[Fault::Kill],
-        needs: full_queues,
+        faults: &[],
+        needs: |plan| play(plan, "a_pop_whose_reply_is_lost_takes_one_element"),
     },
     MutantSpec {
         mutant: Mutant::Inside(Inside::WriteRepeated),

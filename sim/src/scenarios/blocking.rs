@@ -56,6 +56,29 @@ pub async fn blocked_clients_keep_their_place_under_new_leaders(s: Stage) -> Sce
     Ok(())
 }
 
+/// The leader commits a pop and dies before the client's member hears of it. The client gets that element, and the check of
+/// queues finds the next one still there.
+pub async fn a_pop_whose_reply_is_lost_takes_one_element(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let (mut producer, deaf) = (s.worker(leader), s.others(leader)[0]);
+    let mut worker = s.worker(deaf);
+    // A member's first write opens its epoch, for which it must hear the leader.
+    worker.take(LIST, Duration::from_millis(10), None).await;
+    for _ in 0..2 {
+        producer.push(LIST).await;
+    }
+    s.cut_one_way(&[(leader, deaf)])?;
+    let taking = tokio::spawn(async move { worker.take(LIST, Duration::from_secs(9), None).await });
+    s.wait(50).await;
+    let left = producer.look(LIST).await;
+    expect(matches!(&left.outcome, Outcome::Done(rest) if rest.len() == 1), format!("not popped: {left}"))?;
+    s.kill(leader)?;
+    s.mend()?;
+    let taken = taking.await.map_err(|error| error.to_string())?;
+    expect(element(&taken).is_some(), format!("no element: {taken}"))?;
+    s.start(leader)
+}
+
 /// Clients disconnect just when an element is pushed for them, and others have timed out. All elements are still there.
 pub async fn blocked_clients_that_leave_take_no_element(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;

@@ -60,6 +60,7 @@ pub const ALL: &[Scenario] = &[
         (plan.clients, plan.preload, plan.tuning.snapshot_rate) = (0, 24, 8 << 10);
     }),
     scenario!(blocking::blocked_clients_are_served_through_another_member),
+    scenario!(blocking::a_pop_whose_reply_is_lost_takes_one_element),
     scenario!(blocking::a_timeout_without_a_leader_is_an_unknown_outcome),
     scenario!(blocking::a_served_element_is_gone_for_all_readers, |plan| plan.tuning.step_us = 10 * LONG_STEP_US),
     scenario!(clients::a_request_passed_on_during_hand_overs_runs_once),

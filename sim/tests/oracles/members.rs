@@ -55,6 +55,7 @@ fn single_steps_are_accepted() {
         (2, 2, entry(&[&[1, 2], &[2]], &[1, 2])),
         (2, 2, entry(&[&[2]], &[2])),
         (3, 2, vec![1, 0]),
+        (3, 2, entry(&[&[2, 3]], &[2, 3])),
     ];
     assert_eq!(judged(&log, &[(1, 1), (2, 2), (3, 2)]), Ok(()));
 }
@@ -68,7 +69,9 @@ fn a_joint_configuration_may_lead_into_the_next_one_over_the_set_that_both_share
 
 #[test]
 fn larger_steps_are_found() {
-    let skipped = [(1, 1, entry(&[&[1]], &[1, 2])), (1, 1, entry(&[&[1, 2]], &[1, 2]))];
+    let too_early = [(1, 1, entry(&[&[1]], &[1, 2])), (2, 1, entry(&[&[1, 2]], &[1, 2]))];
+    assert!(judged(&too_early, &[]).unwrap_err().contains("first entry"));
+    let skipped = [(1, 1, entry(&[&[1]], &[1, 2, 3])), (1, 1, entry(&[&[1, 2, 3]], &[1, 2, 3]))];
     assert!(judged(&skipped, &[]).unwrap_err().contains("more than one step"));
     let two = [(1, 1, entry(&[&[1]], &[1, 2, 3])), (1, 1, entry(&[&[1], &[1, 2, 3]], &[1, 2, 3]))];
     assert!(judged(&two, &[]).unwrap_err().contains("more than one voter"));
