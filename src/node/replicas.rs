@@ -135,7 +135,7 @@ impl<'a> Replicas<'a> {
 
     async fn open(&self, home: &Home, record: &Tenant, id: ReplicaId, seed: Option<View>) -> anyhow::Result<()> {
         let (environment, dir, _turn) = (self.environment, self.dir_of(id), self.loads.acquire().await);
-        // openraft reserves 2 MB for each group, which would otherwise get the pages that sled has just used.
+        // The buffers that a group reserves would otherwise get the pages that sled has just used.
         #[cfg(not(madsim))]
         let _purge = quorate_common::metrics::allocator::EagerPurge::begin();
         if record.restoring_on.is_some() && !self.node().has_log(id) {
