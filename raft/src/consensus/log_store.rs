@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
@@ -21,7 +21,7 @@ use quorate_storage::wal::{GroupLog, SyncPolicy};
 use tokio::sync::oneshot;
 
 use crate::api::StateMachine;
-use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
+use crate::codec::entry::{decode_entry, decode_log_id, encode_entry, payload_bytes};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
@@ -62,6 +62,12 @@ pub(crate) struct LogStore {
     skips: Option<Arc<Skips>>,
     /// Whether openraft applies the committed entries while it starts. Otherwise it waits for a leader.
     replays: bool,
+    /// Whether a large entry waits to be applied with its data.
+    holds_large: Arc<AtomicBool>,
+}
+
+fn is_large(entry: &Entry) -> bool {
+    payload_bytes(entry) as u64 > READ_BYTES
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -81,7 +87,7 @@ fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
 
 impl LogStore {
     pub(crate) fn new(log: GroupLog, durable: Durable) -> Self {
-        Self { log, durable, machine: None, skips: None, replays: true }
+        Self { log, durable, machine: None, skips: None, replays: true, holds_large: Arc::default() }
     }
 
     /// Reads entries without the units that are skipped.
@@ -135,12 +141,14 @@ impl LogStore {
     }
 
     pub(crate) fn entries(&self, from: u64, to: u64, limit: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.stored(from, to, limit)?;
-        let amend = |entry| match (&self.skips, &self.machine) {
+        self.stored(from, to, limit)?.map(|entry| entry.map(|entry| self.amend(entry))).collect()
+    }
+
+    fn amend(&self, entry: Entry) -> Entry {
+        match (&self.skips, &self.machine) {
             (Some(skips), Some(machine)) => skips.amend(&**machine, entry),
             _ => entry,
-        };
-        entries.map(|entry| entry.map(amend)).collect()
+        }
     }
 
     fn stored(&self, from: u64, to: u64, limit: u64) -> io::Result<impl Iterator<Item = io::Result<Entry>> + use<>> {
@@ -152,8 +160,21 @@ impl LogStore {
         Ok(found.into_iter().map(|(index, bytes)| read_entry(index, bytes)))
     }
 
+    /// Drops the data of an entry that waits to be applied. One large entry keeps it: a second read would delay heartbeats.
+    fn without_data(&self, entry: Entry) -> Entry {
+        match entry.payload {
+            Payload::Normal(Data::App(_)) if !is_large(&entry) || self.holds_large.swap(true, SeqCst) => {
+                Entry { payload: LEFT_OUT, ..entry }
+            }
+            _ => entry,
+        }
+    }
+
     /// Reads the data that [`RaftLogReader::entries_stream`] has left out of an entry.
     pub(crate) fn complete(&self, entry: Entry) -> io::Result<Entry> {
+        if is_large(&entry) && self.holds_large.swap(false, SeqCst) {
+            return Ok(self.amend(entry));
+        }
         if entry.payload != LEFT_OUT {
             return Ok(entry);
         }
@@ -216,10 +237,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 }
                 let from = next;
                 for entry in self.stored(from, to, READ_BYTES)? {
-                    let mut entry = entry?;
-                    if let Payload::Normal(Data::App(_)) = entry.payload {
-                        entry.payload = LEFT_OUT;
-                    }
+                    let entry = self.without_data(entry?);
                     next = entry.log_id.index() + 1;
                     entries.push(entry);
                 }
