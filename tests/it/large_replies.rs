@@ -1,13 +1,18 @@
 //! The leader returns the same replies to its own clients and to those of a follower, however long they are.
 
 use quorate_testkit::resp::encode_into;
-use quorate_testkit::{Conn, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
 
-use crate::three_members;
+use crate::BINARY;
 
 /// More than the maximum frame size between members.
 const LARGE: usize = 100_000_000;
 const MIDDLE: usize = 5 << 20;
+
+/// With long timeouts: on a slow machine, a debug build takes seconds to copy such values.
+fn three_members() -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).args("--election-timeout-ms 10000 --write-timeout 50s"))
+}
 
 /// Bytes without repeated ranges.
 fn patterned(len: usize, salt: u64) -> Vec<u8> {
