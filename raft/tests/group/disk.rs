@@ -2,6 +2,7 @@
 //! retried.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,8 @@ use uuid::Uuid;
 
 use crate::cluster::{GROUP, LONG, addresses, eventually};
 use crate::toy::Toy;
+
+const SEGMENT_BYTES: u64 = 64 << 10;
 
 struct Alone {
     disk: MemDisk,
@@ -35,7 +38,7 @@ impl Alone {
         let identity = Identity { cluster: Uuid::from_u128(1), member: 1, incarnation: Uuid::from_u128(2) };
         let mut config = NodeConfig::new(identity, self.dir.path(), self.member.peer.clone());
         config.disk = Arc::new(self.disk.clone());
-        config.wal.segment_bytes = 64 << 10;
+        config.wal.segment_bytes = SEGMENT_BYTES;
         let node = Node::open(config).await?;
         let toy = Arc::new(Toy::default());
         let group = node.open_group(GROUP, toy.clone(), Start::Bootstrap(self.member.clone())).await?;
@@ -44,7 +47,8 @@ impl Alone {
 }
 
 async fn add(group: &Group, name: &str, padding: usize) -> Result<Bytes, ProposeError> {
-    group.propose_with_retries(Bytes::from(format!("add {name} 1 {}", "x".repeat(padding))), LONG).await
+    let unit = Bytes::from(format!("add {name} 1 {}", "x".repeat(padding)));
+    tokio::time::timeout(LONG, group.propose_with_retries(unit, LONG)).await.expect("the write gets an answer")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,27 +78,28 @@ async fn a_failed_sync_stops_the_member_and_loses_no_acknowledged_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_rejects_writes_until_there_is_room() {
     let alone = Alone::new();
-    let (_node, group, toy) = alone.start().await;
+    let (node, group, toy) = alone.start().await;
     add(&group, "n", 10).await.unwrap();
+    eventually("the next segment exists", || (node.wal_stats().spare_segments > 0).then_some(())).await;
     alone.disk.set_capacity(Some(0));
-    let mut done = 1;
-    let refused = loop {
-        match add(&group, "n", 4000).await {
-            Ok(_) => done += 1,
-            Err(error) => break error,
-        }
-        assert!(done < 200, "the disk never filled");
-    };
-    assert!(matches!(refused, ProposeError::NoRoom), "{refused}");
-    assert_eq!(toy.value("n"), done, "what was refused was not done");
-    group.read_index().await.expect("reads go on");
+    // The log accepts this write before it learns that the disk is full.
+    let mut accepted = pin!(add(&group, "n", 3 * SEGMENT_BYTES as usize));
+    tokio::select! {
+        outcome = &mut accepted => panic!("a write that does not fit must wait: {outcome:?}"),
+        () = eventually("the disk is full", || (!node.has_room()).then_some(())) => {}
+    }
+    let refused = add(&group, "n", 10).await;
+    assert!(matches!(refused, Err(ProposeError::NoRoom)), "{refused:?}");
+    assert_eq!(toy.value("n"), 1);
+    tokio::time::timeout(LONG, group.read_index()).await.unwrap().expect("reads go on");
     alone.disk.set_capacity(None);
+    accepted.await.unwrap();
     let begun = Instant::now();
     while let Err(error) = add(&group, "n", 10).await {
         assert!(begun.elapsed() < LONG, "{error}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(toy.value("n"), done + 1);
+    assert_eq!(toy.value("n"), 3, "what was refused was not done");
 }
 
 /// Returns the error of a start after `epoch` has changed the store's epoch file.
