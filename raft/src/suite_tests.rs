@@ -133,19 +133,20 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, tempfile::TempDir> 
 }
 
 #[tokio::test]
-async fn entries_that_wait_to_be_applied_hold_no_data_except_for_one_large_entry() {
+async fn entries_that_wait_to_be_applied_hold_a_limited_amount_of_data() {
     let (_dir, mut log, _) = Builder(|| Arc::new(MemDisk::new())).build().await.unwrap();
     let mut written = entries(0..9).entries;
     for entry in &mut written[1..] {
         entry.payload = Payload::Normal(Data::App(
-            vec![entry.index() as u8; [400_000, 2_000_000][entry.index() as usize % 2]].into(),
+            vec![entry.index() as u8; [2_000_000, 400_000][entry.index() as usize % 2]].into(),
         ));
     }
     log.blocking_append(written.clone()).await.unwrap();
     for _ in 0..2 {
-        let waiting: Vec<Entry> = log.entries_stream(0..9).await.try_collect().await.unwrap();
+        let mut waiting: Vec<Entry> = log.entries_stream(0..5).await.try_collect().await.unwrap();
+        waiting.extend(log.entries_stream(5..9).await.try_collect::<Vec<_>>().await.unwrap());
         assert_eq!(waiting[0], written[0], "openraft needs the membership");
-        assert_eq!(waiting[1..].iter().map(payload_bytes).sum::<usize>(), 2_000_000);
+        assert_eq!(waiting[1..].iter().map(payload_bytes).sum::<usize>(), 400_000 + 2_000_000);
         assert!(waiting.into_iter().map(|entry| log.complete(entry).unwrap()).eq(written.clone()));
     }
 }

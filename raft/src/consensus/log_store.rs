@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
@@ -28,6 +28,8 @@ use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig
 
 /// Maximum bytes of entries in one message to a follower, and in one step of reading.
 const READ_BYTES: u64 = 1 << 20;
+/// Entries that wait to be applied keep their data until they hold this much. So a single large entry is read only once.
+const WAITING_BYTES: u64 = 1 << 20;
 /// Stands for the data of an entry that waits to be applied.
 const LEFT_OUT: Payload = Payload::Normal(Data::App(Bytes::new()));
 /// The log of a deleted group is purged up to this index.
@@ -62,12 +64,8 @@ pub(crate) struct LogStore {
     skips: Option<Arc<Skips>>,
     /// Whether openraft applies the committed entries while it starts. Otherwise it waits for a leader.
     replays: bool,
-    /// Whether a large entry waits to be applied with its data.
-    holds_large: Arc<AtomicBool>,
-}
-
-fn is_large(entry: &Entry) -> bool {
-    payload_bytes(entry) as u64 > READ_BYTES
+    /// The bytes of data in the entries that wait to be applied.
+    waiting_bytes: Arc<AtomicU64>,
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -87,7 +85,7 @@ fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
 
 impl LogStore {
     pub(crate) fn new(log: GroupLog, durable: Durable) -> Self {
-        Self { log, durable, machine: None, skips: None, replays: true, holds_large: Arc::default() }
+        Self { log, durable, machine: None, skips: None, replays: true, waiting_bytes: Arc::default() }
     }
 
     /// Reads entries without the units that are skipped.
@@ -141,41 +139,33 @@ impl LogStore {
     }
 
     pub(crate) fn entries(&self, from: u64, to: u64, limit: u64) -> io::Result<Vec<Entry>> {
-        self.stored(from, to, limit)?.map(|entry| entry.map(|entry| self.amend(entry))).collect()
-    }
-
-    fn amend(&self, entry: Entry) -> Entry {
-        match (&self.skips, &self.machine) {
-            (Some(skips), Some(machine)) => skips.amend(&**machine, entry),
-            _ => entry,
-        }
-    }
-
-    fn stored(&self, from: u64, to: u64, limit: u64) -> io::Result<impl Iterator<Item = io::Result<Entry>> + use<>> {
         let found = self.log.read_limited(from..to, limit)?;
         // openraft's task that applies entries outlives its shutdown.
         if found.is_empty() && self.is_deleted() {
             return Err(io::Error::other("the group was deleted"));
         }
-        Ok(found.into_iter().map(|(index, bytes)| read_entry(index, bytes)))
-    }
-
-    /// Drops the data of an entry that waits to be applied. One large entry keeps it: a second read would delay heartbeats.
-    fn without_data(&self, entry: Entry) -> Entry {
-        match entry.payload {
-            Payload::Normal(Data::App(_)) if !is_large(&entry) || self.holds_large.swap(true, SeqCst) => {
-                Entry { payload: LEFT_OUT, ..entry }
-            }
+        let amend = |entry| match (&self.skips, &self.machine) {
+            (Some(skips), Some(machine)) => skips.amend(&**machine, entry),
             _ => entry,
-        }
+        };
+        found.into_iter().map(|(index, bytes)| read_entry(index, bytes).map(amend)).collect()
     }
 
-    /// Reads the data that [`RaftLogReader::entries_stream`] has left out of an entry.
-    pub(crate) fn complete(&self, entry: Entry) -> io::Result<Entry> {
-        if is_large(&entry) && self.holds_large.swap(false, SeqCst) {
-            return Ok(self.amend(entry));
+    /// Counts an entry that waits to be applied, or drops its data if the others hold [`WAITING_BYTES`].
+    fn admit(&self, entry: Entry) -> Entry {
+        if matches!(entry.payload, Payload::Normal(Data::App(_))) && self.waiting_bytes.load(SeqCst) >= WAITING_BYTES {
+            return Entry { payload: LEFT_OUT, ..entry };
         }
+        self.waiting_bytes.fetch_add(payload_bytes(&entry) as u64, SeqCst);
+        entry
+    }
+
+    /// Ends the wait of an entry, and reads the data that [`RaftLogReader::entries_stream`] has left out.
+    pub(crate) fn complete(&self, entry: Entry) -> io::Result<Entry> {
         if entry.payload != LEFT_OUT {
+            // The entries that openraft replays while it starts were never counted.
+            let bytes = payload_bytes(&entry) as u64;
+            self.waiting_bytes.update(SeqCst, SeqCst, |waiting| waiting.saturating_sub(bytes));
             return Ok(entry);
         }
         let index = entry.log_id.index();
@@ -222,7 +212,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// openraft collects all committed entries before it applies the first, and a lagging member may have gigabytes of them. So
-    /// they come without their data, until [`LogStore::complete`].
+    /// most come without their data, until [`LogStore::complete`].
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -236,10 +226,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     tokio::task::yield_now().await;
                 }
                 let from = next;
-                for entry in self.stored(from, to, READ_BYTES)? {
-                    let entry = self.without_data(entry?);
+                for entry in self.entries(from, to, READ_BYTES)? {
                     next = entry.log_id.index() + 1;
-                    entries.push(entry);
+                    entries.push(self.admit(entry));
                 }
                 // The range ends after the log. The state machine detects gaps.
                 if next == from {
