@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 
 use super::maintenance::Maintenance;
 use super::replica::{LeaderInfo, Replica};
@@ -16,7 +17,7 @@ use crate::consensus::lease::LeaseFacts;
 use crate::error::plain;
 use crate::events::Event;
 use crate::runtime::{Instant, spawn};
-use crate::types::{Member, MemberId, Metrics};
+use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
@@ -41,6 +42,17 @@ struct Watch {
     was_member: bool,
 }
 
+/// The metrics whose change needs a look at once. The rest of [`RaftServerMetrics`] changes with each message of the leader.
+#[derive(PartialEq)]
+struct Roles(Vote, ServerState, Option<MemberId>, [Option<LogId>; 2]);
+
+impl Roles {
+    fn of(metrics: &RaftServerMetrics<TypeConfig>) -> Self {
+        let memberships = [&metrics.membership_config, &metrics.committed_membership_config].map(|one| *one.log_id());
+        Self(metrics.vote, metrics.state, metrics.current_leader, memberships)
+    }
+}
+
 /// Runs until the group stops.
 pub(super) async fn watch(replica: Arc<Replica>) {
     let mut metrics = replica.consensus.raft.metrics();
@@ -56,9 +68,14 @@ pub(super) async fn watch(replica: Arc<Replica>) {
         was_member: false,
         replica: replica.clone(),
     };
-    let (mut roles, mut changed_at) = (replica.consensus.raft.server_metrics(), Instant::now());
+    let mut server = replica.consensus.raft.server_metrics();
+    let (mut roles, mut changed_at) = (Roles::of(&server.borrow_watched()), Instant::now());
     let steady = STEADY_POLL_INTERVAL.min(replica.timings.heartbeat / 3);
     loop {
+        let now = Roles::of(&server.borrow_watched());
+        if now != roles {
+            (roles, changed_at) = (now, Instant::now());
+        }
         let seen = metrics.borrow_watched().clone();
         let next_look = watch.look(&seen);
         if replica.is_stopping() || seen.running_state.is_err() {
@@ -85,7 +102,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
         if !rest.is_zero() {
             tokio::select! {
                 biased;
-                _ = roles.changed() => changed_at = Instant::now(),
+                _ = server.wait_until(|now| Roles::of(now) != roles) => {}
                 () = replica.consensus.activity.look.notified(), if replica.is_dependent() => watch.maintenance.run_soon(),
                 () = tokio::time::sleep(rest) => {}
             }
