@@ -18,6 +18,7 @@ use crate::consensus::catch_up::CatchUp;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
+use crate::runtime::Instant;
 use crate::transport::{Answers, Election, Frame, RequestHandler, code};
 
 pub(crate) struct Requests {
@@ -29,13 +30,38 @@ pub(crate) struct Requests {
     pub(crate) snapshots: SnapshotReceiver,
 }
 
+impl Requests {
+    /// Answers a request without entries. openraft answers none while it installs a snapshot, but the leader may need this
+    /// member for its lease. So this gives the same answer as soon as openraft's state allows it.
+    async fn heartbeat(&self, request: Append) -> Result<AppendAnswer, String> {
+        let (vote, last, arrived) = (request.vote, request.prev_log_id, Instant::now());
+        let is_confirmed = async {
+            // The contact has renewed this member's promise not to vote for another leader.
+            let follows = self.raft.with_raft_state(move |state| {
+                *state.vote_ref() == vote
+                    && state.last_leader_contact() >= Some(arrived)
+                    && state.local_committed() >= last.as_ref()
+            });
+            let mut on_disk = self.raft.watch_log_progress();
+            let is_on_disk =
+                on_disk.wait_until(|to| to.as_ref().is_some_and(|to| to.vote == vote && to.last_log_id >= last));
+            follows.await.unwrap_or(false) && is_on_disk.await.is_ok()
+        };
+        tokio::select! {
+            biased;
+            answer = self.raft.append_entries(request) => answer.map_err(|fatal| fatal.to_string()),
+            true = is_confirmed => Ok(Ok(last)),
+        }
+    }
+}
+
 impl RequestHandler for Requests {
     fn append_arrived(&self, request: &Append) {
         self.activity.hear(request.vote.leader_id().term);
         self.catch_up.leader_committed(&request.vote, request.leader_commit.as_ref());
     }
 
-    fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
+    fn append(self: Arc<Self>, mut requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
         Box::pin(async move {
             // Returns whether the stream goes on.
             let answer = |answer: Result<AppendAnswer, String>| match answer {
@@ -45,16 +71,25 @@ impl RequestHandler for Requests {
                     false
                 }
             };
-            let state = (requests, self.log.clone(), answers.clone());
-            let input = futures_util::stream::unfold(state, |(mut requests, log, answers)| async move {
-                let request = requests.recv().await?;
+            let mut first = requests.recv().await;
+            if let Some(request) = first.take_if(|request| request.entries.is_empty())
+                && !answer(self.heartbeat(request).await)
+            {
+                return;
+            }
+            let state = (first, requests, self.log.clone(), answers.clone());
+            let input = futures_util::stream::unfold(state, |(first, mut requests, log, answers)| async move {
+                let request = match first {
+                    Some(request) => request,
+                    None => requests.recv().await?,
+                };
                 // Heartbeats go on: they take next to nothing.
                 if !request.entries.is_empty() && !log.has_reserve() {
                     // This ends the stream: later requests can't be accepted without this one.
                     answers.fail(code::NO_ROOM, "the disk of this member has no room for the log");
                     return None;
                 }
-                Some((request, (requests, log, answers)))
+                Some((request, (None, requests, log, answers)))
             });
             let mut output = std::pin::pin!(self.raft.stream_append(input));
             while let Some(next) = output.next().await {
@@ -120,8 +155,12 @@ mod tests {
     use quorate_storage::wal::{Wal, WalConfig, WalDriver};
 
     use super::*;
-    use crate::suite_tests::{entries, in_memory_with};
+    use crate::consensus::state_machine::{Snapshot, SnapshotData};
+    use crate::suite_tests::{Nothing, entries, in_memory, in_memory_with};
+    use crate::types::SnapshotMeta;
     use crate::{Member, Start};
+
+    const LONG: std::time::Duration = std::time::Duration::from_secs(30);
 
     /// Lets the log write until `work` is done. At other times nothing reaches the disk.
     async fn with_disk<T>(driver: &mut WalDriver, work: impl Future<Output = T>) -> T {
@@ -149,18 +188,38 @@ mod tests {
         let mut append = pin!(requests.raft.append_entries(entries(3..4)));
         assert!(append.as_mut().now_or_never().is_none());
         // This request would confirm the new entry.
-        let mut too_early = pin!(requests.raft.append_entries(entries(4..4)));
+        let mut too_early = pin!(requests.heartbeat(entries(4..4)));
         assert!(too_early.as_mut().now_or_never().is_none());
         let heartbeat = entries(3..3);
         let last = heartbeat.prev_log_id;
-        let answer =
-            tokio::time::timeout(std::time::Duration::from_secs(30), requests.raft.append_entries(heartbeat)).await;
+        let answer = tokio::time::timeout(LONG, requests.heartbeat(heartbeat)).await;
         assert_eq!(answer.expect("an answer without the disk").unwrap(), Ok(last));
         assert!(append.as_mut().now_or_never().is_none() && too_early.as_mut().now_or_never().is_none());
 
         with_disk(&mut driver, append).await.unwrap().unwrap();
         assert_eq!(with_disk(&mut driver, too_early).await.unwrap(), Ok(entries(4..4).prev_log_id));
-        let unknown = with_disk(&mut driver, requests.raft.append_entries(entries(9..9))).await.unwrap();
+        let unknown = with_disk(&mut driver, requests.heartbeat(entries(9..9))).await.unwrap();
         assert!(unknown.is_err(), "this member lacks the entry before");
+    }
+
+    #[tokio::test]
+    async fn heartbeats_do_not_wait_until_a_snapshot_is_installed() {
+        let (_node, group) = in_memory(2, Start::Open(Member::default())).await;
+        let consensus = &group.handle.replica().unwrap().consensus;
+        consensus.raft.append_entries(entries(0..3)).await.unwrap().unwrap();
+
+        let slow_disk = consensus.machine.checkpoints().contents.lock().await;
+        let meta = SnapshotMeta { last_log_id: entries(9..9).prev_log_id, ..consensus.machine.applied().meta() };
+        let snapshot = Snapshot { meta, snapshot: SnapshotData::received(Arc::new(Nothing), Default::default(), 1) };
+        let mut install = pin!(consensus.raft.install_full_snapshot(entries(0..0).vote, snapshot));
+        assert!(install.as_mut().now_or_never().is_none());
+        for heartbeat in [entries(0..0), entries(3..3)] {
+            let last = heartbeat.prev_log_id;
+            let answer = tokio::time::timeout(LONG, consensus.requests.heartbeat(heartbeat)).await;
+            assert_eq!(answer.expect("an answer during the installation").unwrap(), Ok(last));
+        }
+        assert!(install.as_mut().now_or_never().is_none());
+        drop(slow_disk);
+        install.await.unwrap();
     }
 }
