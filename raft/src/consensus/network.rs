@@ -23,7 +23,9 @@ use openraft::raft::{
 use quorate_storage::wal::{GroupLog, SyncPolicy};
 
 use crate::codec::entry::payload_bytes;
-use crate::codec::rpc::{put_append, put_transfer, put_vote_request, read_append_answer, read_vote_response};
+use crate::codec::rpc::{
+    AppendAnswer, put_append, put_transfer, put_vote_request, read_append_answer, read_vote_response,
+};
 use crate::codec::wire::Malformed;
 use crate::consensus::followers::{Followers, Sending};
 use crate::consensus::lease::LastContact;
@@ -36,7 +38,6 @@ use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
 use crate::types::{GroupId, Member, MemberId, TypeConfig, Vote};
 
-type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 type RpcError = RPCError<TypeConfig>;
 
 /// Maximum number of requests of one stream without an answer. The receiver allows more.
@@ -153,7 +154,7 @@ async fn elapsed(held: &mut Option<(AppendEntriesRequest<TypeConfig>, Pin<Box<to
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S> {
-    async fn next(&mut self) -> Option<Result<AppendResult, RpcError>> {
+    async fn next(&mut self) -> Option<Result<AppendAnswer, RpcError>> {
         loop {
             if self.ended || (self.input_ended && self.open.is_empty() && self.held.is_none()) {
                 return None;
@@ -234,7 +235,7 @@ impl<S> AppendStream<S> {
 
     /// Checks whether the member still has what it had acknowledged. openraft assumes that this cannot happen, but a
     /// leader must not fail because another member has lost its disk.
-    fn check(&mut self, answer: AppendResult, sent: Instant) -> Result<AppendResult, RpcError> {
+    fn check(&mut self, answer: AppendAnswer, sent: Instant) -> Result<AppendAnswer, RpcError> {
         let Some(vote) = self.vote else { return Ok(answer) };
         // Even if its log conflicts, the member has accepted this leader.
         if matches!(answer, Ok(_) | Err(AppendError::Conflict { .. })) {
@@ -276,7 +277,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendResult, RpcError> {
+    ) -> Result<AppendAnswer, RpcError> {
         let input = futures_util::stream::iter([rpc]);
         let mut output = self.stream_append(input, option).await?;
         let ended = || Err(RPCError::Network(NetworkError::from_string("the stream ended without an answer")));
@@ -287,7 +288,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendAnswer, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
