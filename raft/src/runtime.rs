@@ -163,6 +163,15 @@ where
     done.await.map_err(io::Error::other)
 }
 
+/// Runs work that copies about `bytes`: on another thread if it would delay heartbeats on this one.
+pub(crate) async fn copying<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    const LARGE_BYTES: usize = 4 << 20;
+    if bytes < LARGE_BYTES { Ok(work()) } else { blocking(work).await }
+}
+
 /// The simulator has one thread, but blocking work takes time there too: usually a little, sometimes a lot. It runs as
 /// a task, so that it goes on if the caller stops waiting, as on a real thread.
 #[cfg(madsim)]

@@ -145,9 +145,12 @@ async fn entries_that_wait_to_be_applied_hold_a_limited_amount_of_data() {
     for _ in 0..2 {
         let mut waiting: Vec<Entry> = log.entries_stream(0..5).await.try_collect().await.unwrap();
         waiting.extend(log.entries_stream(5..9).await.try_collect::<Vec<_>>().await.unwrap());
+        assert_eq!(waiting.len(), written.len());
         assert_eq!(waiting[0], written[0], "openraft needs the membership");
         assert_eq!(waiting[1..].iter().map(payload_bytes).sum::<usize>(), 400_000 + 2_000_000);
-        assert!(waiting.into_iter().map(|entry| log.complete(entry).unwrap()).eq(written.clone()));
+        for (entry, written) in waiting.into_iter().zip(&written) {
+            assert!(log.complete(entry).await.unwrap() == *written);
+        }
     }
 }
 

@@ -502,6 +502,12 @@ impl GroupLog {
         Ok(self.fetch(found)?)
     }
 
+    /// The size of an entry if a read of it needs the disk, else 0.
+    #[must_use]
+    pub fn uncached_bytes(&self, index: u64) -> usize {
+        self.handle.shared.state.lock().uncached_bytes(self.group, index).unwrap_or(0) as usize
+    }
+
     /// Reads entries from disk, adjacent ones with one read.
     fn fetch(&self, found: Vec<(u64, FoundEntry)>) -> Result<Vec<(u64, Bytes)>, WalError> {
         const MAX_READ_BYTES: usize = 1 << 20;

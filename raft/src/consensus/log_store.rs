@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 use crate::api::StateMachine;
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry, payload_bytes};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
+use crate::runtime::copying;
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
@@ -151,6 +152,12 @@ impl LogStore {
         found.into_iter().map(|(index, bytes)| read_entry(index, bytes).map(amend)).collect()
     }
 
+    /// Reads up to [`READ_BYTES`] of entries, or a single larger one.
+    async fn next_entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        let log = self.clone();
+        copying(self.log.uncached_bytes(from), move || log.entries(from, to, READ_BYTES)).await?
+    }
+
     /// Counts an entry that waits to be applied, or drops its data if the others hold [`WAITING_BYTES`].
     fn admit(&self, entry: Entry) -> Entry {
         if matches!(entry.payload, Payload::Normal(Data::App(_))) && self.waiting_bytes.load(SeqCst) >= WAITING_BYTES {
@@ -161,7 +168,7 @@ impl LogStore {
     }
 
     /// Ends the wait of an entry, and reads the data that [`RaftLogReader::entries_stream`] has left out.
-    pub(crate) fn complete(&self, entry: Entry) -> io::Result<Entry> {
+    pub(crate) async fn complete(&self, entry: Entry) -> io::Result<Entry> {
         if entry.payload != LEFT_OUT {
             // The entries that openraft replays while it starts were never counted.
             let bytes = payload_bytes(&entry) as u64;
@@ -169,7 +176,7 @@ impl LogStore {
             return Ok(entry);
         }
         let index = entry.log_id.index();
-        let whole = self.entries(index, index + 1, u64::MAX)?.pop().filter(|whole| whole.log_id == entry.log_id);
+        let whole = self.next_entries(index, index + 1).await?.pop().filter(|whole| whole.log_id == entry.log_id);
         whole.ok_or_else(|| io::Error::other(format!("entry {index} has left the log before it was applied")))
     }
 }
@@ -208,7 +215,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.entries(start, end, READ_BYTES)
+        self.next_entries(start, end).await
     }
 
     /// openraft collects all committed entries before it applies the first, and a lagging member may have gigabytes of them. So
@@ -226,7 +233,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     tokio::task::yield_now().await;
                 }
                 let from = next;
-                for entry in self.entries(from, to, READ_BYTES)? {
+                for entry in self.next_entries(from, to).await? {
                     next = entry.log_id.index() + 1;
                     entries.push(self.admit(entry));
                 }

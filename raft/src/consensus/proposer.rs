@@ -26,7 +26,7 @@ use crate::consensus::state_machine::RaftHandle;
 use crate::counters::Counters;
 use crate::error::ProposeError;
 use crate::gather;
-use crate::runtime::{Instant, Spawner, spawn};
+use crate::runtime::{Instant, Spawner, copying, spawn};
 use crate::types::{Data, Member, MemberId};
 
 type Outcome = Result<Bytes, ProposeError>;
@@ -338,6 +338,16 @@ impl Worker {
         batch
     }
 
+    async fn encode(&self, units: Vec<Bytes>) -> Option<Bytes> {
+        let (machine, bytes) = (self.machine.clone(), units.iter().map(Bytes::len).sum());
+        let encode = move || {
+            let mut entry = BytesMut::new();
+            machine.encode_batch(&units, &mut entry);
+            entry.freeze()
+        };
+        copying(bytes, encode).await.ok().inspect(|entry| self.counters.batch_bytes.record(entry.len() as u64))
+    }
+
     async fn send(&self, batch: Vec<Proposal>, permit: tokio::sync::OwnedSemaphorePermit) {
         if !self.raft.is_leader() {
             // Nothing was appended. This only saves the detour through openraft.
@@ -345,11 +355,7 @@ impl Worker {
             return;
         }
         let units: Vec<Bytes> = batch.iter().map(|w| w.unit.clone()).collect();
-        let mut entry = BytesMut::new();
-        self.machine.encode_batch(&units, &mut entry);
-        drop(units);
         self.counters.batch_units.record(batch.len() as u64);
-        self.counters.batch_bytes.record(entry.len() as u64);
         self.counters.proposals.fetch_add(batch.len() as u64, Relaxed);
         self.counters.in_flight.fetch_add(1, Relaxed);
         self.gate.in_flight.fetch_add(1, SeqCst);
@@ -358,13 +364,16 @@ impl Worker {
 
         let before = self.gate.abandoned.load(SeqCst);
         let (responder, answer) = ProgressResponder::complete_only();
-        let handed_in = self.raft.client_write_ff(Data::App(entry.freeze()), Some(responder)).await;
+        let is_handed_in = match self.encode(units).await {
+            Some(entry) => self.raft.client_write_ff(Data::App(entry), Some(responder)).await.is_ok(),
+            None => false,
+        };
         let (counters, gate, backlog) = (self.counters.clone(), self.gate.clone(), self.backlog.clone());
         spawn(async move {
-            match handed_in {
-                // openraft has stopped and never saw the entry.
-                Err(_) => batch.into_iter().for_each(|w| drop(w.tx.send(Err(ProposeError::Stopped)))),
-                Ok(()) => tokio::select! {
+            match is_handed_in {
+                // openraft or the runtime has stopped, and nothing was appended.
+                false => batch.into_iter().for_each(|w| drop(w.tx.send(Err(ProposeError::Stopped)))),
+                true => tokio::select! {
                     biased;
                     answer = answer => match backlog.runtime().filter(|_| batch.len() > 1) {
                         // Each reply from this thread would take a system call to wake the other one.

@@ -465,7 +465,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             }
             let (mut entry, responder) = item?;
             if let Some(log) = &self.log {
-                entry = log.complete(entry)?;
+                entry = log.complete(entry).await?;
             }
             let replies = self.apply_entry(entry.payload, entry.log_id, responder.is_some()).await?;
             if let Some(responder) = responder {

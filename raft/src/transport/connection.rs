@@ -16,7 +16,7 @@ use super::frame::{self, Frame, Kind, read_failure};
 use super::handshake::{FRAGMENTS, Refusal, Remote};
 use super::lanes::{Lane, Lanes, Outgoing, Queues};
 use crate::api::Pieces;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, copying};
 use crate::types::GroupId;
 
 /// After this silence, this side sends a ping.
@@ -379,7 +379,23 @@ impl Exchange {
         kind: Kind,
         body: impl FnOnce(&mut BytesMut),
     ) -> Result<(), RequestError> {
-        let frame = frame::encode(kind, self.group, self.request, body);
+        self.push(lane, frame::encode(kind, self.group, self.request, body)).await
+    }
+
+    /// Like [`Exchange::send`], for a body of about `bytes`, which may be large.
+    pub(crate) async fn send_large(
+        &self,
+        lane: Lane,
+        kind: Kind,
+        bytes: usize,
+        body: impl FnOnce(&mut BytesMut) + Send + 'static,
+    ) -> Result<(), RequestError> {
+        let (group, request) = (self.group, self.request);
+        let frame = copying(bytes, move || frame::encode(kind, group, request, body)).await;
+        self.push(lane, frame.map_err(|error| RequestError::Unknown(error.to_string()))?).await
+    }
+
+    async fn push(&self, lane: Lane, frame: Bytes) -> Result<(), RequestError> {
         let permit = self.connection.budget(lane, frame.len()).await?;
         self.connection.push(lane, Outgoing { frame, taken: None, permit })
     }

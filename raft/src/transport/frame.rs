@@ -25,6 +25,8 @@ pub(super) const FRAGMENT_BYTES: usize = 256 << 10;
 pub(super) const WHOLE_BODY_BYTES: usize = FRAGMENT_BYTES - HEAD_BYTES - 4;
 /// Number of queues whose long frames travel in fragments. Each has at most one under way.
 pub(super) const FRAGMENTED_QUEUES: usize = 2;
+/// Once this much of a frame has arrived, room for all of it is reserved.
+const PROOF_BYTES: usize = 1 << 20;
 
 /// The kind of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,10 +207,10 @@ fn take(buffer: &mut BytesMut, limit: usize) -> io::Result<Option<Frame>> {
         return Err(invalid(format!("a frame of {length} bytes (allowed: {HEAD_BYTES} to {limit})")));
     }
     if buffer.len() < 4 + length {
-        // Reserves room for the whole frame, but at most 1 MiB at a time: a wrong length must not take memory for data
-        // that never arrives.
+        // A wrong length must not take memory for data that never arrives. But a buffer that grows in steps is copied, and
+        // that delays heartbeats.
         let missing = 4 + length - buffer.len();
-        buffer.reserve(missing.min(1 << 20));
+        buffer.reserve(if buffer.len() < PROOF_BYTES { missing.min(PROOF_BYTES) } else { missing });
         return Ok(None);
     }
     buffer.advance(4);

@@ -463,6 +463,12 @@ impl State {
         out
     }
 
+    pub(super) fn uncached_bytes(&self, group: u64, index: u64) -> Option<u32> {
+        let state = self.groups.get(&group)?;
+        let at = usize::try_from(index.checked_sub(state.first_index()?)?).ok()?;
+        (at < state.slots.len() - state.cached.len()).then(|| state.slots[at].bytes)
+    }
+
     pub(super) fn index_bytes(&self) -> u64 {
         let of_group = |group: &GroupState| {
             group.slots.capacity() * size_of::<Slot>() + group.cached.capacity() * size_of::<Bytes>()
