@@ -155,6 +155,8 @@ fn a_tenant_has_a_port_that_sentinels_announce() {
     let mut sentinel = Conn::open(cluster.sentinels()[0]).unwrap();
     let masters = shown(&mut sentinel, "SENTINEL MASTERS");
     assert!(masters.contains("shop") && !masters.contains("blog"), "{masters}");
+    // With two tenants, the members would balance their leaders again.
+    run(member, "tenant delete blog --yes");
     for (id, port) in [(2, port + offset), (1, port)] {
         run(member, &format!("leader transfer {id} --tenant shop"));
         let named = |sentinel: &mut Conn| sentinel.cmd("SENTINEL GET-MASTER-ADDR-BY-NAME shop").unwrap().items().pop();
