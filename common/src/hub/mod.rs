@@ -343,6 +343,8 @@ pub struct Hub {
     monitors: Monitors,
     /// The interests of the table and of the caches, readable without a lock.
     interests: AtomicU32,
+    /// The events of `notify-keyspace-events`, likewise.
+    announced: AtomicU32,
     /// The generation of the settings that the table uses.
     generation: AtomicU64,
     deliveries: Deliveries,
@@ -361,6 +363,7 @@ impl Hub {
             caches: Mutex::default(),
             monitors: Monitors::default(),
             interests: AtomicU32::new(0),
+            announced: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             deliveries: Deliveries::default(),
             subscribed: Notify::new(),
@@ -385,6 +388,7 @@ impl Hub {
         self.change(|table| {
             table.limit = limit;
             table.announced = Announced::parse(&self.settings.notify_keyspace_events());
+            self.announced.store(table.announced.interest().bits(), SeqCst);
         });
         self.with_caches(|caches, post| {
             caches.max_keys = self.settings.tracking_table_max_keys();
@@ -645,6 +649,12 @@ impl Hub {
         self.follow_settings();
         let monitors = if self.monitors.any() { Interests::SCRIPT_CALLS } else { Interests::NONE };
         Interests::from_bits(self.interests.load(SeqCst)).and(monitors)
+    }
+
+    /// Returns the effects that a subscriber on any member can receive.
+    pub fn possible_subscriptions(&self) -> Interests {
+        self.follow_settings();
+        Interests::from_bits(self.announced.load(SeqCst)).and(Interests::MESSAGES)
     }
 
     /// Invalidates what an entry has changed, and queues its messages and events. `wanted` is the result of

@@ -63,7 +63,7 @@ impl Engine {
             Some(timeout) => self.keyspace.try_write_for(timeout)?,
             None => self.keyspace.write(),
         };
-        let (wanted, collected) = (self.interests(), self.feed.collected());
+        let (wanted, collected) = (self.interests(), self.collected());
         let effects = wanted.and(collected);
         let awaits = |number| self.calls.awaits(number);
         let (owner, show) = (self.calls.owner(), Some(&self.show));

@@ -58,12 +58,6 @@ pub(crate) struct Feed {
     demand: Signal,
 }
 
-impl Feed {
-    pub(super) fn collected(&self) -> Interests {
-        Interests::from_bits(self.collected.load(SeqCst))
-    }
-}
-
 impl Engine {
     /// Whether this member's clients rely on a feed. Then they must not read this member's keys.
     #[inline]
@@ -105,6 +99,14 @@ impl Engine {
     /// Sets what the replica collects for other members, from the next entry on.
     pub(crate) fn collect(&self, interests: Interests) {
         self.feed.collected.store(interests.bits(), SeqCst);
+    }
+
+    /// What the replica collects for other members. A history has messages and events even if nobody has asked for them: a
+    /// replica that has just started does not know the subscribers yet, and a feed would not notice the gap.
+    pub(super) fn collected(&self) -> Interests {
+        let asked = Interests::from_bits(self.feed.collected.load(SeqCst));
+        let hub = self.hub.get().filter(|_| asked.meets(Interests::ALL_OWNERS));
+        hub.map_or(asked, |hub| asked.and(hub.possible_subscriptions()))
     }
 
     /// The replica's history. `applied` returns its last applied entry, which need not have reached the engine.

@@ -187,6 +187,7 @@ pub const ALL: &[Scenario] = &[
         plan.use_tenant();
         (plan.latency_ms, plan.tuning.election_ms, plan.tuning.write_timeout_ms) = ((5, 5), 400, 10_000);
     }),
+    scenario!(placement::replicas_that_have_just_started_keep_messages_and_events, Plan::use_tenant),
     scenario!(placement::a_tenant_without_a_majority_does_not_keep_the_log_from_shrinking, |plan| {
         plan.use_tenant();
         plan.tuning.checkpoint_log_bytes = 64 << 10;

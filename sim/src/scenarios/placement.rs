@@ -104,6 +104,33 @@ pub async fn a_write_is_not_repeated_after_a_gap_in_the_feed(s: Stage) -> Scenar
     expect(reply.error().is_some_and(|error| error.starts_with(b"UNKNOWN")), format!("INCR returned {reply:?}"))
 }
 
+/// They apply the entries before they learn that a member without a replica has a subscriber.
+pub async fn replicas_that_have_just_started_keep_messages_and_events(s: Stage) -> ScenarioResult {
+    let ((leader, followers), (_, others)) = (leader_and_followers(&s)?, holders(&s));
+    let (mut subscriber, mut direct) = (s.connection(others[0]).await?, s.connection(leader).await?);
+    say(&mut subscriber, &["CONFIG", "SET", "notify-keyspace-events", "E$"]).await?;
+    say(&mut subscriber, &["PSUBSCRIBE", "*"]).await?;
+    s.cut(&[others[0]], &followers)?;
+    for number in followers {
+        s.machine(number)?.kill(false);
+        s.start(number)?;
+        s.wait(2000).await;
+    }
+    s.cut(&[others[0]], &[leader])?;
+    let script = "redis.call('PUBLISH', 'news', 'published') redis.call('SET', KEYS[1], 'v')";
+    direct.send(&[["EVAL", script, "1", "written"].map(str::to_owned).to_vec()]).await?;
+    s.wait(100).await;
+    s.machine(leader)?.kill(false);
+    s.mend()?;
+    // What the leader has sent must not arrive.
+    s.cut(&[others[0]], &[leader])?;
+    for text in ["published", "written"] {
+        let message = format!("{:?}", subscriber.reply(Duration::from_secs(5)).await?);
+        expect(message.contains(text), format!("the subscriber got {message} instead of {text}"))?;
+    }
+    Ok(())
+}
+
 /// The last replica has an entry that is never committed.
 pub async fn a_tenant_without_a_majority_does_not_keep_the_log_from_shrinking(s: Stage) -> ScenarioResult {
     let (leader, followers) = leader_and_followers(&s)?;
