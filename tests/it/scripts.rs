@@ -189,8 +189,8 @@ fn followers_without_memory_for_a_script_stop_instead_of_skipping_it() {
         let limit = format!("--as={}", (kilobytes.parse::<u64>().unwrap() << 10) + (32 << 20));
         assert!(std::process::Command::new("prlimit").args(["--pid", &pid, &limit]).status().unwrap().success());
     }
-    let large = "local s = string.rep('x', 1e6) local t = {} for i = 1, 100 do t[i] = s .. i end
-                 return redis.call('set', 'k', 'new')";
+    // In one piece. Many small ones would leave no memory, and any other thread could fail first.
+    let large = "string.rep('x', 8e7) return redis.call('set', 'k', 'new')";
     assert_eq!(conn.call(&["EVAL", large, "0"]).unwrap(), Value::ok());
     for at in followers {
         let member = &mut cluster.members[at];
