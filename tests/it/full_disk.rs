@@ -177,17 +177,22 @@ fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
     }
     let mut conn = cluster.members[0].conn();
     disk.fill(&mut cluster.members[0]);
-    let refused = write_until_refused(&mut conn, 0);
+    let (mut next, end) = (0, Instant::now() + TIMEOUT);
+    let write = |conn: &mut Conn, next: &mut usize| match set(conn, *next) {
+        value if value == Value::ok() => *next += 1,
+        Value::Error(text) => assert!(Instant::now() < end && !text.starts_with("UNKNOWN"), "{text}"),
+        other => panic!("{other:?}"),
+    };
+    // The leader may hand over before it has rejected a write.
+    while conn.info("persistence", "log_has_room") == "1" {
+        assert!(next < 1000, "the disk never filled");
+        write(&mut conn, &mut next);
+    }
     let leader = wait_until("another member leads", || cluster.find_leader().filter(|leader| *leader != 0));
     // The same connection to the member with the full disk: it serves its clients through the new leader.
-    let end = Instant::now() + TIMEOUT;
-    let mut next = refused;
-    while next < refused + 100 {
-        match set(&mut conn, next) {
-            value if value == Value::ok() => next += 1,
-            Value::Error(text) => assert!(Instant::now() < end && !text.starts_with("UNKNOWN"), "{text}"),
-            other => panic!("{other:?}"),
-        }
+    let last = next + 100;
+    while next < last {
+        write(&mut conn, &mut next);
     }
     check(&mut conn, 0..next);
     assert!(cluster.members[0].is_running() && cluster.members[0].process().ended().is_none());
