@@ -59,7 +59,8 @@ impl Cache {
     async fn connect(&mut self) -> Option<()> {
         let machine = self.chance.between(1, self.run.machines().len() as u64) as usize;
         self.connection = Connection::open(&self.run.plan, machine, TIMEOUT).await;
-        self.ask("HELLO 3").await?;
+        // A member that cannot confirm its users returns an error, and RESP2 has no invalidations.
+        self.ask("HELLO 3").await.filter(|reply| reply.error().is_none())?;
         let mode = *self.chance.pick(MODES);
         // Until an upgrade is complete, this is an error.
         matches!(self.ask(mode).await?, Reply::Simple(_)).then_some(())
