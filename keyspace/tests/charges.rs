@@ -192,7 +192,9 @@ fn charges_follow_the_work_and_are_the_same_after_a_snapshot() {
         // The fixed time varies more than the time of a short call.
         let is_undercharged = |took: f64| took > 20.0 * fixed + 4.0 * slow * charge;
         let took = if is_undercharged(one.min(other)) { least(member, &call) } else { one.min(other) };
-        if is_undercharged(took) || charge * fast.min(slow) > 30.0 * took {
+        // The speed of the machine may have changed since the reference was measured.
+        let is_overcharged = |unit: f64| charge * unit > 30.0 * took;
+        if is_undercharged(took) || is_overcharged(fast.min(slow)) && is_overcharged(time_of_unit("SMEMBERS set0")) {
             outliers.push(format!("{line}: charged {charge}, took {took:.0}"));
         }
     }
