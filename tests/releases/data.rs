@@ -2,9 +2,11 @@
 
 use super::{home, succeed, two_members};
 use crate::BINARY;
+use crate::tenants::log_in;
 use quorate_testkit::resp::{decode, encode, reply_length, split_line};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
 use std::fs;
+use std::mem::{replace, take};
 use std::path::Path;
 
 const ARCHIVE: &str = "data.tar.gz";
@@ -16,12 +18,34 @@ pub fn record(binary: &Path, release: &Path) {
     let mut cluster = two_members(binary);
     let (leader, root) = (&cluster.members[0], cluster.root().to_owned());
     let (mut conn, mut blocked, mut reads) = (leader.conn(), Vec::new(), Vec::new());
+    // The connection to each earlier tenant, its reads, and the login to the next one.
+    let mut finished = Vec::new();
     let workload = fs::read_to_string(home().join("workload.txt")).unwrap();
     for line in workload.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
         let reply = match first {
             "checkpoint" => {
-                assert!(http::post(leader.admin, "/v1/snapshot", &serde_json::json!({})).unwrap().is_ok());
+                assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
+                continue;
+            }
+            "quorate" => {
+                let words: Vec<&str> = rest.split(' ').collect();
+                succeed(binary, &[&words[..], &["--admin", &leader.admin_url()]].concat());
+                continue;
+            }
+            "tenant" => {
+                let (name, password) = (rest.split(' ').next().unwrap(), root.join("password"));
+                fs::write(&password, name).unwrap();
+                let (admin, password) = (leader.admin_url(), password.display().to_string());
+                let words = ["tenant", "create", "--admin", &admin, "--password-file", &password];
+                succeed(binary, &words.into_iter().chain(rest.split(' ')).collect::<Vec<_>>());
+                let login = split_line(&format!("AUTH {name}.default {name}"));
+                finished.push((replace(&mut conn, log_in(leader, name)), take(&mut reads), login));
+                continue;
+            }
+            "changes" => {
+                let [id, index] = ["change_log_id", "change_log_index"].map(|field| conn.info("replication", field));
+                reads.push(split_line(&format!("CHANGES {id} {index} COUNT {rest}")));
                 continue;
             }
             "read" => {
@@ -51,7 +75,11 @@ pub fn record(binary: &Path, release: &Path) {
         }
     }
     assert!(http::delete(leader.admin, "/v1/members/2").unwrap().is_ok());
-    fs::write(root.join("contents"), contents(&mut conn, reads)).unwrap();
+    let earlier = finished
+        .iter_mut()
+        .map(|(conn, reads, login)| [contents(conn, take(reads)), encode(login), b"+OK\r\n".into()].concat());
+    let all: Vec<Vec<u8>> = earlier.chain([contents(&mut conn, reads)]).collect();
+    fs::write(root.join("contents"), all.concat()).unwrap();
     succeed(binary, &["backup", "--admin", &leader.admin_url(), &root.join("backup").display().to_string()]);
     // A clean stop would take another checkpoint.
     cluster.members[0].kill();
@@ -135,12 +163,12 @@ fn unpack(release: &Path) -> Cluster {
 pub fn check_directory(release: &Path) {
     let mut cluster = unpack(release);
     succeed(Path::new(BINARY), &["log", "verify", "--dir", &cluster.members[0].dir.display().to_string()]);
-    compare(&mut cluster, release);
+    compare(&mut cluster, release, true);
     let output = cluster.members[0].output();
     assert!(output.contains("checkpoint loaded") && output.contains("replayed the log after"), "{output}");
     // Once more, from a checkpoint that this build has written on top of the old one.
     assert!(cluster.members[0].stop().success());
-    compare(&mut cluster, release);
+    compare(&mut cluster, release, true);
 }
 
 pub fn check_backup(release: &Path) {
@@ -149,11 +177,11 @@ pub fn check_backup(release: &Path) {
     let [backup, dir] =
         [&cluster.root().join("backup"), &cluster.members[0].dir].map(|path| path.display().to_string());
     succeed(Path::new(BINARY), &["restore", &backup, "--dir", &dir]);
-    compare(&mut cluster, release);
+    compare(&mut cluster, release, false);
 }
 
-/// Starts the member, and compares its replies with those of the release.
-fn compare(cluster: &mut Cluster, release: &Path) {
+/// Starts the member, and compares its replies with those of the release. A backup has no change log.
+fn compare(cluster: &mut Cluster, release: &Path, has_changes: bool) {
     let contents = fs::read(cluster.root().join("contents")).unwrap();
     let member = &mut cluster.members[0];
     member.start();
@@ -172,7 +200,7 @@ fn compare(cluster: &mut Cluster, release: &Path) {
             let mut found = leaves(&found).into_iter();
             leaves(&expected).into_iter().all(|leaf| found.any(|other| other == leaf))
         };
-        if found != expected && !is_extended {
+        if found != expected && !is_extended && (has_changes || request.items()[0] != Value::bulk("CHANGES")) {
             let [request, expected, found] = [request, expected, found].map(|value| format!("{value:?}"));
             differences.push(format!("{request}\n  was {expected:.400}\n  is  {found:.400}"));
         }

@@ -159,7 +159,7 @@ fn routes(member: &Member, found: &mut Entries) {
             }
         }
     }
-    for path in ["/v1/status", "/v1/members"] {
+    for path in ["/v1/status", "/v1/members", "/v1/tenants", "/v1/shards"] {
         fields(&member.ask(path).unwrap().json(), &format!("json GET {path} "), found);
     }
     for path in ["/v1/snapshot", "/v1/check", "/v1/members/99/promote"] {
@@ -196,7 +196,7 @@ fn printed_json(binary: &Path, cluster: &mut Cluster, found: &mut Entries) {
     let [backup, restored, dir] =
         ["backup", "restored", "m1"].map(|name| cluster.root().join(name).display().to_string());
     let admin = cluster.members[0].admin_url();
-    for name in ["status", "member list", "snapshot", "check"] {
+    for name in ["status", "member list", "snapshot", "check", "tenant list", "shard list", "follow status"] {
         print(name, &["--admin", &admin]);
     }
     print("backup", &["--admin", &admin, &backup]);

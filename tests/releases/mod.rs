@@ -3,9 +3,10 @@
 mod data;
 mod interface;
 
+use crate::stale_reads::read_from_a_replaced_leader;
 use crate::tenants::{create, has, log_in, try_run};
 use crate::{BINARY, ok};
-use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -24,6 +25,10 @@ fn releases() -> Vec<PathBuf> {
 
 fn run(program: &Path, words: &[&str]) -> Output {
     Command::new(program).args(words).output().unwrap_or_else(|error| panic!("{}: {error}", program.display()))
+}
+
+fn released_binary() -> PathBuf {
+    std::env::var("RELEASE_BINARY").expect("set RELEASE_BINARY").into()
 }
 
 /// Runs a program that must succeed.
@@ -68,13 +73,14 @@ fn the_backup_of_every_release_is_restored_with_all_contents() {
 #[test]
 #[ignore = "needs the binary of a release: see README.md"]
 fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
-    let released = std::env::var("RELEASE_BINARY").expect("set RELEASE_BINARY");
-    let mut cluster = Cluster::start(ClusterOptions::new(released).members(3));
-    let mut count = 0;
+    let mut cluster = Cluster::start(ClusterOptions::new(released_binary()).members(3));
+    create(&cluster.members[0], "shop --shards 2");
+    let level = |cluster: &Cluster| cluster.members[2].status().unwrap()["feature_level"].clone();
+    let (released_level, mut count) = (level(&cluster), 0);
     for upgraded in [2, 1, 0] {
-        let mut conn = cluster.members[(upgraded + 1) % 3].conn();
-        let refusal = try_run(&cluster.members[2], "tenant create early").unwrap_err();
-        assert!(upgraded == 2 || refusal.contains("not all members run"), "{refusal}");
+        let other = &cluster.members[(upgraded + 1) % 3];
+        let (mut default, mut shop) = (other.conn(), log_in(other, "shop"));
+        assert_eq!(level(&cluster), released_level);
         std::thread::scope(|scope| {
             let upgrade = scope.spawn(|| {
                 assert!(cluster.members[upgraded].stop().success());
@@ -83,21 +89,49 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
             });
             while !upgrade.is_finished() {
                 count += 1;
-                assert_eq!(conn.cmd("INCR count").unwrap(), Value::Int(count));
+                assert_eq!(default.cmd("INCR count").unwrap(), Value::Int(count));
+                has(&mut default, "count", &count.to_string());
+                ok(&mut shop, &format!("MSET a {count} b {count}"));
+                has(&mut shop, "a", &count.to_string());
             }
         });
     }
-    create(&cluster.members[0], "shop");
-    ok(&mut log_in(&cluster.members[1], "shop"), "SET count 0");
-    cluster.members.iter().for_each(|member| has(&mut member.conn(), "count", &count.to_string()));
+    wait_until("the group has the newest level", || (level(&cluster) == quorate_keyspace::LEVEL).then_some(()));
+    for member in &cluster.members {
+        has(&mut member.conn(), "count", &count.to_string());
+        has(&mut log_in(member, "shop"), "b", &count.to_string());
+    }
     try_run(&cluster.members[0], "check").unwrap();
+}
+
+#[test]
+#[ignore = "needs the binary of a release: see README.md"]
+fn a_group_of_mixed_versions_and_election_timeouts_answers_no_stale_read() {
+    let (released, current) = (released_binary(), PathBuf::from(BINARY));
+    for (leader, followers) in [(&current, &released), (&released, &current)] {
+        let mut cluster = Cluster::prepare(ClusterOptions::new(&released).args("--write-timeout 2s"));
+        for args in ["--election-timeout-ms 2000", "", ""] {
+            cluster.grow(args);
+        }
+        for (at, binary) in [(0, leader), (1, followers), (2, followers)] {
+            assert!(cluster.members[at].stop().success());
+            cluster.members[at].start_as(binary);
+            cluster.wait_settled();
+        }
+        cluster.transfer_leader(Some(0));
+        let knows_lease =
+            |member: &Member| fs::read_to_string(member.dir.join("promise")).is_ok_and(|ms| ms == "3000\n");
+        wait_until("the followers know the lease", || {
+            (leader == &current || cluster.members[1..].iter().all(knows_lease)).then_some(())
+        });
+        read_from_a_replaced_leader(&mut cluster);
+    }
 }
 
 #[test]
 #[ignore = "adds a release: see README.md"]
 fn record() {
-    let variable = |name| std::env::var(name).unwrap_or_else(|_| panic!("set {name}"));
-    let (binary, release) = (PathBuf::from(variable("RELEASE_BINARY")), home().join(variable("RELEASE")));
+    let (binary, release) = (released_binary(), home().join(std::env::var("RELEASE").expect("set RELEASE")));
     let earlier = interface::released();
     let new = interface::of(&binary).into_iter().filter(|entry| !earlier.contains(entry));
     let list: String = new.map(|entry| entry + "\n").collect();
