@@ -188,7 +188,7 @@ pub struct StatusView {
     /// they meet.
     #[serde(default)]
     pub time_ahead_ms: u64,
-    /// Settings of this member that have no effect, and how to apply them.
+    /// Problems that need an operator, such as settings that have no effect, and what to do about them.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// Why the member has failed, if it has.
@@ -226,7 +226,7 @@ pub struct MemberView {
     pub matched: Option<u64>,
     /// Number of entries that it lacks.
     pub lag: Option<u64>,
-    /// `ok`, `lagging`, `unreachable`, or `unknown` without a leader.
+    /// `ok`, `lagging`, `unreachable`, `disk full`, `disk hangs`, `lost data`, `removed`, or `unknown` without a leader.
     pub health: String,
     /// How far its wall clock is ahead of the time that a majority of the voters agrees on, in milliseconds; null
     /// without a recent reading.
@@ -287,7 +287,8 @@ impl MembersView {
     /// answering member does not belong to it.
     pub fn lost_majority(&self) -> Option<LostMajority> {
         let voters: Vec<&MemberView> = self.members.iter().filter(|member| member.voter).collect();
-        let silent = voters.iter().filter(|member| matches!(member.health.as_str(), "unreachable" | "lost data"));
+        let silent =
+            voters.iter().filter(|member| matches!(member.health.as_str(), "unreachable" | "lost data" | "disk hangs"));
         let missing: Vec<(u64, String)> = silent.map(|member| (member.id, member.peer.clone())).collect();
         let (all, needed) = (voters.len(), voters.len() / 2 + 1);
         let lost = !self.removed && !voters.is_empty() && all - missing.len() < needed;

@@ -11,7 +11,7 @@ use crate::api::{MembersView, Request, StatusView, TenantView};
 use crate::backend::BoxFuture;
 use crate::metrics::group_metrics;
 pub use crate::metrics::power_histogram;
-use crate::service::AdminService;
+use crate::service::{AdminService, disk_hangs};
 use crate::tenants::list_groups;
 
 /// Timeout for the leader to confirm its leadership.
@@ -74,6 +74,8 @@ impl AdminService {
     pub async fn readyz(&self, verbose: bool, exclude: &[String]) -> Report {
         let status = self.backend().status().await;
         let mut checks = live(&status, self.backend().local().disk_failure());
+        // Not in `/livez`: a process cannot end while it waits for its disk.
+        checks.push(Check::new("sync", status.disk_hangs.map(disk_hangs)));
         // Only a warning: all members fill up together, and clients must still reach them to delete keys.
         checks.push(Check { name: "memory", failure: self.backend().local().memory_warning(), warning: true });
         checks.push(Check::new("running", self.stopping().then(|| "this member is shutting down".into())));

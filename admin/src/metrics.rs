@@ -159,6 +159,12 @@ pub(crate) fn group_metrics(page: &mut Page, status: &GroupStatus) {
     );
     let full = f64::from(status.no_room);
     page.gauge("quorate_disk_full", "1 if the disk is too full for the log, a checkpoint or a snapshot.", full);
+    let hung = status.disk_hangs.unwrap_or_default().as_secs_f64();
+    page.gauge(
+        "quorate_disk_hung_seconds",
+        "Time for which a write or sync of the log has hung; 0 below five seconds.",
+        hung,
+    );
     let counters = [
         ("quorate_checkpoint_failures_total", "Failed checkpoints.", status.checkpoint_failures),
         ("quorate_raft_proposals_total", "Units of commands proposed to the log.", status.proposals),

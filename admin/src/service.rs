@@ -15,6 +15,7 @@ use quorate_raft::{
     ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, SnapshotProgress, Trouble,
 };
 use quorate_shard::executor::ExecError;
+use quorate_shard::roster::Listed;
 use quorate_shard::tenants::Registry;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -335,6 +336,8 @@ impl AdminService {
                 .unapplied_settings()
                 .into_iter()
                 .chain(self.links.get().and_then(|links| links.warning()))
+                .chain(status.disk_hangs.map(disk_hangs))
+                .chain(mixed_sync_policies(&local.profiles(&status)))
                 .collect(),
             failed: status.failed.or_else(|| local.disk_failure()),
         }
@@ -347,6 +350,10 @@ impl AdminService {
         let mut members: Vec<_> =
             status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
         for (view, listed) in members.iter_mut().zip(self.backend.local().profiles(&status)) {
+            // Consensus may be waiting for that disk, so that the member seems unreachable.
+            if listed.profile.disk_hangs && listed.status.encrypted.is_some() {
+                view.health = DISK_HANGS.to_owned();
+            }
             (view.zone, view.maxmemory) =
                 (listed.profile.zone, Some(listed.profile.maxmemory).filter(|bytes| *bytes > 0));
         }
@@ -477,6 +484,29 @@ impl Service for PeerService {
     }
 }
 
+/// The health of a member whose disk hangs.
+const DISK_HANGS: &str = "disk hangs";
+
+/// The warning of a member whose disk has hung for this time.
+pub(super) fn disk_hangs(time: Duration) -> String {
+    format!(
+        "the disk hangs: a write or sync of the log has not returned for {} seconds, so this member accepts no entries. Check \
+         the disk and the kernel's log",
+        time.as_secs()
+    )
+}
+
+/// A warning if only some voters sync before they acknowledge.
+fn mixed_sync_policies(members: &[Listed]) -> Option<String> {
+    let voters = members.iter().filter(|member| member.status.voter);
+    let (lazy, strict): (Vec<_>, Vec<_>) = voters.partition(|member| member.profile.syncs_later);
+    let (lazy, strict) = (lazy.first()?.status.id, strict.first()?.status.id);
+    Some(format!(
+        "member {strict} has appendfsync always, but member {lazy} does not, so a power failure can lose acknowledged writes: \
+         set it on all members"
+    ))
+}
+
 fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) -> MemberView {
     let here = member.id == status.id;
     let leads = status.role == Role::Leader;
@@ -484,6 +514,7 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
     let health = match member.healthy {
         _ if member.trouble == Some(Trouble::LostData) => "lost data",
         healthy if member.trouble == Some(Trouble::NoRoom) && (here || healthy != Some(false)) => "disk full",
+        healthy if member.trouble == Some(Trouble::DiskHangs) && (here || healthy != Some(false)) => DISK_HANGS,
         _ if here && status.removed => "removed",
         _ if here => "ok",
         Some(false) => "unreachable",

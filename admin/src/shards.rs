@@ -142,10 +142,11 @@ impl AdminService {
         for tenant in process.tenants.open.all() {
             leads.extend(lead_of(&tenant).await);
         }
+        let disk_hangs = self.backend().status().await.disk_hangs.is_some();
         let evictable = local.main().filter(|main| main.engine().has_policy());
         Report {
             zone: process.settings.zone().map(|zone| zone.to_string()),
-            is_fit: local.main().is_some_and(|main| main.node().has_room()) && !self.stopping(),
+            is_fit: local.main().is_some_and(|main| main.node().has_room()) && !disk_hangs && !self.stopping(),
             used: (process.metrics.all_allocated_bytes())
                 .saturating_sub(evictable.map_or(0, |main| main.engine().with(View::footprint))),
             limit: process.settings.maxmemory(),

@@ -48,6 +48,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
+      - alert: QuorateDiskHangs
+        expr: quorate_disk_hung_seconds > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs"
       - alert: QuorateMemoryNearLimit
         expr: quorate_memory_counted_bytes / (quorate_memory_limit_bytes > 0) > 0.9
           unless increase(quorate_evicted_keys_total[1h]) > 0

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,9 @@ use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
 use crate::api::{Pieces, Service, ServiceId, StateMachine};
 use crate::config::{ClientAddress, Dependent, NodeConfig, Start};
+use crate::consensus::disk_watch::{self, DiskWatch};
 use crate::consensus::log_store::{Durable, LogStore};
+use crate::consensus::promise::Promises;
 use crate::consensus::{Consensus, Host, raft_config};
 use crate::error::{CallError, NodeError};
 use crate::group::Group;
@@ -44,6 +46,8 @@ struct Inner {
     transport: Transport,
     groups: Arc<Groups>,
     siblings: Arc<Siblings<Handle>>,
+    promises: Arc<Promises>,
+    disk: Arc<DiskWatch>,
     /// The runtime on which the node was opened.
     consensus: Spawner,
     stopped: AtomicBool,
@@ -72,6 +76,18 @@ fn log_error(error: WalError) -> NodeError {
 fn checkpoint_error(path: &Path, error: &CheckpointError) -> NodeError {
     let reason = format!("{}: {error}", path.display());
     if error.is_damage() { NodeError::Damaged(reason) } else { NodeError::Storage(reason) }
+}
+
+/// Runs until the node is dropped.
+async fn watch_disk(node: Weak<Inner>) {
+    let mut before = None;
+    loop {
+        tokio::time::sleep(disk_watch::LOOK_EVERY).await;
+        let Some(node) = node.upgrade() else { return };
+        let pending = node.stores.wal.pending_batch();
+        node.disk.look(pending.is_some() && pending == before);
+        before = pending;
+    }
 }
 
 impl Node {
@@ -103,6 +119,7 @@ impl Node {
             return Err(NodeError::Config("a unit at its limit must fit into a frame, with 1 MiB to spare".into()));
         }
         raft_config(&config.timings)?;
+        let promises = Promises::open(&config).await;
         let directory = Directory::new(config.identity);
         let security = Security { secret: config.secret.clone(), tls: config.tls.clone() };
         let transport = Transport::listen(directory, &config.listen, security, config.limits.frame_bytes)
@@ -114,12 +131,15 @@ impl Node {
             transport,
             groups: Arc::default(),
             siblings: Arc::default(),
+            promises,
+            disk: Arc::default(),
             consensus: Spawner::current(),
             stopped: AtomicBool::new(false),
         });
         inner.transport.serve(messages::SERVICE, Arc::new(GroupService(Arc::downgrade(&inner.groups))));
         inner.transport.serve(clocks::SERVICE, Arc::new(ClockService(inner.config.clock.clone())));
         inner.transport.serve(siblings::SERVICE, inner.siblings.clone());
+        spawn(watch_disk(Arc::downgrade(&inner)));
         Ok(Node { inner })
     }
 
@@ -213,8 +233,8 @@ impl Node {
             return Err(NodeError::Config(format!("group {} is open already, or was deleted", id.group)));
         }
         let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
-        let (host, log) =
-            (Host { is_dependent: handle.is_dependent(), stand_back, events }, node.stores.wal.group(id.key()));
+        let (promises, disk, log) = (node.promises.clone(), node.disk.clone(), node.stores.wal.group(id.key()));
+        let host = Host { is_dependent: handle.is_dependent(), stand_back, events, promises, disk };
         Consensus::open(host, machine, config, log, checkpoints, &node.transport).await
     }
 
@@ -303,6 +323,12 @@ impl Node {
     /// Returns false if the disk has no room for the log. Reject writes then.
     pub fn has_room(&self) -> bool {
         self.inner.stores.wal.has_room()
+    }
+
+    /// Makes this member wait at least `lease` after each request of a leader of a version before 0.4.0, before it takes part in
+    /// an election. Such a leader assumes that all members have its own [`election_max`](crate::RaftTimings::election_max).
+    pub async fn honour_earlier_lease(&self, lease: Duration) {
+        self.inner.promises.assume(lease).await;
     }
 
     /// Returns the size of the checkpoints on disk, in bytes.

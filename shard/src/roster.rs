@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_common::config::Settings;
+use quorate_common::config::{Appendfsync, Settings};
 use quorate_keyspace::Level;
 use quorate_raft::{Group, GroupStatus, MemberId, MemberStatus, Signal};
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ pub struct Profile {
     pub sentinel: Option<String>,
     /// Its `zone`.
     pub zone: Option<String>,
-    /// Its `leader-priority`, or 0 while its disk is full or it is drained.
+    /// Its `leader-priority`, or 0 while it is drained, or its disk is full or hangs.
     pub priority: u32,
     /// Its `maxmemory`.
     pub maxmemory: u64,
@@ -44,6 +44,10 @@ pub struct Profile {
     pub tenant_port_offset: i32,
     /// Its `cluster-client-port`.
     pub cluster_port: Option<u16>,
+    /// Whether it acknowledges entries before it has synced them (`appendfsync`).
+    pub syncs_later: bool,
+    /// Whether its disk hangs.
+    pub disk_hangs: bool,
 }
 
 /// That of a member that has sent none, for example because it runs an earlier version.
@@ -59,6 +63,8 @@ impl Default for Profile {
             transfers: 0,
             tenant_port_offset: 0,
             cluster_port: None,
+            syncs_later: false,
+            disk_hangs: false,
         }
     }
 }
@@ -70,7 +76,7 @@ pub enum Presence {
     Serving,
     /// It still works, but they should leave.
     Stopping,
-    /// It does not respond, or does not have the data yet.
+    /// It does not respond, its disk hangs, or it does not have the data yet.
     Down,
 }
 
@@ -161,7 +167,9 @@ impl Roster {
                 None => (all_send && !member.voter, Profile::default()),
             };
             let presence = match () {
-                () if is_starting || profile.catching_up || member.healthy == Some(false) => Presence::Down,
+                () if is_starting || profile.catching_up || profile.disk_hangs || member.healthy == Some(false) => {
+                    Presence::Down
+                }
                 () if profile.stopping => Presence::Stopping,
                 () => Presence::Serving,
             };
@@ -172,11 +180,14 @@ impl Roster {
 
     pub(crate) fn own(&self, group: &Group, status: &GroupStatus) -> Profile {
         let is_drained = || !group.is_dependent() && group.catalog().draining.contains(&status.id);
+        let disk_hangs = status.disk_hangs.is_some();
         Profile {
+            syncs_later: self.settings.appendfsync() != Appendfsync::Always,
+            disk_hangs,
             sentinel: self.settings.advertise_sentinel(),
             cluster_port: self.settings.cluster_client_port(),
             zone: self.settings.zone().map(|zone| zone.to_string()),
-            priority: if status.no_room || is_drained() { 0 } else { self.settings.leader_priority() },
+            priority: if status.no_room || disk_hangs || is_drained() { 0 } else { self.settings.leader_priority() },
             maxmemory: self.settings.maxmemory(),
             stopping: self.is_stopping.load(SeqCst),
             catching_up: status.receiving_snapshot || !group.is_dependent() && group.replica_number().is_none(),

@@ -97,6 +97,14 @@ pub enum Mutant {
     DoubtRerouted,
     /// The source of a move drops its buckets before the replicas of the target have checkpoints.
     DropBeforeCheckpoints,
+    /// A leader assumes that its followers have its own election timeout.
+    OwnTimeoutAssumed,
+    /// A member that restarts with a shorter election timeout keeps its promise only for that time.
+    LongerPromiseForgotten,
+    /// Neither side ends a replication stream that makes no progress.
+    StalledStreamKept,
+    /// A leader falls asleep while it applies a long entry.
+    SleepsWhileApplying,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

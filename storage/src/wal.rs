@@ -50,7 +50,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -136,6 +136,8 @@ struct Shared {
     no_room: AtomicBool,
     /// True if, in addition, little is left of the current segment.
     nearly_full: AtomicBool,
+    /// Counts the beginning and the end of the work on each batch, so it is odd in between.
+    steps: AtomicU64,
 }
 
 impl Shared {
@@ -251,6 +253,7 @@ fn prepare(
         policy: Policy::new(config.sync),
         no_room: AtomicBool::new(false),
         nearly_full: AtomicBool::new(false),
+        steps: AtomicU64::new(0),
         config,
     };
     Ok((Arc::new(shared), opened.position, opened.recovered))
@@ -324,6 +327,14 @@ impl Wal {
     #[must_use]
     pub fn has_room(&self) -> bool {
         !self.handle.shared.no_room.load(Relaxed)
+    }
+
+    /// A number for the batch that callers wait for, if any. It stays the same while the disk hangs. A full disk does not count.
+    #[must_use]
+    pub fn pending_batch(&self) -> Option<u64> {
+        let shared = &self.handle.shared;
+        let steps = shared.steps.load(Relaxed);
+        (steps % 2 == 1 || self.has_room() && shared.state.lock().urgent > 0).then_some(steps)
     }
 
     /// Changes the sync policy. Entries acknowledged under a looser policy are synced soon.

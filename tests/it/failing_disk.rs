@@ -1,8 +1,12 @@
-//! After a failed sync the member stops, names the file, and acknowledges nothing more.
+//! After a failed sync the member stops, names the file, and acknowledges nothing more. During a sync that hangs, it says so, and
+//! the group goes on without it.
 //!
-//! `strace` injects the failure: `cargo test -p quorate --test it failing_disk -- --ignored`.
+//! `strace` injects the failure: `cargo test --workspace --test it failing_disk -- --ignored`.
 
 use crate::BINARY;
+use crate::tenants::try_run;
+use quorate_testkit::cluster::index_of;
+use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 use std::path::Path;
 
@@ -118,4 +122,55 @@ fn a_founder_whose_first_start_fails_stores_its_settings_at_the_next() {
             assert_eq!(found, Value::Array(vec![Value::bulk(name), Value::bulk(value)]), "after sync {nth} has failed");
         }
     }
+}
+
+/// Makes each sync of a member hang while the group takes writes, until the leader has purged entries that the member lacks.
+fn goes_on_beside_a_disk_that_hangs(choose: fn(&Cluster) -> usize) {
+    let args = "--segment-bytes 1mb --keep-log-bytes 1mb --checkpoint-log-bytes 1mb";
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(args));
+    let at = choose(&cluster);
+    let pid = cluster.members[at].process().pid().to_string();
+    let inject = ["-f", "-qq", "-p", &pid, "-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=600s"];
+    let mut strace = Process::spawn(Path::new("strace"), &inject, &cluster.root().join("strace")).unwrap();
+
+    let (hung, other) = (&cluster.members[at], &cluster.members[(at + 1) % 3]);
+    let (mut conn, mut written) = (other.conn(), 0);
+    let mut write_until = |what: &str, holds: &dyn Fn() -> Option<bool>| {
+        wait_until(what, || {
+            written += usize::from(set(&mut conn, written) == Some(Value::ok()));
+            holds()?.then_some(())
+        });
+    };
+    write_until("it is not ready", &|| Some(hung.ask("/readyz").ok()?.body.contains("[-]sync failed: the disk hangs")));
+    write_until("another member leads", &|| Some(other.status()?["leader"].as_u64()? != hung.id()));
+    let position = |member: &Member, field: &str| member.status()?[field].as_u64();
+    write_until("the leader purges", &|| {
+        let leader = &cluster.members[index_of(other.status()?.get("leader").filter(|id| !id.is_null())?)];
+        Some(position(leader, "purged")? > position(hung, "last_log")?)
+    });
+    assert!(hung.ask("/livez").unwrap().is_ok());
+    assert!(hung.output().contains("the disk hangs"));
+    assert!(!hung.ask("/metrics").unwrap().body.contains("\nquorate_disk_hung_seconds 0\n"));
+    for (member, words) in [(hung, "WARNING     the disk hangs"), (other, "disk hangs")] {
+        let said = try_run(member, "status").unwrap_or_else(|said| said);
+        assert!(said.contains(words), "{said}");
+    }
+
+    strace.kill();
+    cluster.wait_settled();
+    cluster.transfer_leader(Some(at));
+    let keys = cluster.members[at].conn().cmd("DBSIZE").unwrap().as_int().unwrap();
+    assert!(keys >= written as i64, "{keys} of {written} keys");
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_follower_whose_disk_hangs_says_so_and_does_not_keep_the_leaders_log() {
+    goes_on_beside_a_disk_that_hangs(Cluster::follower);
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_leader_whose_disk_hangs_says_so_and_hands_over() {
+    goes_on_beside_a_disk_that_hangs(Cluster::leader);
 }

@@ -43,6 +43,19 @@ fn the_policy_is_always_by_default_and_may_change_at_run_time() {
 }
 
 #[test]
+fn a_voter_that_does_not_sync_is_reported_and_does_not_count_for_waitaof() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY));
+    let (strict, lazy) = (&cluster.members[cluster.leader()], &cluster.members[cluster.follower()]);
+    let mut conn = strict.conn();
+    assert_eq!(conn.cmd("SET k v").unwrap(), Value::ok());
+    assert_eq!(conn.cmd("WAITAOF 1 2 0").unwrap().items(), [Value::Int(1), Value::Int(2)]);
+    assert_eq!(lazy.conn().cmd("CONFIG SET appendfsync no").unwrap(), Value::ok());
+    let warning = format!("but member {} does not", lazy.id());
+    wait_until("status warns", || strict.status()?["warnings"].to_string().contains(&warning).then_some(()));
+    assert_eq!(conn.cmd("WAITAOF 1 1 0").unwrap().items(), [Value::Int(1), Value::Int(1)]);
+}
+
+#[test]
 fn killing_all_members_loses_nothing_under_any_policy() {
     for policy in ["everysec", "no"] {
         let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(&format!("--appendfsync {policy}")));

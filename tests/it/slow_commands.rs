@@ -1,31 +1,117 @@
 //! Slow commands and long replies delay only their own client, and cost the group neither its leader nor a member.
 
 use crate::BINARY;
+use crate::tenants::{create, log_in};
+use quorate_testkit::cluster::index_of;
 use quorate_testkit::load::Load;
 use quorate_testkit::resp::encode_into;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+use serde_json::Value as Json;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Listing them takes about 100 ms in a debug build.
 const KEYS: usize = 100_000;
 const PIPELINE: usize = 128;
 
-/// Members whose sessions share one thread, so that a blocked thread affects all clients. Writes have a long timeout.
-fn with_keys(members: usize) -> Cluster {
-    let cluster =
-        Cluster::start(ClusterOptions::new(BINARY).members(members).args("--io-threads 1 --write-timeout 60s"));
-    let mut conn = cluster.members[cluster.leader()].conn();
-    for first in (0..KEYS).step_by(1000) {
-        let mut line = vec!["MSET".to_owned()];
-        (first..first + 1000).for_each(|n| line.extend([format!("key:{n}"), "v".to_owned()]));
-        assert_eq!(conn.call(&line).unwrap(), Value::ok());
-    }
-    cluster
+/// Where the slow commands run.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    Default,
+    Tenant,
+    Shards,
 }
 
-/// The current leader and its term.
-fn reign(cluster: &Cluster) -> (Option<u64>, Option<u64>) {
-    let status = cluster.members[cluster.leader()].status().expect("the leader's status");
-    (status["leader"].as_u64(), status["term"].as_u64())
+/// Runs a test in each place.
+macro_rules! everywhere {
+    ($($test:ident),*) => {$(
+        mod $test {
+            #[test]
+            fn in_default() {
+                super::$test(super::Place::Default);
+            }
+
+            #[test]
+            fn in_a_tenant() {
+                super::$test(super::Place::Tenant);
+            }
+
+            #[test]
+            fn in_shards() {
+                super::$test(super::Place::Shards);
+            }
+        }
+    )*};
+}
+
+everywhere!(
+    a_pipeline_of_slow_reads_unseats_no_leader,
+    a_slow_write_unseats_no_leader_and_reads_go_on,
+    a_slow_script_delays_no_read,
+    commands_behind_slow_scripts_do_not_time_out
+);
+
+/// Three members, and the place on them.
+struct Site {
+    cluster: Cluster,
+    place: Place,
+}
+
+impl Site {
+    fn start(place: Place, args: &str) -> Site {
+        let cluster = Cluster::start(ClusterOptions::new(BINARY).args(args));
+        if place != Place::Default {
+            create(&cluster.members[0], if place == Place::Shards { "shop --shards 2" } else { "shop" });
+            // Until then, the balancer would move a leader.
+            cluster.wait_placed(0, |_, shards| {
+                let leaders: BTreeSet<u64> = shards.iter().filter_map(|shard| shard["leader"].as_u64()).collect();
+                leaders.len() == shards.len()
+            });
+        }
+        Site { cluster, place }
+    }
+
+    /// Members whose sessions share one thread, so that a blocked thread affects all clients. Writes have a long timeout.
+    fn with_keys(place: Place) -> Site {
+        let site = Site::start(place, "--io-threads 1 --write-timeout 60s");
+        let mut conn = site.conn(0);
+        for first in (0..KEYS).step_by(1000) {
+            let mut line = vec!["MSET".to_owned()];
+            (first..first + 1000).for_each(|n| line.extend([format!("key:{n}"), "v".to_owned()]));
+            assert_eq!(conn.call(&line).unwrap(), Value::ok());
+        }
+        site
+    }
+
+    /// Connects to a member, counted from the leader of the first shard. That one has the keys with the tag `{b}`.
+    fn conn(&self, after_leader: usize) -> Conn {
+        let member = &self.cluster.members[(self.leader() + after_leader) % 3];
+        if self.place == Place::Default { member.conn() } else { log_in(member, "shop") }
+    }
+
+    fn leader(&self) -> usize {
+        index_of(&wait_until("there is a leader", || Some(self.status(0)?["leader"].clone()).filter(Json::is_u64)))
+    }
+
+    /// The status of a member in the first shard.
+    fn status(&self, at: usize) -> Option<Json> {
+        let path = if self.place == Place::Default { "/v1/status" } else { "/v1/tenants/shop/status" };
+        Some(self.cluster.members[at].ask(path).ok()?.json())
+    }
+
+    fn wait_until_an_entry_is_applied(&self, leader: usize) {
+        let is_applying = |status: Json| status["committed"].as_u64() > status["applied"].as_u64();
+        wait_until("an entry is being applied", || is_applying(self.status(leader)?).then_some(()));
+    }
+
+    /// The terms of all groups.
+    fn terms(&self) -> Vec<String> {
+        let page = self.cluster.members[0].ask("/metrics").unwrap().body;
+        let terms: Vec<String> =
+            page.lines().filter(|line| line.starts_with("quorate_tenant_term{")).map(str::to_owned).collect();
+        assert_eq!(terms.len(), self.place as usize + 1);
+        terms
+    }
 }
 
 fn keys(conn: &mut Conn, count: usize) {
@@ -34,15 +120,14 @@ fn keys(conn: &mut Conn, count: usize) {
     conn.send_bytes(&request).unwrap();
 }
 
-#[test]
-fn a_pipeline_of_slow_reads_unseats_no_leader() {
-    let cluster = with_keys(3);
-    let before = reign(&cluster);
-    let load = Load::start(4, &cluster.addrs());
-    let mut slow: Vec<Conn> = [cluster.leader(), cluster.follower()].map(|at| cluster.members[at].conn()).into();
+fn a_pipeline_of_slow_reads_unseats_no_leader(place: Place) {
+    let site = Site::with_keys(place);
+    let before = site.terms();
+    let load = Load::start(4, &site.cluster.addrs());
+    let mut slow = [site.conn(0), site.conn(1)];
     slow.iter_mut().for_each(|conn| keys(conn, PIPELINE));
     // Closing a connection cancels the rest of its pipeline.
-    keys(&mut cluster.members[cluster.leader()].conn(), PIPELINE);
+    keys(&mut site.conn(0), PIPELINE);
     for conn in &mut slow {
         for _ in 0..PIPELINE {
             assert_eq!(conn.read().unwrap(), Value::Array(Vec::new()));
@@ -50,16 +135,15 @@ fn a_pipeline_of_slow_reads_unseats_no_leader() {
     }
     load.wait_progress(10);
     let books = load.stop();
-    assert_eq!(reign(&cluster), before, "leader and term");
+    assert_eq!(site.terms(), before);
     assert_eq!(books.unknown(), 0, "nothing was in doubt");
-    books.check(&mut cluster.members[0].conn());
+    books.check(&mut site.cluster.members[0].conn());
 }
 
 #[test]
 fn libraries_that_never_finish_loading_unseat_no_leader() {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 60s"));
-    let before = reign(&cluster);
-    let mut conn = cluster.members[cluster.leader()].conn();
+    let site = Site::start(Place::Default, "--write-timeout 60s");
+    let (before, mut conn) = (site.terms(), site.conn(0));
     assert_eq!(conn.cmd("CONFIG SET script-work-limit 500").unwrap(), Value::ok());
     conn.cmd("MULTI").unwrap();
     for _ in 0..PIPELINE {
@@ -71,30 +155,45 @@ fn libraries_that_never_finish_loading_unseat_no_leader() {
         "{reply:?}"
     );
     assert_eq!(conn.cmd("SET k v").unwrap(), Value::ok());
-    assert_eq!(reign(&cluster), before, "leader and term");
+    assert_eq!(site.terms(), before);
 }
 
-#[test]
-fn a_slow_write_unseats_no_leader_and_reads_go_on() {
-    let cluster = with_keys(3);
-    let before = reign(&cluster);
-    let leader = &cluster.members[cluster.leader()];
-    let (mut slow, mut quick) = (leader.conn(), leader.conn());
-    assert_eq!(quick.cmd("SET k before").unwrap(), Value::ok());
+fn a_slow_write_unseats_no_leader_and_reads_go_on(place: Place) {
+    let site = Site::with_keys(place);
+    let before = site.terms();
+    let leader = &site.cluster.members[site.leader()];
+    let (mut slow, mut quick) = (site.conn(0), site.conn(0));
+    assert_eq!(quick.cmd("SET {b}k before").unwrap(), Value::ok());
     slow.cmd("MULTI").unwrap();
-    slow.cmd("SET k after").unwrap();
+    slow.cmd("SET {b}k after").unwrap();
+    // A transaction cannot list the keys of several shards.
+    let command = if place == Place::Shards { "EVAL 'for i = 1, 400000 do end' 1 {b}k" } else { "KEYS nomatch*" };
     for _ in 0..PIPELINE {
-        slow.cmd("KEYS nomatch*").unwrap();
+        slow.cmd(command).unwrap();
     }
     slow.send(&["EXEC"]).unwrap();
     // No client has the reply of the write yet, so reads may still return the state before it.
-    while quick.cmd("GET k").unwrap() == Value::bulk("before") {
+    while quick.cmd("GET {b}k").unwrap() == Value::bulk("before") {
         assert_eq!(quick.cmd("PING").unwrap(), Value::Simple("PONG".into()));
         assert!(leader.ask("/livez").unwrap().is_ok());
         assert_eq!(quick.info("keyspace", "db0").split(',').next(), Some(&*format!("keys={}", KEYS + 1)));
     }
     assert_eq!(slow.read().unwrap().items().len(), PIPELINE + 1);
-    assert_eq!(reign(&cluster), before, "leader and term");
+    assert_eq!(site.terms(), before);
+}
+
+/// The script outlasts the test.
+fn a_slow_script_delays_no_read(place: Place) {
+    let site = Site::start(place, "--script-work-limit 600000 --write-timeout 60s");
+    let (leader, mut slow, readers) = (site.leader(), site.conn(0), [site.conn(0), site.conn(1)]);
+    assert_eq!(slow.cmd("SET {b}k v").unwrap(), Value::ok());
+    slow.send(&["EVAL", "redis.call('incr', KEYS[1]) while true do end", "1", "{b}runs"]).unwrap();
+    site.wait_until_an_entry_is_applied(leader);
+    // An idle leader would fall asleep in this time, and any request would keep it awake.
+    std::thread::sleep(Duration::from_millis(1500));
+    for mut reader in readers {
+        assert_eq!(reader.cmd("GET {b}k").unwrap(), Value::bulk("v"));
+    }
 }
 
 /// Peak memory of a process in bytes.
@@ -134,22 +233,23 @@ fn long_replies_share_a_bounded_memory() {
 }
 
 /// Together, the scripts take longer than `write-timeout`, unless the machine is very fast.
-#[test]
-fn commands_behind_slow_scripts_do_not_time_out() {
-    const SCRIPT: &str = "redis.call('incr', 'runs') while true do end";
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 1s --election-timeout-ms 1000"));
-    let members = [cluster.leader(), cluster.follower()].map(|at| &cluster.members[at]);
-    let send = |member: usize, line: &[&str]| {
-        let mut conn = members[member % 2].conn();
+fn commands_behind_slow_scripts_do_not_time_out(place: Place) {
+    const SCRIPT: &str = "redis.call('incr', KEYS[1]) while true do end";
+    let site = Site::start(place, "--write-timeout 1s --election-timeout-ms 1000 --script-work-limit 600");
+    let leader = site.leader();
+    let mut conns = [0, 1].map(|member| (0..6).map(|_| site.conn(member)).collect::<Vec<_>>());
+    let mut send = |member: usize, line: &[&str]| {
+        let mut conn = conns[member % 2].pop().unwrap();
         conn.send(line).unwrap();
         conn
     };
-    assert_eq!(members[0].conn().cmd("CONFIG SET script-work-limit 600").unwrap(), Value::ok());
-    let position = |field: &str| members[0].status().and_then(|status| status[field].as_u64());
-    let mut scripts: Vec<Conn> = (0..5).map(|n| send(n, &["EVAL", SCRIPT, "0"])).collect();
-    wait_until("a script is applied", || (position("committed") > position("applied")).then_some(()));
-    let others: [(&[&str], Value); 3] =
-        [(&["SET", "k", "v"], Value::ok()), (&["BLPOP", "queue", "0.01"], Value::Null), (&["WATCH", "k"], Value::ok())];
+    let mut scripts: Vec<Conn> = (0..5).map(|n| send(n, &["EVAL", SCRIPT, "1", "{b}runs"])).collect();
+    site.wait_until_an_entry_is_applied(leader);
+    let others: [(&[&str], Value); 3] = [
+        (&["SET", "{b}k", "v"], Value::ok()),
+        (&["BLPOP", "{b}queue", "0.01"], Value::Null),
+        (&["WATCH", "{b}k"], Value::ok()),
+    ];
     let waiting = [0, 1].map(|member| others.each_ref().map(|(line, _)| send(member, line)));
     for conn in &mut scripts {
         let reply = conn.read().unwrap();

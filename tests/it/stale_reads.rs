@@ -1,8 +1,8 @@
 //! No read is stale: a read on any member shows every value that a client had received before the read began, while
 //! leaders are replaced, killed and paused.
 
-use crate::{BINARY, three_members};
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+use crate::{BINARY, ok, three_members};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::SeqCst};
@@ -207,6 +207,32 @@ fn a_leader_that_stood_still_answers_no_stale_read_when_it_goes_on() {
     }
     assert!(answered > 0, "no read that waited was answered");
     clients.stop();
+}
+
+/// Pauses the first member while it leads, writes through the next leader, and reads from the first one again.
+pub fn read_from_a_replaced_leader(cluster: &mut Cluster) {
+    cluster.transfer_leader(Some(0));
+    let mut old = cluster.members[0].conn();
+    ok(&mut old, "SET key old");
+    assert_eq!(old.cmd("GET key").unwrap(), Value::bulk("old"));
+    cluster.members[0].pause();
+    let leads = |at: &usize| cluster.members[*at].status().is_some_and(|status| status["role"] == "leader");
+    let next = wait_until("another member leads", || [1, 2].into_iter().find(leads));
+    ok(&mut cluster.members[next].conn(), "SET key new");
+    // Otherwise their messages would race with the read.
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    old.send(&["GET", "key"]).unwrap();
+    cluster.members[0].resume();
+    assert_ne!(old.read().unwrap(), Value::bulk("old"));
+}
+
+#[test]
+fn a_leader_with_a_longer_election_timeout_answers_no_stale_read() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--write-timeout 2s"));
+    for args in ["--election-timeout-ms 10000", "", ""] {
+        cluster.grow(args);
+    }
+    read_from_a_replaced_leader(&mut cluster);
 }
 
 #[test]

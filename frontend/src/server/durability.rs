@@ -135,8 +135,15 @@ fn waitaof<'a>(
             return Err(CmdError::NOT_POSITIVE);
         }
         let timeout = timeout(args[3])?;
-        let held = wait_replicated(cx, wanted as u64, timeout).await?;
         let synced_first = cx.settings.appendfsync() == Appendfsync::Always;
+        // Any voter that has acknowledged the writes may be one that has not synced them.
+        let members = cx.members(&cx.group().await);
+        let voters = || members.iter().filter(|member| member.status.voter);
+        let lazy = voters().filter(|member| synced_first && member.profile.syncs_later).count() as u64;
+        let others = (voters().count() as u64).saturating_sub(1);
+        let wanted = wanted as u64;
+        let needed = if wanted == 0 { 0 } else { (wanted + lazy).min(others).max(wanted) };
+        let held = wait_replicated(cx, needed, timeout).await?.saturating_sub(lazy);
         out.array(2);
         if synced_first {
             // This member has all acknowledged writes in its log.
@@ -146,7 +153,7 @@ fn waitaof<'a>(
             let sync = tokio::time::timeout(timeout.unwrap_or(FOREVER).min(FOREVER), cx.executor()?.node().sync_log());
             let has_log = cx.shards()?.iter().all(|shard| !shard.engine().is_fed());
             out.int(i64::from(local == 1 && has_log && matches!(sync.await, Ok(Ok(())))));
-            // With this policy, the other members also acknowledge entries without a sync.
+            // With this policy, the other members may also acknowledge entries without a sync.
             out.int(0);
         }
         Ok(())

@@ -78,3 +78,6 @@ pub const TENANTS: Level = 4;
 
 /// From this level on, a tenant can have several shards.
 pub const SHARDS: Level = 4;
+
+/// From this level on, every leader's lease rests on the promises that its followers state.
+pub const STATED_PROMISES: Level = 5;

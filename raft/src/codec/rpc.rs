@@ -1,5 +1,7 @@
 //! The encoding of openraft's requests and answers.
 
+use std::time::Duration;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -11,6 +13,15 @@ use crate::types::{TypeConfig, Vote};
 
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 pub(crate) type AppendAnswer = AppendResult<TypeConfig>;
+
+/// The settings of a follower that its leader must know to interpret an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Terms {
+    /// For how long the follower elects no other leader.
+    pub(crate) promise: Duration,
+    /// Whether it syncs entries before it acknowledges them.
+    pub(crate) syncs: bool,
+}
 
 pub(crate) fn put_append(out: &mut BytesMut, request: &Append) {
     let size: usize = request.entries.iter().map(|e| 4 + HEADER_BYTES + payload_bytes(e)).sum();
@@ -48,7 +59,7 @@ pub(crate) fn read_append(body: Bytes) -> Result<Append, Malformed> {
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(crate) fn put_append_answer(out: &mut BytesMut, answer: &AppendAnswer) {
+pub(crate) fn put_append_answer(out: &mut BytesMut, answer: &AppendAnswer, terms: Option<Terms>) {
     match answer {
         Ok(matching) => {
             out.put_u8(0);
@@ -63,9 +74,14 @@ pub(crate) fn put_append_answer(out: &mut BytesMut, answer: &AppendAnswer) {
             put_vote(out, vote);
         }
     }
+    if let Some(terms) = terms {
+        out.put_u64(terms.promise.as_millis() as u64);
+        put_bool(out, terms.syncs);
+    }
 }
 
-pub(crate) fn read_append_answer(body: Bytes) -> Result<AppendAnswer, Malformed> {
+/// A follower of a version before 0.4.0 states no terms.
+pub(crate) fn read_append_answer(body: Bytes) -> Result<(AppendAnswer, Option<Terms>), Malformed> {
     let mut reader = Reader(body);
     let answer = match reader.u8()? {
         0 => Ok(reader.maybe_log_id()?),
@@ -73,8 +89,12 @@ pub(crate) fn read_append_answer(body: Bytes) -> Result<AppendAnswer, Malformed>
         2 => Err(AppendError::HigherVote(reader.vote()?)),
         _ => return Err(Malformed::Bytes("append answer")),
     };
+    if reader.0.is_empty() {
+        return Ok((answer, None));
+    }
+    let terms = Terms { promise: Duration::from_millis(reader.u64()?), syncs: reader.bool()? };
     reader.end()?;
-    Ok(answer)
+    Ok((answer, Some(terms)))
 }
 
 pub(crate) fn put_vote_request(out: &mut BytesMut, request: &VoteRequest<TypeConfig>) {
@@ -160,9 +180,12 @@ mod tests {
             Err(AppendError::Conflict { log_id: id(5), hint: None }),
             Err(AppendError::HigherVote(Vote::new(9, 1))),
         ] {
-            let mut out = BytesMut::new();
-            put_append_answer(&mut out, &answer);
-            assert_eq!(format!("{:?}", read_append_answer(out.freeze()).unwrap()), format!("{answer:?}"));
+            for terms in [None, Some(Terms { promise: Duration::from_millis(375), syncs: true })] {
+                let mut out = BytesMut::new();
+                put_append_answer(&mut out, &answer, terms);
+                let read = read_append_answer(out.freeze()).unwrap();
+                assert_eq!(format!("{read:?}"), format!("{:?}", (&answer, terms)));
+            }
         }
         assert!(read_append_answer(Bytes::from_static(&[7])).is_err());
     }

@@ -137,10 +137,10 @@ mod tests {
             Confirmer { raft, me: 2, last_contact: last_contact.clone(), timeout: Duration::from_millis(50) };
         assert!(matches!(confirmer.round().await, Err(ReadError::NoQuorum)), "no member has answered");
         // This request was sent before the round started, so its answer must not count.
-        last_contact.record(1, vote, Instant::now());
+        last_contact.record(1, vote, Instant::now(), Duration::ZERO);
         assert!(matches!(confirmer.round().await, Err(ReadError::NoQuorum)), "an old answer was accepted");
         // This request was sent during the round.
-        last_contact.record(1, vote, Instant::now() + Duration::from_secs(60));
+        last_contact.record(1, vote, Instant::now() + Duration::from_secs(60), Duration::ZERO);
         confirmer.round().await.unwrap();
     }
 }

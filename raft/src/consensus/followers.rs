@@ -6,12 +6,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::runtime::Instant;
+use crate::signal::Signal;
 use crate::throttle::Throttle;
 use crate::transport::{RequestError, code};
 use crate::types::{MemberId, Vote};
 
-/// A member that reports a full disk counts as full for this long. The leader asks again sooner.
-const FULL_FOR: Duration = Duration::from_secs(5);
+/// A member's report about its disk counts for this long. The leader asks again sooner.
+const REPORT_LASTS: Duration = Duration::from_secs(5);
 /// After a snapshot, the log is kept as long as its receiver acknowledges more of it within this time.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
@@ -36,6 +37,8 @@ pub enum Trouble {
     LostData,
     /// The member's disk is full.
     NoRoom,
+    /// The member's disk completes no write or sync.
+    DiskHangs,
 }
 
 /// How far a member's log is known to match, and the leadership under which it was confirmed.
@@ -48,8 +51,9 @@ struct Matched {
     lost_data: bool,
 }
 
-/// A member that has reported a full disk.
-struct FullDisk {
+/// A member's last report that its disk is full or hangs.
+struct DiskReport {
+    trouble: Trouble,
     reported: Instant,
     throttle: Throttle<()>,
 }
@@ -66,7 +70,10 @@ struct NeededLog {
 #[derive(Default)]
 pub(crate) struct Followers {
     matched: Mutex<BTreeMap<MemberId, Matched>>,
-    full: Mutex<BTreeMap<MemberId, FullDisk>>,
+    disks: Mutex<BTreeMap<MemberId, DiskReport>>,
+    /// How often the stream to each member was cut.
+    cuts: Mutex<BTreeMap<MemberId, u64>>,
+    was_cut: Signal,
     snapshots: Mutex<BTreeMap<MemberId, SnapshotProgress>>,
     needed_logs: Mutex<BTreeMap<MemberId, NeededLog>>,
     voters: Mutex<BTreeSet<MemberId>>,
@@ -105,18 +112,38 @@ impl Followers {
         if self.matched.lock().get(&id).is_some_and(|matched| matched.lost_data && matched.vote == *vote) {
             return Some(Trouble::LostData);
         }
-        self.full.lock().get(&id).is_some_and(|full| full.reported.elapsed() < FULL_FOR).then_some(Trouble::NoRoom)
+        self.disk_trouble(id)
+    }
+
+    pub(crate) fn disk_trouble(&self, id: MemberId) -> Option<Trouble> {
+        self.disks.lock().get(&id).filter(|disk| disk.reported.elapsed() < REPORT_LASTS).map(|disk| disk.trouble)
+    }
+
+    /// Ends the stream of entries to a member with an error, if there is one. openraft never purges entries that a stream
+    /// still covers.
+    pub(crate) fn cut_stream(&self, id: MemberId) {
+        *self.cuts.lock().entry(id).or_default() += 1;
+        self.was_cut.notify();
+    }
+
+    /// Resolves at the next [`Followers::cut_stream`] for this member.
+    pub(crate) async fn stream_cut(&self, id: MemberId) {
+        let cuts = || self.cuts.lock().get(&id).copied();
+        let before = cuts();
+        self.was_cut.until(|| cuts() != before).await;
     }
 
     /// Records that a request to a member has failed. Returns whether to log it.
     pub(crate) fn request_failed(&self, id: MemberId, error: &RequestError) -> bool {
-        if !matches!(error, RequestError::Rejected(code::NO_ROOM, _)) {
-            return true;
-        }
-        let (now, mut full) = (Instant::now(), self.full.lock());
-        let full = full.entry(id).or_insert_with(|| FullDisk { reported: now, throttle: Throttle::default() });
-        full.reported = now;
-        full.throttle.is_due(())
+        let trouble = match error {
+            RequestError::Rejected(code::NO_ROOM, _) => Trouble::NoRoom,
+            RequestError::Rejected(code::DISK_HANGS, _) => Trouble::DiskHangs,
+            _ => return true,
+        };
+        let (reported, mut disks) = (Instant::now(), self.disks.lock());
+        let disk = disks.entry(id).or_insert_with(|| DiskReport { trouble, reported, throttle: Throttle::default() });
+        (disk.trouble, disk.reported) = (trouble, reported);
+        disk.throttle.is_due(())
     }
 
     /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still answer.

@@ -1,12 +1,15 @@
 //! The leader's lease: until it expires, reads on this member can't be stale.
 //!
-//! It starts when the last request that a majority has answered was SENT. For `election_max` from then on, no member of
-//! that majority votes for another leader. The lease ends after nine tenths of that time, because clocks may differ in
-//! speed: one may be 5 % too slow and another 5 % too fast. Its clock continues while the machine sleeps. So a check
-//! after the read covers any pause between the two.
+//! With each answer, a follower promises not to vote for another leader for some time (`promise.rs`). The leader counts that
+//! time from when it SENT the request, and relies on nine tenths of it, because clocks may differ in speed: one may be 5 % too
+//! slow and another 5 % too fast. The lease lasts while a majority is bound. Its clock continues while the machine sleeps. So a
+//! check after the read covers any pause between the two.
 //!
-//! openraft estimates that time from the positions in the answers. [`LastContact`] counts request by request, and the lease
-//! uses the earlier of the two.
+//! The leader is part of that majority. openraft makes it reject votes for its own `election_max` after a majority has
+//! answered, and estimates that moment from the positions in the answers. [`LastContact`] counts request by request, and the
+//! lease uses the earlier of the two.
+//!
+//! A follower of a version before 0.4.0 does not state its promise, so it counts as none.
 //!
 //! Once a transfer of leadership has begun, there is no lease for the rest of the term, even if the transfer fails: the
 //! followers no longer keep their promise.
@@ -24,20 +27,37 @@ use crate::runtime::Instant;
 use crate::signal::Signal;
 use crate::types::{MemberId, Metrics, Vote};
 
-/// For each member, when the last request that it answered was sent, and in which term.
+/// The part of a promise that a lease relies on.
+fn reliable(promise: Duration) -> Duration {
+    #[cfg(madsim)]
+    if mutants::on(Mutant::LeaseWithoutMargin) {
+        return promise;
+    }
+    promise - promise / 10
+}
+
+/// The last request that a member has answered.
+#[derive(Clone, Copy)]
+struct Contact {
+    under: Vote,
+    sent: Instant,
+    promise: Duration,
+}
+
+/// The last contact with each member.
 #[derive(Clone, Default)]
 pub(crate) struct LastContact {
-    sent: Arc<Mutex<BTreeMap<MemberId, (Vote, Instant)>>>,
+    contacts: Arc<Mutex<BTreeMap<MemberId, Contact>>>,
     pub(crate) answered: Arc<Signal>,
 }
 
 impl LastContact {
     /// Records that a member has answered a request that was sent at `sent`.
-    pub(crate) fn record(&self, member: MemberId, under: Vote, sent: Instant) {
-        let mut all = self.sent.lock();
+    pub(crate) fn record(&self, member: MemberId, under: Vote, sent: Instant, promise: Duration) {
+        let mut all = self.contacts.lock();
         // Answers to an earlier leadership may still arrive.
-        if all.get(&member).is_none_or(|known| *known < (under, sent)) {
-            all.insert(member, (under, sent));
+        if all.get(&member).is_none_or(|known| (known.under, known.sent) < (under, sent)) {
+            all.insert(member, Contact { under, sent, promise });
         }
         drop(all);
         self.answered.notify();
@@ -45,18 +65,39 @@ impl LastContact {
 
     /// Returns the latest time such that a majority of each configuration has answered requests sent since then.
     pub(crate) fn by_majorities(&self, configs: &[BTreeSet<MemberId>], me: MemberId, under: &Vote) -> Option<Instant> {
-        let (all, now) = (self.sent.lock(), Instant::now());
-        let since = |voters: &BTreeSet<MemberId>| {
-            let sent_at = |id: &MemberId| match all.get(id) {
-                _ if *id == me => Some(now),
-                Some((vote, at)) if vote == under => Some(*at),
+        self.majority_time(configs, (me, Instant::now()), under, |contact| contact.sent)
+    }
+
+    /// Returns until when a majority of each configuration is bound, if this member is bound until `own.1`.
+    fn bound_until(&self, configs: &[BTreeSet<MemberId>], own: (MemberId, Instant), under: &Vote) -> Option<Instant> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::OwnTimeoutAssumed) {
+            return Some(own.1);
+        }
+        let bound = self.majority_time(configs, own, under, |contact| contact.sent + reliable(contact.promise))?;
+        Some(bound.min(own.1))
+    }
+
+    /// Returns the latest time that a majority of each configuration reaches.
+    fn majority_time(
+        &self,
+        configs: &[BTreeSet<MemberId>],
+        (me, own): (MemberId, Instant),
+        under: &Vote,
+        time_of: impl Fn(&Contact) -> Instant,
+    ) -> Option<Instant> {
+        let all = self.contacts.lock();
+        let of_majority = |voters: &BTreeSet<MemberId>| {
+            let time = |id: &MemberId| match all.get(id) {
+                _ if *id == me => Some(own),
+                Some(contact) if contact.under == *under => Some(time_of(contact)),
                 _ => None,
             };
-            let mut times: Vec<Instant> = voters.iter().filter_map(sent_at).collect();
+            let mut times: Vec<Instant> = voters.iter().filter_map(time).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(voters.len() / 2).copied()
         };
-        configs.iter().map(since).min().flatten()
+        configs.iter().map(of_majority).min().flatten()
     }
 }
 
@@ -106,8 +147,8 @@ impl Lease {
     }
 
     /// Extends or ends the lease.
-    pub(crate) fn update(&self, me: MemberId, metrics: &LeaseFacts, lease: Duration) {
-        let until = metrics.until(me, lease);
+    pub(crate) fn update(&self, metrics: &LeaseFacts) {
+        let until = metrics.until();
         #[cfg(madsim)]
         let until = if mutants::on(Mutant::StaleLeaseCheck) {
             self.seen_last.swap(if until > Instant::now().as_nanos() { until } else { 0 }, SeqCst)
@@ -131,15 +172,24 @@ pub(crate) struct LeaseFacts {
     pub(crate) own_applied: bool,
     pub(crate) votes: bool,
     pub(crate) alone: bool,
+    /// When the last request that a majority has answered was sent.
     pub(crate) acked: Option<Instant>,
+    /// Until when a majority certainly elects no other leader.
+    pub(crate) bound_until: Option<Instant>,
 }
 
 impl LeaseFacts {
-    pub(crate) fn of(me: MemberId, metrics: &Metrics, last_contact: &LastContact) -> Self {
+    pub(crate) fn of(me: MemberId, metrics: &Metrics, last_contact: &LastContact, election_max: Duration) -> Self {
         let leader = metrics.vote.leader_id();
         let membership = metrics.membership_config.membership();
         let mut voters = membership.voter_ids();
         let votes = membership.voter_ids().any(|id| id == me);
+        let configs = membership.get_joint_config();
+        let alone = voters.next() == Some(me) && voters.next().is_none() && configs.len() == 1;
+        let counted = last_contact.by_majorities(configs, me, &metrics.vote);
+        let acked = metrics.last_quorum_acked.zip(counted).map(|(openraft, here)| here.min(*openraft));
+        // A single voter is its own majority.
+        let own = if alone { Some(Instant::now()) } else { acked }.map(|at| (me, at + reliable(election_max)));
         Self {
             term: metrics.current_term,
             leads: metrics.state.is_leader() && metrics.current_leader == Some(me) && leader.node_id == me,
@@ -148,28 +198,17 @@ impl LeaseFacts {
                 .as_ref()
                 .is_some_and(|id| id.committed_leader_id() == leader && leader.term == metrics.current_term),
             votes,
-            alone: voters.next() == Some(me) && voters.next().is_none() && membership.get_joint_config().len() == 1,
-            acked: metrics
-                .last_quorum_acked
-                .map(|at| *at)
-                .zip(last_contact.by_majorities(membership.get_joint_config(), me, &metrics.vote))
-                .map(|(openraft, here)| openraft.min(here)),
+            alone,
+            acked,
+            bound_until: own.and_then(|own| last_contact.bound_until(configs, own, &metrics.vote)),
         }
     }
 
-    fn until(&self, _me: MemberId, lease: Duration) -> u64 {
+    fn until(&self) -> u64 {
         let own_applied = self.own_applied;
         #[cfg(madsim)]
         let own_applied = own_applied || mutants::on(Mutant::ReadBeforeOwnTerm);
-        if !(self.leads && own_applied && self.votes) {
-            return 0;
-        }
-        // A single voter is its own majority.
-        let acked = if self.alone { Some(Instant::now()) } else { self.acked };
-        let margin = lease / 10;
-        #[cfg(madsim)]
-        let margin = if mutants::on(Mutant::LeaseWithoutMargin) { Duration::ZERO } else { margin };
-        acked.map_or(0, |at| (at + lease - margin).as_nanos())
+        self.bound_until.filter(|_| self.leads && own_applied && self.votes).map_or(0, Instant::as_nanos)
     }
 }
 
@@ -177,15 +216,16 @@ impl LeaseFacts {
 mod tests {
     use super::*;
 
-    const LEASE: Duration = Duration::from_millis(100);
+    const LEASE: Duration = Duration::from_secs(100);
 
     fn facts() -> LeaseFacts {
-        LeaseFacts { term: 4, leads: true, own_applied: true, votes: true, alone: false, acked: Some(Instant::now()) }
+        let (acked, bound_until) = (Some(Instant::now()), Some(Instant::now() + LEASE));
+        LeaseFacts { term: 4, leads: true, own_applied: true, votes: true, alone: false, acked, bound_until }
     }
 
     fn holds(facts: LeaseFacts) -> bool {
         let lease = Lease::default();
-        lease.update(1, &facts, LEASE);
+        lease.update(&facts);
         lease.holds()
     }
 
@@ -195,9 +235,25 @@ mod tests {
         assert!(!holds(LeaseFacts { leads: false, ..facts() }));
         assert!(!holds(LeaseFacts { own_applied: false, ..facts() }));
         assert!(!holds(LeaseFacts { votes: false, ..facts() }));
-        assert!(!holds(LeaseFacts { acked: None, ..facts() }));
-        assert!(!holds(LeaseFacts { acked: Some(Instant::now() - LEASE * 9 / 10), ..facts() }));
-        assert!(holds(LeaseFacts { alone: true, acked: None, ..facts() }));
+        assert!(!holds(LeaseFacts { bound_until: None, ..facts() }));
+        assert!(!holds(LeaseFacts { bound_until: Some(Instant::now()), ..facts() }));
+    }
+
+    #[test]
+    fn a_lease_ends_with_nine_tenths_of_the_promises_of_a_majority() {
+        let (last_contact, vote, sent) = (LastContact::default(), Vote::new_committed(2, 1), Instant::now());
+        let after = |ms| sent + Duration::from_millis(ms);
+        let promise = |id, ms| last_contact.record(id, vote, sent, Duration::from_millis(ms));
+        let until =
+            |voters: &[u64]| last_contact.bound_until(&[voters.iter().copied().collect()], (1, after(2700)), &vote);
+        assert_eq!((until(&[1]), until(&[1, 2, 3])), (Some(after(2700)), None));
+        promise(2, 0);
+        assert_eq!(until(&[1, 2, 3]), Some(sent), "a follower of an earlier version");
+        promise(3, 400);
+        assert_eq!(until(&[1, 2, 3]), Some(after(360)));
+        [4, 5].into_iter().for_each(|id| promise(id, 5000));
+        assert_eq!(until(&[1, 4, 5]), Some(after(2700)), "openraft lets the leader vote after its own timeout");
+        assert_eq!(until(&[1, 2, 3, 4]), Some(after(360)));
     }
 
     #[test]
@@ -208,32 +264,32 @@ mod tests {
         let (early, late) = (at(0), at(500));
         let three = [BTreeSet::from([1, 2, 3])];
         assert_eq!(last_contact.by_majorities(&three, 1, &vote), None);
-        last_contact.record(2, older, late);
+        last_contact.record(2, older, late, LEASE);
         assert_eq!(last_contact.by_majorities(&three, 1, &vote), None);
-        last_contact.record(2, vote, early);
+        last_contact.record(2, vote, early, LEASE);
         assert_eq!(last_contact.by_majorities(&three, 1, &vote), Some(early));
-        last_contact.record(3, vote, late);
+        last_contact.record(3, vote, late, LEASE);
         assert_eq!(last_contact.by_majorities(&three, 1, &vote), Some(late));
-        last_contact.record(3, vote, early);
+        last_contact.record(3, vote, early, LEASE);
         assert_eq!(last_contact.by_majorities(&three, 1, &vote), Some(late), "it never goes back");
         // A leader that does not vote does not count. Of four voters, three are needed.
         assert_eq!(last_contact.by_majorities(&[BTreeSet::from([2, 3])], 1, &vote), Some(early));
         assert_eq!(last_contact.by_majorities(&[BTreeSet::from([1, 2, 3, 4])], 1, &vote), Some(early));
         let joint = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5])];
         assert_eq!(last_contact.by_majorities(&joint, 1, &vote), None);
-        last_contact.record(5, vote, early);
+        last_contact.record(5, vote, early, LEASE);
         assert_eq!(last_contact.by_majorities(&joint, 1, &vote), Some(early));
     }
 
     #[test]
     fn a_transfer_ends_the_lease_for_the_rest_of_the_term() {
         let lease = Lease::default();
-        lease.update(1, &facts(), LEASE);
+        lease.update(&facts());
         lease.revoke(4);
         assert!(!lease.holds());
-        lease.update(1, &facts(), LEASE);
+        lease.update(&facts());
         assert!(!lease.holds());
-        lease.update(1, &LeaseFacts { term: 5, ..facts() }, LEASE);
+        lease.update(&LeaseFacts { term: 5, ..facts() });
         assert!(lease.holds());
     }
 }

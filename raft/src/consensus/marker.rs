@@ -8,7 +8,7 @@ use quorate_storage::disk::{Disk, read_file, write_file_atomically};
 
 use crate::types::GroupId;
 
-/// A file in the data directory that records one fact about a group.
+/// A file in the data directory that records one fact about a group or the member.
 #[derive(Clone)]
 pub(crate) struct Marker {
     disk: Arc<dyn Disk>,
@@ -30,6 +30,11 @@ impl Marker {
     /// Holds the indexes of the entries on which the state machine panicked.
     pub(crate) fn panicked(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
         Self { disk, path: dir.join(format!("group-{group}.panicked")) }
+    }
+
+    /// Holds the longest promise to a leader that may bind this member after a restart, in milliseconds.
+    pub(crate) fn promise(disk: Arc<dyn Disk>, dir: &Path) -> Self {
+        Self { disk, path: dir.join("promise") }
     }
 
     pub(crate) fn exists(&self) -> bool {

@@ -10,6 +10,7 @@ pub(crate) mod catch_up;
 pub(crate) mod checkpoint;
 pub(crate) mod consistency;
 pub(crate) mod digests;
+pub(crate) mod disk_watch;
 pub(crate) mod followers;
 pub(crate) mod health;
 pub(crate) mod lease;
@@ -18,6 +19,7 @@ pub(crate) mod marker;
 pub(crate) mod network;
 pub(crate) mod pace;
 pub(crate) mod panics;
+pub(crate) mod promise;
 pub(crate) mod proposer;
 pub(crate) mod receive_snapshot;
 pub(crate) mod requests;
@@ -44,6 +46,7 @@ use crate::consensus::barrier::Barrier;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::consistency::{gap, lost, of_another_group};
+use crate::consensus::disk_watch::DiskWatch;
 use crate::consensus::followers::Followers;
 use crate::consensus::health::Health;
 use crate::consensus::lease::{LastContact, Lease};
@@ -51,6 +54,7 @@ use crate::consensus::log_store::{Durable, LogStore};
 use crate::consensus::marker::Marker;
 use crate::consensus::network::Network;
 use crate::consensus::panics::Panics;
+use crate::consensus::promise::{Promise, Promises};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::requests::Requests;
@@ -71,6 +75,7 @@ pub(crate) struct Consensus {
     pub(crate) raft: RaftHandle,
     pub(crate) machine: StateMachineAdapter,
     pub(crate) log: GroupLog,
+    pub(crate) disk: Arc<DiskWatch>,
     pub(crate) proposer: Proposer,
     pub(crate) barrier: Barrier,
     pub(crate) activity: Arc<Activity>,
@@ -91,12 +96,14 @@ pub(crate) struct Host {
     pub(crate) is_dependent: bool,
     pub(crate) stand_back: Arc<StandBack>,
     pub(crate) events: broadcast::Sender<Event>,
+    pub(crate) promises: Arc<Promises>,
+    pub(crate) disk: Arc<DiskWatch>,
 }
 
 impl Consensus {
     /// Recovers a replica from its checkpoint and its log, and starts openraft.
     pub(crate) async fn open(
-        Host { is_dependent, stand_back, events }: Host,
+        Host { is_dependent, stand_back, events, promises, disk }: Host,
         machine: Arc<dyn StateMachine>,
         config: &NodeConfig,
         log: GroupLog,
@@ -121,6 +128,7 @@ impl Consensus {
         let guard = if is_new { Duration::ZERO } else { timings.election_max };
 
         let (followers, last_contact) = (Arc::new(Followers::default()), LastContact::default());
+        let promise = Arc::new(Promise::new(promises));
         let network = Network {
             group,
             is_dependent,
@@ -130,6 +138,7 @@ impl Consensus {
             followers: followers.clone(),
             last_contact: last_contact.clone(),
             stand_back,
+            promise: promise.clone(),
             counters: counters.clone(),
             piece_bytes: limits.snapshot_frame_bytes,
             snapshot_rate: limits.snapshot_rate,
@@ -161,6 +170,8 @@ impl Consensus {
             activity: activity.clone(),
             raft: raft.clone(),
             log: log.clone(),
+            disk: disk.clone(),
+            promise,
             catch_up: catch_up.clone(),
             successor: successor.clone(),
             snapshots,
@@ -174,6 +185,7 @@ impl Consensus {
             raft,
             machine: adapter,
             log,
+            disk,
             lease,
             last_contact,
             followers,

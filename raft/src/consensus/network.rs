@@ -8,10 +8,11 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -24,11 +25,12 @@ use quorate_storage::wal::{GroupLog, SyncPolicy};
 
 use crate::codec::entry::payload_bytes;
 use crate::codec::rpc::{
-    AppendAnswer, put_append, put_transfer, put_vote_request, read_append_answer, read_vote_response,
+    AppendAnswer, Terms, put_append, put_transfer, put_vote_request, read_append_answer, read_vote_response,
 };
 use crate::codec::wire::Malformed;
 use crate::consensus::followers::{Followers, Sending};
 use crate::consensus::lease::LastContact;
+use crate::consensus::promise::{BOUND, Promise};
 use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapter};
 use crate::counters::Counters;
@@ -57,6 +59,8 @@ const SPARE_ENTRIES: usize = 64;
 /// The pauses after failed requests.
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
+/// Why a stream ends after [`Followers::cut_stream`].
+const CUT: &str = "the member keeps the leader from purging its log";
 
 /// Creates openraft's clients, and holds what they share.
 #[derive(Clone)]
@@ -65,13 +69,14 @@ pub(crate) struct Network {
     pub(crate) group: GroupId,
     pub(crate) is_dependent: bool,
     pub(crate) transport: Transport,
-    /// This member's own log. Its sync policy says what a power failure may take, here and elsewhere.
+    /// This member's own log. Its sync policy stands for that of a follower that does not state its own.
     pub(crate) log: GroupLog,
     /// This member's own state.
     pub(crate) machine: StateMachineAdapter,
     pub(crate) followers: Arc<Followers>,
     pub(crate) last_contact: LastContact,
     pub(crate) stand_back: Arc<StandBack>,
+    pub(crate) promise: Arc<Promise>,
     pub(crate) counters: Arc<Counters>,
     /// Bytes of a snapshot in one message.
     pub(crate) piece_bytes: usize,
@@ -235,11 +240,20 @@ impl<S> AppendStream<S> {
 
     /// Checks whether the member still has what it had acknowledged. openraft assumes that this cannot happen, but a
     /// leader must not fail because another member has lost its disk.
-    fn check(&mut self, answer: AppendAnswer, sent: Instant) -> Result<AppendAnswer, RpcError> {
+    fn check(
+        &mut self,
+        (answer, terms): (AppendAnswer, Option<Terms>),
+        sent: Instant,
+    ) -> Result<AppendAnswer, RpcError> {
         let Some(vote) = self.vote else { return Ok(answer) };
         // Even if its log conflicts, the member has accepted this leader.
         if matches!(answer, Ok(_) | Err(AppendError::Conflict { .. })) {
-            self.network.last_contact.record(self.target, vote, sent);
+            self.network.last_contact.record(
+                self.target,
+                vote,
+                sent,
+                terms.map_or(Duration::ZERO, |terms| terms.promise),
+            );
         }
         match &answer {
             Ok(Some(id)) => {
@@ -248,7 +262,7 @@ impl<S> AppendStream<S> {
             }
             Err(AppendError::Conflict { log_id: at, .. }) => {
                 // With another policy a power failure may take acknowledged entries.
-                if self.network.log.sync_policy() == SyncPolicy::Always
+                if terms.map_or(self.network.log.sync_policy() == SyncPolicy::Always, |terms| terms.syncs)
                     && let Some(is_news) =
                         self.network.followers.conflicts(self.target, self.network.replica(), vote, at.index())
                 {
@@ -315,11 +329,17 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 stream.next().await.map(|item| (item, stream))
             });
             // openraft sends no further heartbeat before this one has ended.
-            Ok(if self.lane == Lane::Urgent {
-                output.take_until(sleep(option.hard_ttl())).boxed()
-            } else {
-                output.boxed()
-            })
+            if self.lane == Lane::Urgent {
+                return Ok(output.take_until(sleep(option.hard_ttl())).boxed());
+            }
+            let (mut output, mut cut) = (output.boxed(), self.network.followers.stream_cut(self.target).boxed().fuse());
+            let until_cut = futures_util::stream::poll_fn(move |cx| match output.poll_next_unpin(cx) {
+                Poll::Pending => {
+                    cut.poll_unpin(cx).map(|()| Some(Err(unreachable(&RequestError::Unknown(CUT.into())))))
+                }
+                ready => ready,
+            });
+            Ok(until_cut.boxed())
         })
     }
 
@@ -336,7 +356,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let Network { log, machine, stand_back, .. } = &self.network;
+        let Network { log, machine, stand_back, promise, .. } = &self.network;
+        if promise.binds() {
+            return Err(RPCError::Network(NetworkError::from_string(BOUND)));
+        }
         let backlog = log.last_index().unwrap_or(0).saturating_sub(machine.applied_index().unwrap_or(0));
         if stand_back.withholds_request(rpc.vote.leader_id().term, backlog, Instant::now()) {
             return Err(RPCError::Network(NetworkError::from_string("this member lets the others try first")));
@@ -404,7 +427,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let next = move |pause: &Duration| {
             Some(if transport.is_connected(target) { (*pause * 2).min(LONGEST_BACKOFF) } else { FIRST_BACKOFF })
         };
-        Some(Backoff::new(std::iter::successors(Some(FIRST_BACKOFF), next)))
+        // Such a member still accepts requests without entries, and each success restarts the pauses.
+        let first = if self.network.followers.disk_trouble(target).is_some() { LONGEST_BACKOFF } else { FIRST_BACKOFF };
+        Some(Backoff::new(std::iter::successors(Some(first), next)))
     }
 }
 

@@ -7,14 +7,16 @@ use futures_util::StreamExt;
 use openraft::raft::VoteRequest;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use quorate_storage::wal::GroupLog;
+use quorate_storage::wal::{GroupLog, SyncPolicy};
 use tokio::sync::mpsc;
 
 use crate::api::BoxFuture;
-use crate::codec::rpc::{Append, AppendAnswer, put_append_answer, put_vote_response};
+use crate::codec::rpc::{Append, AppendAnswer, Terms, put_append_answer, put_vote_response};
 use crate::codec::snapshot::Begin;
 use crate::consensus::activity::Activity;
 use crate::consensus::catch_up::CatchUp;
+use crate::consensus::disk_watch::{DiskWatch, HANGS};
+use crate::consensus::promise::{BOUND, Promise};
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
@@ -24,6 +26,8 @@ use crate::transport::{Answers, Election, Frame, RequestHandler, code};
 pub(crate) struct Requests {
     pub(crate) raft: RaftHandle,
     pub(crate) log: GroupLog,
+    pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) promise: Arc<Promise>,
     pub(crate) activity: Arc<Activity>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
@@ -53,51 +57,70 @@ impl Requests {
             true = is_confirmed => Ok(Ok(last)),
         }
     }
+
+    async fn append_all(&self, mut requests: mpsc::Receiver<Append>, answers: Answers) {
+        let terms =
+            || Terms { promise: self.promise.member.duration, syncs: self.log.sync_policy() == SyncPolicy::Always };
+        // Returns whether the stream goes on.
+        let answer = |answer: Result<AppendAnswer, String>| match answer {
+            Ok(answer) => {
+                answers.reply(|out| put_append_answer(out, &answer, answers.may_state_terms().then(terms)))
+                    && answer.is_ok()
+            }
+            Err(reason) => {
+                answers.fail(code::RAFT, &reason);
+                false
+            }
+        };
+        let mut first = requests.recv().await;
+        if let Some(request) = first.take_if(|request| request.entries.is_empty())
+            && !answer(self.heartbeat(request).await)
+        {
+            return;
+        }
+        let Some(first) = (if first.is_some() { first } else { requests.recv().await }) else { return };
+        let state = (Some(first), requests, self.log.clone(), answers.clone());
+        let input = futures_util::stream::unfold(state, |(first, mut requests, log, answers)| async move {
+            let request = match first {
+                Some(request) => request,
+                None => requests.recv().await?,
+            };
+            // Heartbeats go on: they take next to nothing.
+            if !request.entries.is_empty() && !log.has_reserve() {
+                // This ends the stream: later requests can't be accepted without this one.
+                answers.fail(code::NO_ROOM, "the disk of this member has no room for the log");
+                return None;
+            }
+            Some((request, (None, requests, log, answers)))
+        });
+        let answer_all = async {
+            let mut output = std::pin::pin!(self.raft.stream_append(input));
+            while let Some(next) = output.next().await
+                && answer(next.map_err(|fatal| fatal.to_string()))
+            {}
+        };
+        tokio::select! {
+            biased;
+            // Otherwise the leader would keep its log for this stream.
+            () = self.disk.until_it_hangs() => {
+                answers.fail(code::DISK_HANGS, HANGS);
+            }
+            () = answer_all => {}
+        }
+    }
 }
 
 impl RequestHandler for Requests {
-    fn append_arrived(&self, request: &Append) {
+    fn append_arrived(&self, request: &Append, answers: &Answers) {
+        if !answers.may_state_terms() {
+            self.promise.renew_assumed();
+        }
         self.activity.hear(request.vote.leader_id().term);
         self.catch_up.leader_committed(&request.vote, request.leader_commit.as_ref());
     }
 
-    fn append(self: Arc<Self>, mut requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
-        Box::pin(async move {
-            // Returns whether the stream goes on.
-            let answer = |answer: Result<AppendAnswer, String>| match answer {
-                Ok(answer) => answers.reply(|out| put_append_answer(out, &answer)) && answer.is_ok(),
-                Err(reason) => {
-                    answers.fail(code::RAFT, &reason);
-                    false
-                }
-            };
-            let mut first = requests.recv().await;
-            if let Some(request) = first.take_if(|request| request.entries.is_empty())
-                && !answer(self.heartbeat(request).await)
-            {
-                return;
-            }
-            let state = (first, requests, self.log.clone(), answers.clone());
-            let input = futures_util::stream::unfold(state, |(first, mut requests, log, answers)| async move {
-                let request = match first {
-                    Some(request) => request,
-                    None => requests.recv().await?,
-                };
-                // Heartbeats go on: they take next to nothing.
-                if !request.entries.is_empty() && !log.has_reserve() {
-                    // This ends the stream: later requests can't be accepted without this one.
-                    answers.fail(code::NO_ROOM, "the disk of this member has no room for the log");
-                    return None;
-                }
-                Some((request, (None, requests, log, answers)))
-            });
-            let mut output = std::pin::pin!(self.raft.stream_append(input));
-            while let Some(next) = output.next().await {
-                if !answer(next.map_err(|fatal| fatal.to_string())) {
-                    return;
-                }
-            }
-        })
+    fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
+        Box::pin(async move { self.append_all(requests, answers).await })
     }
 
     fn elect(self: Arc<Self>, request: Election, answers: Answers) -> BoxFuture<()> {
@@ -107,6 +130,10 @@ impl RequestHandler for Requests {
             let outcome = match request {
                 Election::PreVote(_) if self.activity.has_leader() => {
                     answers.fail(code::GUARD, "the leader is alive");
+                    return;
+                }
+                Election::PreVote(_) if self.promise.binds() => {
+                    answers.fail(code::GUARD, BOUND);
                     return;
                 }
                 Election::PreVote(request) => {
@@ -119,6 +146,10 @@ impl RequestHandler for Requests {
                         let _ = self.raft.vote(VoteRequest { leadership_transfer_from: leader, ..request }).await;
                     }
                     let request = self.successor.without_mark(request).await;
+                    if self.promise.binds() && !self.successor.is_named(&request, self.activity.heard_term()) {
+                        answers.fail(code::GUARD, BOUND);
+                        return;
+                    }
                     self.raft.vote(request).await.map(Some).map_err(|error| error.to_string())
                 }
                 Election::Transfer(request) => {
@@ -142,7 +173,13 @@ impl RequestHandler for Requests {
     }
 
     fn snapshot(self: Arc<Self>, begin: Begin, frames: mpsc::Receiver<Frame>, answers: Answers) -> BoxFuture<()> {
-        Box::pin(async move { self.snapshots.receive(begin, frames, answers).await })
+        Box::pin(async move {
+            if self.disk.hangs() {
+                answers.fail(code::DISK_HANGS, HANGS);
+            } else {
+                self.snapshots.receive(begin, frames, answers).await;
+            }
+        })
     }
 }
 

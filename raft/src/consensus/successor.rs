@@ -37,6 +37,12 @@ impl Successor {
         self.changed.notify();
     }
 
+    /// Whether the leader of `term` has named the sender of this request.
+    pub(crate) fn is_named(&self, request: &VoteRequest<TypeConfig>, term: u64) -> bool {
+        let candidate = request.vote.leader_id();
+        candidate.term == term + 1 && *self.named.lock() == Some((term, candidate.node_id))
+    }
+
     /// Removes the mark from a vote request, after the leader's message has arrived or the wait has timed out.
     pub(crate) async fn without_mark(&self, mut request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
         if request.leadership_transfer_from.take().is_some() {

@@ -1,5 +1,5 @@
 //! Hands leadership to another member: on request, before a stop, when this member is removed, and when its disk is
-//! full.
+//! full or hangs.
 //!
 //! Writes continue until the successor lacks only the last few entries. Only then new writes wait, for at most one
 //! election timeout. So a successor that hangs or has just died does not affect the group. A successor must also have
@@ -175,19 +175,20 @@ impl Replica {
         self.transport.call(id, SERVICE, Request::Fit(index).encode(self.id), timeout).await.unwrap_or_default()
     }
 
-    /// Hands leadership to a member whose disk has room, because this one's is full.
+    /// Hands leadership to a member whose disk has room, because this one's is full or hangs.
     pub(crate) async fn hand_over_for_room(&self) -> Result<(), ChangeError> {
         for id in self.successors(&self.leading()?) {
             if self.ask_if_fit(id, 0, ROOM_TIMEOUT).await.first() == Some(&outcome::DONE) {
-                tracing::warn!(
-                    group = self.id,
-                    to = id,
+                let why = if self.consensus.disk.hangs() {
+                    "the disk hangs: transferring leadership to another member"
+                } else {
                     "the disk is full: transferring leadership to a member with free space"
-                );
+                };
+                tracing::warn!(group = self.id, to = id, "{why}");
                 return self.hand_over(Target::Any(Some(id))).await.map(drop);
             }
         }
-        Err(ChangeError::Refused("no other voter has free disk space".into()))
+        Err(ChangeError::Refused("no other voter has a working disk with free space".into()))
     }
 }
 

@@ -33,6 +33,8 @@ const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(5);
 /// How much of the log is kept for the receivers of snapshots. If more is written meanwhile, they need another snapshot.
 const SNAPSHOT_LOG_BYTES: u64 = 1 << 30;
+/// For how long a member may delay a purge without acknowledging an entry.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// A disk that is full for this long will not get room by itself.
 const FULL_FOR: Duration = Duration::from_secs(1);
 /// Minimum time between two attempts to get room.
@@ -50,6 +52,8 @@ pub(super) struct Maintenance {
     full_since: Option<Instant>,
     /// When this leader last looked for a member with room.
     last_room_search: Instant,
+    /// Since when a purge is due, and the last entry that each other member had acknowledged then.
+    purge_due: Option<(Instant, BTreeMap<MemberId, Option<u64>>)>,
     /// A [`MaintenanceTask`] is running.
     busy: Arc<AtomicBool>,
     /// A leader has confirmed this member's addresses since the start.
@@ -69,7 +73,7 @@ enum MaintenanceTask {
     FinishChange,
     /// Transfer leadership, because this member is no longer a voter.
     HandOver,
-    /// Transfer leadership, because this member's disk is full.
+    /// Transfer leadership, because this member's disk is full or hangs.
     SeekRoom,
     /// Make a learner that has caught up a voter.
     Promote(MemberId),
@@ -95,6 +99,7 @@ impl Maintenance {
             last_checkpoint: now,
             full_since: None,
             last_room_search: now,
+            purge_due: None,
             busy: Arc::default(),
             announced: Arc::default(),
             failures: Arc::default(),
@@ -159,8 +164,12 @@ impl Maintenance {
         if mutants::on(Mutant::IdleGroupsKeepLog) {
             return false;
         }
-        let Replica { consensus, limits, .. } = &*self.replica;
-        consensus.log.pinned_bytes() > 2 * (limits.checkpoint_log_bytes + limits.keep_log_bytes)
+        self.replica.consensus.log.pinned_bytes() > self.most_log_bytes()
+    }
+
+    /// Twice the size that the log reaches between two checkpoints.
+    fn most_log_bytes(&self) -> u64 {
+        2 * (self.replica.limits.checkpoint_log_bytes + self.replica.limits.keep_log_bytes)
     }
 
     /// Starts a checkpoint when the log has grown, after some time, or when the disk is full.
@@ -200,7 +209,7 @@ impl Maintenance {
 
     /// Purges the entries that the durable checkpoint covers. Keeps some for members that lag a little, and those that
     /// the receiver of a snapshot needs next.
-    fn purge(&self, metrics: &Metrics) {
+    fn purge(&mut self, metrics: &Metrics) {
         let Replica { consensus, limits, .. } = &*self.replica;
         let (Some(durable), Some(first), Some(last)) =
             (consensus.machine.checkpoints().durable.index(), consensus.log.first_index(), metrics.last_log_index)
@@ -218,12 +227,40 @@ impl Maintenance {
         let upto = consensus.followers.purgeable(upto).max(all_but(keep_needed)).min(upto);
         // Not for a few entries: each purge writes a record to the log.
         if upto < first + u64::from(!pins_log) || (upto - first) * average < keep_bytes / 4 {
+            self.purge_due = None;
             return;
         }
         let raft = consensus.raft.clone();
         spawn(async move {
             let _ = raft.trigger().purge_log(upto).await;
         });
+        self.cut_streams_before(upto, metrics);
+    }
+
+    /// A purge waits for each member whose stream still covers the entries. A member that makes progress may delay it while the
+    /// log is not too large. Otherwise its stream ends, and it gets a snapshot.
+    fn cut_streams_before(&mut self, upto: u64, metrics: &Metrics) {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::StalledStreamKept) {
+            return;
+        }
+        let consensus = &self.replica.consensus;
+        let must_purge = self.is_full() || consensus.log.bytes() > self.most_log_bytes();
+        let matched = metrics.replication.iter().flatten().map(|(id, last)| (*id, last.map(|last| last.index())));
+        let lagging: BTreeMap<_, _> = matched.filter(|(id, last)| *id != consensus.me && *last < Some(upto)).collect();
+        if let Some((_, before)) = self.purge_due.take_if(|(since, _)| since.elapsed() >= STALLED_AFTER) {
+            for (id, last) in &lagging {
+                if before.get(id).is_some_and(|before| must_purge || before == last) {
+                    tracing::warn!(
+                        group = self.replica.id,
+                        member = id,
+                        "a member does not keep up with the log: it will need a snapshot"
+                    );
+                    consensus.followers.cut_stream(*id);
+                }
+            }
+        }
+        self.purge_due.get_or_insert_with(|| (Instant::now(), lagging));
     }
 
     /// Without a majority, the last entries are never committed, so no purge removes them. Other groups go on writing.
@@ -296,7 +333,7 @@ impl Maintenance {
         if !replica.is_dependent() && !membership.get_node(&me)?.has_same_addresses(&replica.own) {
             return Some(MaintenanceTask::SetAddresses(me, replica.own.clone()));
         }
-        if self.is_full() && self.last_room_search.elapsed() >= SEEK_ROOM_EVERY {
+        if (self.is_full() || replica.consensus.disk.hangs()) && self.last_room_search.elapsed() >= SEEK_ROOM_EVERY {
             return Some(MaintenanceTask::SeekRoom);
         }
         if let Some(main) = &replica.main {
@@ -358,7 +395,12 @@ impl Replica {
             MaintenanceTask::HandOver => self.hand_over(Target::Any(None)).await.map(drop),
             MaintenanceTask::SeekRoom => {
                 if let Err(error) = self.hand_over_for_room().await {
-                    tracing::warn!(group = self.id, %error, "the leader's disk is full, and leadership cannot be transferred: free disk space");
+                    let (problem, advice) = if self.consensus.disk.hangs() {
+                        ("hangs", "check the disk")
+                    } else {
+                        ("is full", "free disk space")
+                    };
+                    tracing::warn!(group = self.id, %error, "the leader's disk {problem}, and leadership cannot be transferred: {advice}");
                 }
                 Ok(())
             }

@@ -35,6 +35,7 @@ async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
     let done = match request {
         Request::Remove(id) => replica.remove(id).await,
         Request::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused("its disk is full".into())),
+        Request::Fit(_) if replica.consensus.disk.hangs() => Err(ChangeError::Refused("its disk hangs".into())),
         Request::Fit(0) => Ok(()),
         Request::Fit(index) => {
             let applied = replica.consensus.machine.until_applied(index);

@@ -2,7 +2,7 @@
 //!
 //! * A **follower** has no election timer, and rejects pre-votes, while the leader's process confirms that it leads
 //!   (`siblings.rs`).
-//! * A **leader** stops its heartbeats when nothing has happened for an election timeout, and its lease runs out. A request
+//! * A **leader** stops its heartbeats when it has applied its log and nothing has happened for an election timeout, and its lease runs out. A request
 //!   wakes it, and waits for one round trip to a majority.
 
 use std::sync::Arc;
@@ -76,8 +76,12 @@ impl Sleep {
         let position = (metrics.last_log_index, metrics.last_applied.map(|id| id.index()));
         let has_moved = std::mem::replace(&mut self.position, position) != position;
         let is_idle = self.active_at.elapsed() >= replica.timings.election_max;
-        let is_busy =
-            !may_sleep || has_moved || consensus.proposer.waiting() > 0 || replica.changing.try_lock().is_err();
+        // Without the lease, reads would wait for the entry that is being applied.
+        let is_applying = position.0 != position.1;
+        #[cfg(madsim)]
+        let is_applying = is_applying && !mutants::on(Mutant::SleepsWhileApplying);
+        let has_work = has_moved || is_applying || consensus.proposer.waiting() > 0;
+        let is_busy = !may_sleep || has_work || replica.changing.try_lock().is_err();
         if consensus.activity.take_request(is_idle) || is_busy {
             self.active_at = Instant::now();
             if let Some(gate) = self.gate.take() {

@@ -118,6 +118,8 @@ pub struct GroupStatus {
     pub time_ahead: Duration,
     /// Whether this member's disk has no room for the log, a checkpoint or a snapshot.
     pub no_room: bool,
+    /// For how long this member's disk has hung, if it does.
+    pub disk_hangs: Option<Duration>,
     /// Units proposed.
     pub proposals: u64,
     /// Units whose outcome is unknown.
@@ -190,6 +192,7 @@ impl GroupStatus {
             members: Vec::new(),
             time_ahead: Duration::ZERO,
             no_room: false,
+            disk_hangs: None,
             proposals: 0,
             proposals_unknown: 0,
             proposals_waiting: 0,
@@ -335,6 +338,7 @@ impl Replica {
                     () => Role::Learner,
                 };
                 let trouble = match () {
+                    () if mine && consensus.disk.hangs() => Some(Trouble::DiskHangs),
                     () if mine => no_room.then_some(Trouble::NoRoom),
                     () if leads => consensus.followers.trouble(id, &metrics.vote),
                     () => None,
@@ -374,6 +378,7 @@ impl Replica {
             members,
             time_ahead: self.clocks.time_ahead(),
             no_room,
+            disk_hangs: consensus.disk.hangs_for(),
             proposals: counters.proposals.load(Relaxed),
             proposals_unknown: counters.proposals_unknown.load(Relaxed),
             proposals_waiting: consensus.proposer.waiting(),

@@ -55,8 +55,8 @@ impl QuorumWatch {
     }
 
     /// Measures the silence; call it often. After `election_max` of silence this asks the voters for a sign of life. If
-    /// no majority gives one within `election_min`, this member is cut off, and steps down if it leads. No other member
-    /// can have been elected before that moment.
+    /// no majority gives one within `election_min`, this member is cut off, and steps down if it leads. With equal
+    /// timeouts, no other member can have been elected before that moment.
     pub(crate) fn check(&mut self, replica: &Arc<Replica>, facts: &LeaseFacts, leader: Option<MemberId>) {
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaderWithoutMajority) {
@@ -162,8 +162,15 @@ mod tests {
     fn pauses_of_this_member_do_not_count_as_silence() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let acked =
-            |ms| LeaseFacts { term: 3, leads: true, own_applied: true, votes: true, alone: false, acked: Some(at(ms)) };
+        let acked = |ms| LeaseFacts {
+            term: 3,
+            leads: true,
+            own_applied: true,
+            votes: true,
+            alone: false,
+            acked: Some(at(ms)),
+            bound_until: None,
+        };
         let mut watch = QuorumWatch::new();
         let mut silence =
             |facts: LeaseFacts, hears_leader, now| watch.measure(&facts, hears_leader, at(now)).as_millis();

@@ -119,12 +119,14 @@ impl Watch {
             return MAX_POLL_INTERVAL;
         }
         let me = replica.me.member;
-        let facts = LeaseFacts::of(me, metrics, &replica.consensus.last_contact);
+        let facts = LeaseFacts::of(me, metrics, &replica.consensus.last_contact, replica.timings.election_max);
         if let Some(main) = replica.main.as_ref().filter(|_| facts.leads) {
             main.clocks.agree_at_first(metrics.membership_config.voter_ids());
         }
-        replica.consensus.lease.update(me, &facts, replica.timings.election_max);
-        replica.siblings.set_leading(replica.id, (facts.leads && !replica.is_stopping()).then_some(facts.term));
+        replica.consensus.lease.update(&facts);
+        // openraft may be waiting for a disk that hangs. The followers then must not take this claim for heartbeats.
+        let claims = facts.leads && !replica.is_stopping() && !replica.consensus.disk.hangs();
+        replica.siblings.set_leading(replica.id, claims.then_some(facts.term));
         if !replica.is_dependent() {
             self.quorum.check(&replica, &facts, metrics.current_leader.filter(|leader| *leader != me));
         }

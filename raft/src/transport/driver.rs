@@ -72,7 +72,7 @@ async fn read<R: AsyncRead + Unpin>(
     shared: &Arc<Shared>,
 ) -> io::Result<()> {
     let mut frames = FrameReader::new(reader, shared.frame_limit, || connection.record_received());
-    let mut requests = Requests::new(peer.id, shared.clone(), connection.lanes.clone());
+    let mut requests = Requests::new(peer.id, connection.remote.revision(), shared.clone(), connection.lanes.clone());
     loop {
         for _ in 0..TURN {
             let Some(frame) = frames.next().await? else { return Ok(()) };

@@ -139,6 +139,8 @@ pub(crate) mod code {
     pub(crate) const SNAPSHOT: u8 = 6;
     /// The disk of this member is full.
     pub(crate) const NO_ROOM: u8 = 7;
+    /// The disk of this member hangs.
+    pub(crate) const DISK_HANGS: u8 = 8;
 }
 
 fn invalid(why: impl Into<String>) -> io::Error {

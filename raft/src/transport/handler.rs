@@ -7,6 +7,7 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use tokio::sync::mpsc;
 
 use super::frame::{self, Frame, Kind};
+use super::handshake::PROMISES;
 use super::lanes::Lanes;
 use crate::api::BoxFuture;
 use crate::codec::rpc::Append;
@@ -16,7 +17,7 @@ use crate::types::{GroupId, TypeConfig};
 /// Handles the requests that peers send to one group. Each future that it returns runs in a task of its own.
 pub(crate) trait RequestHandler: Send + Sync + 'static {
     /// Called for each append request when it arrives, while earlier ones of its stream may still wait.
-    fn append_arrived(&self, request: &Append);
+    fn append_arrived(&self, request: &Append, answers: &Answers);
 
     /// Answers the append requests of one stream in order. The first error ends the stream.
     fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()>;
@@ -39,13 +40,19 @@ pub(crate) enum Election {
 #[derive(Clone)]
 pub(crate) struct Answers {
     lanes: Lanes,
+    revision: u8,
     group: GroupId,
     request: u64,
 }
 
 impl Answers {
-    pub(super) fn new(lanes: Lanes, group: GroupId, request: u64) -> Self {
-        Self { lanes, group, request }
+    pub(super) fn new(lanes: Lanes, revision: u8, group: GroupId, request: u64) -> Self {
+        Self { lanes, revision, group, request }
+    }
+
+    /// Whether the peer reads a follower's terms at the end of an answer. Versions before 0.4.0 would reject them.
+    pub(crate) fn may_state_terms(&self) -> bool {
+        self.revision >= PROMISES
     }
 
     /// Returns false if the connection has ended.
@@ -63,6 +70,6 @@ impl Answers {
     pub(crate) fn observed(group: GroupId, request: u64) -> (Self, impl FnMut() -> Vec<u8>) {
         let (lanes, mut queues) = Lanes::new();
         let kinds = move || std::iter::from_fn(|| queues.try_next()).map(|one| one.frame[4]).collect();
-        (Self::new(lanes, group, request), kinds)
+        (Self::new(lanes, PROMISES, group, request), kinds)
     }
 }

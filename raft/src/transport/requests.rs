@@ -29,6 +29,8 @@ const CALLS: usize = 1024;
 /// The requests that a peer has open on one connection.
 pub(super) struct Requests {
     from: MemberId,
+    /// The revision of the protocol that the peer supports.
+    revision: u8,
     shared: Arc<Shared>,
     lanes: Lanes,
     streams: BTreeMap<u64, mpsc::Sender<Append>>,
@@ -39,14 +41,14 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(from: MemberId, shared: Arc<Shared>, lanes: Lanes) -> Self {
+    pub(super) fn new(from: MemberId, revision: u8, shared: Arc<Shared>, lanes: Lanes) -> Self {
         let calls = BTreeMap::new();
         let room = Arc::new(Semaphore::new(parts::WAITING));
-        Self { from, shared, lanes, streams: BTreeMap::new(), snapshots: BTreeMap::new(), calls, room }
+        Self { from, revision, shared, lanes, streams: BTreeMap::new(), snapshots: BTreeMap::new(), calls, room }
     }
 
     fn answers(&self, frame: &Frame) -> Answers {
-        Answers::new(self.lanes.clone(), frame.group, frame.request)
+        Answers::new(self.lanes.clone(), self.revision, frame.group, frame.request)
     }
 
     /// Starts what a frame asks for. An error ends the connection.
@@ -95,7 +97,7 @@ impl Requests {
         answers: Answers,
         stream: u64,
     ) -> Result<(), &'static str> {
-        handler.append_arrived(&request);
+        handler.append_arrived(&request, &answers);
         if let Some(stream) = self.streams.get(&stream) {
             return match stream.try_send(request) {
                 // A stream that ended with an error has reported it; the requests after that one are void.

@@ -1,6 +1,7 @@
 //! The periodic tasks of a group. To add one, write its loop and list it in `start`.
 
 mod cached_values;
+mod earlier_leases;
 mod events;
 mod profiles;
 mod quota;
@@ -92,6 +93,10 @@ pub(crate) fn start(
         Task::on(&runtime, subscribers::drop_lost_subscribers(group())),
         Task::on(&runtime, cached_values::limit_staleness(group(), process.hub.clone(), process.settings.clone())),
     ];
+    // A tenant's leader would not reveal the setting.
+    if process.tenant.is_none() {
+        tasks.push(Task::on(&runtime, earlier_leases::honour(group())));
+    }
     if process.shard_of().is_none() {
         tasks.push(Task::on(&runtime, users::confirm_users(process.clone(), group())));
         tasks.push(Task::on(

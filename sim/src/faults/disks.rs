@@ -66,6 +66,13 @@ pub fn power_cut(machines: Vec<Arc<Machine>>, chance: &mut Chance) {
 
 pub fn slow(machine: &Arc<Machine>, chance: &mut Chance) {
     let most = chance.between(20_000, 400_000);
+    if most.is_multiple_of(8) {
+        let (machine, time) = (machine.clone(), chance.millis(2000, 9000));
+        machine.record(Kind::Fault, "the disk hangs");
+        machine.disk_hangs.store(true, Relaxed);
+        machine.mark_impairment(Impairment::Disk, time, "disk hangs");
+        return later(time, move || machine.disk_hangs.store(false, Relaxed));
+    }
     machine.record(Kind::Fault, format!("disk syncs take up to {} ms", most / 1000));
     machine.sync_us.store(most, Relaxed);
     let (machine, time) = (machine.clone(), chance.millis(200, 3000));

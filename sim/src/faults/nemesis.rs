@@ -84,6 +84,7 @@ pub async fn heal(run: &Arc<Run>) {
         a.disk.lock().clear_faults();
         a.rows.lock().clear_faults();
         a.sync_us.store(a.tuning().sync_us, Relaxed);
+        a.disk_hangs.store(false, Relaxed);
         a.resume();
         // The operator who replaces a machine also starts it.
         if !a.under_repair.load(Relaxed) {

@@ -43,6 +43,8 @@ pub struct Tuning {
     /// The first machines start with one command line (`--initial-members`) and are interrupted while they form the group.
     /// Otherwise the first machine founds it.
     pub forms: bool,
+    /// At each start, a machine draws its own timeouts, up to [`MOST_UNEVEN`] times those above, and its own `read-mode`.
+    pub is_uneven: bool,
 }
 
 /// A kind of fault. Each run draws some of them.
@@ -172,6 +174,9 @@ pub const TENANT: &str = "placed";
 /// With this value, listing all keys of a run takes as long as an election.
 pub const LONG_STEP_US: u64 = 2000;
 
+/// See [`Tuning::is_uneven`].
+pub const MOST_UNEVEN: u64 = 3;
+
 /// The smallest `maxmemory` in runs with eviction. The keys that the policy protects must stay well below it.
 pub const LEAST_MAXMEMORY: u64 = 128 << 10;
 
@@ -200,9 +205,14 @@ impl Plan {
         self.clocks_outvoted || (machine <= self.machines && (machine + self.seed as usize) % self.machines < minority)
     }
 
-    /// How long a follower's promise to its leader lasts.
+    /// How long a follower's promise to its leader lasts at least.
     pub fn lease(&self) -> Duration {
         Duration::from_millis(self.tuning.election_ms * 3 / 2)
+    }
+
+    /// The longest `election-timeout-ms` of any machine.
+    pub fn longest_election_ms(&self) -> u64 {
+        self.tuning.election_ms * if self.tuning.is_uneven { MOST_UNEVEN } else { 1 }
     }
 
     /// Number of all clients. They are numbered in this order.
@@ -275,6 +285,7 @@ impl Plan {
             load_ms: 0,
             known_level: LEVEL,
             forms: false,
+            is_uneven: false,
         };
         plan
     }
@@ -311,6 +322,7 @@ impl Plan {
             known_level: [0, LEVEL, LEVEL, LEVEL, level::SCRIPTS, LEVEL, LEVEL, LEVEL][seed as usize % 8],
             // A group of upgraded machines would reject one that has not restarted yet.
             forms: seed % 3 == 1 && !seed.is_multiple_of(4),
+            is_uneven: Chance::new(seed.rotate_left(12)).one_in(3),
         };
         let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| chance.one_in(2)).collect();
         if chance.one_in(20) {

@@ -561,6 +561,30 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::IdleGroupsKeepLog), "an idle group keeps the shared log from shrinking", |plan| {
         play(plan, "an_idle_tenant_does_not_keep_the_log_from_shrinking");
     }),
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::OwnTimeoutAssumed),
+        words: "a leader assumes that its followers have its own election timeout",
+        within: 20,
+        oracles: LINEAR,
+        faults: &[Fault::LeaseEnd, Fault::PauseThroughElection],
+        needs: |plan| {
+            long_lease(plan);
+            (plan.tuning.election_ms, plan.tuning.is_uneven) = (120, true);
+        },
+    },
+    scripted(
+        Mutant::Inside(Inside::LongerPromiseForgotten),
+        "a restart with a shorter timeout ends a promise",
+        |plan| {
+            play(plan, "a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise");
+        },
+    ),
+    scripted(Mutant::Inside(Inside::StalledStreamKept), "a stream without progress keeps the leader's log", |plan| {
+        play(plan, "a_follower_whose_disk_stalls_does_not_keep_the_leaders_log");
+    }),
+    scripted(Mutant::Inside(Inside::SleepsWhileApplying), "a leader falls asleep during a long entry", |plan| {
+        play(plan, "a_slow_write_does_not_delay_the_reads_of_its_tenant");
+    }),
     scripted(Mutant::Inside(Inside::BackupTrustsPause), "a backup trusts that all writes have paused", |plan| {
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
     }),
@@ -657,6 +681,7 @@ impl MutantSpec {
             read_mode: "lease",
             follower_mode: "proxy",
             forms: false,
+            is_uneven: false,
             ..plan.tuning
         };
         plan.faults = self.faults.to_vec();

@@ -10,6 +10,7 @@ mod changes;
 mod clients;
 mod clocks;
 mod crashes;
+mod disks;
 mod leaders;
 mod links;
 mod members;
@@ -93,6 +94,10 @@ pub const ALL: &[Scenario] = &[
     scenario!(reads::a_leader_that_slept_serves_no_stale_read),
     // Long promises with short pauses between them: a voter that forgets its own has much time to do harm.
     scenario!(reads::a_restarted_voter_keeps_the_lease_that_it_granted, |plan| plan.tuning.election_ms = 600),
+    scenario!(reads::a_leader_with_a_longer_timeout_serves_no_stale_read),
+    scenario!(reads::a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise),
+    scenario!(disks::a_follower_whose_disk_stalls_does_not_keep_the_leaders_log, Plan::use_small_log),
+    scenario!(disks::a_leader_whose_disk_hangs_hands_all_groups_over, Plan::use_small_log),
     scenario!(reads::a_restart_never_shows_an_empty_store),
     scenario!(reads::a_change_with_a_crash_never_shows_an_empty_store),
     scenario!(clocks::one_wrong_clock_changes_no_ttl),
@@ -174,6 +179,7 @@ pub const ALL: &[Scenario] = &[
         (plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (500, 2000);
     }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
+    scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, |plan| plan.tuning.step_us = LONG_STEP_US),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
         64 << 10),
     scenario!(placement::replicas_move_back_and_forth_and_no_client_notices, |plan| {

@@ -30,6 +30,51 @@ pub async fn a_leader_that_slept_serves_no_stale_read(s: Stage) -> ScenarioResul
     Ok(())
 }
 
+/// Restarts machines one by one with a multiple of the election timeout.
+async fn restart_with_timeout(s: &Stage, numbers: &[usize], factor: u64) -> ScenarioResult {
+    for number in numbers {
+        s.machine(*number)?.timeout_factor.store(factor, Relaxed);
+        s.kill(*number)?;
+        s.start(*number)?;
+        s.serves(*number).await?;
+    }
+    Ok(())
+}
+
+/// Cuts off the leader, which cannot notice that, and reads there after a write through the next one.
+async fn read_behind_the_next_leader(
+    s: &Stage,
+    old: usize,
+    meanwhile: impl Future<Output = ScenarioResult>,
+) -> ScenarioResult {
+    let mut reader = s.client(old).with_timeout(100);
+    reader.write(NOTES).await?;
+    s.wait(100).await;
+    s.pause(old)?;
+    s.cut(&[old], &s.others(old))?;
+    meanwhile.await?;
+    let kept = s.client(s.leader_besides(old).await?).write(NOTES).await?;
+    s.resume(old)?;
+    if let Outcome::Done(rets) = reader.ask(NOTES, Act::Get).await {
+        return Err(format!("{kept} was acknowledged before the read: {}", text_of(&rets)));
+    }
+    s.mend()
+}
+
+/// The followers elect another leader long before the leader's own timeout ends.
+pub async fn a_leader_with_a_longer_timeout_serves_no_stale_read(s: Stage) -> ScenarioResult {
+    restart_with_timeout(&s, &[1], 16).await?;
+    s.hand_over(1).await?;
+    read_behind_the_next_leader(&s, 1, async { Ok(()) }).await
+}
+
+/// The leader's lease rests on what the voters have promised before their restarts.
+pub async fn a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise(s: Stage) -> ScenarioResult {
+    restart_with_timeout(&s, &[1, 2, 3], 16).await?;
+    s.hand_over(1).await?;
+    read_behind_the_next_leader(&s, 1, restart_with_timeout(&s, &[2, 3], 1)).await
+}
+
 /// A voter promises its leader not to elect another one for a while. A restart must not cancel that promise.
 pub async fn a_restarted_voter_keeps_the_lease_that_it_granted(s: Stage) -> ScenarioResult {
     let mut elected = 0;

@@ -162,6 +162,28 @@ pub async fn a_sleeping_leader_that_is_cut_off_serves_no_old_value(s: Stage) -> 
     s.mend()
 }
 
+/// The transaction takes several election timeouts, in which the leader gets no other request.
+pub async fn a_slow_write_does_not_delay_the_reads_of_its_tenant(s: Stage) -> ScenarioResult {
+    create(&s, "a").await?;
+    let leader = leader_of(&s, "a", 0).await?;
+    let (mut slow, mut quick) = (log_in(&s, leader, "a").await?, log_in(&s, leader, "a").await?);
+    for key in 0..20 {
+        say(&mut slow, &["SET", &format!("k{key}"), "old"]).await?;
+    }
+    let command = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
+    let transaction =
+        [vec![command("MULTI"), command("SET k0 new")], vec![command("KEYS none*"); 64], vec![command("EXEC")]];
+    slow.send(&transaction.concat()).await?;
+    s.wait(NAP_MS).await;
+    let read = say(&mut quick, &["GET", "k0"]).await?;
+    expect(read.text() == Some(b"old"), format!("the read has waited for the transaction: {read:?}"))?;
+    for _ in transaction.concat() {
+        let reply = slow.reply(Duration::from_secs(30)).await?;
+        expect(reply.error().is_none(), format!("the transaction answered {reply:?}"))?;
+    }
+    Ok(())
+}
+
 /// Its few entries are in the oldest segment.
 pub async fn an_idle_tenant_does_not_keep_the_log_from_shrinking(s: Stage) -> ScenarioResult {
     create(&s, "a").await?;
@@ -191,7 +213,7 @@ pub(super) async fn create(s: &Stage, name: &str) -> ScenarioResult {
     }
 }
 
-async fn leader_of(s: &Stage, name: &str, besides: usize) -> Result<usize, String> {
+pub(super) async fn leader_of(s: &Stage, name: &str, besides: usize) -> Result<usize, String> {
     let leads = |number: &usize| {
         s.machine(*number)
             .ok()
@@ -202,7 +224,7 @@ async fn leader_of(s: &Stage, name: &str, besides: usize) -> Result<usize, Strin
     s.others(besides).into_iter().find(leads).ok_or_else(|| format!("{name} has lost its leader"))
 }
 
-async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, String> {
+pub(super) async fn log_in(s: &Stage, number: usize, name: &str) -> Result<Connection, String> {
     let (mut connection, deadline) = (s.connection(number).await?, s.deadline());
     loop {
         match say(&mut connection, &["AUTH", &format!("{name}.default"), PASSWORD]).await? {

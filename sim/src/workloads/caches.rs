@@ -134,5 +134,5 @@ impl Cache {
 /// How long after a change a cached value may be outdated: the documented limit by the slowest clock, and the time after
 /// which a client notices that its member is paused.
 pub fn limit(plan: &Plan) -> Duration {
-    Duration::from_millis(plan.tuning.election_ms * 10) * 20 / 19 + 2 * TIMEOUT
+    Duration::from_millis(plan.longest_election_ms() * 10) * 20 / 19 + 2 * TIMEOUT
 }

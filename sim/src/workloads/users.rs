@@ -97,7 +97,7 @@ async fn insist(admin: &mut Caller, text: &str) -> Option<Duration> {
 async fn use_permissions(mut client: Caller, machine: usize, user: Arc<User>) -> Option<()> {
     let run = client.run.clone();
     // By the slowest clock.
-    let limit = Duration::from_millis(run.plan.tuning.election_ms * 9) * 20 / 19;
+    let limit = Duration::from_millis(run.plan.longest_election_ms() * 9) * 20 / 19;
     let (commands, delay) = if client.chance.one_in(3) { (LOCAL, limit) } else { (LINEARIZABLE, Duration::ZERO) };
     client.connection = Connection::open(&client.run.plan, machine, TIMEOUT).await;
     client.send(&format!("AUTH {} secret", user.name), TIMEOUT).await?.pop().filter(|reply| reply.error().is_none())?;

@@ -80,6 +80,10 @@ pub struct Machine {
     pub skew_us: AtomicI64,
     /// Maximum duration of a log sync.
     pub sync_us: AtomicU64,
+    /// While this is set, its log writes nothing.
+    pub disk_hangs: AtomicBool,
+    /// Multiplies the election timeout of the plan; takes effect at the next start.
+    pub timeout_factor: AtomicU64,
     /// The number of times that its log has written and synced.
     pub syncs: AtomicU64,
     /// It starts with the command line that founds the group. Otherwise it joins.
@@ -122,6 +126,8 @@ impl Machine {
             power: Mutex::new(Power::Off),
             skew_us: AtomicI64::new(0),
             sync_us: AtomicU64::new(sync_us),
+            disk_hangs: AtomicBool::new(false),
+            timeout_factor: AtomicU64::new(1),
             syncs: AtomicU64::new(0),
             begins: AtomicBool::new(begins),
             ruined: AtomicBool::new(false),

@@ -179,7 +179,11 @@ impl MemberEnvironment for SimWorld {
 async fn drive(machine: Arc<Machine>, wal: Wal, mut driver: WalDriver, work: Arc<Notify>) {
     let idle_after = Duration::from_millis(50);
     while wal.failed().is_none() {
-        if timeout(idle_after, work.notified()).await.is_err() {
+        let has_work = timeout(idle_after, work.notified()).await.is_ok();
+        while machine.disk_hangs.load(Relaxed) {
+            sleep(idle_after).await;
+        }
+        if !has_work {
             driver.idle();
             continue;
         }

@@ -8,6 +8,8 @@ use quorate::config::Settings;
 use quorate::node::{self, Start};
 
 use crate::invariants::survival;
+use crate::plan::MOST_UNEVEN;
+use crate::plan::chance::Chance;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::{Kind, Mark};
@@ -83,6 +85,12 @@ fn settings(machine: &Machine) -> Settings {
     let tuning = machine.tuning();
     let plan = &machine.context.plan;
     let policy = if machine.has(Mutant::ProtectedKeysEvicted) { Some("allkeys-random") } else { plan.eviction };
+    let mut chance = Chance::new(plan.seed.rotate_left(20) ^ (machine.life() << 8) ^ machine.number as u64);
+    let (factor, read_mode) = if tuning.is_uneven {
+        (*chance.pick(&[1, 1, 2, MOST_UNEVEN]), *chance.pick(&["lease", "lease", "lease", "quorum"]))
+    } else {
+        (machine.timeout_factor.load(Relaxed), tuning.read_mode)
+    };
     let pairs = [
         ("port", CLIENT_PORT.to_string()),
         ("bind", ip(machine.number).to_string()),
@@ -95,9 +103,9 @@ fn settings(machine: &Machine) -> Settings {
         ("databases", "1".into()),
         ("join-as", if machine.learner.load(Relaxed) { "learner" } else { "voter" }.into()),
         ("heartbeat-ms", tuning.heartbeat_ms.to_string()),
-        ("election-timeout-ms", tuning.election_ms.to_string()),
-        ("write-timeout", tuning.write_timeout_ms.to_string()),
-        ("read-mode", if machine.has(Mutant::LocalReads) { "local" } else { tuning.read_mode }.to_owned()),
+        ("election-timeout-ms", (tuning.election_ms * factor).to_string()),
+        ("write-timeout", (tuning.write_timeout_ms + (factor - 1) * tuning.election_ms).to_string()),
+        ("read-mode", if machine.has(Mutant::LocalReads) { "local" } else { read_mode }.to_owned()),
         ("follower-mode", tuning.follower_mode.to_owned()),
         ("shutdown-timeout", "2".into()),
         ("enable-debug-command", "yes".into()),

@@ -124,6 +124,13 @@ impl WalDriver {
             }
             state.take(self.shared.config.batch_bytes)
         };
+        self.shared.steps.fetch_add(1, Relaxed);
+        let is_written = self.write_if_there_is_room(ops);
+        self.shared.steps.fetch_add(1, Relaxed);
+        is_written
+    }
+
+    fn write_if_there_is_room(&mut self, ops: Vec<Op>) -> bool {
         let room = self.has_room_for(&ops);
         self.out_of_room = matches!(room, Ok(false));
         if !matches!(room, Ok(true)) {

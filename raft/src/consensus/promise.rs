@@ -1,0 +1,111 @@
+//! A follower's promise not to elect another leader, on which its leader's lease rests.
+//!
+//! Each answer to a leader states for how long it binds this member, because members may have different timeouts. openraft
+//! keeps a promise for this member's own `election_max`, also after a restart. This module covers the two longer cases:
+//!
+//! * The member has restarted with a shorter timeout. A marker file holds the longest promise that may still bind it.
+//! * The leader runs a version before 0.4.0, which assumes that its followers have its own timeout.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+
+use crate::config::NodeConfig;
+use crate::consensus::marker::Marker;
+use crate::runtime::{self, Instant, spawn};
+
+/// A member promises no more, so that an operator who corrects a far too long timeout does not wait long for elections.
+const LONGEST: Duration = Duration::from_secs(5);
+/// Why a member takes no part in an election.
+pub(crate) const BOUND: &str = "a leader may still rely on the promise of this member";
+
+/// The promises of this member, in all of its groups.
+pub(crate) struct Promises {
+    /// For how long each answer binds this member.
+    pub(crate) duration: Duration,
+    /// The promises of the previous process last until then.
+    inherited_until: Instant,
+    /// The longest lease that a leader of an earlier version is known to assume, in milliseconds.
+    assumed_ms: AtomicU64,
+    marker: tokio::sync::Mutex<Marker>,
+}
+
+impl Promises {
+    /// Invariant: the marker holds at least [`Promises::duration`] before this member answers a leader.
+    pub(crate) async fn open(config: &NodeConfig) -> Arc<Self> {
+        let (marker, own) = (Marker::promise(config.disk.clone(), &config.dir), config.timings.election_max);
+        let stored = Duration::from_millis(marker.read().and_then(|text| text.parse().ok()).unwrap_or(0));
+        let wanted = own.min(LONGEST);
+        let duration = if stored >= wanted || store(&marker, wanted).await { wanted } else { stored };
+        let inherited = if stored > own { stored } else { Duration::ZERO };
+        #[cfg(madsim)]
+        let inherited = if mutants::on(Mutant::LongerPromiseForgotten) { Duration::ZERO } else { inherited };
+        let inherited_until = Instant::now() + inherited;
+        let promises = Arc::new(Self { duration, inherited_until, assumed_ms: 0.into(), marker: marker.into() });
+        if !inherited.is_zero() {
+            let wait_ms = inherited.as_millis() as u64;
+            tracing::info!(wait_ms, "a leader may still rely on a longer election timeout, so this member votes later");
+            let promises = Arc::downgrade(&promises);
+            spawn(async move {
+                runtime::sleep(inherited).await;
+                if let Some(promises) = promises.upgrade() {
+                    promises.store().await;
+                }
+            });
+        }
+        promises
+    }
+
+    /// Records that a leader of an earlier version assumes a promise of this duration.
+    pub(crate) async fn assume(&self, lease: Duration) {
+        let ms = lease.as_millis() as u64;
+        if self.assumed_ms.fetch_max(ms, SeqCst) < ms && lease > self.duration {
+            self.store().await;
+        }
+    }
+
+    fn assumed(&self) -> Duration {
+        Duration::from_millis(self.assumed_ms.load(SeqCst))
+    }
+
+    async fn store(&self) {
+        let marker = self.marker.lock().await;
+        store(&marker, self.duration.max(self.assumed()).max(self.inherited_until - Instant::now())).await;
+    }
+}
+
+/// Returns whether the marker was written. A member must be able to start on a full disk.
+async fn store(marker: &Marker, promise: Duration) -> bool {
+    let marker = marker.clone();
+    let written = runtime::blocking(move || marker.write(&promise.as_millis().to_string())).await;
+    let failure = written.and_then(|written| written).err();
+    failure.inspect(|error| tracing::warn!(%error, "cannot record the election timeout on disk")).is_none()
+}
+
+/// This member's promise in one group.
+pub(crate) struct Promise {
+    pub(crate) member: Arc<Promises>,
+    /// When a leader of an earlier version last contacted this member, in nanoseconds; zero: never.
+    assumed_at: AtomicU64,
+}
+
+impl Promise {
+    pub(crate) fn new(member: Arc<Promises>) -> Self {
+        Self { member, assumed_at: 0.into() }
+    }
+
+    /// Records a request of a leader that does not read the duration in the answer.
+    pub(crate) fn renew_assumed(&self) {
+        self.assumed_at.store(Instant::now().as_nanos(), SeqCst);
+    }
+
+    /// Whether this member must neither vote nor ask for votes, even if openraft would.
+    pub(crate) fn binds(&self) -> bool {
+        let (now, assumed_at) = (Instant::now(), self.assumed_at.load(SeqCst));
+        now < self.member.inherited_until
+            || assumed_at != 0 && now.as_nanos() < assumed_at + self.member.assumed().as_nanos() as u64
+    }
+}
