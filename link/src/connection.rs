@@ -62,6 +62,12 @@ impl Reply {
 pub(crate) struct Info(pub(crate) BTreeMap<String, String>);
 
 impl Info {
+    pub(crate) fn of(reply: &Reply) -> Self {
+        let text = String::from_utf8_lossy(reply.bytes());
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        Self(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    }
+
     pub(crate) fn get(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
@@ -138,15 +144,23 @@ impl Connection {
 
     pub(crate) async fn info(&mut self) -> Result<Info> {
         let late = Error::Temporary(format!("{} does not answer INFO", self.address));
-        let reply = timeout(GREETING, self.call(&["INFO"])).await.map_err(|_| late)??;
-        let text = String::from_utf8_lossy(reply.bytes());
-        let fields = text.lines().filter_map(|line| line.split_once(':'));
-        Ok(Info(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
+        Ok(Info::of(&timeout(GREETING, self.call(&["INFO"])).await.map_err(|_| late)??))
+    }
+
+    /// One section of INFO.
+    pub(crate) async fn section(&mut self, name: &str) -> Result<Info> {
+        Ok(Info::of(&self.call(&["INFO", name]).await?))
     }
 
     pub(crate) async fn reply(&mut self) -> Result<Reply> {
         read_reply(&mut self.input, DEPTH).await
     }
+}
+
+pub(crate) async fn greet(address: &str, credentials: &Credentials) -> Result<(Connection, Info)> {
+    let mut connection = Connection::open(address, credentials).await?;
+    let info = connection.info().await?;
+    Ok((connection, info))
 }
 
 pub(crate) async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {

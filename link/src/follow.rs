@@ -15,11 +15,13 @@ use quorate_keyspace::{Link, LinkPosition, LinkStep};
 use tokio::time::sleep;
 
 use crate::address::Credentials;
+use crate::cluster::{Guard, Topology, moving};
+use crate::connection::{Reply, greet};
 use crate::error::{Error, Result, shown};
 use crate::input::{Input, Sink};
 use crate::links::{Links, Progress};
 use crate::rdb::{self, Options, Summary};
-use crate::source::{discover, greet, have_same_slots, is_related};
+use crate::source::{continues, discover, have_same_slots, is_related, refusal};
 use crate::spool::Spool;
 use crate::state::{Description, Shard, Writer};
 use crate::stream::{Batch, next_batch};
@@ -95,13 +97,21 @@ async fn attend(links: &Links, leads: bool) {
 }
 
 async fn report(links: &Links, error: Error) {
-    let text = error.to_string();
+    let link = links.link().filter(|link| link.error.is_empty());
+    // What the link's state gets as its error. An empty one undoes the stop at a key that moves.
+    let (text, stop) = match error {
+        Error::Fatal(error) if link.as_ref().is_some_and(|link| Description::of(link).is_move(&error)) => {
+            (format!("{error}; {}", moving()), Some(String::new()))
+        }
+        Error::Fatal(error) => (error.clone(), Some(error)),
+        error => (error.to_string(), None),
+    };
     if links.progress.lock().error.replace(text.clone()).as_ref() != Some(&text) {
-        tracing::warn!(%error, "the link does not proceed");
+        tracing::warn!(error = %text, "the link does not proceed");
     }
-    if let (Error::Fatal(error), Some(link)) = (error, links.link().filter(|link| link.error.is_empty())) {
-        let stopped = Link { error, failed_shard: 0, ..link.clone() };
-        let _ = Writer::of(&links.executor, &link).step(&LinkStep::Set(stopped)).await;
+    if let (Some(error), Some(link)) = (stop, link) {
+        let next = Link { error, failed_shard: 0, ..link.clone() };
+        let _ = Writer::of(&links.executor, &link).step(&LinkStep::Set(next)).await;
     }
 }
 
@@ -116,9 +126,9 @@ struct Sync {
 async fn replicate(links: &Links) -> Result<Infallible> {
     let mut link = links.following().await?;
     let (credentials, mut description) = (links.credentials_of(&link).await?, Description::of(&link));
-    let mut shards = discover(&description, &credentials).await?;
-    let mut writer = Writer::of(&links.executor, &link);
-    let is_same = have_same_slots(&shards, &description.shards);
+    let topology = discover(&description, &credentials).await?;
+    let (mut shards, mut writer) = (topology.shards.clone(), Writer::of(&links.executor, &link));
+    let is_same = continues(&topology, &description.shards, &credentials).await;
     if is_same {
         shards
             .iter_mut()
@@ -132,7 +142,16 @@ async fn replicate(links: &Links) -> Result<Infallible> {
         }
         try_join_all(all)
     };
-    let mut syncs = start((is_same && !link.is_loading).then_some(&link.positions)).await;
+    // During a migration, nobody can tell which of the deletions since the last connection were moves.
+    let resumes = is_same && !link.is_loading && topology.open.is_empty();
+    if !resumes {
+        if is_same && link.has_loaded {
+            // An invisible migration may be the reason for this load, which would lack its keys.
+            topology.check_complete().map_err(|error| Error::Temporary(error.to_string()))?;
+        }
+        topology.check_quiet(&credentials).await?;
+    }
+    let mut syncs = start(resumes.then_some(&link.positions)).await;
     let full = syncs.iter().flatten().filter(|sync| sync.full_from.is_some()).count();
     if (1..shards.len()).contains(&full) {
         drop(syncs);
@@ -146,7 +165,7 @@ async fn replicate(links: &Links) -> Result<Infallible> {
         Progress { spools: syncs.iter().map(|sync| sync.input.source.counters.clone()).collect(), error: None };
     description.shards = shards;
     if full > 0 {
-        load(&mut writer, &mut link, &mut description, &mut syncs).await?;
+        load(&mut writer, &mut link, &mut description, &mut syncs, (&topology, &credentials)).await?;
     }
     description.shards.iter_mut().zip(&syncs).for_each(|(shard, sync)| shard.history.clone_from(&sync.history));
     link.description = description.encode();
@@ -158,7 +177,7 @@ async fn replicate(links: &Links) -> Result<Infallible> {
     );
     tokio::select! {
         biased;
-        ended = stream(&mut writer, link, syncs) => ended,
+        ended = stream(&mut writer, link, syncs, topology.guards(&credentials)) => ended,
         changed = watch(links, &description, &credentials) => changed,
     }
 }
@@ -182,12 +201,22 @@ async fn psync(
             connection.address
         )));
     }
-    // Older servers reject some of these. Without a version, Valkey cannot send fields with a TTL.
-    for words in [["REPLCONF", "capa", "eof"], ["REPLCONF", "capa", "psync2"], ["REPLCONF", "version", "9.0.0"]] {
+    // Older servers reject some of these.
+    for words in [["REPLCONF", "capa", "eof"], ["REPLCONF", "capa", "psync2"]] {
         connection.ask(&words).await?;
     }
+    // Without a version, Valkey cannot send fields with a TTL. With one, CLUSTER SETSLOT fails unless the link acknowledges it.
+    let has_field_ttls =
+        |line: &String| line.split_once("keys_with_volatile_items=").is_some_and(|(_, n)| !n.starts_with('0'));
+    if shard.id.is_empty() || info.0.values().any(has_field_ttls) {
+        connection.ask(&["REPLCONF", "version", "9.0.0"]).await?;
+    }
     let (id, next) = offset.map_or(("?", "-1".into()), |offset| (&shard.history[..], (offset + 1).to_string()));
-    let reply = connection.call(&["PSYNC", id, &next]).await?;
+    let reply = match connection.ask(&["PSYNC", id, &next]).await {
+        Ok(Reply::Error(error)) => return Err(Error::Temporary(refusal(&connection.address, "PSYNC", &error))),
+        Err(error) => return Err(Error::Temporary(format!("{} does not answer PSYNC: {error}", connection.address))),
+        Ok(reply) => reply,
+    };
     let (history, full_from) = match reply.text().split(' ').collect::<Vec<_>>()[..] {
         ["CONTINUE"] if offset.is_some() => (id, None),
         ["CONTINUE", id] if offset.is_some() => (id, None),
@@ -212,6 +241,7 @@ async fn load(
     link: &mut Link,
     description: &mut Description,
     syncs: &mut [Sync],
+    (topology, credentials): (&Topology, &Credentials),
 ) -> Result<()> {
     tracing::info!(source = description.shards[0].nodes[0], "the link loads all data of its source");
     // The former histories stay until the commit: they belong to the data that the group has.
@@ -225,6 +255,8 @@ async fn load(
             ..link.clone()
         }))
         .await?;
+    let offsets: Vec<u64> = syncs.iter().filter_map(|sync| sync.full_from).collect();
+    topology.check_snapshots(&offsets, credentials).await?;
     let mut flush = Vec::new();
     put_command(&mut flush, &[b"FUNCTION", b"FLUSH"]);
     writer.send(&flush).await?;
@@ -252,38 +284,47 @@ async fn load(
     Ok(())
 }
 
-async fn receive(nth: usize, mut input: Input<Spool>) -> (usize, Result<Option<Batch>>, Input<Spool>) {
-    (nth, next_batch(&mut input).await, input)
+/// The replication stream of a shard.
+struct Feed<'a> {
+    nth: usize,
+    input: Input<Spool>,
+    guard: Option<Guard<'a>>,
+}
+
+impl Feed<'_> {
+    /// The next batch; `None` if the link must load all data again.
+    async fn receive(mut self) -> Result<(Option<Batch>, Self)> {
+        let closed = || Error::Temporary("the source has closed the connection".into());
+        let batch = next_batch(&mut self.input).await?.ok_or_else(closed)?;
+        let needs_load = match &mut self.guard {
+            Some(guard) => guard.needs_load(&batch, self.input.offset).await?,
+            None => false,
+        };
+        Ok(((!needs_load).then_some(batch), self))
+    }
 }
 
 /// Applies the commands of all shards.
-async fn stream(writer: &mut Writer<'_>, link: Link, syncs: Vec<Sync>) -> Result<Infallible> {
-    let (is_cluster, mut batches) = (syncs.len() > 1, FuturesUnordered::new());
+async fn stream(writer: &mut Writer<'_>, link: Link, syncs: Vec<Sync>, guards: Vec<Guard<'_>>) -> Result<Infallible> {
+    let (mut guards, mut batches) = (guards.into_iter(), FuturesUnordered::new());
     for (nth, Sync { mut input, .. }) in syncs.into_iter().enumerate() {
         input.offset = link.positions[nth].offset;
         input.source.counters.committed.store(input.offset, Relaxed);
         input.source.counters.ack.notify_one();
-        batches.push(receive(nth, input));
+        batches.push(Feed { nth, input, guard: guards.next() }.receive());
     }
-    while let Some((nth, batch, input)) = batches.next().await
-        && let Some(batch) = batch?
-    {
-        if is_cluster && (batch.flushes || batch.moves_slots) {
-            // The streams of two shards have no common order.
-            writer.step(&LinkStep::Set(Link { is_loading: true, ..link })).await?;
-            return Err(Error::Temporary(
-                "the cluster moves or removes slots, so the link loads all data again".into(),
-            ));
-        }
-        writer.shard = nth;
+    while let Some((Some(batch), feed)) = batches.next().await.transpose()? {
+        writer.shard = feed.nth;
         writer.send(&batch.commands).await?;
-        input.source.counters.committed.store(input.offset, Relaxed);
+        let counters = &feed.input.source.counters;
+        counters.committed.store(feed.input.offset, Relaxed);
         if batch.wants_ack {
-            input.source.counters.ack.notify_one();
+            counters.ack.notify_one();
         }
-        batches.push(receive(nth, input));
+        batches.push(feed.receive());
     }
-    Err(Error::Temporary("the source has closed the connection".into()))
+    writer.step(&LinkStep::Set(Link { is_loading: true, ..link })).await?;
+    Err(moving())
 }
 
 /// Returns when the link should replicate other nodes.
@@ -292,8 +333,8 @@ async fn watch(links: &Links, description: &Description, credentials: &Credentia
     loop {
         sleep(WATCH_EVERY).await;
         let is_quiet = links.link().is_some_and(|link| links.executor.engine().now_ms() > link.changed_ms + QUIET_MS);
-        if (!known[0].slots.is_empty() || is_quiet)
-            && let Ok(shards) = discover(description, credentials).await
+        if (description.is_cluster() || is_quiet)
+            && let Ok(Topology { shards, .. }) = discover(description, credentials).await
             && (!have_same_slots(&shards, known)
                 || shards.iter().zip(known).any(|(now, then)| now.nodes[0] != then.nodes[0]))
         {

@@ -7,11 +7,13 @@
 //! | [`input`], `spool` | bytes from a file or a socket |
 //! | [`rdb`], [`stream`], [`import`] | the formats: RDB files, commands, and files with either |
 //! | [`address`], `connection`, `credentials`, `source` | finding and reaching the nodes of a source |
+//! | `cluster` | the masters of a Redis Cluster, and keys that move between them |
 //! | [`state`], [`links`] | the link's replicated state, and what operators do with it |
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
 
 pub mod address;
+mod cluster;
 mod connection;
 mod credentials;
 mod error;

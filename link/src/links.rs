@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use quorate_shard::executor::Executor;
@@ -12,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::address::{Credentials, host_of};
+use crate::connection::greet;
 use crate::credentials::{self, CredentialStore};
 use crate::error::{Error, Result};
-use crate::source::{discover, greet};
+use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
 use crate::state::{Description, Writer};
 
@@ -67,6 +69,13 @@ pub struct LinkView {
     pub warnings: Vec<String>,
 }
 
+impl LinkView {
+    /// Whether the source does not let the link replicate it. The link keeps trying.
+    pub fn is_refused(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.contains(REFUSES))
+    }
+}
+
 /// A step of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -110,9 +119,13 @@ impl Links {
         Arc::new(Self { process, executor, credentials, progress: Mutex::default(), changing: Default::default() })
     }
 
-    /// The link as this member has applied it.
+    /// The link as this member has applied it. A load that has met a moving key does not count as stopped.
     pub(crate) fn link(&self) -> Option<Link> {
-        self.executor.engine().known(|view| view.link().cloned())
+        let mut link = self.executor.engine().known(|view| view.link().cloned())?;
+        if !link.error.is_empty() && Description::of(&link).is_move(&link.error) {
+            link.error.clear();
+        }
+        Some(link)
     }
 
     /// The link that follows a source, with all committed changes.
@@ -134,7 +147,7 @@ impl Links {
             let reached = Description::of(&link).shards.into_iter().zip(&link.positions).zip(positions);
             let reached =
                 reached.filter(|((shard, at), (history, offset))| shard.history == *history && at.offset >= *offset);
-            !link.is_loading && reached.count() == positions.len()
+            !link.is_loading && link.positions.len() == positions.len() && reached.count() == positions.len()
         };
         let reached = self.executor.engine().progress().until(|| self.link().is_some_and(has_reached));
         let late = || format!("the link has not caught up with the source within {} s", limit.as_secs());
@@ -148,15 +161,16 @@ impl Links {
             .ok_or_else(|| Error::Fatal("not all members run a version that supports this: upgrade them".into()))
     }
 
-    /// Checks that a source answers, and stores its credentials for a new link. Returns the link's id, and advice.
+    /// Checks that a source accepts a replica, and stores its credentials for a new link. Returns the link's id, and advice.
     async fn adopt(&self, origin: Origin, description: &mut Description) -> Result<(u64, Vec<String>)> {
         if origin.sources.is_empty() || !origin.sources.iter().all(|address| host_of(address).is_some()) {
             return Err(Error::Fatal("each source must be HOST:PORT".into()));
         }
         let Origin { sources, credentials, skip_unsupported, .. } = origin;
         let given = Description { sources: sources.clone(), ..Description::default() };
-        let node = discover(&given, &credentials).await?.swap_remove(0).nodes.swap_remove(0);
-        let (_, info) = greet(&node, &credentials).await?;
+        let topology = discover(&given, &credentials).await?;
+        let node = &topology.shards[0].nodes[0];
+        let (_, info) = greet(node, &credentials).await?;
         let (number, mut warnings) = (|name: &str| info.get(name).parse::<f64>().unwrap_or(0.0), Vec::new());
         if info.is_quorate() && info.get("change_log_id").is_empty() {
             return Err(Error::Fatal(format!("the change log of {node} is off: run CONFIG SET change-log yes there")));
@@ -172,6 +186,10 @@ impl Links {
                 number("repl_backlog_size")
             ));
         }
+        let mut checks = Vec::new();
+        topology.shards.iter().for_each(|shard| checks.push(check_replication(&shard.nodes[0], &credentials)));
+        try_join_all(checks).await?;
+        warnings.extend(topology.blindness);
         description.sources = sources;
         description.skips_unsupported |= skip_unsupported;
         description.has_credentials = credentials != Credentials::default();
@@ -185,7 +203,7 @@ impl Links {
     /// Starts to follow a source.
     ///
     /// # Errors
-    /// If the source does not answer, or the group has a link or keys.
+    /// If the source does not answer or refuses a replica, or the group has a link or keys.
     pub async fn start(&self, origin: Origin) -> Result<LinkView> {
         self.check_level()?;
         let _changing = self.changing.lock().await;
@@ -202,7 +220,11 @@ impl Links {
             description: description.encode(),
             ..Link::default()
         };
-        Writer::of(&self.executor, &link).step(&LinkStep::Set(link.clone())).await?;
+        let created = Writer::of(&self.executor, &link).step(&LinkStep::Set(link.clone())).await;
+        if matches!(created, Err(Error::Fatal(_))) && description.has_credentials {
+            self.credentials.set(None).await?;
+        }
+        created?;
         tracing::info!(sources = ?description.sources, "the group now follows a source");
         Ok(LinkView { warnings, ..self.view().unwrap_or_default() })
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::address::Credentials;
-use crate::connection::{Connection, Reply};
+use crate::connection::{Connection, Reply, greet};
 use crate::error::{Error, Result};
 use crate::links::{LinkView, Links};
-use crate::source::{discover, greet, have_same_slots};
+use crate::source::{discover, have_same_slots};
 use crate::state::{Description, Shard};
 
 /// How long the source may reject writes before the cut-over is given up.
@@ -55,19 +55,23 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
     if !how.force {
         let (credentials, description) = (links.credentials_of(&link).await?, Description::of(&link));
         let caught_up = async {
-            let shards = discover(&description, &credentials).await?;
+            let before = discover(&description, &credentials).await?;
+            before.check_complete()?;
+            let shards = &before.shards;
             // Before the fence, so that a link that lags costs the source no write.
-            links.reach(&positions(&shards, &credentials).await?, CATCH_UP).await?;
-            for shard in shards.iter().filter(|_| !how.writers_stopped) {
+            links.reach(&positions(shards, &credentials).await?, CATCH_UP).await?;
+            for shard in shards.iter().chain(&before.empty).filter(|_| !how.writers_stopped) {
                 fence_shard(shard, &credentials, &mut fences, &mut warnings).await?;
             }
-            links.reach(&positions(&shards, &credentials).await?, CATCH_UP).await?;
+            links.reach(&positions(shards, &credentials).await?, CATCH_UP).await?;
             // Meanwhile a replica may have become the master, or slots may have moved.
             let now = discover(&description, &credentials).await?;
-            if !have_same_slots(&now, &description.shards) {
+            now.check_complete()?;
+            let copied = Description::of(&links.following().await?).shards;
+            if !have_same_slots(&now.shards, shards) || !have_same_slots(&now.shards, &copied) {
                 return Err(Error::Temporary("the slots of the source have moved".into()));
             }
-            links.reach(&positions(&now, &credentials).await?, CATCH_UP).await
+            links.reach(&positions(&now.shards, &credentials).await?, CATCH_UP).await
         };
         if let Err(error) = caught_up.await {
             let mut stuck = String::new();

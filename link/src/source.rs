@@ -1,22 +1,20 @@
 //! Finds the shards of a source, and the node of each that the link should replicate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use tokio::time::timeout;
 
 use crate::address::{Credentials, joined};
-use crate::connection::{Connection, Info, Reply};
+use crate::cluster::Topology;
+use crate::connection::{GREETING, Info, Reply, greet};
 use crate::error::{Error, Result};
 use crate::state::{Description, Shard};
 
 /// Maximum number of nodes that are asked.
 const MOST_NODES: usize = 32;
-
-pub(crate) async fn greet(address: &str, credentials: &Credentials) -> Result<(Connection, Info)> {
-    let mut connection = Connection::open(address, credentials).await?;
-    let info = connection.info().await?;
-    Ok((connection, info))
-}
+/// In the error of a link whose source does not let it replicate.
+pub(crate) const REFUSES: &str = "refuses to be replicated";
 
 /// Whether a node continues this history, or has done so before a failover.
 pub(crate) fn is_related(info: &Info, history: &str) -> bool {
@@ -25,8 +23,7 @@ pub(crate) fn is_related(info: &Info, history: &str) -> bool {
     [info.position().0, info.get("master_replid2")].iter().any(|id| id.get(..length) == history.get(..length))
 }
 
-/// The shards as they are now, without their histories.
-pub(crate) async fn discover(description: &Description, credentials: &Credentials) -> Result<Vec<Shard>> {
+pub(crate) async fn discover(description: &Description, credentials: &Credentials) -> Result<Topology> {
     let mut seen = BTreeSet::new();
     let known = description.sources.iter().chain(description.shards.iter().flat_map(|shard| &shard.nodes));
     let addresses: Vec<&str> =
@@ -48,7 +45,7 @@ pub(crate) async fn discover(description: &Description, credentials: &Credential
         let is_sound = info.get("cluster_enabled") != "1" || info.get("master_link_status") != "down";
         std::cmp::Reverse((is_related(info, history) && is_sound, is_live, is_newer, info.get("role") == "master"))
     });
-    let Some((connection, info)) = nodes.first_mut() else {
+    let Some((connection, info)) = nodes.first() else {
         return Err(failure.unwrap_or_else(|| Error::Fatal("the link has no source".into())));
     };
     if [info.get("redis_mode"), info.get("server_mode")].contains(&"sentinel") {
@@ -58,13 +55,13 @@ pub(crate) async fn discover(description: &Description, credentials: &Credential
         )));
     }
     if info.get("cluster_enabled") == "1" && !info.is_quorate() {
-        return shards_of_cluster(connection).await;
+        return Topology::survey(nodes, credentials).await;
     }
     let named = neighbors(info);
     let mut all: Vec<String> = nodes.iter().map(|(node, _)| node.address.clone()).chain(named).collect();
     let mut seen = BTreeSet::new();
     all.retain(|address| seen.insert(address.clone()));
-    Ok(vec![Shard { nodes: all, ..Shard::default() }])
+    Ok(Topology::single(all))
 }
 
 /// The master and the replicas that a node names. Links have no port.
@@ -76,45 +73,55 @@ fn neighbors(info: &Info) -> Vec<String> {
     replicas.chain(joined(info.get("master_host"), info.get("master_port"))).collect()
 }
 
-async fn shards_of_cluster(connection: &mut Connection) -> Result<Vec<Shard>> {
-    let ranges = connection.call(&["CLUSTER", "SLOTS"]).await?;
-    let own_host = crate::address::host_of(&connection.address).unwrap_or_default();
-    let address = |node: &Reply| {
-        let host = Some(node.items().first()?.text()).filter(|host| !host.is_empty()).unwrap_or(own_host);
-        joined(host, node.items().get(1)?.text())
-    };
-    let mut by_master = BTreeMap::<String, Shard>::new();
-    for range in ranges.items() {
-        if let [first, last, master, replicas @ ..] = range.items()
-            && let (Ok(first), Ok(last), Some(master)) = (first.text().parse(), last.text().parse(), address(master))
-        {
-            let shard = by_master.entry(master.clone()).or_default();
-            shard.nodes = [master].into_iter().chain(replicas.iter().filter_map(address)).collect();
-            shard.slots.push((first, last));
-            shard.slots.sort_unstable();
-        }
+/// The error for a node that has rejected a command of a replica.
+pub(crate) fn refusal(address: &str, command: &str, error: &str) -> String {
+    match error.split(' ').next() {
+        Some("ERR" | "NOPERM") => format!(
+            "{address} {REFUSES}: it answers {command} with: {error}; grant the link's user +psync +replconf, or use \
+             'quorate import' with an RDB file"
+        ),
+        _ => format!("{address} answers {command} with: {error}"),
     }
-    let mut shards: Vec<Shard> = by_master.into_values().collect();
-    shards.sort_by(|one, other| one.slots.cmp(&other.slots));
-    let slots: u64 = shards
-        .iter()
-        .flat_map(|shard| &shard.slots)
-        .map(|(first, last)| u64::from(last.saturating_sub(*first)) + 1)
-        .sum();
-    if slots != 16384 {
-        return Err(Error::Temporary(format!(
-            "the cluster at {} serves only {slots} of 16384 slots",
-            connection.address
-        )));
-    }
-    Ok(shards)
 }
 
-impl Shard {
-    pub(crate) fn owns(&self, key: &[u8]) -> bool {
-        let slot = quorate_keyspace::slot_of(key);
-        self.slots.is_empty() || self.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot))
+/// Fails if a node does not accept a replica. Since Redis 7.0, this costs the node no snapshot.
+pub(crate) async fn check_replication(address: &str, credentials: &Credentials) -> Result<()> {
+    let (mut connection, info) = greet(address, credentials).await?;
+    // Redis checks the offset after the permissions and its own state. Quorate would ignore an invalid one.
+    let next = if info.is_quorate() { (info.position().1 + 1).to_string() } else { "probe".into() };
+    let commands = [
+        (["REPLCONF", "capa", "eof"], "Unrecognized REPLCONF option"),
+        (["PSYNC", info.position().0, &next], "not an integer"),
+    ];
+    for (words, harmless) in commands {
+        // A server may delay its answer until it begins a snapshot.
+        match timeout(GREETING, connection.ask(&words)).await {
+            Ok(Ok(Reply::Error(error))) if !error.contains(harmless) => {
+                return Err(Error::Fatal(refusal(address, words[0], &error)));
+            }
+            Ok(Err(error)) => return Err(Error::Temporary(format!("{address} does not answer {}: {error}", words[0]))),
+            _ => {}
+        }
     }
+    Ok(())
+}
+
+/// Whether the streams of these former shards may go on in the present ones.
+pub(crate) async fn continues(now: &Topology, former: &[Shard], credentials: &Credentials) -> bool {
+    if !have_same_slots(&now.shards, former) {
+        return false;
+    }
+    for (shard, former) in now.shards.iter().zip(former) {
+        // A master that is still alive has moved all its slots to another one.
+        if shard.id != former.id
+            && now.members.contains(&former.id)
+            && !former.nodes.contains(&shard.nodes[0])
+            && greet(&shard.nodes[0], credentials).await.is_ok_and(|(_, info)| !is_related(&info, &former.history))
+        {
+            return false;
+        }
+    }
+    true
 }
 
 /// Whether the shards have the same slots.

@@ -39,13 +39,33 @@ pub(crate) struct Description {
 pub(crate) struct Shard {
     /// The one to replicate comes first.
     pub(crate) nodes: Vec<String>,
-    /// First and last slots; empty unless the source is a cluster.
+    /// First and last slots; empty unless the source is a cluster. There, only the first shard always has some.
     pub(crate) slots: Vec<(u16, u16)>,
+    /// The id of the master in its cluster.
+    pub(crate) id: String,
     /// The replication id.
     pub(crate) history: String,
 }
 
+impl Shard {
+    /// Also true if the shard has no slots.
+    pub(crate) fn owns(&self, key: &[u8]) -> bool {
+        let slot = quorate_keyspace::slot_of(key);
+        self.slots.is_empty() || self.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot))
+    }
+}
+
 impl Description {
+    pub(crate) fn is_cluster(&self) -> bool {
+        self.shards.first().is_some_and(|shard| !shard.slots.is_empty())
+    }
+
+    /// Whether this error of a load only means that a key was on its way between two masters.
+    pub(crate) fn is_move(&self, error: &str) -> bool {
+        // The text is replicated state, so it never changes.
+        self.is_cluster() && error.ends_with("the key occurs twice")
+    }
+
     pub(crate) fn of(link: &Link) -> Self {
         serde_json::from_slice(&link.description).unwrap_or_default()
     }

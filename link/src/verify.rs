@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use quorate_keyspace::View;
 use quorate_keyspace::base::resp::put_command;
 use quorate_keyspace::export::StoredKey;
+use quorate_keyspace::{View, slot_of};
 use quorate_raft::blocking;
 use serde::{Deserialize, Serialize};
 
-use crate::connection::{Connection, Reply};
+use crate::connection::{Connection, Reply, greet};
 use crate::error::{Error, Result, shown};
 use crate::links::Links;
-use crate::source::greet;
+use crate::source::{discover, have_same_slots};
 use crate::state::Description;
 use crate::stream::LARGEST;
 
@@ -70,13 +70,26 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
     if links.executor.routes().is_some() {
         return Err(Error::Fatal("only a tenant with one shard can be compared with its source".into()));
     }
+    let outdated = || Error::Fatal("the link has no current copy of the source: see 'quorate follow status'".into());
     if link.is_loading || !link.error.is_empty() {
-        return Err(Error::Fatal("the link has no current copy of the source: see 'quorate follow status'".into()));
+        return Err(outdated());
     }
-    let (credentials, shards) = (links.credentials_of(&link).await?, Description::of(&link).shards);
+    let (credentials, description, mut targets) =
+        (links.credentials_of(&link).await?, Description::of(&link), BTreeMap::new());
+    let shards = &description.shards;
+    if description.is_cluster() {
+        let now = discover(&description, &credentials).await?;
+        now.check_complete()?;
+        if !have_same_slots(&now.shards, shards) {
+            return Err(outdated());
+        }
+        for (slot, id) in now.open {
+            targets.extend(now.shards.iter().position(|shard| shard.id == id).map(|target| (slot, target)));
+        }
+    }
     let mut comparison =
-        Comparison { links, nodes: Vec::new(), has_db: false, db: 0, is_old: false, page: Page::default() };
-    for shard in &shards {
+        Comparison { links, nodes: Vec::new(), targets, has_db: false, db: 0, is_old: false, page: Page::default() };
+    for shard in shards {
         let (connection, info) = greet(&shard.nodes[0], &credentials).await?;
         comparison.is_old |=
             info.get("redis_version").split('.').next().and_then(|major| major.parse().ok()) < Some(7u32);
@@ -90,7 +103,7 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
         comparison.select(at.db).await?;
         at.scan = if at.side >= shards.len() {
             let (keys, next) = engine.with(|view| view.stored_keys(at.db, at.scan, SCAN_KEYS));
-            for (nth, shard) in shards.iter().enumerate() {
+            for (nth, shard) in shards.iter().enumerate().filter(|(nth, shard)| *nth == 0 || !shard.slots.is_empty()) {
                 comparison.compare(nth, keys.iter().filter(|key| shard.owns(key)).cloned().collect(), true).await?;
             }
             next
@@ -117,6 +130,8 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
 struct Comparison<'a> {
     links: &'a Links,
     nodes: Vec<Connection>,
+    /// The slots with an open migration, each with the shard that receives it.
+    targets: BTreeMap<u16, usize>,
     db: u16,
     /// Whether the source has this database.
     has_db: bool,
@@ -136,6 +151,19 @@ impl Comparison<'_> {
 
     /// `only_existence`: the scan of the source compares the values.
     async fn compare(&mut self, shard: usize, keys: Vec<Vec<u8>>, only_existence: bool) -> Result<()> {
+        let mut moved = BTreeMap::<usize, Vec<Vec<u8>>>::new();
+        for key in self.compare_on(shard, keys, only_existence).await? {
+            moved.entry(self.targets[&slot_of(&key)]).or_default().push(key);
+        }
+        for (target, keys) in moved {
+            self.compare_on(target, keys, only_existence).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that the shard leaves to the target of their migration.
+    async fn compare_on(&mut self, shard: usize, keys: Vec<Vec<u8>>, only_existence: bool) -> Result<Vec<Vec<u8>>> {
+        let mut moved = Vec::new();
         // The keys that differ, each with a digest of the source's first answer, and whether another one was different.
         let mut suspects: BTreeMap<Vec<u8>, (Option<u64>, bool)> =
             keys.into_iter().map(|key| (key, (None, false))).collect();
@@ -150,13 +178,21 @@ impl Comparison<'_> {
             let mut names = Vec::new();
             for key in suspects.keys() {
                 names.push(command_for(view.stored(self.db, key).filter(|_| !only_existence)));
-                put_command(&mut commands, &[names[names.len() - 1].as_bytes(), key]);
-                put_command(&mut commands, &[if self.is_old { b"PTTL" } else { b"PEXPIRETIME" }, key]);
+                for name in [names[names.len() - 1], if self.is_old { "PTTL" } else { "PEXPIRETIME" }] {
+                    if self.target_of(key) == Some(shard) {
+                        put_command(&mut commands, &[b"ASKING"]);
+                    }
+                    put_command(&mut commands, &[name.as_bytes(), key]);
+                }
             }
             self.nodes[shard].send(&commands).await?;
             for ((key, (first, has_changed)), name) in std::mem::take(&mut suspects).into_iter().zip(names) {
-                let (value, expiry) = (self.nodes[shard].reply().await?, self.nodes[shard].reply().await?);
+                let (value, expiry) = (self.reply(shard, &key).await?, self.reply(shard, &key).await?);
                 if let Reply::Error(error) = &expiry {
+                    if error.starts_with("ASK ") && self.target_of(&key).is_some_and(|target| target != shard) {
+                        moved.push(key);
+                        continue;
+                    }
                     return Err(Error::Temporary(format!(
                         "the source does not return the key \"{}\": {error}",
                         shown(&key)
@@ -177,7 +213,23 @@ impl Comparison<'_> {
                 self.page.examples.push(format!("\"{}\" in database {} {what}", shown(&key), self.db));
             }
         }
-        Ok(())
+        Ok(moved)
+    }
+
+    fn target_of(&self, key: &[u8]) -> Option<usize> {
+        self.targets.get(&slot_of(key)).copied()
+    }
+
+    /// The reply to the next command on a key.
+    async fn reply(&mut self, shard: usize, key: &[u8]) -> Result<Reply> {
+        if self.target_of(key) == Some(shard)
+            && let Reply::Error(error) = self.nodes[shard].reply().await?
+        {
+            return Err(Error::Fatal(format!(
+                "the source answers ASKING with: {error}; grant the link's user +asking"
+            )));
+        }
+        self.nodes[shard].reply().await
     }
 
     async fn catch_up(&mut self) -> Result<()> {

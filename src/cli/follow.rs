@@ -40,7 +40,7 @@ enum Action {
         #[arg(long)]
         replace: bool,
     },
-    /// Show progress and lag. Fails if the link has stopped
+    /// Show progress and lag. Fails if the link has stopped, or the source refuses it
     Status,
     /// Compare all keys with the source. Fails if any differ
     Verify,
@@ -128,7 +128,8 @@ impl Follow {
             Action::Skip => client.post("/v1/link/resume", &Resume { skip: true, origin: None })?,
             Action::Cancel => client.delete("/v1/link")?,
         };
-        let has_stopped = matches!(self.action, Action::Status) && answer["state"] == "stopped";
+        let is_checked = matches!(self.action, Action::Status) && !self.target.json;
+        let status = serde_json::from_value::<LinkView>(answer.clone()).ok().filter(|_| is_checked).unwrap_or_default();
         match self.action {
             _ if self.target.json => http::print_json(&answer),
             Action::Status if answer == Value::Null => println!("The group follows no source."),
@@ -136,9 +137,13 @@ impl Follow {
             Action::Cancel => println!("Removed the link. The group accepts writes."),
             _ => show(&http::view(&client, answer)?),
         }
-        if has_stopped && !self.target.json {
+        if status.state == "stopped" {
             let hint = "remove the cause, then run 'quorate follow resume'; with one shard, 'quorate follow skip' omits a command that fails";
             return Err(refused("stopped", "the link has stopped".into(), hint));
+        }
+        if status.is_refused() {
+            let hint = "the link continues once the source accepts it; to give up, run 'quorate follow cancel'";
+            return Err(refused("refused", "the source refuses the link".into(), hint));
         }
         Ok(())
     }

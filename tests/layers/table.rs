@@ -112,6 +112,7 @@ pub const CRATES: &[Crate] = &[
             "address input",
             "stream",
             "connection rdb state",
+            "cluster",
             "credentials import source spool",
             "links",
             "follow promote verify",

@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, Value, wait_until};
 
+use crate::clusters::Source;
 use crate::pair::BINARY;
 
-const SOURCE: [(&str, &str); 2] = [("repl-diskless-sync-delay", "0"), ("repl-backlog-size", "32mb")];
+pub const SOURCE: [(&str, &str); 2] = [("repl-diskless-sync-delay", "0"), ("repl-backlog-size", "32mb")];
 
 pub fn group(members: usize, args: &str) -> Cluster {
     Cluster::start(ClusterOptions::new(BINARY).members(members).args(args))
@@ -24,7 +25,7 @@ pub fn quorate(group: &Cluster, line: &str) -> Result<String, String> {
     if output.status.success() { Ok(said) } else { Err(said) }
 }
 
-fn wait_for_status(group: &Cluster, text: &str) {
+pub fn wait_for_status(group: &Cluster, text: &str) {
     wait_until(text, || quorate(group, "follow status").unwrap_or_else(|said| said).contains(text).then_some(()));
 }
 
@@ -249,6 +250,34 @@ fn a_link_stops_rather_than_lose_data() {
 }
 
 #[test]
+fn a_source_that_refuses_a_replica_fails_the_start() {
+    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    let redis = RedisServer::start(&mut ports, &SOURCE);
+    let renamed = RedisServer::start(&mut ports, &[("rename-command", "PSYNC other")]);
+    let (mut theirs, mut ours) = (redis.conn(), group.members[0].conn());
+    run(&mut theirs, &["ACL SETUSER ann on >pw +@all -psync", "ACL SETUSER bob on >pw +@all -replconf"]);
+    for (login, source, command) in
+        [("ann:pw@", &redis, "PSYNC"), ("bob:pw@", &redis, "REPLCONF"), ("", &renamed, "PSYNC")]
+    {
+        let said = quorate(&group, &format!("follow start redis://{login}{} --replace", source.addr)).unwrap_err();
+        assert!(said.contains(&format!("refuses to be replicated: it answers {command}")), "{said}");
+        run(&mut ours, &["INCR n"]);
+    }
+    run(&mut theirs, &["ACL SETUSER ann +psync"]);
+    let source = format!("redis://ann:pw@{}", redis.addr);
+    assert!(quorate(&group, &format!("follow start {source}")).unwrap_err().contains("--replace"));
+    assert!(!group.members[0].dir.join("link-credentials").exists());
+    assert_eq!(ours.cmd("GET n").unwrap(), Value::bulk("3"));
+    follow(&group, &format!("{source} --replace"));
+    assert_eq!(theirs.info("stats", "sync_full"), "1", "the checks cost no snapshot");
+
+    run(&mut theirs, &["ACL SETUSER ann -psync", "CLIENT KILL TYPE replica"]);
+    wait_until("the status fails", || quorate(&group, "follow status").err());
+    run(&mut theirs, &["ACL SETUSER ann +psync"]);
+    wait_for_status(&group, "following");
+}
+
+#[test]
 fn a_group_follows_a_cluster_through_a_failover_and_a_resharding() {
     follow_cluster(&group(1, ""), true);
 }
@@ -278,37 +307,9 @@ fn a_command_across_shards_stops_the_link_before_its_transaction() {
 }
 
 fn follow_cluster(group: &Cluster, can_verify: bool) {
-    let mut ports = PortBlock::take();
-    let mut start = || {
-        let bus = ports.next_port().to_string();
-        let settings = [
-            SOURCE[0],
-            SOURCE[1],
-            ("cluster-enabled", "yes"),
-            ("cluster-port", &bus),
-            ("cluster-node-timeout", "3000"),
-        ];
-        (RedisServer::start(&mut ports, &settings), bus)
-    };
-    let nodes = [start(), start(), start(), start()];
-    let mut conns: Vec<Conn> = nodes.iter().map(|(node, _)| node.conn()).collect();
-    let ids: Vec<String> = conns.iter_mut().map(|conn| conn.cmd("CLUSTER MYID").unwrap().as_text().unwrap()).collect();
-    for (nth, (conn, slots)) in conns.iter_mut().zip(["0 5000", "5001 10000", "10001 16383"]).enumerate() {
-        let library = "FUNCTION LOAD \"#!lua name=lib\\nredis.register_function('one', function() return 1 end)\"";
-        run(
-            conn,
-            &[&format!("CLUSTER SET-CONFIG-EPOCH {}", nth + 1), &format!("CLUSTER ADDSLOTSRANGE {slots}"), library],
-        );
-    }
-    for (nth, conn) in conns.iter_mut().enumerate() {
-        nodes[..nth]
-            .iter()
-            .for_each(|(node, bus)| run(conn, &[&format!("CLUSTER MEET 127.0.0.1 {} {bus}", node.addr.port())]));
-    }
-    for conn in &mut conns {
-        wait_until("the cluster is up", || {
-            conn.cmd("CLUSTER INFO").unwrap().as_text()?.contains("state:ok").then_some(())
-        });
+    let Source { nodes, mut conns, ids, .. } = Source::start(&["0 5000", "5001 10000", "10001 16383", ""]);
+    for conn in &mut conns[..3] {
+        run(conn, &["FUNCTION LOAD \"#!lua name=lib\\nredis.register_function('one', function() return 1 end)\""]);
     }
     run(&mut conns[3], &[&format!("CLUSTER REPLICATE {}", ids[0])]);
     // The slots of b, c and a are 3300, 7365 and 15495.
@@ -321,7 +322,7 @@ fn follow_cluster(group: &Cluster, can_verify: bool) {
         });
     };
     increment(&mut conns, 0);
-    follow(group, &format!("redis://{}", nodes[1].0.addr));
+    follow(group, &format!("redis://{}", nodes[1].addr));
     increment(&mut conns, 0);
     wait_for(["2"; 3]);
 
@@ -338,7 +339,7 @@ fn follow_cluster(group: &Cluster, can_verify: bool) {
         &mut conns[1],
         &[
             &format!("CLUSTER SETSLOT 7365 MIGRATING {}", ids[2]),
-            &format!("MIGRATE 127.0.0.1 {} c 0 5000", nodes[2].0.addr.port()),
+            &format!("MIGRATE 127.0.0.1 {} c 0 5000", nodes[2].addr.port()),
         ],
     );
     [2, 1, 3].into_iter().for_each(|at| run(&mut conns[at], &[&format!("CLUSTER SETSLOT 7365 NODE {}", ids[2])]));

@@ -4,6 +4,7 @@
 //! test --test peers`.
 
 mod cases;
+mod clusters;
 mod fields;
 mod files;
 mod golden;
