@@ -1,6 +1,6 @@
 //! Writes a view as an RDB file, and compares keys with the payloads of another server.
 
-use std::ops::ControlFlow::{self, Continue};
+use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -9,16 +9,14 @@ use crate::base::number::{INT_LEN, format_double};
 use crate::commands::object::Restored;
 use crate::cx::ReadCx;
 use crate::item::{Head, Item, NEVER};
-use crate::rdb::{Dump, Encodings, Payload, crc64_after};
+use crate::rdb::{Dump, Payload, Sink};
 use crate::state::db::{Place, Slots};
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::hash::HashRef;
+use crate::types::string;
 use crate::types::traits::{GroupState, ValueType};
 use crate::types::value::ValueRef;
-
-/// The size from which bytes are passed on.
-const PIECE_BYTES: usize = 256 << 10;
 
 /// The server that loads an export. Redis and Valkey reject each other's newest files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,9 +60,9 @@ impl<'a> Export<'a> {
     }
 
     /// Passes the file to `sink` in pieces, until that breaks. Each call gives the same bytes.
-    pub fn write(&self, sink: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> ControlFlow<()> {
-        let mut file = File { out: Dump::at(0, Encodings::Portable), crc: 0, sink };
-        file.out.raw(match self.target {
+    pub fn write(&self, sink: Sink<'_>) -> ControlFlow<()> {
+        let mut file = Dump::streaming(0, sink);
+        file.raw(match self.target {
             Target::Redis6 if self.has_streams => b"REDIS0009",
             Target::Redis if self.has_field_ttls => b"REDIS0012",
             Target::Valkey if self.has_field_ttls => b"VALKEY080",
@@ -73,120 +71,82 @@ impl<'a> Export<'a> {
         });
         if self.target != Target::Redis6 {
             for source in ReadCx::new(self.view, 0, 0, 0).libraries() {
-                file.out.byte(245);
-                file.string(&source)?;
+                file.byte(245);
+                file.string(&source);
             }
         }
         for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.has_keys && slots.len() > 0) {
-            file.out.byte(254);
-            file.out.length(db);
-            slots.iter().try_for_each(|item| self.write_key(item, &mut file))?;
+            file.byte(254);
+            file.length(db);
+            for item in slots.iter() {
+                self.write_key(item, &mut file);
+                file.flow()?;
+            }
         }
-        file.out.byte(255);
-        file.flush()?;
-        (file.sink)(&file.crc.to_le_bytes())
+        file.byte(255);
+        file.end_file();
+        file.flow()
     }
 
-    fn write_key(&self, item: &Item, file: &mut File<'_>) -> ControlFlow<()> {
+    fn write_key(&self, item: &Item, file: &mut Dump<'_>) {
         if let Some(at) = item.expire_at() {
-            file.out.byte(252);
-            file.out.raw(&at.to_le_bytes());
+            file.byte(252);
+            file.raw(&at.to_le_bytes());
         }
-        let begin = |file: &mut File<'_>, rdb_type: u8, len: usize| {
-            file.head(rdb_type, item.key());
-            file.out.length(len);
+        let rdb_type = match (item.value(), self.target) {
+            (ValueRef::String(_), _) => 0,
+            (ValueRef::List(_), _) => 1,
+            (ValueRef::Set(_), _) => 2,
+            (ValueRef::ZSet(_), _) => 3,
+            (hash @ ValueRef::Hash(_), Target::Redis) if hash.next_expiry() != NEVER => 24,
+            (hash @ ValueRef::Hash(_), Target::Valkey) if hash.next_expiry() != NEVER => 22,
+            (ValueRef::Hash(_), _) => 4,
+            (ValueRef::Stream(_), Target::Redis6) => 15,
+            (ValueRef::Stream(_), _) => 19,
         };
+        file.byte(rdb_type);
+        file.string(item.key());
         match item.value() {
-            ValueRef::String(string) => {
-                file.head(0, item.key());
-                file.string(&string.whole())
-            }
+            ValueRef::String(string) => string.dump_bytes(file),
             ValueRef::List(list) => {
-                begin(file, 1, list.len());
-                list.range(..).try_for_each(|element| file.string(&element.bytes(&mut [0; INT_LEN])))
+                file.length(list.len());
+                list.range(..).for_each(|element| file.string(&element.bytes(&mut [0; INT_LEN])));
             }
             ValueRef::Set(set) => {
-                begin(file, 2, set.len());
-                set.iter().try_for_each(|member| file.string(&member))
+                file.length(set.len());
+                set.iter().for_each(|member| file.string(&member));
             }
             ValueRef::ZSet(set) => {
-                begin(file, 3, set.len());
-                set.iter().try_for_each(|(member, score)| {
-                    file.string(member)?;
+                file.length(set.len());
+                for (member, score) in set.iter() {
+                    file.string(member);
                     let text = if score.is_finite() { format_double(score) } else { String::new() };
-                    file.out.byte(if score.is_finite() { text.len() as u8 } else { 254 + u8::from(score < 0.0) });
-                    file.out.raw(text.as_bytes());
-                    Continue(())
-                })
+                    file.byte(if score.is_finite() { text.len() as u8 } else { 254 + u8::from(score < 0.0) });
+                    file.raw(text.as_bytes());
+                }
             }
-            ValueRef::Hash(hash) => self.write_hash(item.key(), hash, file),
-            ValueRef::Stream(stream) => {
-                let mut value = Dump::default();
-                stream.dump_as(if self.target == Target::Redis6 { 15 } else { 19 }, &mut value);
-                let (rdb_type, rest) = value.written().split_at(1);
-                file.head(rdb_type[0], item.key());
-                rest.chunks(PIECE_BYTES).try_for_each(|piece| {
-                    file.out.raw(piece);
-                    file.flush_if_full()
-                })
-            }
+            ValueRef::Hash(hash) => self.write_hash(rdb_type, hash, file),
+            ValueRef::Stream(stream) => stream.dump_body(rdb_type, file),
         }
     }
 
-    fn write_hash(&self, key: &[u8], hash: HashRef<'_>, file: &mut File<'_>) -> ControlFlow<()> {
+    fn write_hash(&self, rdb_type: u8, hash: HashRef<'_>, file: &mut Dump<'_>) {
         let first = ValueType::next_expiry(&hash);
-        let rdb_type = match self.target {
-            Target::Redis if first != NEVER => 24,
-            Target::Valkey if first != NEVER => 22,
-            _ => 4,
-        };
-        file.head(rdb_type, key);
         if rdb_type == 24 {
-            file.out.raw(&first.to_le_bytes());
+            file.raw(&first.to_le_bytes());
         }
-        let mut fields = hash.iter().filter(|field| rdb_type != 4 || field.is_live(self.view.now_ms));
-        file.out.length(if first == NEVER { hash.len() } else { fields.clone().count() });
-        fields.try_for_each(|field| {
+        let fields = hash.iter().filter(|field| rdb_type != 4 || field.is_live(self.view.now_ms));
+        file.length(if first == NEVER { hash.len() } else { fields.clone().count() });
+        for field in fields {
             if rdb_type == 24 {
-                file.out.length(if field.end == NEVER { 0 } else { (field.end - first) as usize + 1 });
+                file.length(if field.end == NEVER { 0 } else { (field.end - first) as usize + 1 });
             }
-            file.string(field.name)?;
-            file.string(field.value)?;
+            file.string(field.name);
+            file.string(field.value);
             if rdb_type == 22 {
-                file.out.raw(&(if field.end == NEVER { u64::MAX } else { field.end }).to_le_bytes());
+                file.raw(&(if field.end == NEVER { u64::MAX } else { field.end }).to_le_bytes());
             }
-            Continue(())
-        })
-    }
-}
-
-struct File<'s> {
-    out: Dump,
-    crc: u64,
-    sink: &'s mut dyn FnMut(&[u8]) -> ControlFlow<()>,
-}
-
-impl File<'_> {
-    fn head(&mut self, rdb_type: u8, key: &[u8]) {
-        self.out.byte(rdb_type);
-        self.out.string(key);
-    }
-
-    fn string(&mut self, string: &[u8]) -> ControlFlow<()> {
-        self.out.string(string);
-        self.flush_if_full()
-    }
-
-    fn flush_if_full(&mut self) -> ControlFlow<()> {
-        if self.out.written().len() < PIECE_BYTES { Continue(()) } else { self.flush() }
-    }
-
-    fn flush(&mut self) -> ControlFlow<()> {
-        let bytes = self.out.written();
-        self.crc = crc64_after(self.crc, bytes);
-        bytes.chunks(2 * PIECE_BYTES).try_for_each(|piece| (self.sink)(piece))?;
-        bytes.clear();
-        Continue(())
+        }
     }
 }
 
@@ -223,9 +183,9 @@ impl StoredKey<'_> {
         self.item.is_expired(now_ms)
     }
 
-    /// Its estimated size in bytes.
+    /// Its estimated size in bytes. The gaps of a sparse string count.
     pub fn bytes(&self) -> u64 {
-        self.item.footprint()
+        self.item.dense_bytes()
     }
 
     /// A digest of its value, as far as Redis replicates that exactly.
@@ -235,6 +195,12 @@ impl StoredKey<'_> {
 
     /// Whether a payload of DUMP has the same value, as far as Redis replicates it exactly.
     pub fn has_value_of(&self, payload: &[u8], limit: usize) -> bool {
+        // A small payload can stand for a long string.
+        let limit = match self.item.as_str() {
+            Some(string) => limit.min(string.len()),
+            None if payload.first() == Some(&string::RDB_TYPE) => return false,
+            None => limit,
+        };
         let View { settings, hasher, .. } = self.view;
         let group = GroupState { settings, level: LEVEL, hasher: *hasher, revision: 1 };
         let value = Payload::open(payload, limit, limit).and_then(|mut payload| Restored::read(&mut payload, group));

@@ -302,6 +302,11 @@ impl Item {
         bytes as u64
     }
 
+    /// Like [`Item::footprint`], but with the gaps of a sparse string, which other servers store.
+    pub(crate) fn dense_bytes(&self) -> u64 {
+        self.footprint().max(self.as_str().map_or(0, |string| string.len() as u64))
+    }
+
     /// Takes the value out of its own allocation, or copies it if a view shares it. [`Item::store`] puts it back.
     fn take_value(&mut self) -> Option<Box<Value>> {
         let taken = self.0.with_arc_mut(|arc| Arc::get_mut(arc)?.header_mut().value.take());

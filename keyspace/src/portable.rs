@@ -2,8 +2,10 @@
 //!
 //! It shares the value with the keyspace, so it is created quickly under the lock and encoded later without it.
 
+use std::ops::ControlFlow;
+
 use crate::item::Item;
-use crate::rdb::Encodings;
+use crate::rdb::{Dump, Encodings, Sink};
 
 /// A key with its state at one moment.
 pub struct Portable {
@@ -29,5 +31,18 @@ impl Portable {
     /// Its value in the format of DUMP.
     pub fn payload(&self) -> Vec<u8> {
         self.item.dump(self.now_ms, Encodings::Portable)
+    }
+
+    /// Passes the same bytes to `sink` in pieces, until that breaks.
+    pub fn write(&self, sink: Sink<'_>) -> ControlFlow<()> {
+        let mut out = Dump::streaming(self.now_ms, sink);
+        self.item.value().dump(&mut out);
+        out.end_payload();
+        out.flow()
+    }
+
+    /// Its estimated size in bytes. The gaps of a sparse string count.
+    pub fn bytes(&self) -> u64 {
+        self.item.dense_bytes()
     }
 }

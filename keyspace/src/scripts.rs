@@ -268,8 +268,8 @@ impl From<CmdError> for Refusal {
 }
 
 /// A call for the permission check. Its command is in the keyspace's table or among those of the server.
-fn request<'a>(args: &'a [&'a [u8]]) -> Request<'a> {
-    let of_table = commands::lookup(args[0]);
+fn request<'a>(args: &'a [&'a [u8]], level: level::Level) -> Request<'a> {
+    let of_table = commands::lookup(args[0]).filter(|command| command.meta.level <= level);
     let command = of_table.or_else(|| server_commands::lookup(args));
     match command.map(|command| args.get(1).and_then(|sub| command.subcommand(sub)).unwrap_or(command)) {
         Some(command) if of_table.is_some() => command.request(args),
@@ -281,7 +281,7 @@ impl ScriptHost<'_> {
     /// Checks a call against the rules of the script's user. `names` are those of the command and the subcommand.
     fn check_permission(&mut self, names: [&str; 2], args: &[&[u8]]) -> Result<(), CmdError> {
         let Some(user) = &self.user else { return Ok(()) };
-        let request = request(args);
+        let request = request(args, self.runner.view().level());
         self.checks += user.definition.steps(&request) * cost::SCAN / NANOSECONDS_PER_UNIT;
         if self.checks > self.left {
             // The script ends as soon as it pays.
@@ -478,7 +478,7 @@ impl Host for ScriptHost<'_> {
         let is_known = commands::is_known(args) || SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name);
         let Some(user) = self.user.as_ref().filter(|_| is_known) else { return is_known.then_some(true) };
         // The interpreter cannot charge this work, so it is taken from the budget for commands.
-        let request = request(args);
+        let request = request(args, self.runner.view().level());
         let work = user.definition.steps(&request) * cost::SCAN / NANOSECONDS_PER_UNIT;
         let is_paid = work <= self.left;
         self.left = self.left.saturating_sub(work);

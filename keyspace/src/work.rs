@@ -142,7 +142,16 @@ impl KeyspaceState {
         // They can concern calls for any key, or bring a value of any size that each call returns.
         if matches!(
             name,
-            "rename" | "renamenx" | "copy" | "move" | "restore" | "sort" | "swapdb" | "flushdb" | "flushall"
+            "rename"
+                | "renamenx"
+                | "copy"
+                | "move"
+                | "restore"
+                | "restore-asking"
+                | "sort"
+                | "swapdb"
+                | "flushdb"
+                | "flushall"
         ) {
             return u64::MAX;
         }
@@ -173,7 +182,6 @@ impl KeyspaceState {
                     _ => steps = steps.saturating_add(self.steps_of(db, command, &args)),
                 },
                 (Err(_), [name, number]) if is(name, "select") => db = u16::try_from(parse_int(number)?).ok()?,
-                (Err(_), [name, ..]) if is(name, "restore-asking") => return None,
                 (Err(_), _) => {}
             }
             bytes = &bytes[size..];

@@ -156,6 +156,7 @@ const EVENTS: &[(&str, &str)] = &[
     ("RENAME s h", "rename_from s, rename_to h"),
     ("RENAMENX s new", "rename_from s, rename_to new"),
     (r#"RESTORE new 0 "\x00\x03bar\x0a\x00\xe6\xbe\x49\x60\xee\x66\xfd\x17""#, "restore new"),
+    (r#"RESTORE-ASKING new 0 "\x00\x03bar\x0a\x00\xe6\xbe\x49\x60\xee\x66\xfd\x17""#, "restore new"),
     ("RPOP l 2", "rpop l, del l"),
     ("RPOPLPUSH l l", "lpush l, rpop l"),
     ("RPUSH new a", "rpush new"),

@@ -153,12 +153,15 @@ fn a_load_that_fails_changes_nothing() {
         (&["SELECT 1", "LOAD k 0 \"\\x00\\x01a\"", "LOAD k 0 \"\\x00\\x01a\""], "occurs twice"),
         (&["SELECT 1", "LOAD k 0 \"\\x04\\x05a\""], "is damaged"),
         (&["SELECT 16", "SET a b"], "16 databases"),
+        (&["SCRIPT FLUSH", "SCRIPT LOAD \"return 2\"", "EVAL \"return 3\" 0", "BOGUS"], "cannot apply BOGUS"),
+        (&["SCRIPT LOAD \"return 2\"", "FUNCTION FLUSH"], "would change a library"),
         (&["SELECT 1", "FUNCTION FLUSH"], "would change a library"),
         (&["SELECT 1", "SETBIT a 6000000 1", "BITOP NOT b a", "BITOP NOT c a", "BITOP NOT d a"], "write-memory-limit"),
     ] {
         let mut member = Member::newest();
         member.run("SET old 1");
         member.run(LIBRARY);
+        member.run("SCRIPT LOAD \"return 1\"");
         member.set("write-memory-limit", 1 << 20);
         let before = fingerprint(&member.keyspace);
         step(&mut member, &LinkStep::Set(loading(false)));
@@ -167,6 +170,55 @@ fn a_load_that_fails_changes_nothing() {
         assert!(reply.contains(error), "{reply}");
         step(&mut member, &LinkStep::End);
         assert_eq!(fingerprint(&member.keyspace), before);
+    }
+}
+
+#[test]
+fn a_load_runs_its_own_scripts_and_caches_them_at_its_commit() {
+    let mut other = Member::newest();
+    let sources = ["return 0", "return 1", "return redis.call('incr', 'a')", "return redis.call('incr', 'b')"];
+    let [ours, flushed, loaded, evaluated] =
+        sources.map(|source| other.run(&format!("SCRIPT LOAD \"{source}\""))[7..47].to_owned());
+    let (mut member, exists) = (Member::newest(), format!("SCRIPT EXISTS {ours} {flushed} {loaded} {evaluated}"));
+    member.run("SCRIPT LOAD \"return 0\"");
+    step(&mut member, &LinkStep::Set(loading(false)));
+    let (load, eval) = (format!("SCRIPT LOAD \"{}\"", sources[2]), format!("EVAL \"{}\" 0", sources[3]));
+    send(&mut member, &resp(&["SCRIPT LOAD \"return 1\"", "SCRIPT FLUSH", &load, &eval]));
+    let mut member = member.restored();
+    send(&mut member, &resp(&[&format!("EVALSHA {loaded} 0"), &format!("EVALSHA {evaluated} 0")]));
+    member.expect(&exists, "*4\r\n:1\r\n:0\r\n:0\r\n:0\r\n");
+    step(&mut member, &LinkStep::Commit(Link::default()));
+    member.expect(&exists, "*4\r\n:1\r\n:0\r\n:1\r\n:1\r\n");
+    member.expect("MGET a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
+}
+
+#[test]
+fn the_change_log_omits_a_string_that_is_not_replaced() {
+    let mut member = Member::newest();
+    member.set("change-log", 1);
+    member.run("SETRANGE sparse 1000000 x");
+    member.run("GEOADD g 1 1 m");
+    let unit = member.unit(UnitKind::Batch, &[], &["GEORADIUS g 1 1 1 km STORE sparse STORE near"]);
+    let changes = lines(&recorded(&mut member, unit));
+    assert!(changes.starts_with("SELECT 0, RESTORE near") && changes.len() < 200, "{changes:.200}");
+}
+
+#[test]
+fn level_4_has_neither_newer_payloads_nor_restore_asking() {
+    let mut members = [Member::default(), Member::newest()];
+    members[0].apply(quorate_keyspace::encode_level_unit(4));
+    for (line, replies) in [
+        (
+            r#"RESTORE k 0 "\x1f\x01\x01\x01f\x01v\x0f\x00\x00\x00\x00\x00\x00\x00\x00\x00""#,
+            ["version or checksum", "+OK"],
+        ),
+        (r#"RESTORE s 0 "\x00\x01v\x0e\x00\x00\x00\x00\x00\x00\x00\x00\x00""#, ["version or checksum", "+OK"]),
+        ("EVAL \"return redis.call('restore-asking', 'new', 0, 'x')\" 0", ["not allowed", "version or checksum"]),
+    ] {
+        for (member, expected) in members.iter_mut().zip(replies) {
+            let reply = member.run(line);
+            assert!(reply.contains(expected), "{line}: {reply}");
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads the files of an import: RDB files, and append-only files, which may begin with one.
 
-use quorate_keyspace::base::resp::put_command;
+use quorate_keyspace::args::is;
+use quorate_keyspace::base::resp::{put_command, read_command};
 
 use crate::error::{Error, Result};
 use crate::input::{Input, Sink, Source};
@@ -40,10 +41,29 @@ pub async fn read_file<S: Source>(
                        BGREWRITEAOF on its server, or import an RDB file";
             return Err(Error::Fatal(why.into()));
         }
-        sink.send(&batch.commands).await?;
+        sink.send(&replacing_libraries(&batch.commands)).await?;
         summary.commands += batch.count;
     }
     Ok(())
+}
+
+/// Makes commands that add libraries replace those of the same name: the group, or the file of another shard, may have them.
+/// The commit still rejects a change of the group's libraries, unless the import may replace them.
+fn replacing_libraries(mut commands: &[u8]) -> Vec<u8> {
+    let (mut out, mut args) = (Vec::with_capacity(commands.len()), Vec::new());
+    while let Ok(size) = read_command(commands, &mut args) {
+        let calls = |sub: &str| args.len() > 2 && is(args[0], "function") && is(args[1], sub);
+        if calls("load") && args.len() == 3 {
+            put_command(&mut out, &[args[0], args[1], b"REPLACE", args[2]]);
+        } else if calls("restore") && args.get(3).is_none_or(|policy| is(policy, "append")) {
+            put_command(&mut out, &[args[0], args[1], args[2], b"REPLACE"]);
+        } else {
+            out.extend_from_slice(&commands[..size]);
+        }
+        commands = &commands[size..];
+    }
+    out.extend_from_slice(commands);
+    out
 }
 
 /// The files that the manifest of an append-only directory lists, in the order in which they are read.

@@ -1,12 +1,17 @@
 //! Turns an RDB file into the commands with which a link loads it.
 //!
 //! This module knows only where values end, and where a large one can be cut. The keyspace decodes them. So memory does not
-//! grow with the file or with a collection, only with the longest string. `docs/formats.md` lists the versions.
+//! grow with the file or with a collection, only with the longest element and with the templates of hashes. `docs/formats.md` lists the versions.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_keyspace::base::resp::put_command;
-use quorate_keyspace::rdb::{NEWEST_VERSION, VALKEY_VERSION, crc64_after, decompress};
+use quorate_keyspace::number::parse_int;
+use quorate_keyspace::rdb::{
+    NEWEST_VERSION, TEMPLATES_VERSION, VALKEY_VERSION, crc64_after, decompress, decompress_start, listpack_items,
+};
 use serde::Serialize;
 
 use crate::error::{Error, Result, shown};
@@ -17,6 +22,9 @@ use crate::stream::{BATCH_BYTES, LARGEST};
 const MOST_EXPANSION: u64 = 88;
 /// Maximum number of skipped keys that a summary names.
 const NAMED: usize = 100;
+/// The part of a long string that one command writes. It is more than LZF refers back.
+const BLOCK_BYTES: usize = 16 << 10;
+static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// How to read a file.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,8 +70,9 @@ pub async fn read<S: Source>(
     options: Options,
     summary: &mut Summary,
 ) -> Result<()> {
-    let (out, piece) = (Vec::new(), Vec::new());
-    let mut reader = Reader { input, sink, options, summary, version: 0, crc: 0, out, piece, weight: 0, key: None };
+    let (out, piece, templates) = (Vec::new(), Vec::new(), Templates::default());
+    let mut reader =
+        Reader { input, sink, options, summary, version: 0, crc: 0, out, piece, weight: 0, key: None, templates };
     let done = reader.file().await;
     let at = reader.input.offset;
     let place = reader.key.map_or_else(String::new, |key| format!(", in the key \"{}\"", shown(&key)));
@@ -117,6 +126,15 @@ struct Reader<'a, S, K> {
     /// How much their strings grow when they are decompressed, plus the same for the commands in `out`.
     weight: usize,
     key: Option<Vec<u8>>,
+    templates: Templates,
+}
+
+/// The names of fields that hashes of Redis 8.10 share.
+#[derive(Default)]
+struct Templates {
+    by_id: BTreeMap<u64, Arc<Vec<Vec<u8>>>>,
+    /// Their estimated memory, including that of the names of the current hash.
+    bytes: usize,
 }
 
 impl<S: Source, K: Sink> Reader<'_, S, K> {
@@ -256,7 +274,8 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
                 (Some(version @ 1..=NEWEST_VERSION), _) | (_, Some(version @ VALKEY_VERSION)) => version,
                 (Some(version), _) | (_, Some(version)) => {
                     return invalid(format!(
-                        "RDB version {version} is not supported; the newest are those of Redis 8.8 and Valkey 9.1"
+                        "RDB version {version} is not supported; the newest are {NEWEST_VERSION} of Redis and \
+                         {VALKEY_VERSION} of Valkey"
                     ));
                 }
                 _ => return invalid("this is no RDB file"),
@@ -281,8 +300,10 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
                 247 => self.module_data("nnn").await.map(|()| self.ignore("global data of modules"))?,
                 245 => {
                     let source = self.string().await?;
-                    if self.summary.libraries.insert(source.clone()) {
-                        let replace = self.options.replaces_functions.then_some(&b"REPLACE"[..]);
+                    // The commands of another shard's file may have loaded or deleted the library.
+                    let follows_commands = self.summary.commands > 0;
+                    if self.summary.libraries.insert(source.clone()) || follows_commands {
+                        let replace = (self.options.replaces_functions || follows_commands).then_some(&b"REPLACE"[..]);
                         self.command(&[&[&b"FUNCTION"[..], b"LOAD"], replace.as_slice(), &[&source]].concat()).await?;
                     }
                 }
@@ -296,6 +317,12 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
                         self.module_data("4").await.map(|()| self.ignore("metadata of modules"))?;
                     }
                 }
+                242 if self.has_templates() => {
+                    let (id, names) = (self.number().await?, self.names().await?);
+                    if self.templates.by_id.insert(id, names.into()).is_some() {
+                        return invalid("the file is damaged: a template of hashes occurs twice");
+                    }
+                }
                 rdb_type => self.key_and_value(rdb_type, std::mem::take(&mut expiry)).await?,
             }
         }
@@ -304,6 +331,10 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             return invalid("the file is damaged: its checksum is wrong");
         }
         self.flush().await
+    }
+
+    fn has_templates(&self) -> bool {
+        (TEMPLATES_VERSION..=NEWEST_VERSION).contains(&self.version)
     }
 
     async fn property(&mut self) -> Step {
@@ -351,11 +382,23 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             25 if !is_valkey => ("8s", ""),
             26 | 27 if !is_valkey => ("", "ss"),
             28 if !is_valkey => ("", ""),
+            29..=32 if self.has_templates() => ("", ""),
             6 | 246 if !is_valkey => {
                 return invalid(format!("type {rdb_type} is that of a release candidate of Redis"));
             }
             107 => {
                 return invalid("opcode 107 of Redis Enterprise (RAM LRU) is not supported: export the database again");
+            }
+            _ if self.has_templates() => {
+                // Redis numbers its types upwards from 0, and its opcodes downwards from 255.
+                let what = if rdb_type < 128 { "type" } else { "opcode" };
+                if rdb_type < 128 {
+                    self.key = self.string().await.ok();
+                }
+                return invalid(format!(
+                    "{what} {rdb_type} of RDB version {} is not supported: it needs a later version of Quorate",
+                    self.version
+                ));
             }
             _ => return invalid(format!("the type or opcode {rdb_type} is unknown, or the file is damaged")),
         };
@@ -372,10 +415,11 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             _ => vec![rdb_type],
         };
         self.fields(start).await?;
-        if rdb_type == 0 {
-            self.string_value(&mut value).await?;
-        } else if !element.is_empty() {
-            self.elements(&mut value, element).await?;
+        match rdb_type {
+            0 => self.string_value(&mut value).await?,
+            29..=32 => self.hash_with_template(&mut value, rdb_type).await?,
+            _ if !element.is_empty() => self.elements(&mut value, element).await?,
+            _ => {}
         }
         self.send_piece(&mut value, true).await?;
         self.summary.keys += u64::from(value.is_wanted);
@@ -391,7 +435,9 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             (true, false) => self.command(&[b"LOAD", key, b"0", b""]).await?,
             (true, true) => {}
         }
-        self.command(&[b"EXTEND", key, &piece]).await?;
+        if !piece.is_empty() {
+            self.command(&[b"EXTEND", key, &piece]).await?;
+        }
         if is_last && expiry != "0" {
             self.command(&[b"PEXPIREAT", key, expiry.as_bytes()]).await?;
         }
@@ -399,22 +445,124 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
         Ok(())
     }
 
-    /// Leaves the last piece unsent.
+    /// Leaves a short string unsent. Decompresses a long one block by block.
     async fn string_value(&mut self, value: &mut Value) -> Step {
-        let (length, whole) = match self.head().await? {
-            Head::Plain(length) if length > BATCH_BYTES => (length, None),
-            head @ Head::Compressed(_, length) if length > BATCH_BYTES => (length, Some(self.decoded(head).await?)),
+        let (mut left, length, is_compressed) = match self.head().await? {
+            Head::Plain(length) if length > BATCH_BYTES => (length, length, false),
+            Head::Compressed(stored, length) if length > BATCH_BYTES => (stored, length, true),
             head => return self.body(&head).await.map(drop),
         };
-        for start in (0..length).step_by(BATCH_BYTES) {
-            if start > 0 {
-                self.send_piece(value, false).await?;
+        self.piece.clear();
+        self.send_piece(value, false).await?;
+        let (mut decoded, mut at) = (Vec::new(), 0);
+        while left > 0 {
+            let next = self.input.peek(left.min(BLOCK_BYTES)).await?;
+            let used = if is_compressed {
+                decompress_start(next, &mut decoded).unwrap_or(0)
+            } else {
+                decoded.extend_from_slice(next);
+                next.len()
+            };
+            left -= used;
+            if used == 0 || at + decoded.len() > length || left == 0 && at + decoded.len() < length {
+                return invalid("a compressed string is damaged");
             }
-            let size = BATCH_BYTES.min(length - start);
-            self.piece = [&[0, 0x80][..], &(size as u32).to_be_bytes()].concat();
-            match &whole {
-                Some(whole) => self.piece.extend_from_slice(&whole[start..start + size]),
-                None => self.bytes(size).await.map(drop)?,
+            self.bytes(used).await?;
+            self.piece.clear();
+            // The last complete block stays for later references.
+            let ready =
+                if left == 0 { decoded.len() } else { (decoded.len() / BLOCK_BYTES).saturating_sub(1) * BLOCK_BYTES };
+            for block in decoded[..ready].chunks(BLOCK_BYTES) {
+                if value.is_wanted {
+                    self.send_block(&value.key, at, block, at + block.len() == length).await?;
+                }
+                at += block.len();
+            }
+            decoded.drain(..ready);
+        }
+        Ok(())
+    }
+
+    /// Omits the zeros at both ends of a block, so that a sparse string stays sparse. The last byte sets the length.
+    async fn send_block(&mut self, key: &[u8], at: usize, block: &[u8], is_last: bool) -> Step {
+        if !is_last && block == &ZEROS[..block.len()] {
+            return Ok(());
+        }
+        let is_set = |byte: &u8| *byte != 0;
+        let last = block.iter().rposition(is_set).filter(|_| !is_last).unwrap_or(block.len() - 1);
+        let first = block.iter().position(is_set).unwrap_or(last);
+        self.command(&[b"SETRANGE", key, (at + first).to_string().as_bytes(), &block[first..=last]]).await
+    }
+
+    /// Reads a count, and that many names of a template.
+    async fn names(&mut self) -> Step<Vec<Vec<u8>>> {
+        let mut names = Vec::new();
+        for _ in 0..self.number().await? {
+            let name = self.string().await?;
+            self.piece.clear();
+            self.templates.bytes += name.len() + 2 * size_of::<Vec<u8>>();
+            if self.templates.bytes > LARGEST {
+                return invalid("the templates of hashes exceed 1 GB");
+            }
+            names.push(name);
+        }
+        if names.is_empty() { invalid("the file is damaged: a template of hashes is empty") } else { Ok(names) }
+    }
+
+    async fn listpack(&mut self) -> Step<Vec<Vec<u8>>> {
+        /// Decoded items take many times their size. Redis packs far smaller hashes.
+        const MOST_BYTES: usize = 64 << 20;
+        let bytes = self.string().await?;
+        match Some(&bytes).filter(|bytes| bytes.len() <= MOST_BYTES).and_then(|bytes| listpack_items(bytes)) {
+            Some(items) => Ok(items.into_iter().map(Cow::into_owned).collect()),
+            None => invalid("a listpack is damaged, or exceeds 64 MB"),
+        }
+    }
+
+    /// Turns a hash of Redis 8.10 into a plain one, and leaves the last piece unsent. Types 29 and 31 begin with their names, and
+    /// 30 and 32 with the id of a template. 29 and 30 have a listpack of that id and the values.
+    async fn hash_with_template(&mut self, value: &mut Value, rdb_type: u8) -> Step {
+        const DAMAGED: &str = "the file is damaged: a hash does not match its template";
+        let kept_bytes = self.templates.bytes;
+        let own_names = match rdb_type {
+            29 | 31 => Some(Arc::new(match self.number().await? {
+                0 => self.listpack().await?,
+                1 => self.names().await?,
+                _ => return invalid(DAMAGED),
+            })),
+            _ => None,
+        };
+        self.templates.bytes = kept_bytes;
+        let mut packed = if rdb_type <= 30 { Some(self.listpack().await?.into_iter()) } else { None };
+        let id = match &mut packed {
+            Some(items) => items.next().and_then(|id| u64::try_from(parse_int(&id)?).ok()),
+            None if rdb_type == 32 => Some(self.number().await?),
+            None => None,
+        };
+        let names = own_names.or_else(|| self.templates.by_id.get(&id?).cloned());
+        let Some(names) = names.filter(|names| packed.as_ref().is_none_or(|items| items.len() == names.len())) else {
+            return invalid(DAMAGED);
+        };
+        let (mut fields, mut count) = (Vec::new(), 0u32);
+        for (nth, name) in names.iter().enumerate() {
+            let content = match &mut packed {
+                Some(items) => items.next().unwrap_or_default(),
+                None => self.string().await?,
+            };
+            self.piece.clear();
+            for string in [name, &content] {
+                fields.push(0x80);
+                fields.extend((string.len() as u32).to_be_bytes());
+                fields.extend_from_slice(string);
+            }
+            count += 1;
+            let is_last = nth + 1 == names.len();
+            if is_last || fields.len() >= BATCH_BYTES {
+                self.piece = [&[4, 0x80][..], &count.to_be_bytes(), &fields].concat();
+                (fields, count) = (Vec::new(), 0);
+                if !is_last {
+                    self.send_piece(value, false).await?;
+                }
             }
         }
         Ok(())

@@ -9,7 +9,7 @@
 //!
 //! MIGRATE runs in the session's task, on the member that the client is connected to. That member asks the leader for
 //! the keys and for their removal, and holds no lock while it sends. It keeps one piece in memory: 1 MB of keys, or a
-//! single longer value.
+//! part of a longer value. Only a member without a current replica gets such a value whole, within `reply-memory-limit`.
 
 mod plan;
 mod target;
@@ -25,7 +25,8 @@ use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Stream;
-use quorate_shard::executor::{ExecError, Executor, Portable, Unit};
+use quorate_shard::executor::{ExecError, Executor, Unit};
+use quorate_shard::export::OutgoingKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -88,7 +89,7 @@ impl<'a> Migration<'a> {
         let mut rest = &self.plan.keys[..];
         while !rest.is_empty() && self.broken.is_none() {
             let keys = &rest[..rest.len().min(PIECE_KEYS)];
-            match self.executor.portables(self.db, keys).await {
+            match OutgoingKey::read(self.executor, self.db, keys).await {
                 Ok(found) => {
                     rest = rest.get(found.len()..).unwrap_or_default();
                     let found: Vec<_> = keys.iter().zip(found).filter_map(|(key, at)| Some((key, at?))).collect();
@@ -101,7 +102,7 @@ impl<'a> Migration<'a> {
         }
     }
 
-    async fn send_piece(&mut self, target: &mut Option<Target<Stream>>, keys: &[(&Bytes, Portable)]) {
+    async fn send_piece(&mut self, target: &mut Option<Target<Stream>>, keys: &[(&Bytes, OutgoingKey)]) {
         (self.found, self.pieces) = (true, self.pieces + 1);
         if target.is_none() {
             match connect(self.plan, self.tls).await {
@@ -120,14 +121,13 @@ impl<'a> Migration<'a> {
     async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         target: &mut Target<S>,
-        keys: &[(&Bytes, Portable)],
+        keys: &[(&Bytes, OutgoingKey)],
     ) -> Result<(), TargetError> {
         let read_at = Instant::now();
         for (key, found) in keys {
             // Round up to a millisecond, because a TTL of zero would mean that the key never expires.
             let left = found.left_ms.map_or(0, |left| left.max(1)).to_string();
-            let line: [&[u8]; 5] = [b"RESTORE", key, left.as_bytes(), &found.payload, b"REPLACE"];
-            target.command(if self.plan.replace { &line } else { &line[..4] }).await?;
+            target.restore(key, &left, found.payload().await, self.plan.replace).await?;
         }
         target.flush().await?;
         for (key, found) in keys {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::error::CmdError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc::Receiver;
 
 use super::Plan;
 
@@ -85,6 +86,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Target<S> {
     /// Sends or buffers a command. Long arguments are sent without a copy.
     pub(super) async fn command(&mut self, words: &[&[u8]]) -> Result<(), TargetError> {
         self.put(format!("*{}\r\n", words.len()).as_bytes()).await?;
+        self.words(words).await
+    }
+
+    /// The same for a RESTORE whose payload has this size, and arrives in pieces.
+    pub(super) async fn restore(
+        &mut self,
+        key: &[u8],
+        ttl: &str,
+        (size, mut pieces): (u64, Receiver<Bytes>),
+        replace: bool,
+    ) -> Result<(), TargetError> {
+        self.put(if replace { b"*5\r\n" } else { b"*4\r\n" }).await?;
+        self.words(&[b"RESTORE", key, ttl.as_bytes()]).await?;
+        self.put(format!("${size}\r\n").as_bytes()).await?;
+        let mut left = size;
+        while let Some(piece) = pieces.recv().await {
+            // With a wrong size, the target would run a part of the value as commands.
+            left = left.checked_sub(piece.len() as u64).ok_or(TargetError::Write)?;
+            self.put(&piece).await?;
+        }
+        if left > 0 {
+            return Err(TargetError::Write);
+        }
+        self.put(if replace { b"\r\n$7\r\nREPLACE\r\n" } else { b"\r\n" }).await
+    }
+
+    async fn words(&mut self, words: &[&[u8]]) -> Result<(), TargetError> {
         for word in words {
             self.put(format!("${}\r\n", word.len()).as_bytes()).await?;
             self.put(word).await?;

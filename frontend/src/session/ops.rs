@@ -1,18 +1,25 @@
 //! Commands that concern the connection itself.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_common::hub::Take;
 use quorate_keyspace::Admission;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
 
 use super::Session;
 use crate::connection::state::{State, Watches};
 use crate::dispatch::{Call, Permit, SessionOp};
 use crate::migrate::{Migration, Outcome, Plan};
 use crate::server::{REDIS_VERSION, check_name};
+
+/// Minimum interval at which a long MIGRATE checks its client's connection.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 const NOT_AN_INT: CmdError =
     CmdError::fixed("ERR value is out of range, value must between -2147483648 and 2147483647");
@@ -114,15 +121,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             version,
             ..Admission::DEFAULT
         });
-        let sent = async {
-            tokio::select! {
-                biased;
-                () = client.killed() => false,
-                () = migration.send() => true,
+        let is_sent = {
+            let mut sent = std::pin::pin!(async {
+                tokio::select! {
+                    biased;
+                    () = client.killed() => false,
+                    () = migration.send() => true,
+                }
+            });
+            // Not at once: a client may close its side, and still wait for a quick reply. Notices need the election timeout.
+            let (notices, period) = (self.may_notify(Take::All), WATCH_EVERY + shared.settings.election_timeout().0);
+            loop {
+                match self.socket.meanwhile(notices, timeout(period, &mut sent)).await {
+                    Ok(is_sent) => break is_sent,
+                    Err(_) if self.has_closed() => break false,
+                    Err(_) => {}
+                }
             }
         };
-        let notices = self.may_notify(Take::All);
-        if !self.socket.meanwhile(notices, sent).await {
+        if !is_sent {
+            self.state.closing = true;
             return Ok(());
         }
         // CLIENT PAUSE may have started meanwhile.
@@ -136,6 +154,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Outcome::NoKey => self.out.simple("NOKEY"),
         }
         Ok(())
+    }
+
+    /// Reads what has arrived. Returns whether the client has closed the connection, or has sent too much.
+    fn has_closed(&mut self) -> bool {
+        while let Some(read) = self.socket.read(super::READ_BYTES).now_or_never() {
+            if !matches!(read, Ok(true)) || self.over_query_limit(self.socket.stream.input.len()) {
+                return true;
+            }
+        }
+        false
     }
 
     fn ping(&mut self, args: &[Bytes]) -> Result<(), CmdError> {

@@ -141,10 +141,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let records = log.read(series, Cursor::Offset(offset)).await;
             let records = records.map_err(|_| io::Error::other("this member lacks the changes that it needs"))?;
             let mut bytes = Vec::new();
-            records
-                .iter()
-                .for_each(|record| bytes.extend(&record.commands[offset.saturating_sub(record.offset) as usize..]));
-            offset += bytes.len() as u64;
+            for record in &records {
+                let commands = &record.commands[offset.saturating_sub(record.offset) as usize..];
+                offset += commands.len() as u64;
+                // Replicas share a large record, instead of copying it.
+                for piece in commands.chunks(PIECE_BYTES) {
+                    bytes.extend_from_slice(piece);
+                    if bytes.len() >= PIECE_BYTES {
+                        self.send_to_replica(&bytes).await?;
+                        bytes.clear();
+                    }
+                }
+            }
             self.send_to_replica(&bytes).await?;
             let changed = async {
                 if timeout(PING_AFTER, log.until_after(series, Cursor::Offset(offset))).await.is_err() {

@@ -81,3 +81,12 @@ pub const SHARDS: Level = 4;
 
 /// From this level on, every leader's lease rests on the promises that its followers state.
 pub const STATED_PROMISES: Level = 5;
+
+/// From this level on, a group has RESTORE-ASKING, and payloads have the versions of Redis 8.10 and later.
+pub(crate) const NEWER_PAYLOADS: Level = 5;
+
+/// From this level on, the load of a link changes the script cache only when it commits.
+pub(crate) const STAGED_SCRIPTS: Level = 5;
+
+/// From this level on, the change log omits strings that GEORADIUS names as a destination but does not replace.
+pub(crate) const RECORDED_DESTINATIONS: Level = 5;

@@ -186,9 +186,15 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     // The checksum reads the payload, whatever it contains.
     out.meter().charge(8 * cost::bytes(payload.len()))?;
     let (left, longest) = (cx.memory_left(), cx.longest_string());
+    let rdb_type = payload.first().copied().unwrap_or_default();
     let mut payload = Payload::open(payload, longest.min(left), left)
         .filter(|payload| payload.is_known_at(cx.group().level))
         .ok_or(CmdError::fixed("ERR DUMP payload version or checksum are wrong"))?;
+    if let Some(version) = payload.newer_version().filter(|_| !Value::knows(rdb_type)) {
+        return Err(CmdError::new(format!(
+            "ERR Bad data format: type {rdb_type} of RDB version {version} is not supported"
+        )));
+    }
     if out.meter().is_limited() {
         out.meter().charge(steps_at(args.all(), cx.group().level).saturating_mul(cost::CHANGE))?;
     }
@@ -247,6 +253,31 @@ const fn object(name: &'static str, since: &'static str, summary: &'static str, 
     generic(name, 3, Handler::Read(handler), meta)
 }
 
+const RESTORE: Meta = Meta {
+    summary: "Creates a key from a value serialized by DUMP.",
+    since: "2.6.0",
+    complexity: "O(N) for the N bytes of the value",
+    work: Work::Creates(restore_steps),
+    flags: flag::DENYOOM,
+    acl: acl::DANGEROUS,
+    keys: &[KeySpec::one(key::OW | key::UPDATE)],
+    args: &[
+        KEY,
+        Arg::int("ttl"),
+        Arg::string("serialized-value"),
+        Arg::word("replace", "REPLACE").optional().since("3.0.0"),
+        Arg::word("absttl", "ABSTTL").optional().since("5.0.0"),
+        Arg::int("seconds").token("IDLETIME").optional().since("5.0.0"),
+        Arg::int("frequency").token("FREQ").optional().since("5.0.0"),
+    ],
+    history: &[
+        ("3.0.0", "Accepts `REPLACE`."),
+        ("5.0.0", "Accepts `ABSTTL`."),
+        ("5.0.0", "Accepts `IDLETIME` and `FREQ`."),
+    ],
+    ..Meta::BASE
+};
+
 /// The commands that inspect, serialise and restore a value.
 pub static COMMANDS: &[Command<Handler>] = &[
     generic(
@@ -292,33 +323,17 @@ pub static COMMANDS: &[Command<Handler>] = &[
             object("refcount", "2.2.3", "Returns the reference count of a value.", refcount),
         ],
     },
+    generic("restore", -4, Handler::Write(restore), RESTORE),
     generic(
-        "restore",
+        "restore-asking",
         -4,
         Handler::Write(restore),
         Meta {
-            summary: "Creates a key from a value serialized by DUMP.",
-            since: "2.6.0",
-            complexity: "O(N) for the N bytes of the value",
-            work: Work::Creates(restore_steps),
-            flags: flag::DENYOOM,
-            acl: acl::DANGEROUS,
-            keys: &[KeySpec::one(key::OW | key::UPDATE)],
-            args: &[
-                KEY,
-                Arg::int("ttl"),
-                Arg::string("serialized-value"),
-                Arg::word("replace", "REPLACE").optional().since("3.0.0"),
-                Arg::word("absttl", "ABSTTL").optional().since("5.0.0"),
-                Arg::int("seconds").token("IDLETIME").optional().since("5.0.0"),
-                Arg::int("frequency").token("FREQ").optional().since("5.0.0"),
-            ],
-            history: &[
-                ("3.0.0", "Accepts `REPLACE`."),
-                ("5.0.0", "Accepts `ABSTTL`."),
-                ("5.0.0", "Accepts `IDLETIME` and `FREQ`."),
-            ],
-            ..Meta::BASE
+            summary: "The form of RESTORE that MIGRATE sends from a node of a Redis Cluster.",
+            since: "3.0.0",
+            flags: flag::DENYOOM | flag::ASKING,
+            level: level::NEWER_PAYLOADS,
+            ..RESTORE
         },
     ),
 ];

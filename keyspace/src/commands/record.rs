@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
+use crate::base::level;
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
@@ -45,7 +46,13 @@ pub(crate) fn run(
         "georadius" | "georadiusbymember" => {
             // The last of several destinations counts.
             let stores = line.windows(2).filter(|pair| is(pair[0], "store") || is(pair[0], "storedist"));
-            stores.for_each(|pair| record_key(cx, pair[1]));
+            for pair in stores {
+                // A string is no result, and a sparse one would fill the log.
+                let is_string = cx.get(pair[1]).is_some_and(|item| item.as_str().is_some());
+                if !is_string || cx.group().level < level::RECORDED_DESTINATIONS {
+                    record_key(cx, pair[1]);
+                }
+            }
         }
         "restore" if meta.group == Group::Scripting => {
             // Under the version of Redis 7.0.

@@ -11,6 +11,7 @@ use crate::base::args::{Args, is};
 use crate::base::buckets::bucket_of;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::hasher::slot_of;
+use crate::base::level;
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::base::resp::{put_command, read_command};
@@ -22,13 +23,17 @@ use crate::spec::{Command, Handler};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::{Link, LinkPosition, LinkStep};
-use crate::state::scripts::ScriptUse;
+use crate::state::scripts::{Kept, ScriptUse};
 use crate::state::view::View;
+use crate::trie::Keyed;
 
 /// The keys of [`View::link_items`]: the start of a command or a transaction, and the commands on functions that wait for the
 /// end of a load.
 const PARTIAL: &[u8] = b"partial";
 const FUNCTIONS: &[u8] = b"functions";
+/// The other keys are the scripts of a load, which are cached at its commit: one of these prefixes, and a SHA-1.
+const LOADED: &[u8] = b"loaded:";
+const EVALUATED: &[u8] = b"evaluated:";
 
 /// The flags of [`KeyspaceState::use_of_databases`].
 const HAS_KEYS: u8 = 1;
@@ -144,6 +149,65 @@ impl KeyspaceState {
             slots.moved(self.view.revision);
         }
         [PARTIAL, FUNCTIONS].into_iter().for_each(|name| drop(self.take_aside(name)));
+        self.discard_staged_scripts();
+    }
+
+    /// Whether the running command belongs to a load, whose scripts must not reach the cache yet.
+    pub(super) fn stages_scripts(&self) -> bool {
+        self.in_link && self.level >= level::STAGED_SCRIPTS && self.link().is_some_and(|link| link.is_loading)
+    }
+
+    fn stage_script(&mut self, prefix: &[u8], source: &[u8]) -> Result<(), CmdError> {
+        let name = [prefix, self.account.loads.program(source)?.sha1().as_bytes()].concat();
+        if self.link_items.get(self.hasher.hash(&name), &name).is_none() {
+            self.put_aside(&name, source);
+        }
+        Ok(())
+    }
+
+    fn staged_script(&self, sha1: &[u8]) -> Option<Vec<u8>> {
+        let names = [LOADED, EVALUATED].map(|prefix| [prefix, &sha1.to_ascii_lowercase()].concat());
+        let item = names.iter().find_map(|name| self.link_items.get(self.hasher.hash(name), name))?;
+        Some(item.as_str()?.whole().into_owned())
+    }
+
+    /// Each staged script with its SHA-1, and how long the cache keeps it.
+    fn staged_scripts(&self) -> Vec<(Item, String, Kept)> {
+        let mut found = Vec::new();
+        for (_, item) in self.link_items.iter() {
+            for (prefix, kept) in [(LOADED, Kept::UntilFlush), (EVALUATED, Kept::ForNow)] {
+                if let Some(sha1) = item.key().strip_prefix(prefix) {
+                    found.push((item.clone(), String::from_utf8_lossy(sha1).into_owned(), kept));
+                }
+            }
+        }
+        found
+    }
+
+    fn discard_staged_scripts(&mut self) {
+        for (item, ..) in self.staged_scripts() {
+            self.take_system_item(|view| &mut view.link_items, item.key());
+        }
+    }
+
+    /// Runs a command of a load that may use the script cache. Its SCRIPT FLUSH removes only the scripts of the load.
+    fn run_with_staged_scripts(&mut self, db: u16, args: &[&[u8]]) -> Result<(), CmdError> {
+        match *args {
+            [name, sub, source] if is(name, "script") && is(sub, "load") => self.stage_script(LOADED, source),
+            [name, sub, ..] if is(name, "script") && is(sub, "flush") => {
+                self.discard_staged_scripts();
+                Ok(())
+            }
+            [name, source, ..] if is(name, "eval") => {
+                self.stage_script(EVALUATED, source)?;
+                self.run_foreign(db, args)
+            }
+            [name, sha1, ref rest @ ..] if is(name, "evalsha") => match self.staged_script(sha1) {
+                Some(source) => self.run_foreign(db, &[&[&b"eval"[..], &source], rest].concat()),
+                None => self.run_foreign(db, args),
+            },
+            _ => self.run_foreign(db, args),
+        }
     }
 
     fn put_aside(&mut self, name: &[u8], bytes: &[u8]) {
@@ -263,6 +327,7 @@ impl KeyspaceState {
             [name, ref rest @ ..] if is(name, "restore-asking") => {
                 self.run_foreign(at.db, &[&[&b"restore"[..]], rest].concat())
             }
+            _ if self.stages_scripts() => self.run_with_staged_scripts(at.db, args),
             _ => self.run_foreign(at.db, args),
         }
     }
@@ -342,6 +407,9 @@ impl KeyspaceState {
             self.open_account();
             done = self.run_foreign(0, &args).map_err(|error| CmdError::new(format!("ERR {}", failure(&args, &error))));
             rest = &rest[size..];
+        }
+        for (item, sha1, kept) in self.staged_scripts() {
+            done = done.and_then(|()| self.cache_script(&sha1, &item.as_str().unwrap_or_default().whole(), kept));
         }
         self.in_link = false;
         self.effects.truncate(effects);

@@ -52,7 +52,7 @@ impl KeyspaceState {
         // Loading the code counts towards the unit's work, but not towards the script's.
         let limit = self.work_left().min(self.script_work_limit());
         let invocation = Invocation::new(&self.view, script, args, &mut self.account.loads)?;
-        if let Some(program) = invocation.program() {
+        if let Some(program) = invocation.program().filter(|_| !self.stages_scripts()) {
             self.cache_script(program.sha1(), program.source(), Kept::ForNow)?;
         }
         // Invariant: no two scripts get the same time, even after a restart, because some use it as an id.

@@ -3,42 +3,57 @@
 //! A byte below 32 announces one more than that many literal bytes. Any other byte starts a reference to one of the
 //! last 8 KiB. Clients supply the input of [`unpack`], so it must never produce more than it announced.
 
+use std::borrow::Cow;
+
 const WINDOW: usize = 1 << 13;
 const LONGEST: usize = 264;
 const LITERALS: usize = 32;
 const MAX_HASH_BITS: u32 = 14;
 
-/// Compresses `bytes`. Returns `None` if that saves less than four bytes.
-pub(super) fn pack(bytes: &[u8]) -> Option<Vec<u8>> {
-    let limit = bytes.len().checked_sub(4)?;
-    let mut out = Vec::with_capacity(limit);
+/// Returns the bytes of a string from one position to before another.
+pub(crate) type Ranges<'r, 'a> = &'r dyn Fn(usize, usize) -> Cow<'a, [u8]>;
+
+/// Compresses a string that is not empty. Each piece of the result stands for about `step` bytes, and reads little more.
+///
+/// Invariant: the joined pieces do not depend on `step`. Scripts see them, so they belong to a feature level.
+pub(super) fn pack(total: usize, range: Ranges<'_, '_>, step: usize) -> impl Iterator<Item = Vec<u8>> {
     // Last position (plus one) where three bytes with this hash began. Outdated positions are detected by comparing the
     // bytes. The size follows the input: a collection may have many short strings.
-    let hash_bits = (bytes.len().ilog2() + 1).min(MAX_HASH_BITS);
+    let hash_bits = (total.ilog2() + 1).min(MAX_HASH_BITS);
     let mut seen = vec![0_usize; 1 << hash_bits];
-    let (mut at, mut literals) = (0, 0);
-    while at + 2 < bytes.len() {
-        let three = u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], 0]);
-        let slot = (three.wrapping_mul(0x9e37_79b1) >> (32 - hash_bits)) as usize;
-        let before = std::mem::replace(&mut seen[slot], at + 1);
-        let found = before != 0 && at - (before - 1) <= WINDOW && bytes[before - 1..before + 2] == bytes[at..at + 3];
-        if !found {
-            at += 1;
-            continue;
-        }
-        put_literals(&mut out, &bytes[literals..at]);
-        let from = before - 1;
-        let most = LONGEST.min(bytes.len() - at);
-        let length = (3..most).find(|more| bytes[from + more] != bytes[at + more]).unwrap_or(most);
-        put_reference(&mut out, at - from - 1, length - 2);
-        at += length;
-        literals = at;
-        if out.len() >= limit {
+    let (mut at, mut literals) = (0_usize, 0);
+    std::iter::from_fn(move || {
+        if literals == total {
             return None;
         }
-    }
-    put_literals(&mut out, &bytes[literals..]);
-    (out.len() < limit).then_some(out)
+        let (base, stop) = (at.saturating_sub(WINDOW), (at + step).min(total.saturating_sub(2)));
+        let bytes = range(base, (stop + LONGEST + 2).min(total));
+        let mut out = Vec::with_capacity(bytes.len());
+        while at < stop {
+            let here = &bytes[at - base..];
+            let three = u32::from_le_bytes([here[0], here[1], here[2], 0]);
+            let slot = (three.wrapping_mul(0x9e37_79b1) >> (32 - hash_bits)) as usize;
+            let before = std::mem::replace(&mut seen[slot], at + 1);
+            if before == 0 || at - before >= WINDOW || bytes[before - 1 - base..][..3] != here[..3] {
+                at += 1;
+                continue;
+            }
+            put_literals(&mut out, &bytes[literals - base..at - base]);
+            let (earlier, most) = (&bytes[before - 1 - base..], LONGEST.min(total - at));
+            let length = match earlier[..most] == here[..most] {
+                true => most,
+                false => (3..most).find(|more| earlier[*more] != here[*more]).unwrap_or(most),
+            };
+            put_reference(&mut out, at - before, length - 2);
+            at += length;
+            literals = at;
+        }
+        // The next step continues an incomplete run of literals.
+        let end = if at + 2 >= total { total } else { at - (at - literals) % LITERALS };
+        put_literals(&mut out, &bytes[literals - base..end - base]);
+        literals = end;
+        Some(out)
+    })
 }
 
 fn put_literals(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -66,9 +81,17 @@ pub fn unpack(bytes: &[u8], length: usize) -> Option<Vec<u8>> {
         return None;
     }
     let mut out = Vec::with_capacity(length);
+    unpack_start(bytes, &mut out).map(|_| out)
+}
+
+/// Decompresses the complete elements at the start of `bytes`, and returns their size. `out` must end with the last 8 KiB of
+/// the earlier output, and grows by at most 88 times that size. Returns `None` for an invalid reference.
+pub fn unpack_start(bytes: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let mut input = bytes;
-    while !input.is_empty() {
-        match step(&mut input)? {
+    loop {
+        let done = bytes.len() - input.len();
+        let Some(next) = step(&mut input) else { return Some(done) };
+        match next {
             Step::Literals(run) => out.extend_from_slice(run),
             Step::Reference { back, mut length } => {
                 let from = out.len().checked_sub(back)?;
@@ -81,7 +104,6 @@ pub fn unpack(bytes: &[u8], length: usize) -> Option<Vec<u8>> {
             }
         }
     }
-    Some(out)
 }
 
 /// The size of the result, if it is at most `most` and all references are valid.
@@ -132,14 +154,17 @@ fn take(input: &mut &[u8]) -> Option<u8> {
 mod tests {
     use super::*;
 
+    fn packed(bytes: &[u8], step: usize) -> Vec<u8> {
+        pack(bytes.len(), &|from, to| bytes[from..to].into(), step).flatten().collect()
+    }
+
     #[test]
     fn runs_and_noise() {
         let run = vec![b'x'; 10_000];
-        let packed = pack(&run).unwrap();
-        assert!(packed.len() < 200, "{}", packed.len());
-        assert_eq!(unpack(&packed, run.len()).as_deref(), Some(run.as_slice()));
-        assert_eq!(pack(b"abcdefghijklmnopqrstuvwxyz"), None);
-        assert_eq!(pack(b""), None);
+        let short = packed(&run, 1 << 20);
+        assert!(short.len() < 200, "{}", short.len());
+        assert_eq!(unpack(&short, run.len()).as_deref(), Some(run.as_slice()));
+        assert_eq!(packed(b"abcdef", 1 << 20), b"\x05abcdef");
     }
 
     #[test]
@@ -157,11 +182,19 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn packed_bytes_survive_a_round_trip(bytes in proptest::collection::vec(0_u8..4, 0..2000)) {
-            if let Some(packed) = pack(&bytes) {
-                proptest::prop_assert!(packed.len() < bytes.len());
-                proptest::prop_assert_eq!(unpack(&packed, bytes.len()), Some(bytes));
+        fn packed_bytes_survive_a_round_trip_in_any_steps(
+            runs in proptest::collection::vec((0_u8..40, proptest::sample::select(&[1, 1, 1, 2, 3, 300][..])), 1..400),
+            step in 1_usize..3000,
+        ) {
+            let bytes: Vec<u8> = runs.into_iter().flat_map(|(byte, count)| std::iter::repeat_n(byte, count)).collect();
+            let whole = packed(&bytes, 1 << 20);
+            proptest::prop_assert_eq!(&packed(&bytes, step), &whole);
+            let (mut out, mut rest) = (Vec::new(), &whole[..]);
+            while !rest.is_empty() {
+                rest = &rest[unpack_start(&rest[..rest.len().min(LITERALS + step)], &mut out).unwrap()..];
             }
+            proptest::prop_assert_eq!(&out, &bytes);
+            proptest::prop_assert_eq!(unpack(&whole, bytes.len()), Some(bytes));
         }
 
         #[test]

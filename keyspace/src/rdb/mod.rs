@@ -5,6 +5,7 @@
 //! depends on the bytes alone, so every replica restores the same value.
 
 mod crc64;
+mod dump;
 mod input;
 mod lzf;
 mod packed;
@@ -13,117 +14,25 @@ mod text;
 use std::borrow::Cow;
 
 pub use self::crc64::crc64_after;
+pub use self::dump::Sink;
+use self::dump::TIMED_VERSION;
+pub(crate) use self::dump::{Dump, Encodings};
 use self::input::Input;
-pub use self::lzf::unpack as decompress;
+pub use self::lzf::{unpack as decompress, unpack_start as decompress_start};
+pub use self::packed::listpack_items;
 pub(crate) use self::packed::{Listpack, Take, listpack, listpack_of, read_listpack, read_ziplist, read_zipmap};
 pub use self::text::Text;
 use crate::base::level::{self, Level};
-use crate::base::number::parse_int;
 
-/// The version of Redis 7.0, the oldest with listpacks and functions.
-const WRITTEN_VERSION: u16 = 10;
-/// The version of Redis 7.4, the oldest one with fields that expire.
-const TIMED_VERSION: u16 = 12;
 /// The newest version whose payloads a group below [`level::COLLECTIONS`] accepts: that of Redis 7.2.
 const NEWEST_BEFORE_COLLECTIONS: u16 = 11;
-/// The version of Redis 8.8.
-pub const NEWEST_VERSION: u16 = 14;
+/// The version of Redis 8.10, which adds the templates of hashes.
+pub const TEMPLATES_VERSION: u16 = 15;
+/// The newest version of Redis that is accepted. Redis gives each new encoding a new type, so the known types keep their meaning.
+pub const NEWEST_VERSION: u16 = 19;
 /// The version of Valkey 9. Above type 21, its numbers have other meanings than those of Redis.
 pub const VALKEY_VERSION: u16 = 80;
 const FOOTER: usize = 10;
-
-/// Strings up to this length may be written as integers; longer ones than [`SHORTEST_PACKED`] are compressed.
-const LONGEST_INT: usize = 11;
-const SHORTEST_PACKED: usize = 20;
-
-/// Which encodings a payload uses.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Encodings {
-    /// Those of Redis 7.2, under version 10. Below [`level::LINKS`], scripts must get these bytes.
-    Released,
-    /// The oldest ones that lose nothing.
-    Lossless,
-    /// Those of Redis 7.0 if it has the type of value. Consumers of streams lose their active time.
-    Portable,
-}
-
-/// A payload being written.
-pub(crate) struct Dump {
-    pub(crate) encodings: Encodings,
-    out: Vec<u8>,
-    version: u16,
-    now_ms: u64,
-}
-
-impl Default for Dump {
-    fn default() -> Self {
-        Self::at(0, Encodings::Released)
-    }
-}
-
-impl Dump {
-    /// A payload without the elements that have expired at this time.
-    pub(crate) fn at(now_ms: u64, encodings: Encodings) -> Self {
-        Self { encodings, out: Vec::new(), version: WRITTEN_VERSION, now_ms }
-    }
-
-    /// The time at which the value is written.
-    pub(crate) fn now_ms(&self) -> u64 {
-        self.now_ms
-    }
-
-    /// One byte: every value begins with its RDB type.
-    pub(crate) fn byte(&mut self, byte: u8) {
-        self.out.push(byte);
-    }
-
-    /// Bytes without their length.
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
-        self.out.extend_from_slice(bytes);
-    }
-
-    /// Appends the content of another payload.
-    pub(crate) fn append(&mut self, other: Self) {
-        self.version = self.version.max(other.version);
-        self.out.extend(other.out);
-    }
-
-    /// The number of elements that follow.
-    pub(crate) fn length(&mut self, length: usize) {
-        put_length(&mut self.out, length);
-    }
-
-    /// A string: as an integer or compressed where that is shorter.
-    pub(crate) fn string(&mut self, value: &[u8]) {
-        put_string(&mut self.out, value);
-    }
-
-    /// A time in milliseconds, in an encoding that only Redis 7.4 and later versions read.
-    pub(crate) fn time(&mut self, time_ms: u64) {
-        self.version = TIMED_VERSION;
-        self.out.extend(time_ms.to_le_bytes());
-    }
-
-    /// The bytes so far, which the caller may remove.
-    pub(crate) fn written(&mut self) -> &mut Vec<u8> {
-        &mut self.out
-    }
-
-    /// Adds the version and the checksum.
-    pub(crate) fn finish(self) -> Vec<u8> {
-        let mut out = self.out;
-        let version = match out.first().filter(|_| self.encodings != Encodings::Released) {
-            Some(0..=4 | 11) => 6,
-            Some(5) => 8,
-            Some(20 | 21) => 11,
-            _ => self.version,
-        };
-        out.extend(version.to_le_bytes());
-        let crc = crc64::crc64(&out);
-        out.extend(crc.to_le_bytes());
-        out
-    }
-}
 
 /// About the size of a collection's payload once its packed elements are decompressed, as their headers announce it.
 pub(crate) fn unpacked_size(payload: &[u8], level: Level) -> usize {
@@ -134,6 +43,14 @@ pub(crate) fn unpacked_size(payload: &[u8], level: Level) -> usize {
         25 => input.take(8).map(|_| 1),
         14 | 15 | 18 | 19 | 21 => input.length(),
         26 | 27 if level >= level::LINKS => input.length(),
+        // Strings up to the footer, after the format of the names and their number.
+        29 | 31 if level >= level::NEWER_PAYLOADS => {
+            input.0 = &input.0[..input.0.len().saturating_sub(FOOTER)];
+            if input.length() == Some(1) {
+                input.length();
+            }
+            Some(usize::MAX)
+        }
         _ => None,
     };
     let mut size = payload.len();
@@ -156,6 +73,8 @@ pub(crate) fn unpacked_size(payload: &[u8], level: Level) -> usize {
 pub(crate) struct Payload<'a> {
     input: Input<'a>,
     version: u16,
+    /// The footer has 0 in place of the checksum.
+    is_unchecked: bool,
     /// Bytes that compressed strings may still expand to; `None` once one did not fit. A few bytes can stand for many.
     room: Option<usize>,
     limit: usize,
@@ -171,14 +90,24 @@ impl<'a> Payload<'a> {
         let version = footer.u16_le()?;
         let crc = u64::from_le_bytes(footer.take(8)?.try_into().ok()?);
         let is_known = version <= NEWEST_VERSION || version == VALKEY_VERSION;
-        let sound = is_known && crc64::crc64(&payload[..payload.len() - 8]) == crc;
-        sound.then_some(Self { input: Input(body), version, room: Some(room), limit, created: 0 })
+        let is_unchecked = crc64::crc64(&payload[..payload.len() - 8]) != crc;
+        // Redis 8 accepts the checksum 0 as none, and replicates HIMPORT as such a RESTORE.
+        let may_be_unchecked = crc == 0 && (TIMED_VERSION..=NEWEST_VERSION).contains(&version);
+        let sound = is_known && (!is_unchecked || may_be_unchecked);
+        sound.then_some(Self { input: Input(body), version, is_unchecked, room: Some(room), limit, created: 0 })
     }
 
-    /// Whether every member of a group at this level accepts its version.
+    /// Its version, if that is from Redis 8.10 or later.
+    pub(crate) fn newer_version(&self) -> Option<u16> {
+        (TEMPLATES_VERSION..=NEWEST_VERSION).contains(&self.version).then_some(self.version)
+    }
+
+    /// Whether every member of a group at this level accepts its footer.
     pub(crate) fn is_known_at(&self, level: Level) -> bool {
         match level {
-            level::LINKS.. => true,
+            level::NEWER_PAYLOADS.. => true,
+            _ if self.is_unchecked => false,
+            level::LINKS.. => self.newer_version().is_none(),
             level::COLLECTIONS.. => self.version <= TIMED_VERSION,
             _ => self.version <= NEWEST_BEFORE_COLLECTIONS,
         }
@@ -186,7 +115,7 @@ impl<'a> Payload<'a> {
 
     /// A value without a footer, as a link loads it. Its type 22 is that of Valkey.
     pub(crate) fn without_footer(value: &'a [u8], limit: usize) -> Self {
-        Self { input: Input(value), version: VALKEY_VERSION, room: Some(limit), limit, created: 0 }
+        Self { input: Input(value), version: VALKEY_VERSION, is_unchecked: false, room: Some(limit), limit, created: 0 }
     }
 
     pub(crate) fn is_of_valkey(&self) -> bool {
@@ -257,51 +186,6 @@ impl<'a> Payload<'a> {
     }
 }
 
-fn put_length(out: &mut Vec<u8>, length: usize) {
-    match length {
-        0..0x40 => out.push(length as u8),
-        0x40..0x4000 => out.extend([0x40 | (length >> 8) as u8, length as u8]),
-        _ => match u32::try_from(length) {
-            Ok(length) => {
-                out.push(0x80);
-                out.extend(length.to_be_bytes());
-            }
-            Err(_) => {
-                out.push(0x81);
-                out.extend((length as u64).to_be_bytes());
-            }
-        },
-    }
-}
-
-fn put_string(out: &mut Vec<u8>, value: &[u8]) {
-    if value.len() <= LONGEST_INT
-        && let Some(int) = parse_int(value)
-        && let Ok(int) = i32::try_from(int)
-    {
-        let bytes = int.to_le_bytes();
-        let (tag, size) = match int {
-            -0x80..=0x7f => (0xc0, 1),
-            -0x8000..=0x7fff => (0xc1, 2),
-            _ => (0xc2, 4),
-        };
-        out.push(tag);
-        out.extend(&bytes[..size]);
-        return;
-    }
-    if value.len() > SHORTEST_PACKED
-        && let Some(pack) = lzf::pack(value)
-    {
-        out.push(0xc3);
-        put_length(out, pack.len());
-        put_length(out, value.len());
-        out.extend(pack);
-        return;
-    }
-    put_length(out, value.len());
-    out.extend_from_slice(value);
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -328,14 +212,40 @@ mod tests {
     }
 
     #[test]
+    fn a_sink_gets_the_same_bytes_in_small_pieces_until_it_breaks() {
+        use std::ops::ControlFlow::{Break, Continue};
+        let noise: Vec<u8> = (0..300_000_u64).flat_map(|n| crc64::crc64(&n.to_le_bytes()).to_le_bytes()).collect();
+        let doubled: Vec<u8> = noise.chunks(100).flat_map(|run| run.repeat(2)).collect();
+        for value in [noise, doubled, vec![0; 3 << 20]] {
+            let mut whole = Dump::at(0, Encodings::Portable);
+            whole.string(&value);
+            let (whole, mut pieces) = (whole.finish(), Vec::new());
+            assert!(read(&whole, usize::MAX).is_some_and(|read| read == value));
+            for most in [3, usize::MAX] {
+                pieces.clear();
+                let mut sink = |piece: &[u8]| {
+                    pieces.push(piece.to_vec());
+                    if pieces.len() < most { Continue(()) } else { Break(()) }
+                };
+                let mut out = Dump::streaming(0, &mut sink);
+                out.string(&value);
+                out.end_payload();
+                assert_eq!(out.flow().is_break(), pieces.len() == 3);
+            }
+            assert!(pieces.concat() == whole && pieces.iter().all(|piece| piece.len() <= 512 << 10));
+        }
+    }
+
+    #[test]
     fn damaged_and_newer_payloads_are_rejected() {
         let mut payload = dump(b"bar");
         payload[1] ^= 1;
         assert!(Payload::open(&payload, 0, 0).is_none());
         assert!(Payload::open(b"...", 0, 0).is_none());
         let links = Some(level::LINKS);
+        let (collections, latest) = (Some(level::COLLECTIONS), Some(level::NEWER_PAYLOADS));
         for (version, accepted_from) in
-            [(11, Some(0)), (12, Some(level::COLLECTIONS)), (14, links), (15, None), (80, links)]
+            [(11, Some(0)), (12, collections), (14, links), (15, latest), (19, latest), (20, None), (80, links)]
         {
             let mut newer = vec![0];
             newer.extend(u16::to_le_bytes(version));

@@ -51,6 +51,16 @@ pub(crate) fn read_listpack<'a>(bytes: &'a [u8], take: Take<'_, 'a>) -> Option<(
     pack.finish()
 }
 
+/// The items of a listpack. `None` if it is malformed.
+pub fn listpack_items(bytes: &[u8]) -> Option<Vec<Cow<'_, [u8]>>> {
+    let mut items = Vec::new();
+    read_listpack(bytes, &mut |item| {
+        items.push(item);
+        Some(())
+    })?;
+    Some(items)
+}
+
 /// A listpack being read, item by item. Every method returns `None` if it is malformed.
 pub(crate) struct Listpack<'a> {
     input: Input<'a>,

@@ -81,7 +81,9 @@ fn keys_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 /// Counts the commands of the group's feature level, because a newer build may have more.
 fn command_count(cx: &ReadCx<'_>, _: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (all, level) = (commands::table().iter().copied().flatten(), cx.group().level);
-    out.len(all.filter(|command| command.meta.level <= level).count() + SERVER_COMMANDS.len());
+    // Both lists have RESTORE-ASKING from this level on.
+    let twice = usize::from(level >= level::NEWER_PAYLOADS);
+    out.len(all.filter(|command| command.meta.level <= level).count() + SERVER_COMMANDS.len() - twice);
     Ok(())
 }
 
@@ -222,7 +224,7 @@ static TABLE: &[Command<Handler>] = &[
     command("waitaof", 4, waitaof, ""),
 ];
 
-/// The commands that are not in the keyspace's table. Besides those above, scripts may call `echo`, `ping`, `select`, `time`
+/// The commands that are not in the keyspace's table at all levels. Besides those above, scripts may call `echo`, `ping`, `select`, `time`
 /// and `wait`.
 pub const SERVER_COMMANDS: &[&str] = &[
     "acl",

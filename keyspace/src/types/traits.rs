@@ -51,7 +51,7 @@ pub(crate) trait ValueType {
     fn for_each_element(&self, each: &mut dyn FnMut(&[&[u8]]));
 
     /// Writes the value as DUMP returns it, beginning with the RDB type.
-    fn dump(&self, out: &mut Dump);
+    fn dump(&self, out: &mut Dump<'_>);
 
     /// The form of the value in the chunk of its key. Each form belongs to one type: `docs/formats.md` lists them.
     fn form(&self) -> u8;

@@ -139,6 +139,11 @@ macro_rules! define_value {
                 Err(reader.corrupt("unknown kind of value"))
             }
 
+            /// Whether RESTORE reads values of this RDB type.
+            pub(crate) fn knows(rdb_type: u8) -> bool {
+                rdb_type == string::RDB_TYPE $(|| $Type::RDB_TYPES.contains(&rdb_type))*
+            }
+
             /// Reads a collection from the payload of RESTORE; see [`Collection::restore`].
             pub(crate) fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self> {
                 $(if $Type::RDB_TYPES.contains(&rdb_type) && group.level >= $Type::LEVEL {

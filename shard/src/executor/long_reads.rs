@@ -17,7 +17,8 @@ use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::{Budget, Moment};
 use quorate_raft::Group;
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
 
 use super::error::Refusal;
 use super::reply_memory::{ReplyMemory, Reservation};
@@ -26,6 +27,13 @@ use crate::engine::{Engine, lacks_data};
 
 /// Work budget for quick commands that follow a long read in the same unit.
 const MORE_STEPS: u64 = 1000;
+/// Maximum number of exports in progress for one tenant, and for all tenants of a member. Each has a thread and a view.
+const EXPORTS: [usize; 2] = [8, 32];
+
+/// The right to run one export, until this is dropped.
+pub(crate) struct ExportTurn {
+    _permits: [OwnedSemaphorePermit; 2],
+}
 
 /// The result of a read on a view.
 struct Read {
@@ -65,6 +73,19 @@ fn read(
 }
 
 impl Executor {
+    /// Waits up to `write-timeout` until another export may run.
+    pub(crate) async fn export_turn(&self) -> Result<ExportTurn, ExecError> {
+        let [of_tenant, of_member] = self.long_reads.exports.clone();
+        let both = async { Some([of_tenant.acquire_owned().await.ok()?, of_member.acquire_owned().await.ok()?]) };
+        match timeout(self.write_timeout(), both).await {
+            Ok(Some(permits)) => Ok(ExportTurn { _permits: permits }),
+            _ => Err(ExecError::unavailable(
+                "Too many exports, full syncs and migrations of large keys are running on this member; nothing was done. \
+                 Try again later, or use another member",
+            )),
+        }
+    }
+
     /// Runs the first commands of a unit of reads, at least one.
     pub(super) async fn read_long(
         &self,
@@ -117,6 +138,8 @@ pub struct LongReads {
     #[cfg(not(madsim))]
     threads: BackgroundThreads,
     pub(super) memory: Arc<ReplyMemory>,
+    /// See [`EXPORTS`].
+    exports: [Arc<Semaphore>; 2],
 }
 
 impl Default for LongReads {
@@ -128,6 +151,7 @@ impl Default for LongReads {
                 std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4),
             ),
             memory: ReplyMemory::new(0),
+            exports: EXPORTS.map(|most| Arc::new(Semaphore::new(most))),
         }
     }
 }
@@ -138,6 +162,7 @@ impl LongReads {
     pub fn for_tenant(&self) -> Self {
         let mut reads = Self::default();
         reads.memory.clone_from(&self.memory);
+        reads.exports[1].clone_from(&self.exports[1]);
         reads
     }
 
@@ -148,7 +173,7 @@ impl LongReads {
 
     /// Runs the work when a thread is free. Returns `None` if it panicked.
     #[cfg(not(madsim))]
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (answer, answered) = tokio::sync::oneshot::channel();
         self.threads.spawn(move || {
             // Skip the work if the client has disconnected.
@@ -161,7 +186,7 @@ impl LongReads {
 
     /// The simulator has only one thread.
     #[cfg(madsim)]
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         tokio::task::yield_now().await;
         Some(work())
     }

@@ -1,17 +1,23 @@
 //! Reads the keys for MIGRATE behind a barrier, in pieces of bounded size.
 //!
 //! This module only reads. The code that sends and removes the keys holds no lock, and at most one piece in memory.
+//! Large values count against `reply-memory-limit` here; a member with a replica streams them instead ([`crate::export`]).
+
+use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_common::wire::{Malformed, get_bytes, put_bytes};
+use quorate_common::wire::{Malformed, get_bytes};
 use quorate_keyspace::Moment;
 use tokio::time::Instant;
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies};
+use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal};
 
 /// A response ends after the key with which it reaches this size. A single value may be longer, and is never split.
 const PIECE_BYTES: usize = 1 << 20;
+/// Larger values are encoded on other threads.
+pub(crate) const LARGE_BYTES: u64 = 1 << 20;
+const NO_MEMORY: ExecError = ExecError::NotDone(Refusal::NoMemory);
 /// Encodes a key without a TTL.
 const NO_TTL: u64 = u64::MAX;
 
@@ -36,7 +42,13 @@ impl Executor {
                 None => self.portables_here(db, keys, deadline).await,
                 Some(leader) => {
                     let request = Request::Portables { db, keys: keys.to_vec() };
-                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined)
+                    match self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined) {
+                        Attempt::Done(Ok(bytes)) => {
+                            let held = self.long_reads.memory.hold(vec![bytes]);
+                            Attempt::Done(held.and_then(|mut held| held.pop()).ok_or(NO_MEMORY))
+                        }
+                        other => other,
+                    }
                 }
             };
             if let Some(result) = self.end_of(attempt, deadline).await {
@@ -50,12 +62,27 @@ impl Executor {
             let keyspace = self.engine.current();
             keys.iter().map(|key| keyspace.portable(moment, db, key)).collect()
         };
-        self.fresh(deadline, look).await.map(|found| encode(&found))
+        let found = match self.fresh(deadline, look).await {
+            Attempt::Done(Ok(found)) => found,
+            other => return other.map(|_| Bytes::new()),
+        };
+        if found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES) {
+            return Attempt::Done(encode(&found, &|_| true).ok_or(NO_MEMORY));
+        }
+        let memory = self.long_reads.memory.begin();
+        let run = move || {
+            let bytes = encode(&found, &|bytes| memory.grow(bytes))?;
+            memory.with_all(vec![bytes]).pop()
+        };
+        Attempt::Done(match self.long_reads.run(run).await {
+            Some(bytes) => bytes.ok_or(NO_MEMORY),
+            None => Err(ExecError::invalid("the command failed on this member; see its log")),
+        })
     }
 }
 
-/// Encodes revision (0 for a missing key), TTL and value of each key.
-fn encode(found: &[Option<quorate_keyspace::Portable>]) -> Bytes {
+/// Encodes revision (0 for a missing key), TTL and value of each key. `None` if `reserve` refuses more bytes.
+fn encode(found: &[Option<quorate_keyspace::Portable>], reserve: &dyn Fn(usize) -> bool) -> Option<Bytes> {
     let mut out = BytesMut::new();
     for key in found {
         match key {
@@ -63,14 +90,24 @@ fn encode(found: &[Option<quorate_keyspace::Portable>]) -> Bytes {
             Some(key) => {
                 out.put_u64(key.revision());
                 out.put_u64(key.left_ms().unwrap_or(NO_TTL));
-                put_bytes(&mut out, &key.payload());
+                out.put_u32(0);
+                let start = out.len();
+                let written = key.write(&mut |piece| {
+                    if !reserve(piece.len()) {
+                        return Break(());
+                    }
+                    out.put_slice(piece);
+                    Continue(())
+                });
+                let size = u32::try_from(out.len() - start).ok().filter(|_| written.is_continue())?;
+                out[start - 4..start].copy_from_slice(&size.to_be_bytes());
             }
         }
         if out.len() >= PIECE_BYTES {
             break;
         }
     }
-    out.freeze()
+    Some(out.freeze())
 }
 
 fn decode(mut bytes: Bytes) -> Result<Vec<Option<Portable>>, Malformed> {
@@ -109,7 +146,7 @@ mod tests {
     fn read(keyspace: &Keyspace, now_ms: u64, db: u16, keys: &[&[u8]]) -> (Vec<Option<Portable>>, u64) {
         let moment = Moment::new(now_ms, 0);
         let found: Vec<_> = keys.iter().map(|key| keyspace.portable(&moment, db, key)).collect();
-        (decode(encode(&found)).unwrap(), moment.hidden())
+        (decode(encode(&found, &|_| true).unwrap()).unwrap(), moment.hidden())
     }
 
     #[test]

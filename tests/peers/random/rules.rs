@@ -10,6 +10,7 @@ pub const LEFT_OUT: &[(&str, &str)] = &[
     ("delifeq", "exists only in Valkey"),
     ("dump", "the runner exchanges payloads at the end of each sequence"),
     ("restore", "the same"),
+    ("restore-asking", "the same"),
     ("object|refcount", "Redis counts an argument that became a value twice in a transaction"),
     ("object|freq", "fails on both, unless the eviction policy counts accesses"),
     ("pfdebug", "shows the registers of one encoding, which depends on when Redis converts it"),

@@ -30,6 +30,9 @@ const RDB_TIMED: u8 = 24;
 const RDB_TIMED_LISTPACK: u8 = 25;
 /// That of Valkey 9.
 const RDB_VALKEY_TIMED: u8 = 22;
+/// Those of Redis 8.10 for hashes with a template: all names, and then all values.
+const RDB_TEMPLATE_LISTPACK: u8 = 29;
+const RDB_TEMPLATE: u8 = 31;
 
 impl ValueType for HashRef<'_> {
     fn type_name(&self) -> &'static str {
@@ -65,7 +68,7 @@ impl ValueType for HashRef<'_> {
         }
     }
 
-    fn dump(&self, out: &mut Dump) {
+    fn dump(&self, out: &mut Dump<'_>) {
         let now_ms = out.now_ms();
         let live = self.iter().filter(|entry| entry.is_live(now_ms));
         match live.clone().map(|entry| entry.end).min() {
@@ -104,7 +107,7 @@ impl ValueType for HashRef<'_> {
 }
 
 /// Writes fields without a TTL: one listpack while the hash is packed, else field by field.
-fn dump<'a>(fields: impl Iterator<Item = Entry<'a>> + Clone, is_packed: bool, out: &mut Dump) {
+fn dump<'a>(fields: impl Iterator<Item = Entry<'a>> + Clone, is_packed: bool, out: &mut Dump<'_>) {
     if is_packed && let Some(pack) = rdb::listpack(fields.clone().flat_map(|entry| [entry.name, entry.value])) {
         out.byte(RDB_LISTPACK);
         out.string(&pack);
@@ -119,7 +122,7 @@ fn dump<'a>(fields: impl Iterator<Item = Entry<'a>> + Clone, is_packed: bool, ou
 }
 
 /// Writes fields of which some expire, the next one at `first`.
-fn dump_timed<'a>(fields: impl Iterator<Item = Entry<'a>> + Clone, first: u64, is_packed: bool, out: &mut Dump) {
+fn dump_timed<'a>(fields: impl Iterator<Item = Entry<'a>> + Clone, first: u64, is_packed: bool, out: &mut Dump<'_>) {
     if is_packed {
         // Redis looks for expired fields at the front.
         let mut sorted: Vec<_> = fields.clone().collect();
@@ -151,8 +154,17 @@ impl Collection for Hash {
     const LEVEL: Level = 0;
     const FORMS: &'static [u8] = &[PACKED, TABLE, TIMED];
     const PARTS: &'static [PartReader] = &[PartReader::of::<PackedFields>()];
-    const RDB_TYPES: &'static [u8] =
-        &[RDB_HASH, RDB_ZIPMAP, RDB_ZIPLIST, RDB_LISTPACK, RDB_TIMED, RDB_TIMED_LISTPACK, RDB_VALKEY_TIMED];
+    const RDB_TYPES: &'static [u8] = &[
+        RDB_HASH,
+        RDB_ZIPMAP,
+        RDB_ZIPLIST,
+        RDB_LISTPACK,
+        RDB_TIMED,
+        RDB_TIMED_LISTPACK,
+        RDB_VALKEY_TIMED,
+        RDB_TEMPLATE_LISTPACK,
+        RDB_TEMPLATE,
+    ];
 
     fn read(form: u8, reader: &mut Reader<'_>, split: bool, hasher: &Hasher, at: u64) -> Result<Self, Corrupt> {
         match form {
@@ -187,6 +199,24 @@ impl Collection for Hash {
                     let (name, value) = (payload.string()?, payload.string()?);
                     let end = payload.time()?;
                     fields.add(&name, &value, if end == u64::MAX { NEVER } else { end.min(LATEST_END) }, payload)?;
+                }
+            }
+            RDB_TEMPLATE_LISTPACK | RDB_TEMPLATE if payload.newer_version().is_none() => return None,
+            RDB_TEMPLATE_LISTPACK => {
+                let names = template_names(payload)?;
+                let packed = payload.string()?;
+                let mut values = rdb::Listpack::open(&packed)?;
+                // The id of the template on the other server.
+                values.int()?;
+                for name in names {
+                    fields.add(&name, &values.next()?.to_vec(), NEVER, payload)?;
+                }
+                values.finish()?;
+            }
+            RDB_TEMPLATE => {
+                for name in template_names(payload)? {
+                    let value = payload.string()?;
+                    fields.add(&name, &value, NEVER, payload)?;
                 }
             }
             RDB_ZIPMAP => {
@@ -241,6 +271,24 @@ impl Collection for Hash {
     fn elements_mut(&mut self) -> Option<&mut dyn Elements> {
         self.chunked_mut().map(|fields| fields as &mut dyn Elements)
     }
+}
+
+/// The names of a template: 0 and a listpack, or 1 and a number of strings.
+fn template_names(payload: &mut Payload<'_>) -> Option<Vec<Vec<u8>>> {
+    let mut names = Vec::new();
+    let mut add = |name: Cow<'_, [u8]>, payload: &mut Payload<'_>| {
+        payload.account(name.len() + ELEMENT).map(|()| names.push(name.into_owned()))
+    };
+    match payload.length()? {
+        0 => rdb::read_listpack(&payload.string()?, &mut |name| add(name, payload))?,
+        1 => {
+            for _ in 0..payload.length()? {
+                add(payload.string()?, payload)?;
+            }
+        }
+        _ => return None,
+    }
+    Some(names)
 }
 
 /// A hash that is being restored.

@@ -65,7 +65,7 @@ impl ValueType for ListRef<'_> {
     }
 
     /// Nodes of whole pages: a single one for a listpack.
-    fn dump(&self, out: &mut Dump) {
+    fn dump(&self, out: &mut Dump<'_>) {
         let most = if self.is_quicklist() { NODE } else { usize::MAX };
         let small = self.small().map(Small::to_page);
         let mut nodes = vec![Node::default()];
@@ -226,7 +226,7 @@ mod tests {
     use crate::base::settings::Settings;
 
     /// Restores a list and returns its elements and its encoding.
-    fn restore(build: impl FnOnce(&mut Dump)) -> Option<(Vec<String>, &'static str)> {
+    fn restore(build: impl FnOnce(&mut Dump<'_>)) -> Option<(Vec<String>, &'static str)> {
         let mut out = Dump::default();
         build(&mut out);
         let payload = out.finish();

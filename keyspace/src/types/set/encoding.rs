@@ -53,7 +53,7 @@ impl ValueType for SetRef<'_> {
     }
 
     /// One intset while the set is small, else member by member: Redis 7.0 has no listpacks of sets.
-    fn dump(&self, out: &mut Dump) {
+    fn dump(&self, out: &mut Dump<'_>) {
         if let Some((width, ints)) = self.small().and_then(|small| small.ints()) {
             let head = [u32::from(width), SetRef::len(*self) as u32].map(u32::to_le_bytes);
             out.byte(RDB_INTSET);

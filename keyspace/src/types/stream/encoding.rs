@@ -54,7 +54,7 @@ impl ValueType for &Stream {
         self.entries(Id::MIN, Id::MAX).for_each(|entry| each(&[&entry.key.id.to_bytes(), entry.names, entry.values]));
     }
 
-    fn dump(&self, out: &mut Dump) {
+    fn dump(&self, out: &mut Dump<'_>) {
         self.dump_as(rdb::type_for(self, out.encodings), out);
     }
 

@@ -55,28 +55,31 @@ fn put_ms(out: &mut Dump, ms: u64) {
     out.raw(&ms.to_le_bytes());
 }
 
-fn dump_as(stream: &Stream, rdb_type: u8, out: &mut Dump) {
-    debug_assert!(matches!(rdb_type, OLDEST | OLDER | WRITTEN));
-    out.byte(rdb_type);
-    let (mut nodes, mut count) = (Dump::default(), 0);
-    let (mut node, mut bytes) = (Vec::with_capacity(NODE_ENTRIES), 0);
-    for entry in stream.entries(Id::MIN, Id::MAX) {
-        let more = entry.names.len() + entry.values.len();
-        if node.len() == NODE_ENTRIES || !node.is_empty() && bytes + more > NODE_BYTES {
-            put_node(&node, &mut nodes);
-            count += 1;
-            node.clear();
-            bytes = 0;
+/// The entries of each node.
+fn nodes(stream: &Stream) -> impl Iterator<Item = Vec<Record<'_>>> {
+    let mut entries = stream.entries(Id::MIN, Id::MAX).peekable();
+    let size = |entry: &Record<'_>| entry.names.len() + entry.values.len();
+    std::iter::from_fn(move || {
+        let mut node = vec![entries.next()?];
+        let mut bytes = size(&node[0]);
+        while let Some(entry) = entries.next_if(|entry| node.len() < NODE_ENTRIES && bytes + size(entry) <= NODE_BYTES)
+        {
+            bytes += size(&entry);
+            node.push(entry);
         }
-        node.push(entry);
-        bytes += more;
+        Some(node)
+    })
+}
+
+fn put_stream(stream: &Stream, rdb_type: u8, out: &mut Dump<'_>) {
+    debug_assert!(matches!(rdb_type, OLDEST | OLDER | WRITTEN));
+    out.length(nodes(stream).count());
+    for node in nodes(stream) {
+        if out.flow().is_break() {
+            return;
+        }
+        put_node(&node, out);
     }
-    if !node.is_empty() {
-        put_node(&node, &mut nodes);
-        count += 1;
-    }
-    out.length(count);
-    out.append(nodes);
     out.length(stream.len());
     let Head { last_id, max_deleted_id, entries_added } = stream.head();
     put_id(out, last_id);
@@ -88,7 +91,7 @@ fn dump_as(stream: &Stream, rdb_type: u8, out: &mut Dump) {
     put_groups(stream, rdb_type, out);
 }
 
-fn put_node(entries: &[Record<'_>], out: &mut Dump) {
+fn put_node(entries: &[Record<'_>], out: &mut Dump<'_>) {
     let (mut items, mut count) = (Vec::new(), 0);
     let mut put = |item: Text<'_>| {
         item.put(&mut items);
@@ -179,7 +182,7 @@ pub(super) fn type_for(stream: &Stream, encodings: Encodings) -> u8 {
     }
 }
 
-fn put_groups(stream: &Stream, rdb_type: u8, out: &mut Dump) {
+fn put_groups(stream: &Stream, rdb_type: u8, out: &mut Dump<'_>) {
     let groups = stream.members::<Group>(GROUPS);
     out.length(groups.len());
     for group in groups {
@@ -228,7 +231,7 @@ fn ms(payload: &mut Payload<'_>) -> Option<Option<u64>> {
     Some(u64::try_from(ms).ok())
 }
 
-/// Reads a stream that [`dump_as`] or a version of Redis wrote. Returns `None` for any other bytes.
+/// Reads a stream that [`Stream::dump_as`] or a version of Redis wrote. Returns `None` for any other bytes.
 pub fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Stream> {
     let mut stream = Stream::default();
     read_nodes(&mut stream, rdb_type, payload, group.level)?;
@@ -238,8 +241,14 @@ pub fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -
 
 impl Stream {
     /// Writes the RDB type, which must be 15, 19 or 21, and the stream in that encoding.
-    pub(crate) fn dump_as(&self, rdb_type: u8, out: &mut Dump) {
-        dump_as(self, rdb_type, out);
+    pub(crate) fn dump_as(&self, rdb_type: u8, out: &mut Dump<'_>) {
+        out.byte(rdb_type);
+        put_stream(self, rdb_type, out);
+    }
+
+    /// The same without the RDB type.
+    pub(crate) fn dump_body(&self, rdb_type: u8, out: &mut Dump<'_>) {
+        put_stream(self, rdb_type, out);
     }
 
     /// Loads a piece of a large stream: a number of nodes and these nodes. In the last piece, the rest of the encoding follows.

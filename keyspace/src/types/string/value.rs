@@ -122,6 +122,16 @@ pub(crate) fn read_flat<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Corrupt
     if bytes.len() > LONG { Err(reader.corrupt("length of a string")) } else { Ok(bytes) }
 }
 
+impl Str<'_> {
+    /// Writes the string without its RDB type. A sparse rope is far longer than its memory, so it is never copied whole.
+    pub(crate) fn dump_bytes(self, out: &mut Dump<'_>) {
+        match self {
+            Str::Flat(bytes) => out.string(bytes),
+            Str::Rope(_) => out.long_string(self.len(), &|from, to| self.range(from, to)),
+        }
+    }
+}
+
 impl ValueType for Str<'_> {
     fn type_name(&self) -> &'static str {
         "string"
@@ -159,9 +169,9 @@ impl ValueType for Str<'_> {
         each(&[&self.whole()]);
     }
 
-    fn dump(&self, out: &mut Dump) {
+    fn dump(&self, out: &mut Dump<'_>) {
         out.byte(RDB_TYPE);
-        out.string(&self.whole());
+        self.dump_bytes(out);
     }
 
     fn form(&self) -> u8 {

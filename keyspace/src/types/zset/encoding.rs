@@ -53,7 +53,7 @@ impl ValueType for ZSetRef<'_> {
     }
 
     /// One listpack while the sorted set is packed, else member by member from the last one, as Redis does.
-    fn dump(&self, out: &mut Dump) {
+    fn dump(&self, out: &mut Dump<'_>) {
         if self.is_packed() {
             let scores: Vec<String> = self.iter().map(|(_, score)| format_double(score)).collect();
             let items = self.iter().zip(&scores).flat_map(|((member, _), score)| [member, score.as_bytes()]);
@@ -193,7 +193,7 @@ mod tests {
     use crate::base::settings::Settings;
     use crate::types::zset::Entry;
 
-    fn restore(build: impl FnOnce(&mut Dump)) -> Option<Vec<(Vec<u8>, f64)>> {
+    fn restore(build: impl FnOnce(&mut Dump<'_>)) -> Option<Vec<(Vec<u8>, f64)>> {
         let mut out = Dump::default();
         build(&mut out);
         let bytes = out.finish();
