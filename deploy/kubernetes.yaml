@@ -38,6 +38,8 @@ spec:
   replicas: 3
   # All pods must start before the first is ready.
   podManagementPolicy: Parallel
+  # A rolling update would stop a pod even while another is not ready. Run kubernetes-restart.sh after a change.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
   selector: { matchLabels: { app: quorate } }
   template:
     metadata:
@@ -46,12 +48,11 @@ spec:
       terminationGracePeriodSeconds: 30
       securityContext: { runAsUser: 7001, runAsGroup: 7001, fsGroup: 7001 }
       # The loss of one node must not take the majority.
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
-          labelSelector: { matchLabels: { app: quorate } }
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: { matchLabels: { app: quorate } }
       containers:
         - name: quorate
           image: quorate

@@ -48,6 +48,12 @@ class Packages(Case):
     def test_kubernetes(self):
         run(TOOLS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes.yaml")
         *_, members = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+        # Constraints on the spread allow two pods on one node, and a rolling update ignores the disruption budget.
+        (apart,) = members["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"][
+            "requiredDuringSchedulingIgnoredDuringExecution"
+        ]
+        self.assertEqual(apart, {"topologyKey": "kubernetes.io/hostname", "labelSelector": members["spec"]["selector"]})
+        self.assertEqual(members["spec"]["updateStrategy"]["type"], "OnDelete")
         arguments = " ".join(members["spec"]["template"]["spec"]["containers"][0]["args"]).replace("$(GROUP)", "")
         secrets = dict.fromkeys(["QUORATE_SECRET", "QUORATE_ADMIN_TOKEN", "QUORATE_REQUIREPASS"], TOKEN)
         for pod, host in enumerate(self.hosts[: members["spec"]["replicas"]]):
