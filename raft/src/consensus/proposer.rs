@@ -69,20 +69,36 @@ impl Drop for ClosedGate {
     }
 }
 
+/// Counts an entry as in flight until it is dropped.
+struct InFlight(Arc<Gate>);
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        if self.0.in_flight.fetch_sub(1, SeqCst) == 1 {
+            self.0.became_empty.notify_waiters();
+        }
+    }
+}
+
 impl Gate {
     pub(crate) fn close(self: &Arc<Self>) -> ClosedGate {
         self.closed.fetch_add(1, SeqCst);
         ClosedGate(self.clone())
     }
 
-    async fn wait_open(&self) {
+    /// Waits until the gate is open. Invariant: the entry counts before the check, so another thread that closes the gate
+    /// either holds it back or waits for it in [`Gate::drained`].
+    async fn pass(self: &Arc<Self>) -> InFlight {
         loop {
             let opened = self.opened.notified();
             tokio::pin!(opened);
             opened.as_mut().enable();
+            self.in_flight.fetch_add(1, SeqCst);
+            let entry = InFlight(self.clone());
             if self.closed.load(SeqCst) == 0 {
-                return;
+                return entry;
             }
+            drop(entry);
             opened.await;
         }
     }
@@ -307,12 +323,12 @@ impl Worker {
             if !self.backlog.due().await {
                 return;
             }
-            self.gate.wait_open().await;
+            let entry = self.gate.pass().await;
             let batch = self.collect(&mut held, &mut queue);
             if batch.is_empty() {
                 continue;
             }
-            self.send(batch, permit).await;
+            self.send(batch, permit, entry).await;
         }
     }
 
@@ -348,7 +364,7 @@ impl Worker {
         copying(bytes, encode).await.ok().inspect(|entry| self.counters.batch_bytes.record(entry.len() as u64))
     }
 
-    async fn send(&self, batch: Vec<Proposal>, permit: tokio::sync::OwnedSemaphorePermit) {
+    async fn send(&self, batch: Vec<Proposal>, permit: tokio::sync::OwnedSemaphorePermit, in_flight: InFlight) {
         if !self.raft.is_leader() {
             // Nothing was appended. This only saves the detour through openraft.
             refuse(batch, None);
@@ -358,7 +374,6 @@ impl Worker {
         self.counters.batch_units.record(batch.len() as u64);
         self.counters.proposals.fetch_add(batch.len() as u64, Relaxed);
         self.counters.in_flight.fetch_add(1, Relaxed);
-        self.gate.in_flight.fetch_add(1, SeqCst);
         let units_in_flight = batch.len() as i64;
         self.backlog.units_in_flight.fetch_add(units_in_flight, SeqCst);
 
@@ -391,9 +406,7 @@ impl Worker {
             drop(permit);
             backlog.settled(units_in_flight);
             counters.in_flight.fetch_sub(1, Relaxed);
-            if gate.in_flight.fetch_sub(1, SeqCst) == 1 {
-                gate.became_empty.notify_waiters();
-            }
+            drop(in_flight);
         });
     }
 }
@@ -448,6 +461,7 @@ fn settle(batch: Vec<Proposal>, answer: Option<Answer>, counters: &Counters) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
     use openraft::errors::ForwardToLeader;
     use openraft::raft::ClientWriteResponse;
 
@@ -547,6 +561,18 @@ mod tests {
         gate.abandon();
         in_flight.await.unwrap();
         gate.wait_abandoned(before).await;
+    }
+
+    #[test]
+    fn an_entry_is_held_back_by_the_gate_or_awaited() {
+        let gate = Arc::new(Gate::default());
+        let entry = gate.pass().now_or_never().unwrap();
+        let _closed = gate.close();
+        assert!(gate.drained().now_or_never().is_none(), "it has passed, and may still be appended");
+        let mut next = std::pin::pin!(gate.pass());
+        assert!(next.as_mut().now_or_never().is_none());
+        drop(entry);
+        assert!(gate.drained().now_or_never().is_some());
     }
 
     #[test]

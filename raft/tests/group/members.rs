@@ -1,11 +1,12 @@
 //! Changes of the membership: add, promote, transfer, remove.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_raft::{ChangeError, Event, Group, Identity, Member};
+use futures_util::future::join_all;
+use quorate_raft::{ChangeError, Event, Group, Identity, Limits, Member, ProposeError, RaftTimings};
 use uuid::Uuid;
 
 use crate::cluster::{Cluster, LONG, addresses, eventually, now};
@@ -116,39 +117,42 @@ async fn leadership_avoids_a_member_that_has_not_applied_its_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn units_that_wait_during_a_transfer_are_neither_lost_nor_uncertain() {
-    let cluster = Cluster::new(3).await;
-    let leader = cluster.leader().await;
+    // An election would make outcomes uncertain, so a busy machine must not cause one.
+    let (election_min, election_max) = (Duration::from_secs(2), Duration::from_secs(4));
+    let timings = RaftTimings { election_min, election_max, ..RaftTimings::default() };
+    let cluster = Cluster::with(3, Limits::default(), timings).await;
     let groups: Vec<_> = cluster.running.values().map(|r| r.group.clone()).collect();
-    let writers: Vec<_> = (0..20)
-        .map(|i| {
-            let groups = groups.clone();
-            tokio::spawn(async move {
-                let (mut done, mut at) = (0i64, 0usize);
-                let start = Instant::now();
-                while done < 50 {
-                    assert!(start.elapsed() < LONG);
-                    let unit = Bytes::from(format!("add w{i} 1"));
-                    match groups[at].propose_with_retries(unit, Duration::from_secs(5)).await {
-                        Ok(reply) => {
-                            done += 1;
-                            assert_eq!(reply, Bytes::from(done.to_string()));
-                        }
-                        Err(quorate_raft::ProposeError::NotLeader { leader }) => {
-                            let next = leader.map(|(id, _)| id);
-                            at = groups.iter().position(|g| Some(g.member_id()) == next).unwrap_or(at);
-                        }
-                        Err(error) => panic!("a hand-over must not cost certainty: {error}"),
-                    }
+    let (counts, is_over) = ([(); 20].map(|()| AtomicI64::new(0)), AtomicBool::new(false));
+    let write = async |(i, count): (usize, &AtomicI64)| {
+        let mut at = 0;
+        while !is_over.load(Relaxed) {
+            match groups[at].propose_with_retries(Bytes::from(format!("add w{i} 1")), LONG).await {
+                Ok(reply) => assert_eq!(reply, Bytes::from((count.fetch_add(1, Relaxed) + 1).to_string())),
+                Err(ProposeError::NotLeader { leader: Some((next, _)) }) => {
+                    at = groups.iter().position(|group| group.member_id() == next).unwrap();
                 }
-            })
-        })
-        .collect();
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    cluster.running[&leader].group.transfer(None).await.unwrap();
-    for writer in writers {
-        writer.await.unwrap();
-    }
-    assert!(cluster.agree().await.values().all(|n| *n == 50));
+                Err(error) => panic!("a hand-over must not cost certainty: {error}"),
+            }
+        }
+    };
+    let go_on = async || {
+        let before = counts.each_ref().map(|count| count.load(Relaxed));
+        let have_written = || counts.iter().zip(before).all(|(count, before)| count.load(Relaxed) > before + 5);
+        eventually("writes of each writer", || have_written().then_some(())).await;
+    };
+    let transfer = async {
+        go_on().await;
+        let (group, begun) = (&cluster.running[&cluster.leader().await].group, Instant::now());
+        // A successor that is slow at this moment is refused, and nothing changes.
+        while let Err(error) = group.transfer(None).await {
+            assert!(matches!(error, ChangeError::Refused(_) | ChangeError::Busy) && begun.elapsed() < LONG, "{error}");
+        }
+        go_on().await;
+        is_over.store(true, Relaxed);
+    };
+    tokio::join!(join_all(counts.iter().enumerate().map(write)), transfer);
+    let acknowledged = counts.iter().enumerate().map(|(i, count)| (Bytes::from(format!("w{i}")), count.load(Relaxed)));
+    assert_eq!(cluster.agree().await, acknowledged.collect());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
