@@ -86,6 +86,7 @@ impl Engine {
         let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
         let settings = (keyspace.is_created(), keyspace.settings().clone());
         let (moves, unlocks) = (keyspace.layout().moves, keyspace.unlocks());
+        let had_released = keyspace.layout().released().is_some();
         let writing = work.runs_script.then(|| self.scripts.write());
         let before_unit = |unit| {
             self.applying.begin_unit(unit);
@@ -125,6 +126,9 @@ impl Engine {
         let (new_moves, has_unlocked) =
             (Some(keyspace.layout().moves).filter(|now| *now != moves), keyspace.unlocks() != unlocks);
         new_moves.inspect(|_| self.note_moved_at(index));
+        if had_released && keyspace.layout().released().is_none() {
+            self.note_dropped_at(index);
+        }
         if !self.is_fed() {
             self.note_size(&keyspace);
         }

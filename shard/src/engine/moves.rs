@@ -18,6 +18,8 @@ pub(super) struct Moves {
     known: AtomicU64,
     /// The replica has had its present buckets since this entry, or longer.
     changed_at: AtomicU64,
+    /// The entry in which the replica last dropped the buckets that it had released.
+    dropped_at: AtomicU64,
     unlocks: AtomicU64,
     unlocked: Signal,
     supplier: OnceLock<Supplier>,
@@ -37,6 +39,16 @@ impl Engine {
     /// Call this before readers see a state of the replica in which the buckets may have changed.
     pub(super) fn note_moved_at(&self, index: u64) {
         self.moves.changed_at.store(index, SeqCst);
+    }
+
+    /// The index of the entry in which the replica last dropped buckets, or 0. [`Engine::reconfigured`] signals a change.
+    pub(crate) fn dropped_at(&self) -> u64 {
+        self.moves.dropped_at.load(SeqCst)
+    }
+
+    pub(super) fn note_dropped_at(&self, index: u64) {
+        self.moves.dropped_at.store(index, SeqCst);
+        self.reconfigured.notify();
     }
 
     pub(super) fn note_moves(&self, moves: u64) {

@@ -29,6 +29,8 @@ const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which the leader checks whether every member supports a newer feature level, until the group has reached
 /// the leader's level.
 const LEVEL_EVERY: Duration = Duration::from_secs(1);
+/// Minimum time between two checkpoints that remove the buckets of a move.
+const SHRINK_EVERY: Duration = Duration::from_secs(1);
 /// The pause after a step of a new group's initialization has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -87,6 +89,7 @@ pub(crate) fn start(
         Task::on(&runtime, method!(acknowledge_outcomes)),
         Task::on(&runtime, method!(follow_calls)),
         Task::on(&runtime, method!(hand_over_buckets)),
+        Task::on(&runtime, shrink_checkpoint(group())),
         Task::on(&runtime, method!(finish_transactions)),
         Task::on(&runtime, method!(forget_decisions)),
         Task::on(&runtime, quota::share_quota(group())),
@@ -117,6 +120,21 @@ async fn expire_keys(process: Arc<ProcessCx>, executor: Arc<Executor>) {
             executor.expire().await;
         }
         sleep(EXPIRE_EVERY).await;
+    }
+}
+
+/// Takes a checkpoint once the replica has dropped the buckets of a move. Until then they take room on the disk, and a restart
+/// loads them.
+async fn shrink_checkpoint(executor: Arc<Executor>) {
+    let (engine, group, mut saved) = (executor.engine(), executor.group(), 0);
+    loop {
+        engine.reconfigured().until(|| engine.dropped_at() > saved).await;
+        group.leadership().until(|| group.replica_number().is_some()).await;
+        saved = group.status().await.checkpoint.unwrap_or(0);
+        if engine.dropped_at() > saved {
+            group.checkpoint_soon().await;
+            sleep(SHRINK_EVERY).await;
+        }
     }
 }
 
