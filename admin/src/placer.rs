@@ -46,10 +46,21 @@ pub(crate) struct Host {
     pub(crate) is_draining: bool,
     /// It has lately refused a copy.
     pub(crate) lacks_disk: bool,
+    /// Its disk has no room for the log, or for the checkpoint that ends a move of buckets.
+    pub(crate) is_disk_full: bool,
     /// The memory that eviction cannot free, and `maxmemory`.
     pub(crate) used: u64,
     pub(crate) limit: u64,
+    /// The memory that eviction can free: the keys of the first group of `default`.
+    pub(crate) evictable: u64,
     pub(crate) priority: u32,
+}
+
+impl Host {
+    /// What keeps a member from its part, to follow "member 2".
+    pub(crate) fn trouble(&self) -> &'static str {
+        if self.is_disk_full { "has a full disk" } else { "is down" }
+    }
 }
 
 /// What the placer remembers of a member while it leads.
@@ -198,9 +209,14 @@ impl<'a> Placer<'a> {
         zone(&id).map_or(0, |own| others.filter(|other| zone(other) == Some(own)).count())
     }
 
+    /// The memory that a member would use with one more replica, once it has those that it is receiving.
+    pub(crate) fn used_with(&self, id: MemberId, shard: &Shard) -> u64 {
+        self.loads[&id].used + shard.weight()
+    }
+
     fn has_room(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
         let Host { limit, lacks_disk, .. } = self.hosts[&id];
-        !lacks_disk && (limit == 0 || self.loads[&id].used + shard.weight() <= limit / 100 * percent)
+        !lacks_disk && (limit == 0 || self.used_with(id, shard) <= limit / 100 * percent)
     }
 
     /// Whether a member can take a replica that need not move.
@@ -278,12 +294,15 @@ impl<'a> Placer<'a> {
         let candidates = self.others(shard).filter(is_there).filter(|id| may_use_source || !is_source(id));
         let to = candidates.filter(|id| self.has_room(*id, shard, percent)).min_by_key(rank);
         let lacks = match to {
-            Some(to) if self.hosts[&to].health != Health::Up => format!("member {to} is down"),
+            Some(to) if self.hosts[&to].health != Health::Up => format!("member {to} {}", self.hosts[&to].trouble()),
             Some(to) if self.loads[&to].incoming >= INCOMING => format!("member {to} receives other replicas first"),
             Some(_) => return self.decide(group, from, to, why),
             None if from.is_some_and(|id| !self.hosts.contains_key(&id)) => return self.decide(group, from, None, why),
             None if self.others(shard).any(|id| is_there(&id)) => "no other member has enough room".to_owned(),
-            None => "no other member is up".to_owned(),
+            None => match self.others(shard).find(|id| self.hosts[id].is_disk_full) {
+                Some(id) => format!("member {id} {}", self.hosts[&id].trouble()),
+                None => "no other member is up".to_owned(),
+            },
         };
         self.plan.stuck.insert(group, format!("{why}, but {lacks}"));
     }

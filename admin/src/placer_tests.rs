@@ -117,7 +117,9 @@ fn a_drain_waits_for_its_zone_and_for_memory_and_says_so() {
     cluster.join("ab");
     (cluster.host(1).is_draining, cluster.host(4).health) = (true, Health::Down);
     assert_eq!(cluster.settle(), (0, vec!["member 1 is drained, but member 4 is down".to_owned()]));
-    cluster.host(4).health = Health::Up;
+    cluster.host(4).is_disk_full = true;
+    assert_eq!(cluster.settle().1, ["member 1 is drained, but member 4 has a full disk"]);
+    (cluster.host(4).health, cluster.host(4).is_disk_full) = (Health::Up, false);
     [4, 5].into_iter().for_each(|id| cluster.host(id).limit = 1200 << 20);
     assert_eq!(cluster.settle().1, ["member 1 is drained, but no other member has enough room"]);
     cluster.host(1).health = Health::Lost;

@@ -10,7 +10,12 @@ use quorate_raft::{GroupId, MemberId};
 use quorate_shard::sharding::{MAX_SHARDS, Moving, Sharding};
 use serde::{Deserialize, Serialize};
 
-use crate::placer::{Health, Host, Shard};
+use crate::placer::{Health, Host, Placer, Shard};
+
+/// A move brings no member above this percentage of its `maxmemory`. The rest is for the writes that arrive meanwhile.
+const FULL_PERCENT: u64 = 90;
+/// The allocator rounds sizes up, so data takes up to one of this many parts more than its estimate.
+const ROUNDING_PARTS: u64 = 4;
 
 /// What the leader of a group reports about its part in moves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -147,7 +152,29 @@ impl Resharder<'_> {
     /// A move would have to wait for a member that is down before it ends.
     fn all_up(&self, members: &[MemberId]) -> Result<(), String> {
         let is_down = |id: &&MemberId| self.hosts.get(id).is_none_or(|host| host.health != Health::Up);
-        members.iter().find(is_down).map_or(Ok(()), |id| Err(format!("member {id} is down, or has only just returned")))
+        let Some(id) = members.iter().find(is_down) else { return Ok(()) };
+        Err(match self.hosts.get(id).filter(|host| host.is_disk_full) {
+            Some(host) => format!("member {id} {}", host.trouble()),
+            None => format!("member {id} is down, or has only just returned"),
+        })
+    }
+
+    /// Checks that those of the members that lack a group's data have room for it.
+    fn check_room<'a>(&self, members: impl IntoIterator<Item = &'a MemberId>, group: GroupId) -> Result<(), String> {
+        let (shard, placer) = (&self.shards[&group], Placer::new(self.hosts, self.shards));
+        for id in members.into_iter().filter(|id| !shard.placed.contains(id)) {
+            let (host, no_room) = (&self.hosts[id], format!("member {id} has no room for a replica of group {group}"));
+            // A tenant must not evict its own keys to make room for their move.
+            let own = if self.is_default { host.evictable } else { 0 };
+            let needed = placer.used_with(*id, shard) + shard.bytes / ROUNDING_PARTS + own;
+            if host.lacks_disk {
+                return Err(format!("{no_room} on its disk"));
+            }
+            if host.limit != 0 && needed > host.limit / 100 * FULL_PERCENT {
+                return Err(format!("{no_room} below {FULL_PERCENT} % of its maxmemory"));
+            }
+        }
+        Ok(())
     }
 
     fn prepare(
@@ -173,6 +200,8 @@ impl Resharder<'_> {
                 let all: Vec<MemberId> =
                     self.hosts.iter().filter(|(_, host)| !host.is_draining).map(|(id, _)| *id).collect();
                 self.all_up(&all)?;
+                // A drained member gets no replica of the source, but it does get the buckets.
+                self.check_room(self.hosts.keys(), from)?;
                 if all.iter().all(|id| source.contains(id)) {
                     return Ok(Step::Begin(Moving { from, to, buckets }));
                 }
@@ -180,15 +209,8 @@ impl Resharder<'_> {
             }
             _ => return Ok(Step::Begin(Moving { from, to, buckets })),
         };
-        let shard = &self.shards[&mover];
-        let is_full = |id: &&MemberId| {
-            let host = &self.hosts[*id];
-            !shard.placed.contains(id) && (host.lacks_disk || (1..host.used + shard.bytes).contains(&host.limit))
-        };
-        match members.iter().find(is_full) {
-            Some(id) => Err(format!("member {id} has no room for a replica of group {mover}")),
-            None => Ok(Step::Place(mover, members)),
-        }
+        self.check_room(&members, mover)?;
+        Ok(Step::Place(mover, members))
     }
 }
 
@@ -233,6 +255,36 @@ mod tests {
                 Some(step) => panic!("{step:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_merge_waits_for_room_on_each_member_that_gets_the_data() {
+        const MB: u64 = 1 << 20;
+        let on =
+            |placed: Vec<MemberId>, voters, bytes| Shard { leader: Some(1), placed, voters, bytes, ..Shard::default() };
+        // Member 4 lacks the buckets of group 2, and receives a replica of another tenant.
+        let step = |host: Host, incoming: u64| {
+            let hosts =
+                (1..=3).map(|id| (id, Host::default())).chain([(4, Host { limit: 1000 * MB, ..host })]).collect();
+            let shards =
+                [(2, on(vec![1, 2, 3], vec![1, 2, 3], 400 * MB)), (3, on(vec![1, 4], vec![1], incoming))].into();
+            let reports = [1, 2].map(|group| (group, Ownership { is_created: true, ..Ownership::default() })).into();
+            let (sharding, others) = (&Sharding { owners: vec![2; MAX_SHARDS], ..Sharding::default() }, vec![2]);
+            Resharder { home: 1, is_default: true, sharding, others, hosts: &hosts, shards: &shards, reports: &reports }
+                .next_step()
+        };
+        let using = |used| Host { used: used * MB, ..Host::default() };
+        assert_eq!(step(using(300), 0), Some(Step::Place(2, vec![1, 2, 3, 4])));
+        let waits = |why| Some(Step::Wait(format!("member 4 has no room for a replica of group 2 {why}")));
+        for (host, incoming) in [
+            (using(450), 0),
+            (using(300), 200 * MB),
+            (Host { evictable: 200 * MB, ..using(300) }, 0),
+            (Host { is_draining: true, ..using(700) }, 0),
+        ] {
+            assert_eq!(step(host, incoming), waits("below 90 % of its maxmemory"));
+        }
+        assert_eq!(step(Host { lacks_disk: true, ..using(0) }, 0), waits("on its disk"));
     }
 
     #[test]

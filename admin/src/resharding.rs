@@ -62,9 +62,18 @@ impl Survey {
             .collect()
     }
 
-    /// The same for operators.
+    /// Names a member that holds a part of a tenant and has a full disk, or else one that is down.
+    fn troubled_member(&self, home: GroupId) -> Option<String> {
+        let own = self.tenants.iter().filter(|(id, record)| record.shard_of.unwrap_or(**id) == home);
+        let holds = |id: MemberId| home == self.main || own.clone().any(|(_, record)| record.number_on(id).is_some());
+        let troubled = self.hosts.iter().filter(|(id, host)| host.is_disk_full || self.silent.contains(id));
+        let (id, host) = troubled.filter(|(id, _)| holds(**id)).min_by_key(|(_, host)| !host.is_disk_full)?;
+        Some(format!("member {id} {}", host.trouble()))
+    }
+
+    /// [`Survey::resharding`] for operators.
     pub(crate) fn resharding_views(&self) -> Vec<ReshardingView> {
-        let view = |(_, tenant, step, buckets_left): (GroupId, &Tenant, Step, u32)| {
+        let view = |(home, tenant, step, buckets_left): (GroupId, &Tenant, Step, u32)| {
             let moving = |open: Moving| {
                 format!("moving {} buckets from group {} to group {}", open.buckets.len(), open.from, open.to)
             };
@@ -76,6 +85,11 @@ impl Survey {
                 Step::End => "ending a move".to_owned(),
                 Step::Delete(group) => format!("deleting group {group}"),
                 Step::Wait(why) => format!("waiting: {why}"),
+            };
+            // Any step may fail or wait because of it.
+            let state = match self.troubled_member(home) {
+                Some(trouble) if !state.contains(&trouble) => format!("{state}; {trouble}"),
+                _ => state,
             };
             ReshardingView { tenant: tenant.name.clone(), shards: tenant.sharding.wanted, buckets_left, state }
         };

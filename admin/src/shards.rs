@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_keyspace::View;
-use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, Role, Trouble};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, Group, GroupId, MemberId, Role, Trouble};
 use quorate_shard::process::ProcessCx;
 use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
 #[cfg(madsim)]
@@ -42,7 +42,11 @@ struct Report {
     zone: Option<String>,
     /// It has loaded `default`, does not stop, and has room on its disk.
     is_fit: bool,
+    is_disk_full: bool,
+    /// The groups whose last checkpoint did not fit on its disk.
+    unsaved: Vec<GroupId>,
     used: u64,
+    evictable: u64,
     limit: u64,
     priority: u32,
     /// The groups that it leads.
@@ -79,7 +83,7 @@ pub(crate) struct Survey {
     pub(crate) reports: BTreeMap<GroupId, Ownership>,
     leads: BTreeMap<GroupId, (MemberId, Lead)>,
     /// The members that have not reported.
-    silent: Vec<MemberId>,
+    pub(crate) silent: Vec<MemberId>,
     pub(crate) hosts: BTreeMap<MemberId, Host>,
     pub(crate) shards: BTreeMap<GroupId, Shard>,
 }
@@ -138,17 +142,22 @@ impl AdminService {
     async fn report_shards(&self) -> Report {
         let local = self.backend().local();
         let Some(process) = local.process() else { return Report::default() };
-        let mut leads = Vec::from_iter(lead_of(process).await);
-        for tenant in process.tenants.open.all() {
-            leads.extend(lead_of(&tenant).await);
+        let (tenants, mut leads, mut unsaved) = (process.tenants.open.all(), Vec::new(), Vec::new());
+        for tenant in [process].into_iter().chain(tenants.iter().map(Arc::as_ref)).collect::<Vec<_>>() {
+            leads.extend(lead_of(tenant).await);
+            let group = tenant.router().map(|router| router.main().group());
+            unsaved.extend(group.filter(|group| group.lacks_room_for_checkpoint()).map(Group::id));
         }
         let disk_hangs = self.backend().status().await.disk_hangs.is_some();
-        let evictable = local.main().filter(|main| main.engine().has_policy());
+        let with_policy = local.main().filter(|main| main.engine().has_policy());
+        let evictable = with_policy.map_or(0, |main| main.engine().with(View::footprint));
         Report {
             zone: process.settings.zone().map(|zone| zone.to_string()),
             is_fit: local.main().is_some_and(|main| main.node().has_room()) && !disk_hangs && !self.stopping(),
-            used: (process.metrics.all_allocated_bytes())
-                .saturating_sub(evictable.map_or(0, |main| main.engine().with(View::footprint))),
+            is_disk_full: local.main().is_some_and(|main| main.node().is_disk_full()),
+            unsaved,
+            used: process.metrics.all_allocated_bytes().saturating_sub(evictable),
+            evictable,
             limit: process.settings.maxmemory(),
             priority: process.settings.leader_priority(),
             leads,
@@ -167,6 +176,9 @@ impl AdminService {
         };
         let reports: Vec<Option<Report>> = join_all(voters.iter().map(ask).collect::<Vec<_>>()).await;
 
+        let (default, tenants) = (Tenant::of_default(&catalog), Tenant::all(&catalog));
+        let moves = tenants.values().chain([&default]).filter_map(|tenant| tenant.sharding.moving.as_ref());
+        let targets: Vec<GroupId> = moves.map(|open| open.to).collect();
         let (now, mut sightings) = (Instant::now(), self.sightings.lock());
         if sightings.0 != term {
             *sightings = (term, BTreeMap::new());
@@ -185,7 +197,10 @@ impl AdminService {
                 None if group.is_alive(id) => seen.answered_at = now,
                 None => silent.push(id),
             }
-            let Report { is_fit, used, limit, priority, leads: led, .. } = report.unwrap_or_default();
+            let Report { is_fit, is_disk_full, unsaved, used, evictable, limit, priority, leads: led, .. } =
+                report.unwrap_or_default();
+            // Only a move repeats a failed checkpoint at once. The failure of another one may be long ago.
+            let is_disk_full = is_disk_full || unsaved.iter().any(|group| targets.contains(group));
             seen.unfit_at = if is_fit { seen.unfit_at } else { Some(now) };
             let health = match process.settings.replace_after() {
                 Some(limit) if now - seen.answered_at >= limit => Health::Lost,
@@ -193,9 +208,10 @@ impl AdminService {
                 _ => Health::Up,
             };
             let (zone, is_draining) = (seen.zone.clone(), catalog.draining.contains(&id));
+            let lacks_disk = seen.full_at.is_some();
             hosts.insert(
                 id,
-                Host { zone, health, is_draining, lacks_disk: seen.full_at.is_some(), used, limit, priority },
+                Host { zone, health, is_draining, lacks_disk, is_disk_full, used, limit, evictable, priority },
             );
             for lead in led {
                 if leads.get(&lead.group).is_none_or(|(_, known)| known.term < lead.term) {
@@ -203,7 +219,6 @@ impl AdminService {
                 }
             }
         }
-        let (default, tenants) = (Tenant::of_default(&catalog), Tenant::all(&catalog));
         let replicas: BTreeMap<_, _> =
             tenants.iter().chain([(&group.id(), &default)]).map(|(id, one)| (*id, one.replicas)).collect();
         // The placer goes by the number of replicas of a shard's tenant.

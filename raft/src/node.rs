@@ -331,6 +331,11 @@ impl Node {
         self.inner.promises.assume(lease).await;
     }
 
+    /// Returns whether the disk is too full for the log, or for even the smallest checkpoint.
+    pub fn is_disk_full(&self) -> bool {
+        !self.has_room() || self.inner.stores.checkpoints.check_room(0).is_err()
+    }
+
     /// Returns the size of the checkpoints on disk, in bytes.
     pub fn checkpoint_disk_bytes(&self) -> u64 {
         self.inner.stores.checkpoints.disk_bytes()

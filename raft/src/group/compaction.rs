@@ -40,6 +40,11 @@ impl Group {
         }
         Ok(left)
     }
+
+    /// Returns whether the last checkpoint of this member's replica did not fit on its disk.
+    pub fn lacks_room_for_checkpoint(&self) -> bool {
+        self.handle.with(|replica| replica.consensus.counters.is_short_of_room()) == Some(true)
+    }
 }
 
 impl Replica {
