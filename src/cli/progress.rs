@@ -40,15 +40,7 @@ pub(super) fn follow(client: &Client, id: u64, votes: bool, runs: bool, timeout:
                     }
                     describe(member, votes)
                 }
-                None => {
-                    line.end("");
-                    return Err(Problem::Refused(ApiError::new(
-                        0,
-                        "no_such_member",
-                        format!("member {id} is no longer in the group"),
-                        "it was removed while this command waited",
-                    )));
-                }
+                None => return Err(removed(id)),
             },
             Err(problem) => problem.to_string(),
         };
@@ -68,6 +60,11 @@ pub(super) fn follow(client: &Client, id: u64, votes: bool, runs: bool, timeout:
 
 fn is_silent(member: &MemberView) -> bool {
     member.progress.is_none() && matches!(member.health.as_str(), "unreachable" | "unknown")
+}
+
+pub(super) fn removed(id: u64) -> Problem {
+    let message = format!("member {id} is no longer in the group");
+    http::refused("no_such_member", message, "it was removed while this command waited")
 }
 
 fn silent(id: u64) -> Problem {
@@ -129,11 +126,18 @@ impl Line {
     }
 
     pub(super) fn end(&mut self, text: &str) {
-        if self.terminal && self.shown.is_some() {
+        if self.terminal && self.shown.take().is_some() {
             eprint!("\r\x1b[K");
         }
         if !text.is_empty() {
             eprintln!("{text}");
         }
+    }
+}
+
+/// Clears the line, so that an error does not continue it.
+impl Drop for Line {
+    fn drop(&mut self) {
+        self.end("");
     }
 }

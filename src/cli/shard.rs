@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{ReplicaView, ReshardingView, ShardView, ShardsView};
+use quorate_admin::api::{MembersView, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
+use quorate_shard::tenants::DEFAULT_TENANT;
+use serde_json::Value;
 
 use super::Target;
 use super::http::{self, Client, Problem, refused};
-use super::progress::Line;
+use super::progress::{Line, removed};
 use super::table::{bytes, table};
 
 /// The pause between two looks at a drain.
@@ -92,17 +94,40 @@ fn resharding_text(view: &ReshardingView) -> String {
     )
 }
 
-/// Shows the progress until a tenant has its number of shards. The moves go on if this is interrupted.
-pub(super) fn follow_resharding(client: &Client, name: &str) -> Result<(), Problem> {
+/// The number of shards that a tenant has, or is getting. `None` if the tenant with this first group was deleted.
+fn target_of(view: &ShardsView, name: &str, group: u64) -> Option<usize> {
+    let exists = name == DEFAULT_TENANT || view.shards.iter().any(|shard| shard.group == group);
+    let moving = view.resharding.iter().find(|tenant| tenant.tenant == name);
+    let prefix = format!("{name}:");
+    let further = view.shards.iter().filter(|shard| shard.tenant.starts_with(&prefix) && shard.buckets > 0);
+    exists.then(|| moving.map_or_else(|| further.count().max(1), |tenant| tenant.shards))
+}
+
+/// Shows the progress until the tenant in a response has `shards` shards. The moves go on if this is interrupted.
+pub(super) fn follow_resharding(client: &Client, response: &Value, shards: usize) -> Result<(), Problem> {
+    let TenantView { name, group, .. } = http::view(client, response["tenant"].clone())?;
     let mut line = Line::new();
     loop {
         match client.get("/v1/shards") {
             Ok(answer) => {
                 let view: ShardsView = http::view(client, answer)?;
-                let Some(tenant) = view.resharding.iter().find(|tenant| tenant.tenant == name) else {
-                    line.end("");
-                    return Ok(());
-                };
+                match target_of(&view, &name, group) {
+                    Some(target) if target == shards => {}
+                    Some(target) => {
+                        let message =
+                            format!("another command has changed the shards of {name} from {shards} to {target}");
+                        return Err(refused(
+                            "superseded",
+                            message,
+                            "the later number holds: 'quorate shard list' shows the moves",
+                        ));
+                    }
+                    None => {
+                        let message = format!("the tenant {name} was deleted while this command waited for its shards");
+                        return Err(refused("no_such_tenant", message, "'quorate tenant list' shows the tenants"));
+                    }
+                }
+                let Some(tenant) = view.resharding.iter().find(|tenant| tenant.tenant == name) else { return Ok(()) };
                 line.show(&resharding_text(tenant));
             }
             // The next leader continues.
@@ -120,11 +145,14 @@ pub(super) fn follow_drain(client: &Client, id: u64, limit: Duration) -> Result<
         match client.get("/v1/shards") {
             Ok(answer) => {
                 let view: ShardsView = http::view(client, answer)?;
-                let Some(member) = view.members.iter().find(|member| member.id == id && member.state != "drained")
-                else {
-                    line.end("");
-                    return Ok(());
+                let Some(member) = view.members.iter().find(|member| member.id == id) else {
+                    // A learner is not listed, because it has no replicas.
+                    let all: MembersView = http::view(client, client.get("/v1/members")?)?;
+                    return all.members.iter().any(|member| member.id == id).then_some(()).ok_or_else(|| removed(id));
                 };
+                if member.state == "drained" {
+                    return Ok(());
+                }
                 if member.state != "draining" {
                     return Err(refused(
                         "cancelled",

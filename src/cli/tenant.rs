@@ -166,12 +166,10 @@ impl TenantCommand {
             Self::print(&client, &answer, &done)?;
         }
         match &self.action {
-            Action::Create(Change { name, limits, .. })
-            | Action::Set(Change { name, limits, .. })
-            | Action::Restore { name, limits, .. }
-                if limits.shards.is_some() =>
-            {
-                super::shard::follow_resharding(&client, name)
+            Action::Create(Change { limits, .. })
+            | Action::Set(Change { limits, .. })
+            | Action::Restore { limits, .. } => {
+                limits.shards.map_or(Ok(()), |shards| super::shard::follow_resharding(&client, &answer, shards))
             }
             _ => Ok(()),
         }

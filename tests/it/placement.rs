@@ -1,10 +1,12 @@
 //! Clusters with more members than replicas: what a member without a replica serves, and how replicas move.
 
 use std::fs;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 
 use quorate_testkit::cluster::{hosts_of, index_of};
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
+use quorate_testkit::process::Process;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, wait_until};
 use serde_json::Value as Json;
 
 use crate::backup::{quorate, said};
@@ -339,4 +341,25 @@ fn a_tenant_serves_while_default_has_no_majority() {
     wait_until("it has a leader", || conn.cmd("GET k").ok().filter(|reply| *reply == Value::bulk("v")));
     ok(&mut conn, "SET brief v PX 50");
     wait_until("time goes on", || conn.cmd("GET brief").ok().filter(|reply| *reply == Value::Null));
+}
+
+#[test]
+fn a_command_that_waits_for_a_drain_fails_if_the_member_is_removed() {
+    let (mut cluster, proxy, host) = with_proxy("");
+    // No other member could take the replica.
+    cluster.members[proxy].kill();
+    let (asked, id) = (&cluster.members[(0..4).find(|at| ![proxy, host].contains(at)).unwrap()], host + 1);
+    wait_until("it counts as down", || {
+        (asked.ask("/v1/shards").ok()?.json()["members"][proxy]["state"] == "down").then_some(())
+    });
+    let mut command = Command::new(BINARY);
+    command.args(["member", "drain", &id.to_string(), "--admin", &asked.admin_url()]);
+    let mut waiting = Process::spawn_command(command, &cluster.root().join("drain")).unwrap();
+    wait_until("the command waits", || waiting.output().contains("replicas with").then_some(()));
+    wait_until("the member is removed", || {
+        let removed = try_run(asked, &format!("member remove {id}"));
+        (removed.is_ok() || asked.members()?.len() == 3).then_some(())
+    });
+    let status = waiting.wait_end(TIMEOUT).expect("the command ends");
+    assert!(!status.success() && waiting.output().contains("no longer in the group"), "{}", waiting.output());
 }

@@ -120,6 +120,19 @@ fn dev_restarts_a_killed_member_and_ctrl_c_keeps_the_data() {
 }
 
 #[test]
+fn dev_has_its_shards_when_it_says_how_to_connect() {
+    let mut dev = Dev::new();
+    dev.start(&["--shards", "2"]);
+    let said =
+        wait_until("it says how to connect", || Some(dev.process().output()).filter(|said| said.contains("Connect:")));
+    assert!(said.split("Connect:").next().unwrap().contains("has 2 shards"), "{said}");
+    let view =
+        wait_until("the leader answers", || http::get(dev.admin(0), "/v1/shards").ok().filter(http::Answer::is_ok));
+    assert_eq!(view.json()["shards"].as_array().map(Vec::len), Some(3), "{}", view.body);
+    dev.interrupt();
+}
+
+#[test]
 fn a_member_is_left_dead_on_request() {
     let mut dev = Dev::new();
     dev.start(&["--no-restart"]);

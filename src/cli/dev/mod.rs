@@ -13,14 +13,19 @@ mod watch;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use quorate_admin::api::TenantOptions;
+use quorate_shard::tenants::DEFAULT_TENANT;
 
 use self::child::Child;
 use self::dir::{DevDir, Shape};
 use self::monitor::GroupMonitor;
+use super::http::{self, Client, Problem};
+use super::shard::follow_resharding;
 use super::table::table;
 
 /// Timeout until every process answers and one leads.
@@ -134,9 +139,14 @@ impl Group {
         if !self.start()? {
             return Ok(());
         }
-        self.introduce();
-        self.reshard()?;
+        let mut resharding = self.options.shards.map(|shards| self.reshard(shards)).transpose()?;
+        if resharding.is_none() {
+            self.introduce();
+        }
         loop {
+            if resharding.take_if(|thread| thread.is_finished()).is_some() {
+                self.introduce();
+            }
             match self.messages.recv_timeout(TICK) {
                 Ok(Message::Stop) => return Ok(()),
                 Ok(Message::Observation(seen)) => self.tell(|monitor, now| monitor.seen(&seen, now)),
@@ -325,29 +335,17 @@ impl Group {
         say(format_args!("Stop:         Ctrl-C\n"));
     }
 
-    /// Gives `default` the shards that were asked for, as an operator would. Clients can work meanwhile.
-    fn reshard(&self) -> anyhow::Result<()> {
-        let (Some(shards), first) = (self.options.shards, &self.children[0].slot) else { return Ok(()) };
-        let mut command = std::process::Command::new(this_binary()?);
-        command.args([
-            "tenant",
-            "set",
-            "default",
-            "--force",
-            "--shards",
-            &shards.to_string(),
-            "--admin",
-            &first.admin_url(),
-        ]);
-        command.args(first.cacert().iter().flat_map(|cacert| ["--cacert".as_ref(), cacert.as_os_str()]));
-        let finish = move || match command.output() {
-            Ok(output) if output.status.success() => {
-                say(format_args!("The tenant 'default' has {shards} shards: see 'quorate shard list'"))
-            }
-            Ok(output) => say(format_args!("{}", String::from_utf8_lossy(&output.stderr).trim_end())),
-            Err(error) => say(format_args!("cannot add shards: {error}")),
+    /// Begins to give `default` its shards. Clients can work meanwhile.
+    fn reshard(&self, shards: u8) -> anyhow::Result<JoinHandle<()>> {
+        let first = &self.children[0].slot;
+        let client = watch::client(&first.admin_url(), first.cacert(), http::TIMEOUT)?;
+        let wanted = format!("{shards} shard{}", if shards == 1 { "" } else { "s" });
+        say(format_args!("Giving the tenant 'default' {wanted}…"));
+        let finish = move || match set_shards(&client, shards.into()) {
+            Ok(()) => say(format_args!("The tenant 'default' has {wanted}: see 'quorate shard list'")),
+            Err(problem) => say(format_args!("The tenant 'default' did not get {wanted}: {problem}")),
         };
-        std::thread::Builder::new().spawn(finish).map(drop).context("cannot start a thread")
+        std::thread::Builder::new().spawn(finish).context("cannot start a thread")
     }
 
     fn tell(&mut self, event: impl FnOnce(&mut GroupMonitor, Instant) -> Vec<String>) {
@@ -384,6 +382,20 @@ impl Group {
         } else {
             say(format_args!("All members have stopped, {how} with an error; see the logs."));
         }
+    }
+}
+
+/// Returns when `default` has its shards. Tries again while the member restarts, or the feature level has yet to rise.
+fn set_shards(client: &Client, shards: usize) -> Result<(), Problem> {
+    let options = TenantOptions { shards: Some(shards), force: Some(true), ..TenantOptions::default() };
+    loop {
+        let set = client.patch(&format!("/v1/tenants/{DEFAULT_TENANT}"), &options);
+        match set.and_then(|answer| follow_resharding(client, &answer, shards)) {
+            Err(Problem::Unreachable { .. }) => {}
+            Err(Problem::Refused(error)) if error.status >= 500 || ["too_old", "busy"].contains(&&*error.code) => {}
+            done => return done,
+        }
+        std::thread::sleep(TICK);
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_admin::api::{MembersView, StatusView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Message;
-use crate::cli::http::{self, Access, Client};
+use crate::cli::http::{self, Access, Client, Problem};
 
 const PAUSE: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -27,10 +27,16 @@ pub(super) struct Observation {
     pub(super) members: Option<MembersView>,
 }
 
+/// A client with the token that the members have inherited.
+pub(super) fn client(url: &str, cacert: Option<PathBuf>, timeout: Duration) -> Result<Client, Problem> {
+    let token = std::env::var("QUORATE_ADMIN_TOKEN").ok();
+    let token_file = std::env::var_os("QUORATE_ADMIN_TOKEN_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
+    Client::new(url, &Access { token, token_file, cacert, tenant: None }, timeout)
+}
+
 /// Polls a member until the receiver is gone.
 pub(super) fn member(number: u16, url: &str, cacert: Option<PathBuf>, to: Sender<Message>) -> anyhow::Result<()> {
-    let access = Access { token: std::env::var("QUORATE_ADMIN_TOKEN").ok(), cacert, ..Access::default() };
-    let client = Client::new(url, &access, TIMEOUT)?;
+    let client = client(url, cacert, TIMEOUT)?;
     let look = move || {
         for count in 0_u32.. {
             let asked = Instant::now();
