@@ -160,7 +160,8 @@ fn measure(member: &Member, call: &[Vec<u8>]) -> (String, f64, f64) {
 /// The calls come from the command table, so a new command takes part at once.
 ///
 /// Times count only in relation to others of this thread, with wide margins. A build without optimizations slows some
-/// commands down much more than others, so each bound has its own reference.
+/// commands down much more than others, so each bound has its own reference. Other processes slow even the CPU time of a thread
+/// down, through caches and shared cores. So a call counts only if it exceeds a bound each time, beside fresh references.
 #[test]
 fn charges_follow_the_work_and_are_the_same_after_a_snapshot() {
     let mut member = filled();
@@ -169,9 +170,12 @@ fn charges_follow_the_work_and_are_the_same_after_a_snapshot() {
     crowded.run(&format!("MSET{}", (0..LARGE).map(|nth| format!(" key{nth} 1")).collect::<String>()));
     let (few_keys, many_keys) = ((&member, member.restored()), (&crowded, crowded.restored()));
     let least = |member: &Member, call: &[Vec<u8>]| (0..5).map(|_| measure(member, call).2).fold(f64::MAX, f64::min);
-    let fixed = least(&member, &words("TYPE none"));
     let time_of_unit = |line| least(&member, &words(line)) / measure(&member, &words(line)).1;
-    let (slow, fast) = (time_of_unit("XAUTOCLAIM stream0 g1 c 0 0 COUNT 20"), time_of_unit("SMEMBERS set0"));
+    let references = || {
+        let fixed = least(&member, &words("TYPE none"));
+        (fixed, time_of_unit("XAUTOCLAIM stream0 g1 c 0 0 COUNT 20"), time_of_unit("SMEMBERS set0"))
+    };
+    let mut latest = references();
     let mut outliers = Vec::new();
     for call in CALLS.iter().map(|line| words(line)).chain(calls_of_each_command(&member, 4)) {
         // It takes as long as all others together, and is charged a constant.
@@ -190,15 +194,18 @@ fn charges_follow_the_work_and_are_the_same_after_a_snapshot() {
             continue;
         }
         // The fixed time varies more than the time of a short call.
-        let is_undercharged = |took: f64| took > 20.0 * fixed + 4.0 * slow * charge;
-        let took = if is_undercharged(one.min(other)) { least(member, &call) } else { one.min(other) };
-        // The speed of the machine may have changed since the reference was measured.
-        let is_overcharged = |unit: f64| charge * unit > 30.0 * took;
-        if is_undercharged(took) || is_overcharged(fast.min(slow)) && is_overcharged(time_of_unit("SMEMBERS set0")) {
-            outliers.push(format!("{line}: charged {charge}, took {took:.0}"));
+        let is_outlier = |took: f64, (fixed, slow, fast): (f64, f64, f64)| {
+            took > 20.0 * fixed + 4.0 * slow * charge || charge * fast.min(slow) > 30.0 * took
+        };
+        let (mut took, mut repeats) = (one.min(other), 0);
+        while is_outlier(took, latest) && repeats < 5 {
+            (latest, took, repeats) = (references(), least(member, &call), repeats + 1);
+        }
+        if is_outlier(took, latest) {
+            outliers.push(format!("{line}: charged {charge}, took {took:.0}; fixed, slow and fast: {latest:.2?}"));
         }
     }
-    assert!(outliers.is_empty(), "fixed {fixed:.0}, slow {slow:.2}, fast {fast:.2}: {outliers:#?}");
+    assert!(outliers.is_empty(), "{outliers:#?}");
 }
 
 #[test]

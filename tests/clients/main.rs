@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use balancer::Balancer;
 use quorate_testkit::cluster::{hosts_of, index_of};
-use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, http, wait_for, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http, wait_for, wait_until};
 use serde_json::{Value as Json, json};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
@@ -177,7 +177,8 @@ fn celery_works_through_sentinel() {
 /// The programs are connected to the member that gets drained. With `--strict`, any error or lost job ends them.
 #[test]
 fn queues_notice_nothing_while_a_cluster_grows_drains_a_member_and_loses_a_zone() {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--checkpoint-interval 2s --replace-after 5s"));
+    let mut cluster =
+        Cluster::prepare(ClusterOptions::new(BINARY).args("--checkpoint-interval 2s --write-timeout 60s"));
     let ports = [(); 6].map(|()| [(); 2].map(|()| cluster.ports.next_port()));
     let grow = |cluster: &mut Cluster, at: usize| {
         cluster.grow(&format!("--zone zone-{} --tenant-port-offset {}", at % 3, ports[at][0] - ports[0][0]));
@@ -195,16 +196,24 @@ fn queues_notice_nothing_while_a_cluster_grows_drains_a_member_and_loses_a_zone(
     (3..6).for_each(|at| grow(&mut cluster, at));
     cluster.wait_placed(0, |members, _| members[3..].iter().any(|member| member["replicas"] != 0));
     Program::all_progress(&mut programs);
-    assert!(http::post(cluster.members[1].admin, "/v1/members/1/drain", &json!({})).unwrap().is_ok());
+    let drain = || http::post(cluster.members[1].admin, "/v1/members/1/drain", &json!({})).ok();
+    wait_until("the drain begins", || drain().filter(http::Answer::is_ok));
     let other_zone =
         |shards: &[Json]| shards.iter().map(|shard| index_of(&shard["leader"]) % 3).find(|zone| *zone != 0);
-    let shards =
-        cluster.wait_placed(0, |members, shards| members[0]["state"] == "drained" && other_zone(shards).is_some());
+    // While a member is slow to report, the placer does not spread replicas over the zones.
+    let is_spread = |shard: &Json| (0..3).all(|zone| hosts_of(shard).iter().any(|at| at % 3 == zone));
+    let shards = cluster.wait_placed(0, |members, shards| {
+        members[0]["state"] == "drained" && shards.iter().all(is_spread) && other_zone(shards).is_some()
+    });
     Program::all_progress(&mut programs);
 
     let zone = other_zone(&shards).unwrap();
     [zone, zone + 3].into_iter().for_each(|at| cluster.members[at].kill());
     Program::all_progress(&mut programs);
+    // Only now, so that no member counts as lost because it starts slowly.
+    for at in cluster.running() {
+        assert_eq!(cluster.members[at].conn().cmd("CONFIG SET replace-after 5s").unwrap(), Value::ok());
+    }
     cluster.wait_placed(0, |_, shards| shards.iter().flat_map(hosts_of).all(|at| at % 3 != zone));
     Program::all_progress(&mut programs);
     programs.into_iter().for_each(Program::finish);

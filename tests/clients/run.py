@@ -59,7 +59,9 @@ def tolerate(error):
 def client():
     """A client that repeats commands until a member answers. Only for commands that may run twice."""
     retry = Retry(ConstantBackoff(0.05), 0 if STRICT else 600)
-    return Redis(HOST, PORT, retry=retry, retry_on_error=[ConnectionError, TimeoutError])
+    # The default of five seconds would make a slow reply an error.
+    timeouts = {"socket_timeout": None, "socket_connect_timeout": None} if STRICT else {}
+    return Redis(HOST, PORT, retry=retry, retry_on_error=[ConnectionError, TimeoutError], **timeouts)
 
 
 def produce(add):

@@ -5,15 +5,19 @@
 //! effect on one process: the log cannot create its next file.
 
 use crate::BINARY;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, wait_until};
+use crate::shards::reshard;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use serde_json::json;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
 
 const VALUE_BYTES: usize = 20_000;
+const SEGMENT_BYTES: f64 = (1 << 20) as f64;
+/// With these, a busy machine causes neither an election nor a timeout.
+const PATIENT: &str = "--election-timeout-ms 2000 --write-timeout 60s";
 
 /// The disk of one member.
 enum SmallDisk {
@@ -78,19 +82,33 @@ fn set(conn: &mut Conn, number: usize) -> Value {
     conn.call(&["SET", &format!("key:{number}"), &value]).unwrap()
 }
 
-/// Writes until a write is rejected. Returns the number of that write.
-fn write_until_refused(conn: &mut Conn, from: usize) -> usize {
-    for number in from..from + 1000 {
-        match set(conn, number) {
-            value if value == Value::ok() => {}
-            Value::Error(text) => {
-                assert!(text.starts_with("MISCONF ") && text.contains("nothing was done"), "{text}");
-                return number;
-            }
-            other => panic!("{other:?}"),
-        }
+/// Returns whether a write was accepted. The only valid error is that of a full disk.
+fn is_accepted(conn: &mut Conn, number: usize) -> bool {
+    match set(conn, number) {
+        Value::Error(text) if text.starts_with("MISCONF ") && text.contains("nothing was done") => false,
+        reply => reply == Value::ok() || panic!("{reply:?}"),
     }
-    panic!("the disk never filled");
+}
+
+/// Waits until the log has its next segment, or has failed to create it. Writes that overtake that thread would wait for room.
+fn has_room(member: &Member) -> bool {
+    wait_until("the log has tried to create its next segment", || {
+        let page = member.ask("/metrics").ok()?.body;
+        let [room, files, used] =
+            ["has_room", "disk_bytes", "segments"].map(|name| value_in(&page, &format!("quorate_log_{name}")));
+        (room == 0.0 || files > used * SEGMENT_BYTES).then_some(room == 1.0)
+    })
+}
+
+/// Writes until the log has no room. Returns the number of the next write.
+fn write_until_full(member: &Member, conn: &mut Conn, from: usize) -> usize {
+    (from..from + 1000).find(|number| !has_room(member) || !is_accepted(conn, *number)).expect("the disk never filled")
+}
+
+/// Writes until a write is rejected. Returns the number of that write.
+fn write_until_refused(member: &Member, conn: &mut Conn, from: usize) -> usize {
+    let next = write_until_full(member, conn, from);
+    (next..next + 1000).find(|number| !is_accepted(conn, *number)).expect("no write was rejected")
 }
 
 fn check(conn: &mut Conn, written: std::ops::Range<usize>) {
@@ -104,7 +122,8 @@ fn check(conn: &mut Conn, written: std::ops::Range<usize>) {
 
 #[test]
 fn writes_are_rejected_while_the_disk_is_full() {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).args("--segment-bytes 1mb"));
+    let mut cluster =
+        Cluster::prepare(ClusterOptions::new(BINARY).members(1).args("--segment-bytes 1mb").args(PATIENT));
     let disk = SmallDisk::for_member(&mut cluster.members[0]);
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -114,7 +133,7 @@ fn writes_are_rejected_while_the_disk_is_full() {
     assert_eq!(conn.cmd("SET short-lived v PX 1").unwrap(), Value::ok());
 
     disk.fill(&mut cluster.members[0]);
-    let mut refused = write_until_refused(&mut conn, 1);
+    let mut refused = write_until_refused(&cluster.members[0], &mut conn, 1);
     assert_eq!(conn.info("persistence", "log_has_room"), "0");
     assert_eq!(conn.info("persistence", "aof_last_write_status"), "err");
     check(&mut conn, 0..refused);
@@ -144,7 +163,7 @@ fn writes_are_rejected_while_the_disk_is_full() {
         }
         conn = cluster.members[0].conn();
         check(&mut conn, 0..refused);
-        refused = write_until_refused(&mut conn, refused);
+        refused = write_until_refused(&cluster.members[0], &mut conn, refused);
     }
 
     disk.make_room(&mut cluster.members[0]);
@@ -152,7 +171,7 @@ fn writes_are_rejected_while_the_disk_is_full() {
     assert_eq!(conn.cmd("INCR counter").unwrap(), Value::Int(1), "what was refused never happened");
     assert_eq!(conn.info("persistence", "aof_last_write_status"), "ok");
     // Checkpoints work again, too.
-    let answer = quorate_testkit::http::post(cluster.members[0].admin, "/v1/snapshot", &serde_json::json!({})).unwrap();
+    let answer = http::post(cluster.members[0].admin, "/v1/snapshot", &json!({})).unwrap();
     assert!(answer.is_ok(), "{}", answer.body);
     cluster.members[0].kill();
     cluster.members[0].start();
@@ -162,7 +181,8 @@ fn writes_are_rejected_while_the_disk_is_full() {
 
 #[test]
 fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(3).args("--segment-bytes 1mb"));
+    let mut cluster =
+        Cluster::prepare(ClusterOptions::new(BINARY).members(3).args("--segment-bytes 1mb").args(PATIENT));
     let disk = SmallDisk::for_member(&mut cluster.members[0]);
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -177,32 +197,21 @@ fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
     }
     let mut conn = cluster.members[0].conn();
     disk.fill(&mut cluster.members[0]);
-    let (mut next, end) = (0, Instant::now() + TIMEOUT);
-    let write = |conn: &mut Conn, next: &mut usize| match set(conn, *next) {
-        value if value == Value::ok() => *next += 1,
-        Value::Error(text) => assert!(Instant::now() < end && !text.starts_with("UNKNOWN"), "{text}"),
-        other => panic!("{other:?}"),
-    };
-    // The leader may hand over before it has rejected a write.
-    while conn.info("persistence", "log_has_room") == "1" {
-        assert!(next < 1000, "the disk never filled");
-        write(&mut conn, &mut next);
-    }
+    let full_at = write_until_full(&cluster.members[0], &mut conn, 0);
+    // The leader rejects this until it has handed over.
+    wait_until("a write succeeds again", || is_accepted(&mut conn, full_at).then_some(()));
     let leader = wait_until("another member leads", || cluster.find_leader().filter(|leader| *leader != 0));
     // The same connection to the member with the full disk: it serves its clients through the new leader.
-    let last = next + 100;
-    while next < last {
-        write(&mut conn, &mut next);
-    }
+    let next = full_at + 100;
+    (full_at..next).for_each(|number| assert_eq!(set(&mut conn, number), Value::ok()));
     check(&mut conn, 0..next);
     assert!(cluster.members[0].is_running() && cluster.members[0].process().ended().is_none());
     assert_ne!(leader, 0);
-    let applied = |member: &Member| member.status().and_then(|status| status["applied"].as_u64());
-    let target = applied(&cluster.members[leader]).unwrap();
-    assert!(applied(&cluster.members[0]).unwrap() < target, "it has no room for what came since");
+    let target = applied(&cluster.members[leader]);
+    assert!(applied(&cluster.members[0]) < target, "it has no room for what came since");
 
     disk.make_room(&mut cluster.members[0]);
-    wait_until("it catches up by itself", || applied(&cluster.members[0]).filter(|applied| *applied >= target));
+    wait_until("it catches up by itself", || (applied(&cluster.members[0]) >= target).then_some(()));
     cluster.wait_settled();
     cluster.members[0].kill();
     cluster.members[0].start();
@@ -223,8 +232,15 @@ fn shrink_ballast(member: &Member, by: u64) {
     ballast.set_len(size - by).expect("it is made smaller");
 }
 
-fn metric(member: &Member, name: &str) -> f64 {
-    let page = member.ask("/metrics").expect("the metrics").body;
+fn applied(member: &Member) -> u64 {
+    wait_until("the member reports its position", || member.status()?["applied"].as_u64())
+}
+
+pub fn metric(member: &Member, name: &str) -> f64 {
+    value_in(&wait_until("the member reports its metrics", || member.ask("/metrics").ok()).body, name)
+}
+
+fn value_in(page: &str, name: &str) -> f64 {
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     line.unwrap_or_else(|| panic!("{name} in {page}"))
 }
@@ -232,7 +248,7 @@ fn metric(member: &Member, name: &str) -> f64 {
 #[test]
 fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     let args = "--segment-bytes 2mb --checkpoint-log-bytes 4mb --keep-log-bytes 1mb";
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args));
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args).args(PATIENT));
     let at = cluster.add_member();
     let disk = SmallDisk::for_member(&mut cluster.members[at]);
     if matches!(disk, SmallDisk::Limited) {
@@ -253,19 +269,20 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     disk.fill(&mut cluster.members[at]);
 
     // Requests for a checkpoint or for the health there fail at once with the reason.
-    let post = |member: &Member| quorate_testkit::http::post(member.admin, "/v1/snapshot", &serde_json::json!({}));
+    let post = |member: &Member| http::post(member.admin, "/v1/snapshot", &json!({}));
     let answer = post(&cluster.members[at]).unwrap();
     assert_eq!((answer.status, answer.json()["code"].as_str()), (507, Some("no_room")), "{}", answer.body);
     assert!(metric(&cluster.members[at], "quorate_checkpoint_failures_total") >= 1.0);
-    let health = cluster.members[at].ask("/readyz?verbose").unwrap();
-    assert!(health.is_ok() && health.body.contains("[-]disk warning"), "{} {}", health.status, health.body);
+    let health =
+        wait_until("it is ready", || cluster.members[at].ask("/readyz?verbose").ok().filter(http::Answer::is_ok));
+    assert!(health.body.contains("[-]disk warning"), "{}", health.body);
 
     // Until the leader has purged the entries that this member needs.
-    let applied = cluster.members[at].status().unwrap()["applied"].as_u64().unwrap() as f64;
+    write_over(&mut conn, 2);
+    assert!(post(&cluster.members[leader]).unwrap().is_ok());
     wait_until("the log is cut", || {
-        write_over(&mut conn, 1);
-        let applied_there = cluster.members[at].status().unwrap()["applied"].as_u64().unwrap() as f64;
-        (metric(&cluster.members[leader], "quorate_raft_purged_index") > applied_there.max(applied)).then_some(())
+        let purged = metric(&cluster.members[leader], "quorate_raft_purged_index");
+        (purged > applied(&cluster.members[at]) as f64).then_some(())
     });
     let full = |cluster: &Cluster| {
         let members = cluster.members[leader].members().unwrap_or_default();
@@ -292,4 +309,30 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     check(&mut cluster.members[at].conn(), 0..300);
     assert!(post(&cluster.members[at]).unwrap().is_ok());
     assert!(metric(&cluster.members[at], "quorate_checkpoint_bytes") > 0.0);
+}
+
+#[test]
+fn a_move_that_waits_for_a_full_disk_says_so() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).args(PATIENT));
+    let member = &mut cluster.members[0];
+    let disk = SmallDisk::for_member(member);
+    if matches!(disk, SmallDisk::Limited) {
+        eprintln!("skipped: this process may not mount a disk of its own");
+        return;
+    }
+    member.start();
+    member.wait_ready();
+    (0..10).for_each(|number| assert_eq!(set(&mut member.conn(), number), Value::ok()));
+    reshard(member, "default 2");
+    disk.fill(member);
+    let merge =
+        http::request(member.admin, "PATCH", "/v1/tenants/default", Some(&json!({ "shards": 1 })), &[], TIMEOUT);
+    assert!(merge.unwrap().is_ok());
+    wait_until("the move names the disk", || {
+        let view = member.ask("/v1/shards").ok()?.json();
+        view["resharding"][0]["state"].as_str()?.ends_with("has a checkpoint; member 1 has a full disk").then_some(())
+    });
+    disk.make_room(member);
+    reshard(member, "default 1");
+    check(&mut member.conn(), 0..10);
 }

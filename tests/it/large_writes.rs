@@ -2,13 +2,18 @@
 
 use crate::BINARY;
 use crate::relay::three_members_behind_relays;
-use quorate_testkit::{ClusterOptions, Value, wait_until};
+use quorate_testkit::{ClusterOptions, Conn, Value, wait_until};
+use std::time::Duration;
+
+/// Only a write that never ends takes this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
 fn a_large_write_over_a_slow_network_causes_no_election() {
     // The entry takes some five seconds. Heartbeats must pass it. The timeout is long so that a busy machine causes no
     // election either.
-    let options = ClusterOptions::new(BINARY).args("--election-timeout-ms 2000 --write-timeout 60s");
+    let args = format!("--election-timeout-ms 2000 --write-timeout {}s", WRITE_TIMEOUT.as_secs());
+    let options = ClusterOptions::new(BINARY).args(&args);
     let (cluster, relays) = three_members_behind_relays(options, |_| {});
     let leader = cluster.leader();
     let leadership = || {
@@ -18,7 +23,7 @@ fn a_large_write_over_a_slow_network_causes_no_election() {
     let before = leadership();
     relays.iter().for_each(|relay| relay.limit_rate(10 << 20));
     let value = "x".repeat(48 << 20);
-    let mut conn = cluster.members[leader].conn();
+    let mut conn = Conn::open_with(cluster.members[leader].client, WRITE_TIMEOUT).unwrap();
     assert_eq!(conn.call(&["SET", "key", &value]).unwrap(), Value::ok());
     cluster.wait_caught_up();
     assert_eq!(leadership(), before);

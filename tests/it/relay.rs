@@ -5,7 +5,10 @@ use socket2::SockRef;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// The most by which a relay with a limited rate makes up for delays.
+const CATCH_UP: Duration = Duration::from_millis(100);
 
 /// Forwards connections to an address, and can cut all of them.
 pub struct Relay {
@@ -124,12 +127,14 @@ impl Relay {
 }
 
 fn pump(mut from: TcpStream, mut into: TcpStream, gate: &Gate) {
-    let mut buffer = vec![0; 64 << 10];
+    let (mut buffer, mut due) = (vec![0; 64 << 10], Instant::now());
     while let Ok(read @ 1..) = from.read(&mut buffer) {
         if let Some(rate) = gate.pass(&mut buffer[..read]) {
             // A network holds little data, so the system must not buffer much either.
             SockRef::from(&from).set_recv_buffer_size(buffer.len()).unwrap();
-            std::thread::sleep(Duration::from_secs(1) * read as u32 / rate);
+            // A busy machine wakes this thread late. The next pauses make up for that, so that the rate holds.
+            due = due.max(Instant::now() - CATCH_UP) + Duration::from_secs(1) * read as u32 / rate;
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         if into.write_all(&buffer[..read]).is_err() {
             break;

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::thread;
 
 use quorate_testkit::cluster::{hosts_of, index_of};
+use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 use serde_json::json;
 
 use crate::backup::{quorate, said};
+use crate::full_disk::metric;
 use crate::tenants::{create, has, log_in, run, shown, try_run};
 use crate::{BINARY, fails, ok, three_members};
 
@@ -29,7 +32,7 @@ fn try_reshard(member: &Member, words: &str) -> Result<String, String> {
     })
 }
 
-fn reshard(member: &Member, words: &str) {
+pub fn reshard(member: &Member, words: &str) {
     try_reshard(member, words).unwrap();
 }
 
@@ -247,6 +250,48 @@ fn a_split_says_first_what_it_would_break() {
     reshard(member, "default 2 --force");
     fails(&mut conn, "BLPOP a b 0.01", "CROSSSLOT");
     assert!(shown(&mut conn, "CONFIG SET change-log yes").contains("needs a tenant with one shard"));
+}
+
+#[test]
+fn a_command_that_waits_for_shards_fails_if_another_one_overtakes_it() {
+    let mut cluster = three_members();
+    create(&cluster.members[0], "shop");
+    // No move ends without it.
+    cluster.members[2].kill();
+    let member = &cluster.members[0];
+    let waits_for = |shards: usize| {
+        let tenant = member.ask("/v1/shards").ok()?.json()["resharding"][0].take();
+        (tenant["shards"] == shards && tenant["state"].as_str()?.contains("member 3 is down")).then_some(())
+    };
+    for (shards, other, error) in
+        [(4, "PATCH", "changed the shards of shop from 4 to 1"), (3, "DELETE", "shop was deleted")]
+    {
+        let mut command = Command::new(BINARY);
+        command.args(["tenant", "set", "shop", "--shards", &shards.to_string(), "--admin", &member.admin_url()]);
+        wait_until("the cluster has a leader", || member.ask("/v1/shards").ok().filter(http::Answer::is_ok));
+        let mut waiting = Process::spawn_command(command, &cluster.root().join(other)).unwrap();
+        wait_until("the command waits", || waits_for(shards).filter(|()| waiting.output().contains("buckets")));
+        let (path, body) = match other {
+            "PATCH" => ("/v1/tenants/shop", Some(json!({ "shards": 1 }))),
+            _ => ("/v1/tenants/shop?confirm=shop", None),
+        };
+        let send = || http::request(member.admin, other, path, body.as_ref(), &[], TIMEOUT).ok();
+        wait_until("the other command succeeds", || send().filter(http::Answer::is_ok));
+        let status = waiting.wait_end(TIMEOUT).expect("the command ends");
+        assert!(!status.success() && waiting.output().contains(error), "{status}: {}", waiting.output());
+    }
+}
+
+#[test]
+fn keys_that_have_moved_leave_the_checkpoint_of_their_source() {
+    let cluster = one_member();
+    let (member, mut conn, value) = (&cluster.members[0], cluster.members[0].conn(), "x".repeat(10_000));
+    (0..100).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
+    ok(&mut conn, "SAVE");
+    let size = || metric(member, "quorate_checkpoint_bytes");
+    assert!(size() > 1e6);
+    reshard(member, "default 2");
+    wait_until("the checkpoint of the first group shrinks", || (size() < 1e5).then_some(()));
 }
 
 #[test]
