@@ -12,6 +12,10 @@ use sha2::{Digest as _, Sha256};
 const MAX_RULES: usize = 10_000;
 const MAX_RULE_BYTES: usize = 1 << 20;
 
+/// The rules that are plain words, except for the shortest.
+const KEYWORDS: &str = "allchannels allcommands alldbs allkeys clearselectors nocommands nopass reset resetchannels resetdbs \
+    resetkeys resetpass sanitize-payload skip-sanitize-payload";
+
 /// Definitions by name.
 pub type UserList = BTreeMap<Vec<u8>, Definition>;
 
@@ -45,6 +49,17 @@ pub fn apply_rules(
     configured: &Passwords,
     vocabulary: Vocabulary<'_>,
 ) -> Result<(), String> {
+    apply_hiding(definition, words, configured, vocabulary, &|_| false)
+}
+
+/// The same. The error does not show the words for which `hides` is true.
+fn apply_hiding(
+    definition: &mut Definition,
+    words: &[&[u8]],
+    configured: &Passwords,
+    vocabulary: Vocabulary<'_>,
+    hides: &dyn Fn(&[u8]) -> bool,
+) -> Result<(), String> {
     let is_too_large = |count: usize, bytes: usize| count > MAX_RULES || bytes > MAX_RULE_BYTES;
     let too_large = || format!("A user can have at most {MAX_RULES} rules of 1 MB together; nothing was changed");
     let count = |words: &[&[u8]]| words.iter().map(|word| word.split(u8::is_ascii_whitespace).count()).sum();
@@ -62,20 +77,52 @@ pub fn apply_rules(
             [b'<', password @ ..] => definition.apply(&[b"!", &digest(password)[..]].concat(), vocabulary),
             rule => definition.apply(rule, vocabulary),
         };
-        applied.map_err(|error| invalid(&rule, error))?;
+        applied.map_err(|error| invalid(&rule, error, hides))?;
     }
     let encoded = definition.encode();
     if is_too_large(count(&[&encoded]), encoded.len()) { Err(too_large()) } else { Ok(()) }
 }
 
 /// Errors end up in logs, so they show no password, also if it is in a selector by mistake.
-fn invalid(rule: &[u8], error: RuleError) -> String {
+fn invalid(rule: &[u8], error: RuleError, hides: &dyn Fn(&[u8]) -> bool) -> String {
     let words = rule.split(|byte| *byte == b' ').map(|word| match word {
         [sign @ (b'>' | b'<'), ..] => format!("{}(redacted)", char::from(*sign)),
+        word if hides(word) => "(redacted)".to_owned(),
         word => CmdError::shown(word).into_owned(),
     });
     let shown: Vec<String> = words.take(if rule.starts_with(b"(") { 32 } else { 1 }).collect();
     format!("Error in ACL SETUSER modifier '{}': {error}", shown.join(" "))
+}
+
+/// Whether a word among the rules of a line may be a password without its sign, or a part of one.
+fn may_be_password(word: &[u8], rules: &[&[u8]]) -> bool {
+    let is_permission = |word: &[u8]| word.first().is_some_and(|sign| b"+-~%&(".contains(sign));
+    let text = String::from_utf8_lossy(word).to_ascii_lowercase();
+    let text = text.trim_end_matches(')');
+    let is_misspelled = KEYWORDS.split(' ').any(|keyword| strsim::osa_distance(keyword, text) <= keyword.len() / 5);
+    let is_databases = text.strip_prefix("db=").is_some_and(|list| !list.contains(char::is_alphabetic));
+    // It begins like a rule, and the line has gone on from its passwords to permissions.
+    let before = rules.iter().take_while(|rule| **rule != word);
+    let mut after_password = before.skip_while(|rule| !matches!(**rule, [b'>' | b'#', ..] | b"nopass"));
+    let is_among_permissions = after_password.any(|rule| is_permission(rule))
+        && ["all", "reset", "@"].iter().any(|begin| text.starts_with(begin))
+        && word.iter().all(|byte| byte.is_ascii_lowercase() || b"@-)".contains(byte));
+    !(text.is_empty() || is_permission(word) || is_misspelled || is_databases || is_among_permissions)
+}
+
+/// The lines of a text. They may end with LF, CR LF or CR: otherwise a comment could hide the rest of the file.
+fn lines_of(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let lines = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).split(|byte| *byte == b'\n');
+    lines.flat_map(|line| line.trim_ascii_end().split(|byte| *byte == b'\r'))
+}
+
+/// The encoding of a text that has several bytes for each letter, with or without a byte order mark.
+fn wide_encoding(text: &[u8]) -> Option<&'static str> {
+    match text {
+        [0, 0, ..] | [_, _, 0, 0, ..] => Some("UTF-32"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..] => Some("UTF-16"),
+        _ => None,
+    }
 }
 
 /// A user's line in ACL LIST and in an ACL file.
@@ -88,9 +135,11 @@ pub fn line_of(name: &[u8], definition: &Definition) -> Vec<u8> {
 /// # Errors
 /// The first problem, with `origin` and the number of its line.
 pub fn parse_users(origin: &str, text: &[u8], vocabulary: Vocabulary<'_>) -> Result<UserList, String> {
+    if let Some(encoding) = wide_encoding(text) {
+        return Err(format!("{origin} is encoded in {encoding}: save it as UTF-8"));
+    }
     let mut users = UserList::new();
-    let lines = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).split(|byte| *byte == b'\n');
-    for (line, number) in lines.zip(1..) {
+    for (line, number) in lines_of(text).zip(1..) {
         let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
         let (name, rules) = match &words[..] {
             [] | [[b'#', ..], ..] => continue,
@@ -98,13 +147,8 @@ pub fn parse_users(origin: &str, text: &[u8], vocabulary: Vocabulary<'_>) -> Res
             _ => return Err(format!("{origin}:{number} should start with user keyword followed by the username")),
         };
         let mut definition = Definition::new(vocabulary.all_channels);
-        apply_rules(&mut definition, rules, &Passwords::Any, vocabulary).map_err(|error| {
-            // Such a word may be a password without its sign.
-            let words = rules.iter().filter(|rule| !b"+-~%&(".contains(&rule[0]));
-            let hide =
-                |error: String, word: &&[u8]| error.replace(&format!("'{}'", CmdError::shown(word)), "'(redacted)'");
-            format!("{origin}:{number}: {}", words.fold(error, hide))
-        })?;
+        apply_hiding(&mut definition, rules, &Passwords::Any, vocabulary, &|word| may_be_password(word, rules))
+            .map_err(|error| format!("{origin}:{number}: {error}"))?;
         if users.insert(name.to_vec(), definition).is_some() {
             return Err(format!("{origin}: Duplicate user '{}' found on line {number}", CmdError::shown(name)));
         }
@@ -135,9 +179,45 @@ mod tests {
         for text in [
             "user a on >secret ~k* (%R~x +get)",
             "\u{feff}# The shop\r\n\r\n  USER\ta  on >secret ~k* ( %r~x  +GET ) \r\n",
+            "# The shop\ruser a on >secret ~k* (%R~x +get)\r",
+            "# Edited\n# later\ruser a on >secret ~k* alldbs (%R~x alldbs +get)\r\n",
             &wanted,
         ] {
             assert_eq!(lines(text).unwrap()[0], wanted, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_encoding() {
+        let text = "\u{feff}# The shop\r\nuser a on\r\n";
+        for text in [text, &text[3..]] {
+            for (bytes, encoding) in [
+                (text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(), "UTF-16"),
+                (text.encode_utf16().flat_map(u16::to_be_bytes).collect(), "UTF-16"),
+                (text.chars().map(u32::from).flat_map(u32::to_le_bytes).collect(), "UTF-32"),
+            ] {
+                assert!(parse_users("users.acl", &bytes, VOCABULARY).unwrap_err().contains(encoding), "{bytes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_error_shows_a_word_unless_it_may_be_a_password() {
+        for (rules, shown) in [
+            ("on allkey", "'allkey'"),
+            (">secret AllComands", "'AllComands'"),
+            ("db=1,", "'db=1,'"),
+            ("nopass ~* allthings +get", "'allthings'"),
+            (">secret ~* @read", "'@read'"),
+            ("(allkeys +nothing)", "'(allkeys +nothing)'"),
+            (">my secret ~*", "'(redacted)'"),
+            ("~* +get secret", "'(redacted)'"),
+            ("#secret", "'(redacted)'"),
+            (">one ~* secret", "'(redacted)'"),
+            ("(+get secret)", "'(+get (redacted)'"),
+        ] {
+            let error = lines(&format!("# One\r\n# Two\ruser a {rules}")).unwrap_err();
+            assert!(error.starts_with("users.acl:3: ") && error.contains(shown), "{rules}: {error}");
         }
     }
 
