@@ -4,14 +4,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_common::acl::{Login, Proof, User};
+use quorate_common::acl::{Login, Proof, User, Users};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::executor::Router;
 use quorate_shard::process::ProcessCx;
 use quorate_shard::tenants::Registry;
 
-use crate::connection::registry::Clients;
+use crate::connection::registry::{Client, Clients};
 use crate::pubsub::PubSub;
 
 /// Redis' error for commands that need data while it is loading.
@@ -30,6 +30,8 @@ pub struct Shared {
     pub watched: Option<Arc<ProcessCx>>,
     /// For `default`: the same for the other tenants.
     pub other_tenants: Registry<Shared>,
+    /// The commands that `rename-command` disables. It does not apply to the Sentinel port.
+    disabled: Vec<String>,
 }
 
 impl std::ops::Deref for Shared {
@@ -49,6 +51,7 @@ impl Shared {
     pub(crate) fn watching(process: Arc<ProcessCx>, watched: Option<Arc<ProcessCx>>) -> Arc<Self> {
         let pubsub = PubSub::of_process(process.clone());
         Arc::new(Self {
+            disabled: if watched.is_some() { Vec::new() } else { process.settings.disabled_commands() },
             process,
             clients: Clients::default(),
             pubsub,
@@ -56,6 +59,24 @@ impl Shared {
             watched,
             other_tenants: Registry::default(),
         })
+    }
+
+    /// Whether clients must find no command of this name.
+    #[inline]
+    pub(crate) fn disables(&self, command: &[u8]) -> bool {
+        self.disabled.iter().any(|name| command.eq_ignore_ascii_case(name.as_bytes()))
+    }
+
+    /// The users that can change while their clients are connected. On the Sentinel port, these are the member's.
+    pub(crate) fn accounts(&self) -> &Users {
+        self.watched.as_ref().map_or(&self.users, |member| &member.users)
+    }
+
+    /// Whether this is the Sentinel port, and the client got in without a password.
+    pub(crate) fn is_anonymous(&self, client: &Client) -> bool {
+        self.watched.is_some()
+            && !self.users.has_password()
+            && client.login().is_none_or(|login| Arc::ptr_eq(&login.user, self.users.default_user()))
     }
 
     /// Authenticates a client as a user, if the proof suffices.

@@ -17,7 +17,7 @@ pub(crate) fn is_revoked(shared: &Shared, client: &Client) -> bool {
         names.iter().any(|name| !user.definition.may_subscribe(name, kind == Kind::Pattern))
     };
     let may_have_forbidden = client.mailbox.in_use() && !login.user.is_unrestricted();
-    shared.users.is_revoked(&login)
+    shared.accounts().is_revoked(&login)
         || may_have_forbidden && [Kind::Channel, Kind::Pattern, Kind::ShardChannel].into_iter().any(has_forbidden)
 }
 
@@ -27,15 +27,15 @@ pub(crate) fn close_revoked(shared: &Shared) {
 }
 
 /// Closes the revoked connections after each change. While this member may miss changes, it sends nobody messages or key
-/// names.
+/// names. Sentinel's events go on, because clients need them most when the leader is lost.
 pub async fn follow_users(shared: Arc<Shared>) {
-    let (users, mut seen) = (&shared.users, 0);
+    let (users, mut seen) = (shared.accounts(), 0);
     loop {
         let changed = users.changed.next();
         if std::mem::replace(&mut seen, users.version()) != seen {
             close_revoked(&shared);
         }
-        if users.is_outdated() {
+        if users.is_outdated() && shared.watched.is_none() {
             shared.clients.list().iter().filter(|client| client.listens()).for_each(|client| client.kill());
         }
         let now = Instant::now();

@@ -287,7 +287,7 @@ impl ScriptHost<'_> {
             // The script ends as soon as it pays.
             return Err(End::Budget.into());
         }
-        let Err(denial) = user.definition.check(&request) else { return Ok(()) };
+        let Err(denial) = user.definition.check_in(self.db, &request) else { return Ok(()) };
         let name = names.join("|");
         let object = denial.object(name.trim_end_matches('|'), args);
         self.runner.calls().deny(&user.name, denial.reason(), object);
@@ -337,6 +337,9 @@ impl ScriptHost<'_> {
     fn run(&mut self, args: &[&[u8]]) -> Result<u64, Refusal> {
         let level = self.runner.view().level();
         let name = args.first().copied().unwrap_or_default();
+        if self.runner.view().settings().disables(name) {
+            return Err(UNKNOWN_COMMAND.into());
+        }
         let command = commands::lookup(name).or_else(|| server_commands::lookup(args));
         let Some(command) = command.filter(|command| command.meta.level <= level) else {
             return Ok(self.run_other(args).map(|()| 0)?);
@@ -474,7 +477,7 @@ impl Host for ScriptHost<'_> {
     }
 
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool> {
-        let name = args.first()?.to_ascii_lowercase();
+        let name = args.first().filter(|name| !self.runner.view().settings().disables(name))?.to_ascii_lowercase();
         let is_known = commands::is_known(args) || SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name);
         let Some(user) = self.user.as_ref().filter(|_| is_known) else { return is_known.then_some(true) };
         // The interpreter cannot charge this work, so it is taken from the budget for commands.
@@ -482,7 +485,7 @@ impl Host for ScriptHost<'_> {
         let work = user.definition.steps(&request) * cost::SCAN / NANOSECONDS_PER_UNIT;
         let is_paid = work <= self.left;
         self.left = self.left.saturating_sub(work);
-        Some(is_paid && user.definition.check(&request).is_ok())
+        Some(is_paid && user.definition.check_in(self.db, &request).is_ok())
     }
 
     fn log(&mut self, level: u8, message: &[u8]) {

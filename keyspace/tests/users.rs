@@ -1,6 +1,6 @@
 //! Users in the replicated state: which units they stop, and what scripts may do.
 
-use quorate_keyspace::{Admission, USERS_CHANGED};
+use quorate_keyspace::{Admission, USERS_CHANGED, encode_setting_unit};
 
 use crate::common::{Member, admitted_unit, shown, user_unit};
 
@@ -48,4 +48,27 @@ fn scripts_and_sort_obey_the_rules_of_their_user() {
     // A call without its key.
     member.apply(admitted_unit(&ann, &["EVAL \"redis.call('set', 'own:2', 'v') redis.acl_check_cmd('sort')\" 0"]));
     member.expect("GET own:2", "$1\r\nv\r\n");
+}
+
+#[test]
+fn only_rules_that_older_members_cannot_read_need_level_5() {
+    let mut member = Member::newest();
+    for (rules, level) in [("db=1 alldbs -hotkeys", 4), ("db=1", 5), ("\"(resetdbs)\"", 5), ("-@array", 5)] {
+        member.apply(user_unit("ann", rules));
+        member = member.restored();
+        assert_eq!(member.keyspace.users().by_name[&b"ann"[..]].definition.required_level(), level, "{rules}");
+    }
+}
+
+#[test]
+fn the_commands_that_scripts_cannot_call_are_part_of_a_snapshot() {
+    let mut member = Member::newest();
+    for (commands, reply) in [(vec!["incr".to_owned()], "-ERR Unknown Redis command"), (Vec::new(), ":1")] {
+        for (name, value) in member.keyspace.settings().changes_to_disable(&commands) {
+            member.apply(encode_setting_unit(&name, value));
+        }
+        member = member.restored();
+        let got = member.apply(admitted_unit(&Admission::DEFAULT, &["EVAL \"return redis.call('INCR', 'n')\" 0"]));
+        assert!(got.starts_with(reply), "{got}");
+    }
 }

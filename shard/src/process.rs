@@ -16,7 +16,7 @@ use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
-use quorate_keyspace::View;
+use quorate_keyspace::{View, level};
 use quorate_raft::{GroupClock, GroupStatus, LoadProgress, Member};
 
 use crate::executor::{LongReads, Router};
@@ -153,6 +153,16 @@ impl ProcessCx {
                  replace the group's users with them, run ACL LOAD on this member"
                     .to_owned(),
             );
+        }
+        let is_callable = |name: &String| view.settings().disabled_commands().all(|disabled| disabled != name);
+        let callable: Vec<String> = self.settings.disabled_commands().into_iter().filter(is_callable).collect();
+        if !callable.is_empty() {
+            warnings.push(format!(
+                "scripts can still call {}, because they obey the leader's rename-command: give all members the same lines, \
+                 and version {}",
+                callable.join(", "),
+                level::required_version(level::DISABLED_COMMANDS)
+            ));
         }
         warnings
     }

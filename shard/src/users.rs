@@ -6,6 +6,7 @@ use quorate_common::acl::{DEFAULT, UserList};
 use quorate_common::config::ReadMode;
 use quorate_keyspace::acl::{Definition, Digest, Passwords};
 use quorate_keyspace::entry::encode_users_unit;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{Admission, UserChange, level};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -50,6 +51,14 @@ impl Executor {
             ));
         }
         let NewUsers { follows, replaces, users } = change;
+        let level = self.engine().level();
+        if let Some((name, _)) = users.iter().find(|(_, user)| user.is_some_and(|user| user.required_level() > level)) {
+            return Err(invalid(&format!(
+                "not all members run a version that supports the rules of the user '{}' about databases or categories; \
+                 nothing was changed: upgrade them",
+                CmdError::shown(name)
+            )));
+        }
         let encoded: Vec<Vec<u8>> =
             users.iter().map(|(_, user)| user.map(Definition::encode).unwrap_or_default()).collect();
         let users: Vec<(&[u8], &[u8])> =

@@ -24,9 +24,10 @@ pub(super) struct SettingFlags(pub(super) Vec<(String, String)>);
 impl FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let given = specs().filter_map(|spec| {
-            let values = matches.get_many::<String>(spec.name)?;
+            let values = matches.get_occurrences::<String>(spec.name)?;
+            let values = values.map(|words| words.map(String::as_str).collect::<Vec<_>>().join(" "));
             let separator = if spec.has(REPEATED) { "\n" } else { " " };
-            Some((spec.name.to_owned(), values.map(String::as_str).collect::<Vec<_>>().join(separator)))
+            Some((spec.name.to_owned(), values.collect::<Vec<_>>().join(separator)))
         });
         Ok(SettingFlags(given.collect()))
     }
@@ -61,6 +62,7 @@ fn flag(spec: &'static Spec) -> Arg {
         "initial-members" => {
             arg = arg.value_name("HOST:PORT,…").action(ArgAction::Append).num_args(1..).conflicts_with("join")
         }
+        "rename-command" => arg = arg.value_names(["NAME", "\"\""]).num_args(1..=2),
         "join" => arg = arg.value_name("URL").action(ArgAction::Append).num_args(1..),
         _ => {}
     }

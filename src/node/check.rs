@@ -22,6 +22,7 @@ pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
     found.extend(unbindable(settings));
     found.extend(settings.unixsocket().and_then(|(path, _)| unfit_socket(&path)));
     found.extend(quorate_frontend::server::configured_users(settings).err());
+    found.extend(quorate_frontend::server::check_disabled_commands(settings).err());
     found.extend(quorate_keyspace::check_script_memory().err().map(|failure| failure.0));
     found
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_frontend::server::configured_users;
+use quorate_frontend::server::{check_disabled_commands, configured_users};
 use quorate_shard::process::ProcessCx;
 use quorate_storage::disk::write_file_atomically;
 use quorate_storage::identity::DataDir;
@@ -16,8 +16,9 @@ const MARKER: &str = "has-users";
 /// Call this before the ports open.
 ///
 /// # Errors
-/// If the configured users are invalid, and the member is new.
+/// If the configured users are invalid, and the member is new; or if `rename-command` names no command.
 pub(super) fn prepare(process: &ProcessCx, dir: &DataDir) -> anyhow::Result<()> {
+    check_disabled_commands(&process.settings).map_err(anyhow::Error::msg)?;
     let is_new = identity::read(dir).is_ok_and(|found| found.is_none_or(|found| found.begins_group()));
     match configured_users(&process.settings) {
         Ok(None) => {}

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
 
-use crate::BINARY;
+use crate::{BINARY, fails, ok};
 
 fn start(args: &str) -> Cluster {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).sentinels().args(args));
@@ -139,11 +139,83 @@ fn the_password_of_the_port_allows_a_transfer() {
     for at in [cluster.follower(), cluster.follower(), cluster.leader()] {
         let (mut conn, before) = (sentinel(&cluster, at), cluster.leader());
         assert!(conn.cmd("SENTINEL MASTERS").unwrap().error().unwrap().starts_with("NOAUTH"));
-        assert!(conn.cmd("AUTH data").unwrap().error().unwrap().starts_with("WRONGPASS"));
+        assert!(conn.cmd("AUTH other").unwrap().error().unwrap().starts_with("WRONGPASS"));
         assert_eq!(conn.cmd("AUTH watch").unwrap(), Value::ok());
         assert_eq!(conn.cmd("SENTINEL FAILOVER cache").unwrap(), Value::ok());
         wait_until("another member leads", || (cluster.leader() != before).then_some(()));
     }
+}
+
+#[test]
+fn the_port_keeps_little_for_a_client_without_a_password() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels());
+    let mut conn = sentinel(&cluster, 0);
+    for (line, error) in [
+        ("CLIENT TRACKING ON BCAST PREFIX a", "ERR the Sentinel port has no keys"),
+        ("CLIENT TRACKING ON", "ERR the Sentinel port has no keys"),
+        ("CLIENT IDEMPOTENCY-KEY a", "ERR unknown subcommand"),
+        ("CLIENT NO-TOUCH ON", "ERR unknown subcommand"),
+        ("RESET", "ERR unknown command"),
+        (&format!("SUBSCRIBE {}", "x".repeat(100)), "ERR no event"),
+        (&format!("COMMAND DOCS{}", " client".repeat(60)), "ERR the command was executed, but its reply"),
+    ] {
+        fails(&mut conn, line, error);
+    }
+    // What libraries and redis-cli send when they connect.
+    for line in
+        ["CLIENT TRACKING ON OPTIN", "CLIENT SETINFO lib-name a", "CLIENT SETNAME a", "CLIENT HELP", "COMMAND DOCS"]
+    {
+        assert_eq!(conn.cmd(line).unwrap().error(), None, "{line}");
+    }
+    let mut others: Vec<Conn> = (0..64).map(|_| sentinel(&cluster, 0)).collect();
+    others.iter_mut().for_each(|other| ok(other, &format!("CLIENT SETNAME {}", "x".repeat(1024))));
+    fails(&mut conn, "CLIENT LIST", "ERR the command was executed, but its reply");
+}
+
+#[test]
+fn the_port_accepts_users_that_have_a_password_and_may_run_sentinel() {
+    let cluster = start("--requirepass data");
+    let (mut admin, at) = (cluster.members[cluster.leader()].conn(), cluster.follower());
+    ok(&mut admin, "AUTH data");
+    for user in [
+        "finder on >secret +sentinel|masters",
+        "app on >secret +@all -@admin",
+        "open on nopass +@all",
+        "gone off >secret +@all",
+    ] {
+        ok(&mut admin, &format!("ACL SETUSER {user}"));
+    }
+    // A busy machine may delay the confirmation of the users.
+    let log_in = |credentials: &str| {
+        wait_until("the member knows its users", || {
+            let mut conn = sentinel(&cluster, at);
+            let error = conn.cmd(&format!("AUTH {credentials}")).unwrap().error().unwrap_or_default().to_owned();
+            let is_early =
+                error.starts_with("CLUSTERDOWN") || credentials == "data" && error.contains("without any password");
+            (!is_early).then_some((conn, error))
+        })
+    };
+    // Without a password of its own, the port stays open, but only a password allows more than questions.
+    fails(&mut sentinel(&cluster, at), "AUTH wrong", "ERR AUTH <password> called without any password");
+    fails(&mut log_in("default wrong").0, "SENTINEL FAILOVER mymaster", "ERR SENTINEL FAILOVER needs a password");
+    fails(&mut log_in("data").0, "SENTINEL FAILOVER other", "ERR No such master");
+
+    let mut local = cluster.members[at].conn();
+    ok(&mut local, "AUTH data");
+    ok(&mut local, "CONFIG SET sentinel-requirepass watch");
+    for credentials in ["app secret", "open any", "gone secret", "finder wrong", "finder watch", "wrong"] {
+        assert!(log_in(credentials).1.starts_with("WRONGPASS"), "{credentials}");
+    }
+    for credentials in ["watch", "default watch", "data", "finder secret"] {
+        let (mut conn, error) = log_in(credentials);
+        assert_eq!((&error[..], conn.cmd("SENTINEL MASTERS").unwrap().items().len()), ("", 1), "{credentials}");
+    }
+    let mut finder = log_in("finder secret").0;
+    for line in ["SENTINEL FAILOVER mymaster", "CLIENT KILL TYPE normal", "SUBSCRIBE +switch-master"] {
+        fails(&mut finder, line, "NOPERM");
+    }
+    assert_eq!(admin.cmd("ACL DELUSER finder").unwrap(), Value::Int(1));
+    assert_eq!(finder.read_to_end().unwrap(), b"");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::backup::{quorate, said, take};
 use crate::log_tools::all_files;
+use crate::tenants::{create, log_in, run};
 use crate::{BINARY, fails, ok, three_members};
 
 fn logged_in(member: &Member, credentials: &str) -> Conn {
@@ -175,6 +176,95 @@ fn a_file_seeds_a_new_group_and_there_is_a_way_back_in() {
     let reset = quorate(&["reset-default-user", "--admin", &member.admin_url()]);
     assert!(reset.status.success(), "{}", said(&reset));
     cluster.members.iter().for_each(|member| ok(&mut logged_in(member, "sesame"), "SET k v"));
+}
+
+#[test]
+fn a_file_may_have_any_line_ends_and_the_rules_of_newer_servers() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("users.acl");
+    let rules = "~* &* alldbs +@all -hotkeys -commandlog|reset -json.set -@array -@search";
+    let text = format!("# staff\ruser default off\ruser ann on >secret {rules}\r\n");
+    fs::write(&file, &text).unwrap();
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(&format!("--aclfile {}", file.display())));
+    fails(&mut cluster.members[0].conn(), "GET k", "NOAUTH");
+    let mut conn = logged_in(&cluster.members[0], "ann secret");
+    assert!(flat(&conn.cmd("ACL LIST").unwrap())[0].ends_with(&rules.replace(" alldbs", "")));
+    for rule in ["-hotkey", "-hotkeys|nothing", "-@arrays"] {
+        fails(&mut conn, &format!("ACL SETUSER ann {rule}"), "ERR Error in ACL SETUSER modifier");
+    }
+    fs::write(&file, format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+    fails(&mut conn, "ACL LOAD", &format!("ERR {} is encoded in UTF-16", file.display()));
+}
+
+#[test]
+fn a_user_stays_in_its_databases() {
+    const DENIED: &str = "NOPERM No permissions to access database";
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    create(member, "shop");
+    run(member, "tenant set shop --shards 2");
+    for (mut admin, ann) in [(member.conn(), "ann secret"), (log_in(member, "shop"), "shop.ann secret")] {
+        ok(&mut admin, "ACL SETUSER ann on >secret ~* +@all db=2,1");
+        assert!(
+            flat(&admin.cmd("ACL GETUSER ann").unwrap())
+                .ends_with(&["databases", "db=1,2", "selectors"].map(str::to_owned))
+        );
+        let mut conn = logged_in(member, ann);
+        for line in ["GET k", "SET k v", "KEYS *", "MOVE k 1", "COPY k j DB 1", "WATCH k", "EVAL return 0", "SELECT 3"]
+        {
+            fails(&mut conn, line, DENIED);
+        }
+        for line in ["MULTI", "SELECT 1", "SET k v"] {
+            assert_eq!(conn.cmd(line).unwrap().error(), None, "{line}");
+        }
+        assert_eq!(flat(&conn.cmd("EXEC").unwrap()), ["OK", "OK"]);
+        for line in ["FLUSHALL", "SELECT 0", "SWAPDB 1 0", "MOVE k 0", "COPY k j DB 2 REPLACE DB 0"] {
+            fails(&mut conn, line, DENIED);
+        }
+        fails(
+            &mut conn,
+            "EVAL \"redis.call('select', 0)\" 0",
+            "ERR ACL failure in script: No permissions to access database",
+        );
+        assert_eq!(conn.cmd("EVAL \"return redis.call('move', KEYS[1], 2)\" 1 k").unwrap(), Value::Int(1));
+        assert_eq!(admin.info("stats", "acl_access_denied_auth"), "0");
+
+        // A call that waits loses its database, too.
+        conn.send(&["BLPOP", "jobs", "0"]).unwrap();
+        wait_until("the call waits", || (admin.info("clients", "blocked_clients") == "1").then_some(()));
+        ok(&mut admin, "ACL SETUSER ann db=0");
+        ok(&mut admin, "SELECT 1");
+        assert_eq!(admin.cmd("RPUSH jobs work").unwrap(), Value::Int(1));
+        assert_eq!(conn.read().unwrap().error(), Some(DENIED));
+        ok(&mut admin, "ACL SETUSER ann alldbs");
+        assert_eq!(conn.cmd("LLEN jobs").unwrap(), Value::Int(1));
+    }
+}
+
+#[test]
+fn changes_needs_all_keys_or_a_deliberate_grant() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let mut admin = cluster.members[0].conn();
+    for (rules, is_permitted) in [
+        ("~queue:* +@read +@write +@blocking +info", false),
+        ("~queue:* +@slow", false),
+        ("~queue:* +@all -@dangerous +@blocking", false),
+        ("%W~* +@blocking", false),
+        ("~* db=0 +@blocking", false),
+        ("~queue:* +@blocking \"(~* +get)\"", false),
+        ("~* +@read", false),
+        ("%R~* +@blocking", true),
+        ("~queue:* +changes +@blocking", true),
+        ("+@admin", true),
+        ("~queue:* +@all", true),
+    ] {
+        ok(&mut admin, &format!("ACL SETUSER ann reset on >secret {rules}"));
+        let reply = logged_in(&cluster.members[0], "ann secret").cmd("CHANGES none 0").unwrap();
+        let wanted = if is_permitted { "ERR the change log is off" } else { "NOPERM" };
+        assert!(reply.error().is_some_and(|error| error.starts_with(wanted)), "{rules}: {reply:?}");
+    }
+    ok(&mut admin, "ACL SETUSER ann reset ~queue:* +@slow");
+    ok(&mut admin, "ACL DRYRUN ann SYNC");
 }
 
 #[test]

@@ -15,3 +15,4 @@ mod protocol;
 mod random;
 mod tools;
 mod tracking;
+mod users;

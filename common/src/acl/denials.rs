@@ -17,7 +17,7 @@ const NAME_BYTES: usize = 1024;
 /// What was denied.
 #[derive(Clone, Copy, Debug)]
 pub struct Denied<'a> {
-    /// `auth`, `command`, `key` or `channel`.
+    /// `auth`, `command`, `database`, `key` or `channel`.
     pub reason: &'static str,
     /// `toplevel`, `multi` or `lua`.
     pub context: &'static str,

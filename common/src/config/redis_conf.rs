@@ -8,6 +8,7 @@ use quorate_keyspace::glob;
 
 use super::file::{FILE_BYTES, FileError, Given, read_bounded, without_mark};
 use super::settings::specs;
+use super::shapes::INSTEAD_OF_RENAMING;
 use super::spec::WORDS;
 use crate::resp::split_args;
 
@@ -16,10 +17,6 @@ const DEPTH: usize = 16;
 
 /// Settings of Redis and Valkey whose loss would leave the member less secure, or without commands, and what to do instead.
 const UNSUPPORTED: &[(&str, &str)] = &[
-    (
-        "rename-command",
-        "deny the command with an ACL rule instead, such as 'user default on >PASSWORD ~* &* +@all -flushall'",
-    ),
     ("loadmodule", "Quorate runs no modules"),
     ("sentinel", "this is the file of a Sentinel, and members answer Sentinel clients on 'sentinel-port'"),
     ("unixsocketgroup", "put the socket into a directory of that group with the setgid bit"),
@@ -141,6 +138,9 @@ impl RedisConf {
                 return Err("a password with a space must be given as '#' and its SHA-256 digest".to_owned());
             }
             ("user", _) => value = self.last("user").map_or(value.clone(), |earlier| format!("{earlier}\n{value}")),
+            ("rename-command", _) if !matches!(values, [_, new] if new.is_empty()) => {
+                return Err(format!("Quorate cannot honour '{name}' in this form: {INSTEAD_OF_RENAMING}"));
+            }
             ("save", _) if !value.is_empty() => value = format!("{} {value}", self.last("save").unwrap_or_default()),
             (_, Some(spec)) if values.len() != 1 && !spec.has(WORDS) && spec.kind.is_text() => {
                 return Err(format!("'{name}' takes one value: put it in quotes if it is empty or has spaces"));

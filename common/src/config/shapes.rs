@@ -22,6 +22,22 @@ pub(super) fn address(_: &str, wished: &str) -> Result<String, String> {
     }
 }
 
+/// Lines with the name of a command, and perhaps an empty new name. Adds the names to the present ones.
+pub(super) fn disabled_commands(present: &str, wished: &str) -> Result<String, String> {
+    let mut names = std::collections::BTreeSet::new();
+    for line in present.lines().chain(wished.lines()) {
+        match words(line)[..] {
+            [] => {}
+            [name] | [name, "\"\"" | "''"] => _ = names.insert(name.to_ascii_lowercase()),
+            _ => return Err(format!("Quorate cannot give a command another name: {INSTEAD_OF_RENAMING}")),
+        }
+    }
+    Ok(Vec::from_iter(names).join("\n"))
+}
+
+pub(super) const INSTEAD_OF_RENAMING: &str = "disable the command with the new name \"\", or deny it with an ACL rule, such \
+    as 'user default on >PASSWORD ~* &* +@all -flushall'";
+
 /// A UUID, or empty.
 pub(super) fn uuid(_: &str, wished: &str) -> Result<String, String> {
     match uuid::Uuid::parse_str(wished) {

@@ -71,6 +71,8 @@ settings! {
     Aclfile "aclfile", Kind::Text, "", FIXED | PATH, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
     User "user", Kind::Text, "", PINNED | REPEATED | SENSITIVE | NEVER_SHOWN,
         "Name and ACL rules of a user of a new group; can be repeated";
+    RenameCommand "rename-command", Kind::Shaped(shapes::disabled_commands), "", FIXED | REPEATED | SENSITIVE,
+        "Name of a command and an empty string, which disables the command; can be repeated";
     AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,
         "Channels of the users and selectors that are created through this member";
     AcllogMaxLen "acllog-max-len", Kind::Int(0, ANY), "128", NONE, "Maximum number of entries in ACL LOG";
@@ -114,7 +116,7 @@ settings! {
     SentinelMasterName "sentinel-master-name", Kind::Shaped(shapes::name), "mymaster", NONE,
         "Name of the service that Sentinel clients ask for; the same on all members";
     SentinelRequirepass "sentinel-requirepass", Kind::Text, "", SENSITIVE,
-        "Password of the Sentinel port; SENTINEL FAILOVER needs one";
+        "Password of the Sentinel port, which also accepts users that may run SENTINEL";
     SentinelRequirepassFile "sentinel-requirepass-file", Kind::Text, "", PINNED | PATH,
         "File with the value of sentinel-requirepass, which it overrides";
     TlsSentinel "tls-sentinel", Kind::Bool, "no", PINNED, "Whether the Sentinel port requires TLS, as tls-port does";

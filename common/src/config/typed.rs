@@ -617,6 +617,11 @@ impl Settings {
         self.given_text(Id::Aclfile)
     }
 
+    /// The commands that `rename-command` disables, in lower case.
+    pub fn disabled_commands(&self) -> Vec<String> {
+        self.text(Id::RenameCommand).lines().map(str::to_owned).collect()
+    }
+
     /// The lines of `user`.
     pub fn user_lines(&self) -> Option<Arc<str>> {
         self.given_text(Id::User)

@@ -40,7 +40,7 @@ const MOVE_PAUSE_BOUNDS_US: [u64; 12] =
     [1000, 2000, 5000, 10_000, 15_000, 20_000, 30_000, 60_000, 125_000, 250_000, 1_000_000, 5_000_000];
 
 /// The reasons in the order of [`Metrics::denials`].
-const DENIALS: [&str; 3] = ["command", "key", "channel"];
+const DENIALS: [&str; 4] = ["command", "key", "channel", "database"];
 
 /// All statistics.
 #[derive(Debug)]
@@ -104,7 +104,7 @@ pub struct Metrics {
     /// Failed AUTH and HELLO AUTH.
     pub auth_failures: Counter,
     /// Commands that were denied because of the command, a key, and a channel.
-    pub denials: [Counter; 3],
+    pub denials: [Counter; 4],
     /// Units that ended as an error because a command panicked.
     pub panics: Counter,
     /// Nanoseconds from the proposal of a unit to its reply.
@@ -185,7 +185,7 @@ impl Metrics {
             lazyfreed: Counter::new(),
             messages_lost: Counter::new(),
             auth_failures: Counter::new(),
-            denials: [Counter::new(), Counter::new(), Counter::new()],
+            denials: DENIALS.map(|_| Counter::new()),
             panics: Counter::new(),
             last_checkpoint_s: Gauge::new(),
             checkpoint_writes: Gauge::new(),

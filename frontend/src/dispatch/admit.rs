@@ -63,19 +63,27 @@ pub struct Admitted<'a>(&'a [Resolved<'a>]);
 #[derive(Clone, Copy)]
 pub struct Permit<'a>(Call<'a>);
 
+/// Checks calls in database 0. See `admit_in`.
+///
+/// # Errors
+/// The reply to the first call, if it must not run.
+pub fn admit<'a>(user: Option<&User>, calls: &'a [Resolved<'a>]) -> Result<Admitted<'a>, CmdError> {
+    admit_in(0, user, calls)
+}
+
 /// Admits the first of `calls`, and all calls after it up to the first one that the user may not run. `None` stands for
 /// a client that has not authenticated.
 ///
 /// # Errors
 /// The reply to the first call, if it must not run.
-pub fn admit<'a>(user: Option<&User>, calls: &'a [Resolved<'a>]) -> Result<Admitted<'a>, CmdError> {
+pub(crate) fn admit_in<'a>(db: u16, user: Option<&User>, calls: &'a [Resolved<'a>]) -> Result<Admitted<'a>, CmdError> {
     if user.is_some_and(User::is_unrestricted) {
         return Ok(Admitted(calls));
     }
     let user = user.map(User::stored);
     for (at, call) in calls.iter().enumerate() {
         let refusal = match call {
-            Ok(call) => refusal(user.as_deref(), call),
+            Ok(call) => refusal(db, user.as_deref(), call),
             Err(error) => Some(error.clone()),
         };
         match refusal {
@@ -87,27 +95,27 @@ pub fn admit<'a>(user: Option<&User>, calls: &'a [Resolved<'a>]) -> Result<Admit
     Ok(Admitted(calls))
 }
 
-fn refusal(user: Option<&StoredUser>, call: &Call<'_>) -> Option<CmdError> {
+fn refusal(db: u16, user: Option<&StoredUser>, call: &Call<'_>) -> Option<CmdError> {
     match user {
         None => (!call.entry.has(flag::NO_AUTH)).then_some(NOAUTH),
-        Some(user) => explain(user, call, false).map(|why| CmdError::new(format!("NOPERM {why}"))),
+        Some(user) => explain(db, user, call, false).map(|why| CmdError::new(format!("NOPERM {why}"))),
     }
 }
 
 /// Checks a call with these arguments against a user's rules. Scripts check their own calls while they run.
-pub(crate) fn check(user: &StoredUser, call: &Call<'_>, args: &[&[u8]]) -> Result<(), Denial> {
-    user.definition.check(&call.entry.meta.request(call.entry.flags, call.entry.acl, args))
+pub(crate) fn check(db: u16, user: &StoredUser, call: &Call<'_>, args: &[&[u8]]) -> Result<(), Denial> {
+    user.definition.check_in(db, &call.entry.meta.request(call.entry.flags, call.entry.acl, args))
 }
 
-fn explain(user: &StoredUser, call: &Call<'_>, is_verbose: bool) -> Option<String> {
+pub(crate) fn explain(db: u16, user: &StoredUser, call: &Call<'_>, is_verbose: bool) -> Option<String> {
     let args = slices(call.request);
-    let denial = check(user, call, &args).err()?;
+    let denial = check(db, user, call, &args).err()?;
     Some(denial.text(&user.name, denial.object(&call.entry.full_name, &args), is_verbose))
 }
 
-/// Returns why a user may not make a call, as ACL DRYRUN words it, or `None`.
+/// Returns why a user may not make a call in database 0, as ACL DRYRUN words it, or `None`.
 pub fn denial(user: &User, call: &Call<'_>) -> Option<String> {
-    explain(&user.stored(), call, true)
+    explain(0, &user.stored(), call, true)
 }
 
 impl<'a> Admitted<'a> {
@@ -236,7 +244,7 @@ mod tests {
         let open: Vec<&str> = catalog()
             .entries()
             .iter()
-            .filter(|entry| refusal(None, &Call { request: &request, entry, first_arg: 1 }).is_none())
+            .filter(|entry| refusal(0, None, &Call { request: &request, entry, first_arg: 1 }).is_none())
             .map(|entry| entry.full_name.as_str())
             .collect();
         assert_eq!(open, ["auth", "hello", "quit", "reset"]);

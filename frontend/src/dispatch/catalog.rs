@@ -147,6 +147,14 @@ impl Catalog {
         Self::extending(Vec::new(), server)
     }
 
+    /// Adds a subcommand to one of the containers.
+    pub(crate) fn with_subcommand(mut self, container: &str, sub: &'static Command<ServerHandler>) -> Self {
+        let index = self.lookup(container.as_bytes()).expect("the tables have the container").index;
+        let added = add(&mut self.entries, sub, Some(container), Code::Server);
+        self.entries[index].subcommands.push(added);
+        self
+    }
+
     fn extending(mut entries: Vec<Entry>, server: impl Iterator<Item = &'static Command<ServerHandler>>) -> Self {
         for command in server {
             // The subcommands of a container can be split between the keyspace and the server.

@@ -8,7 +8,7 @@ mod catalog;
 mod cx;
 pub mod facts;
 
-pub(crate) use admit::check;
 pub use admit::{Admitted, Call, Permit, Resolved, admit, denial, slices};
+pub(crate) use admit::{admit_in, check, explain};
 pub use catalog::{Catalog, Class, Entry};
 pub use cx::{BoxFuture, ClientCx, LaterFn, NowFn, Place, ServerCx, ServerHandler, SessionOp, ShutdownOptions, read};

@@ -19,16 +19,34 @@ const HIDDEN: u32 = flag::MAY_REPLICATE
     | flag::TOUCHES_ARBITRARY_KEYS
     | flag::RETURNS_VALUE;
 
+/// The commands and subcommands of this port that `rename-command` has left.
+fn offered<'a>(cx: &'a ServerCx<'_>) -> impl Iterator<Item = &'static Entry> + 'a {
+    catalog_of(cx).entries().iter().filter(|entry| is_offered(cx, entry))
+}
+
+fn is_offered(cx: &ServerCx<'_>, entry: &Entry) -> bool {
+    !cx.disables(entry.full_name.split('|').next().unwrap_or_default().as_bytes())
+}
+
+fn commands(cx: &ServerCx<'_>) -> Vec<&'static Entry> {
+    offered(cx).filter(|entry| !entry.is_sub).collect()
+}
+
+fn lookup(cx: &ServerCx<'_>, name: &[u8]) -> Option<&'static Entry> {
+    catalog_of(cx).lookup_full(name).filter(|entry| is_offered(cx, entry))
+}
+
 fn all(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.array(catalog_of(cx).commands().count());
-    for entry in catalog_of(cx).commands() {
+    let entries = commands(cx);
+    out.array(entries.len());
+    for entry in entries {
         write_info(catalog_of(cx), entry, out);
     }
     Ok(())
 }
 
 fn count(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.int(catalog_of(cx).commands().count() as i64);
+    out.int(commands(cx).len() as i64);
     Ok(())
 }
 
@@ -38,7 +56,7 @@ fn info(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
     }
     out.array(args.remaining());
     for name in args.rest() {
-        match catalog_of(cx).lookup_full(name) {
+        match lookup(cx, name) {
             Some(entry) => write_info(catalog_of(cx), entry, out),
             None => out.null(),
         }
@@ -47,11 +65,8 @@ fn info(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
 }
 
 fn docs(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let entries: Vec<&Entry> = if args.is_empty() {
-        catalog_of(cx).commands().collect()
-    } else {
-        args.rest().iter().filter_map(|name| catalog_of(cx).lookup_full(name)).collect()
-    };
+    let entries: Vec<&Entry> =
+        if args.is_empty() { commands(cx) } else { args.rest().iter().filter_map(|name| lookup(cx, name)).collect() };
     out.map(entries.len());
     for entry in entries {
         out.bulk(entry.full_name.as_bytes());
@@ -79,8 +94,7 @@ fn list(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
             _ => return Err(CmdError::SYNTAX),
         };
     }
-    let names: Vec<&str> =
-        catalog_of(cx).entries().iter().filter(|e| wanted(e)).map(|e| e.full_name.as_str()).collect();
+    let names: Vec<&str> = offered(cx).filter(|e| wanted(e)).map(|e| e.full_name.as_str()).collect();
     out.array(names.len());
     for name in names {
         out.bulk(name.as_bytes());

@@ -371,6 +371,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
         "acl_access_denied_cmd" => metrics.denials[0].get(),
         "acl_access_denied_key" => metrics.denials[1].get(),
         "acl_access_denied_channel" => metrics.denials[2].get(),
+        "acl_access_denied_db" => metrics.denials[3].get(),
         "idempotency_keys" => facts.cx.keyspace().idempotency_keys(),
         "client_query_buffer_limit_disconnections" => metrics.query_limit_closed.get(),
         "client_output_buffer_limit_disconnections" => metrics.output_limit_closed.get(),

@@ -41,8 +41,9 @@ use quorate_shard::process::ProcessCx;
 
 use crate::context::Shared;
 use crate::dispatch::{Catalog, ServerCx, ServerHandler, admit};
-pub use acl::configured_users;
+pub use acl::{check_disabled_commands, configured_users};
 pub(crate) use client::{check_name, idempotency_key};
+pub(crate) use sentinel::may_run_sentinel;
 
 /// The version of Redis whose commands and replies Quorate implements.
 pub const REDIS_VERSION: &str = "7.2.5";
@@ -75,23 +76,19 @@ pub fn catalog() -> &'static Catalog {
     &CATALOG
 }
 
-/// The commands of the Sentinel port: its own, and those about the connection.
+/// The commands of the Sentinel port: its own, and those about the connection that a Sentinel has, too.
 fn sentinel_catalog() -> &'static Catalog {
-    const SHARED: &[&str] = &[
-        "auth",
-        "client",
-        "command",
-        "hello",
-        "psubscribe",
-        "punsubscribe",
-        "quit",
-        "reset",
-        "subscribe",
-        "unsubscribe",
-    ];
+    const SHARED: &str = "auth client|getname client|id client|info client|kill client|list client|no-evict client|pause \
+        client|reply client|setinfo client|setname client|unblock client|unpause command hello psubscribe punsubscribe quit \
+        subscribe unsubscribe";
     static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
-        let shared = TABLES.iter().copied().flatten().filter(|command| SHARED.contains(&command.meta.name));
-        Catalog::without_keyspace(shared.chain(sentinel::TABLE))
+        let is_shared = |name: &str| SHARED.split_ascii_whitespace().any(|shared| shared == name);
+        let others = || TABLES.iter().copied().flatten();
+        let whole = others().filter(|command| is_shared(command.meta.name));
+        let subcommands = others().flat_map(|command| command.subcommands.iter().map(|sub| (command.meta.name, sub)));
+        let single = subcommands.filter(|(name, sub)| is_shared(&format!("{name}|{}", sub.meta.name)));
+        let catalog = Catalog::without_keyspace(whole.chain(sentinel::TABLE));
+        single.fold(catalog, |catalog, (container, sub)| catalog.with_subcommand(container, sub))
     });
     &CATALOG
 }

@@ -139,7 +139,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             group: Group::Server,
             complexity: "O(N) for the N bytes of the changes",
             arity: -3,
-            flags: flag::ADMIN | flag::BLOCKING | flag::NOSCRIPT | flag::NO_MULTI,
+            flags: flag::ADMIN | flag::BLOCKING | flag::NOSCRIPT | flag::NO_MULTI | flag::READS_ALL_KEYS,
             args: &[
                 Arg::string("id"),
                 Arg::int("index"),

@@ -4,18 +4,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_keyspace::args::Args;
+use quorate_keyspace::acl::{Definition, Request};
+use quorate_keyspace::args::{Args, is};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::spec::{Command, Group, Meta, flag};
+use quorate_keyspace::spec::{Command, Group, Meta, acl, flag};
 use quorate_shard::process::{ProcessCx, node_id};
 use quorate_shard::roster::Listed;
 
-use super::REDIS_VERSION;
 use super::group::refused;
+use super::{REDIS_VERSION, catalog_of};
 use crate::context::LOADING;
 use crate::dispatch::facts::host_port;
-use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, SessionOp};
+use crate::dispatch::{BoxFuture, NowFn, Place, ServerCx, ServerHandler, SessionOp};
 use crate::sentinel::Topology;
 
 const NO_MASTER: CmdError = CmdError::fixed("ERR No such master with that name");
@@ -24,9 +25,48 @@ const NOT_NEEDED: CmdError = CmdError::fixed(
      member' to add or remove members, and the settings that begin with 'sentinel-'",
 );
 const NEEDS_PASSWORD: CmdError = CmdError::fixed(
-    "ERR SENTINEL FAILOVER needs a password on this port, and nothing was changed: set 'sentinel-requirepass', or send \
-     FAILOVER to the leader",
+    "ERR SENTINEL FAILOVER needs a password on this port, and nothing was changed: authenticate as a user that may run \
+     it, set 'sentinel-requirepass', or send FAILOVER to the leader",
 );
+const NO_TRACKING: CmdError = CmdError::fixed("ERR the Sentinel port has no keys to track: use the client port");
+
+/// The subcommands of SENTINEL in Redis and Valkey. ACL rules can name them.
+pub(super) const SUBCOMMANDS: [&str; 25] = [
+    "ckquorum",
+    "config",
+    "debug",
+    "failover",
+    "flushconfig",
+    "get-master-addr-by-name",
+    "get-primary-addr-by-name",
+    "help",
+    "info-cache",
+    "is-master-down-by-addr",
+    "is-primary-down-by-addr",
+    "master",
+    "masters",
+    "monitor",
+    "myid",
+    "pending-scripts",
+    "primaries",
+    "primary",
+    "remove",
+    "replicas",
+    "reset",
+    "sentinels",
+    "set",
+    "simulate-failure",
+    "slaves",
+];
+const CATEGORIES: u32 = acl::ADMIN | acl::DANGEROUS | acl::SLOW;
+
+/// Whether a user may run at least one subcommand of SENTINEL.
+pub(crate) fn may_run_sentinel(user: &Definition) -> bool {
+    SUBCOMMANDS.iter().any(|sub| {
+        let args: [&[u8]; 2] = [b"sentinel", sub.as_bytes()];
+        user.check(&Request { args: &args, flags: 0, categories: CATEGORIES, keys: Vec::new() }).is_ok()
+    })
+}
 
 type Fields = Vec<(&'static str, String)>;
 
@@ -113,7 +153,7 @@ fn sentinel<'a>(
                 out.simple(&format!("OK {usable} usable Sentinels. Quorum and failover authorization can be reached"));
             }
             ("myid", []) => out.bulk(process.facts().node_id.as_bytes()),
-            ("failover", [_]) if !cx.users.has_password() => return Err(NEEDS_PASSWORD),
+            ("failover", [_]) if cx.caller.is_none_or(|client| cx.is_anonymous(client)) => return Err(NEEDS_PASSWORD),
             ("failover", [name]) => failover(process, &named(name).await?, out).await?,
             ("pending-scripts", []) => out.array(0),
             ("help", []) => out.help("SENTINEL", HELP),
@@ -143,7 +183,7 @@ const HELP: &[&str] = &[
     "CKQUORUM <name>",
     "    Check that a majority of the voters responds.",
     "FAILOVER <name>",
-    "    Transfer leadership to another voter. Needs 'sentinel-requirepass'.",
+    "    Transfer leadership to another voter. Needs a password.",
     "GET-MASTER-ADDR-BY-NAME <name>",
     "    Return the host and the port of the leader.",
     "MASTER <name>, MASTERS",
@@ -268,16 +308,65 @@ fn publish(_cx: &ServerCx<'_>, _args: &mut Args<'_>, _out: &mut ReplyBuf) -> Res
     Err(CmdError::fixed("ERR only the member publishes on the Sentinel port: use the client port"))
 }
 
+/// Keeps no state. rueidis sends `ON OPTIN` to every Sentinel, and fails on an error; that form asks for no keys.
+fn tracking(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    match args.rest() {
+        [off] if is(off, "off") => out.ok(),
+        [on, mode] if is(on, "on") && is(mode, "optin") => out.ok(),
+        _ => return Err(NO_TRACKING),
+    }
+    Ok(())
+}
+
+fn client_help(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let subs =
+        catalog_of(cx).entries().iter().filter(|sub| sub.full_name.starts_with("client|") && sub.meta.name != "help");
+    let lines: Vec<_> =
+        subs.flat_map(|sub| [sub.meta.name.to_uppercase(), format!("    {}", sub.meta.summary)]).collect();
+    out.help("CLIENT", &lines.iter().map(String::as_str).collect::<Vec<_>>());
+    Ok(())
+}
+
 /// The context of this port is always loading, so each command needs that flag.
-const fn row(name: &'static str, arity: i32, summary: &'static str, handler: ServerHandler) -> Command<ServerHandler> {
-    let meta = Meta { name, summary, arity, group: Group::Server, flags: flag::LOADING | flag::STALE, ..Meta::BASE };
+const fn row(
+    name: &'static str,
+    arity: i32,
+    acl: u32,
+    summary: &'static str,
+    handler: ServerHandler,
+) -> Command<ServerHandler> {
+    let meta =
+        Meta { name, summary, arity, acl, group: Group::Server, flags: flag::LOADING | flag::STALE, ..Meta::BASE };
     Command { meta, handler, subcommands: &[] }
 }
 
+const fn now(run: NowFn) -> ServerHandler {
+    ServerHandler::Now(Place::Here, run)
+}
+
 pub(super) static TABLE: &[Command<ServerHandler>] = &[
-    row("info", -1, "Returns the state of this Sentinel.", ServerHandler::Later(Place::Here, info)),
-    row("ping", -1, "Returns PONG, or the argument if there is one.", ServerHandler::Session(SessionOp::Ping)),
-    row("publish", 3, "Fails: only the member publishes here.", ServerHandler::Now(Place::Here, publish)),
-    row("role", 1, "Returns the names of the services.", ServerHandler::Now(Place::Here, role)),
-    row("sentinel", -2, "Describes the leader and the other members.", ServerHandler::Later(Place::Here, sentinel)),
+    Command {
+        subcommands: &[
+            row("help", 2, acl::CONNECTION, "Lists the subcommands with a description of each.", now(client_help)),
+            row("tracking", -3, acl::CONNECTION, "Accepts only OFF and ON OPTIN, without effect.", now(tracking)),
+        ],
+        ..row("client", -2, 0, "Container for client connection commands.", ServerHandler::Container)
+    },
+    row("info", -1, acl::DANGEROUS, "Returns the state of this Sentinel.", ServerHandler::Later(Place::Here, info)),
+    row(
+        "ping",
+        -1,
+        acl::CONNECTION | acl::FAST,
+        "Returns PONG, or the argument if there is one.",
+        ServerHandler::Session(SessionOp::Ping),
+    ),
+    row("publish", 3, acl::PUBSUB | acl::FAST, "Fails: only the member publishes here.", now(publish)),
+    row("role", 1, acl::ADMIN | acl::DANGEROUS | acl::FAST, "Returns the names of the services.", now(role)),
+    row(
+        "sentinel",
+        -2,
+        CATEGORIES,
+        "Describes the leader and the other members.",
+        ServerHandler::Later(Place::Here, sentinel),
+    ),
 ];

@@ -52,6 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn may_know_later(&self, request: &Command) -> bool {
         self.shared.ready().is_some_and(|groups| !groups.main().engine().known(View::is_created))
             && catalog_of(&self.shared).call(request, LEVEL).is_ok()
+            && !self.shared.disables(&request[0])
     }
 
     /// Whether a command with any of these flags is queued for EXEC.

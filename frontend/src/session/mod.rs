@@ -25,6 +25,7 @@ mod replica;
 mod routing;
 mod runs;
 mod scripts;
+mod sentinel;
 mod socket;
 mod subscribe;
 mod tracking;
@@ -54,7 +55,9 @@ pub use crate::connection::registry;
 use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
 pub use crate::context::{LOADING, Shared, WritingScripts};
-use crate::dispatch::{Admitted, Class, ClientCx, Permit, Place, Resolved, ServerCx, SessionOp, admit, slices};
+use crate::dispatch::{
+    Admitted, Class, ClientCx, Entry, Permit, Place, Resolved, ServerCx, SessionOp, admit_in, slices,
+};
 use crate::server::catalog_of;
 use crate::tenants;
 use gate::is_of_http;
@@ -77,6 +80,10 @@ const BATCH_BYTES: usize = 1 << 20;
 const SENTINEL_BULK_BYTES: usize = 1024;
 /// Maximum number of arguments, and of a connection's subscriptions, on the Sentinel port.
 const SENTINEL_ITEMS: usize = 64;
+/// Maximum size of a subscription's name there. Those of all events are shorter.
+const SENTINEL_NAME_BYTES: usize = 64;
+/// Maximum size of a reply to CLIENT or COMMAND there, for a client without a password.
+const SENTINEL_REPLY_BYTES: usize = 64 << 10;
 /// Replies are sent once they reach this size, even in the middle of a batch.
 const FLUSH_BYTES: usize = ANSWER_BYTES;
 /// Maximum number of reads under one acquisition of the lock.
@@ -220,7 +227,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Parses complete commands up to the size of a batch. Returns a protocol error as its reply.
     fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
         let mut bytes = 0;
-        while batch.len() < BATCH_COMMANDS && bytes < BATCH_BYTES {
+        let commands = if self.shared.watched.is_some() { SENTINEL_ITEMS } else { BATCH_COMMANDS };
+        while batch.len() < commands && bytes < BATCH_BYTES {
             let (max_bulk_bytes, max_args) = match self.shared.watched {
                 Some(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
                 None => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
@@ -258,7 +266,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.socket.send_waiting_notices(self.state.proto).await?;
         }
         let (level, catalog) = (self.shared.level(), catalog_of(&self.shared));
-        let calls: SmallVec<[Resolved<'_>; 16]> = batch.iter().map(|request| catalog.call(request, level)).collect();
+        let calls: SmallVec<[Resolved<'_>; 16]> = batch
+            .iter()
+            .map(|request| match self.shared.disables(&request[0]) {
+                true => Err(CmdError::unknown_command(&slices(request))),
+                false => catalog.call(request, level),
+            })
+            .collect();
         let mut at = 0;
         while at < calls.len() && !self.state.closing && !self.client.must_leave() {
             if self.shared.clients.has_pause()
@@ -309,7 +323,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
             // Notices may be sent while the next command waits, and must not overtake replies.
             let listens = self.client.mailbox.in_use() && self.state.reply == ReplyMode::On;
-            if self.out.bytes().len() >= FLUSH_BYTES || listens {
+            if self.out.bytes().len() >= FLUSH_BYTES || listens || self.shared.watched.is_some() {
                 self.flush().await?;
             }
         }
@@ -357,7 +371,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         // CLIENT CACHING applies to exactly one command.
         let end = if self.state.caching { 1 } else { self.run_end(self.within_shard(calls), class) };
-        admit(self.state.user.as_deref(), &calls[..end]).ok()
+        admit_in(self.state.db, self.state.user.as_deref(), &calls[..end]).ok()
     }
 
     /// Runs a single command in any state of the connection.
@@ -393,11 +407,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !self.follow_users() {
             return;
         }
-        let admitted = match admit(self.state.user.as_deref(), std::slice::from_ref(call)) {
+        let db = self.state.multi.as_ref().map_or(self.state.db, |multi| multi.db);
+        let admitted = match admit_in(db, self.state.user.as_deref(), std::slice::from_ref(call)) {
             Ok(admitted) => admitted,
             Err(_) if self.finds_newer_users().await => return self.unanswered = 1,
             Err(error) => {
-                self.log_denial(resolved, &entry.full_name);
+                self.log_denial(db, resolved, &entry.full_name);
                 return self.refuse(request, &error, Some(entry));
             }
         };
@@ -624,8 +639,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Some(op) => self.session_op(op, permit).await,
             None if permit.entry.concerns_client() => {
                 self.show_state(Some(&permit.entry.full_name), self.unread[0]);
+                let limit = self.bound_reply(permit.entry);
                 let (shared, client) = (&*self.shared, &*self.client);
-                permit
+                let done = permit
                     .run_for(&mut ClientCx {
                         shared,
                         client,
@@ -633,7 +649,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                         state: &mut self.state,
                         out: &mut self.out,
                     })
-                    .await
+                    .await;
+                self.end_bound(limit).and(done)
             }
             None => self.server_command(permit).await,
         };
@@ -687,15 +704,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let (shared, client, shard) = (self.shared.clone(), self.client.clone(), self.route.shard().cloned());
         let cx = ServerCx::new(&shared, Some(&client), self.state.db, &permit).in_shard(shard.as_ref());
         let notices = self.may_notify(Take::All);
-        // Some commands have a long reply to each argument.
-        self.out.bound(self.out.written().saturating_add(LARGEST));
+        let limit = self.bound_reply(permit.entry);
         let done = if permit.entry.blocks() && !self.state.in_exec {
             self.server_blocking_call(permit, &cx).await
         } else {
             self.socket.meanwhile(notices, permit.run(&cx, &mut self.out)).await
         };
+        self.end_bound(limit).and(done)
+    }
+
+    /// Limits the next reply, because some commands have a long one to each argument or connection. Returns the limit.
+    fn bound_reply(&mut self, entry: &Entry) -> usize {
+        let limit = if entry.is_sub && self.shared.is_anonymous(&self.client) { SENTINEL_REPLY_BYTES } else { LARGEST };
+        self.out.bound(self.out.written().saturating_add(limit));
+        limit
+    }
+
+    fn end_bound(&mut self, limit: usize) -> Result<(), CmdError> {
         self.out.bound(usize::MAX);
-        if self.out.take_overflow().is_some() { Err(CmdError::reply_too_large(LARGEST)) } else { done }
+        self.out.take_overflow().map_or(Ok(()), |_| Err(CmdError::reply_too_large(limit)))
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_keyspace::reply::Proto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::{SENTINEL_ITEMS, Session};
+use super::{SENTINEL_ITEMS, SENTINEL_NAME_BYTES, Session};
 use crate::dispatch::{Admitted, Call, Entry, SessionOp};
 
 /// How long PUBLISH waits for the revision of the client's last transaction.
@@ -65,6 +65,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let (before, mut added) = (self.state.subscriptions[kind as usize], Vec::new());
         if self.shared.watched.is_some() && before + names.len() > SENTINEL_ITEMS {
             return Err(CmdError::new(TooManyTopics.to_string()));
+        }
+        if self.shared.watched.is_some() && names.iter().any(|name| name.len() > SENTINEL_NAME_BYTES) {
+            return Err(CmdError::fixed(
+                "ERR no event of the Sentinel port has so long a name; nothing was subscribed",
+            ));
         }
         for name in names {
             // A slice would keep the whole request in memory.

@@ -25,7 +25,7 @@ use super::idempotency::sets_key;
 use super::routing::Target;
 use super::{Session, split_replies};
 use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
-use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit, slices};
+use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit_in, slices};
 use crate::server::{catalog, idempotency_key};
 
 /// The revision of keys watched while the data is loading. No key ever has it, so EXEC returns null and the client
@@ -41,6 +41,7 @@ fn denied_since(denial: &CmdError) -> CmdError {
     let reason = match denial.text().strip_prefix("NOPERM No permissions to access a ") {
         Some("key") => "no permission to touch the specified keys",
         Some(_) => "no permission to access one of the channels used as arguments",
+        None if denial.text().ends_with("access database") => "no permission to access the database",
         None => "no permission to execute the command or subcommand",
     };
     CmdError::new(format!(
@@ -154,9 +155,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// The rules may have changed since a command was queued.
-    fn admit_queued<'c>(&self, call: &'c Resolved<'c>) -> Result<Admitted<'c>, CmdError> {
-        let admitted = admit(self.state.user.as_deref(), std::slice::from_ref(call)).map_err(|denial| {
-            let _ = call.as_ref().inspect(|call| self.log_denial(call, "exec"));
+    fn admit_queued<'c>(&self, db: u16, call: &'c Resolved<'c>) -> Result<Admitted<'c>, CmdError> {
+        let admitted = admit_in(db, self.state.user.as_deref(), std::slice::from_ref(call)).map_err(|denial| {
+            let _ = call.as_ref().inspect(|call| self.log_denial(db, call, "exec"));
             denied_since(&denial)
         })?;
         match admitted.first().entry.session_op() {
@@ -174,7 +175,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             .queued
             .iter()
             .zip(&calls)
-            .map(|(queued, call)| Step { db: queued.db, resolved: call, call: self.admit_queued(call) })
+            .map(|(queued, call)| Step { db: queued.db, resolved: call, call: self.admit_queued(queued.db, call) })
             .collect();
         // Messages that the transaction publishes come after its reply.
         let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
@@ -322,7 +323,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 return self.out.error("ERR the connection is being closed, so this command has not run");
             }
             self.steer(call);
-            match self.admit_queued(call) {
+            match self.admit_queued(self.state.db, call) {
                 Ok(admitted) => self.local(admitted).await,
                 Err(denied) => self.out.fail(&denied),
             }

@@ -21,11 +21,17 @@ use crate::dispatch::{Call, Class, Entry, SessionOp, check, slices};
 use crate::revocation::is_revoked;
 use crate::tenants::{Named, resolve};
 
-const WRONG_PASSWORD: CmdError = CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
+pub(super) const WRONG_PASSWORD: CmdError =
+    CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
 
-const TOO_MANY_ATTEMPTS: CmdError = CmdError::fixed(
+pub(super) const TOO_MANY_ATTEMPTS: CmdError = CmdError::fixed(
     "ERR Too many failed authentication attempts from this address; the password was not checked. Try again in a few \
      seconds",
+);
+
+const NO_PASSWORD: CmdError = CmdError::fixed(
+    "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is \
+     correct?",
 );
 
 const IN_TRANSACTION: CmdError = CmdError::fixed("ERR AUTH cannot select another tenant inside a transaction");
@@ -151,10 +157,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Records in ACL LOG that the user may not make a call, if that is so. `running` is the command that the client has sent.
-    pub(super) fn log_denial(&self, call: &Call<'_>, running: &'static str) {
+    pub(super) fn log_denial(&self, db: u16, call: &Call<'_>, running: &'static str) {
         let Some(user) = &self.state.user else { return };
         let args = slices(call.request);
-        if let Err(denial) = check(&user.stored(), call, &args) {
+        if let Err(denial) = check(db, &user.stored(), call, &args) {
             self.log(
                 &self.shared,
                 denial.reason(),
@@ -186,6 +192,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         name: &[u8],
         password: &[u8],
     ) -> Result<(), CmdError> {
+        if let Some(member) = self.shared.watched.clone() {
+            // Without `sentinel-requirepass`, the port's own user accepts any password.
+            let open = self.shared.default_login().filter(|_| name == DEFAULT.as_bytes());
+            let login =
+                Box::pin(self.sentinel_login(&member, name, password)).await.or_else(|error| open.ok_or(error))?;
+            self.log_in(Some(login));
+            return Ok(());
+        }
         let Named::User(shared, name) = resolve(&self.port, name) else { return Err(LOADING) };
         let (users, client, stays) = (&shared.users, self.client.clone(), Arc::ptr_eq(&shared, &self.shared));
         if !stays && self.state.in_exec {
@@ -253,16 +267,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 let name = format!("{}.{DEFAULT}", self.shared.tenant_name());
                 self.check_password(call, name.as_bytes(), password).await?;
             }
+            [password] if self.shared.watched.is_some() && !self.shared.users.has_password() => {
+                let member = self.shared.watched.clone().ok_or(LOADING)?;
+                let login = Box::pin(self.sentinel_login(&member, DEFAULT.as_bytes(), password)).await;
+                // Clients that send their password to every Sentinel tolerate only this error.
+                self.log_in(Some(login.map_err(|_| NO_PASSWORD)?));
+            }
             [password] => {
                 if !self.shared.users.has_password() && self.has_users() {
                     // Another member may have set one a moment ago.
                     let _ = timeout(self.shared.settings.election_timeout().0, Box::pin(self.catch_up())).await;
                 }
                 if !self.shared.users.has_password() {
-                    return Err(CmdError::fixed(
-                        "ERR AUTH <password> called without any password configured for the default user. Are you \
-                         sure your configuration is correct?",
-                    ));
+                    return Err(NO_PASSWORD);
                 }
                 self.check_password(call, DEFAULT.as_bytes(), password).await?;
             }

@@ -3,10 +3,12 @@
 //! Definitions are replicated state, and scripts check their calls against them. So the meaning of a rule belongs to a feature
 //! level. Rules name commands and categories; no command table is needed to evaluate them.
 
+mod databases;
 mod selector;
 
 pub use self::selector::{Denial, Request, Selector};
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level::{self, Level};
 
 /// The name of the user that exists in every group.
 pub const DEFAULT: &str = "default";
@@ -205,14 +207,27 @@ impl Definition {
         self.selectors.iter().any(Selector::permits_everything)
     }
 
-    /// Checks a call. If no selector permits it, the denial is that of the selector that has got furthest.
+    /// The feature level that a group needs to store this definition.
+    pub fn required_level(&self) -> Level {
+        if self.selectors.iter().any(Selector::has_newer_rules) { level::NEWER_RULES } else { level::USERS }
+    }
+
+    /// [`Definition::check_in`] for database 0.
     ///
     /// # Errors
     /// The denial.
     pub fn check(&self, request: &Request<'_>) -> Result<(), Denial> {
+        self.check_in(0, request)
+    }
+
+    /// Checks a call in a database. If no selector permits it, the denial is that of the selector that has got furthest.
+    ///
+    /// # Errors
+    /// The denial.
+    pub fn check_in(&self, db: u16, request: &Request<'_>) -> Result<(), Denial> {
         let mut furthest = Denial::Command;
         for selector in &self.selectors {
-            match selector.check(request) {
+            match selector.check(db, request) {
                 Ok(()) => return Ok(()),
                 Err(denial) => furthest = furthest.max(denial),
             }
@@ -221,8 +236,8 @@ impl Definition {
     }
 
     /// Whether a call may read keys that it does not name.
-    pub(crate) fn permits_any_read(&self, request: &Request<'_>) -> bool {
-        self.selectors.iter().any(|selector| selector.reads_all_keys() && selector.check(request).is_ok())
+    pub(crate) fn permits_any_read(&self, db: u16, request: &Request<'_>) -> bool {
+        self.selectors.iter().any(|selector| selector.reads_all_keys() && selector.check(db, request).is_ok())
     }
 
     /// Whether the user may read a key with any command.
@@ -246,16 +261,17 @@ impl Denial {
     pub fn reason(self) -> &'static str {
         match self {
             Denial::Command => "command",
+            Denial::Database(_) => "database",
             Denial::Key(_) => "key",
             Denial::Channel(_) => "channel",
         }
     }
 
-    /// The full name of the command, or the key or channel that was denied.
+    /// The full name of the command, or the database, key or channel that was denied.
     pub fn object<'a>(self, command: &'a str, args: &[&'a [u8]]) -> &'a [u8] {
         match self {
-            Denial::Command => command.as_bytes(),
-            Denial::Key(at) | Denial::Channel(at) => args[at],
+            Denial::Command | Denial::Database(0) => command.as_bytes(),
+            Denial::Database(at) | Denial::Key(at) | Denial::Channel(at) => args[at],
         }
     }
 
@@ -264,6 +280,8 @@ impl Denial {
         let (user, object, reason) = (CmdError::shown(user), CmdError::shown(object), self.reason());
         match self {
             Denial::Command => format!("User {user} has no permissions to run the '{object}' command"),
+            Denial::Database(_) if is_verbose => format!("User {user} has no permissions to access database {object}"),
+            Denial::Database(_) => "No permissions to access database".to_owned(),
             _ if is_verbose => format!("User {user} has no permissions to access the '{object}' {reason}"),
             _ => format!("No permissions to access a {reason}"),
         }

@@ -1,11 +1,16 @@
 //! A selector: commands, together with the keys and channels on which they may run.
 
+use super::databases::Databases;
 use super::{Named, RuleError, Vocabulary, has_spaces};
 use crate::base::flags::{acl, flag, key};
 use crate::base::glob;
 
 const READ: u8 = 1;
 const WRITE: u8 = 2;
+
+/// Categories of Redis 8.8 and of its modules. They have no commands here.
+const ABSENT_CATEGORIES: [&str; 9] =
+    ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
 /// A call, as far as permissions concern it.
 pub struct Request<'a> {
@@ -37,6 +42,8 @@ impl Request<'_> {
 pub enum Denial {
     /// Because of the command.
     Command,
+    /// Because of the database in this argument; 0: because of one that the call does not name.
+    Database(usize),
     /// Because of the key in this argument.
     Key(usize),
     /// Because of the channel in this argument.
@@ -47,6 +54,8 @@ pub enum Denial {
 enum Target {
     /// One of the [`acl`] bits.
     Category(u32),
+    /// One of [`ABSENT_CATEGORIES`].
+    AbsentCategory(&'static str),
     /// A command, with a subcommand or a first argument if the rule names one. In lower case.
     Command(Vec<u8>, Option<Vec<u8>>),
 }
@@ -56,7 +65,8 @@ impl Target {
         let lookup = |name: &[u8]| (vocabulary.lookup)(name).ok_or(RuleError::UnknownName);
         if let Some(name) = name.strip_prefix(b"@") {
             let found = acl::NAMES.iter().find(|(_, known)| known.as_bytes() == name);
-            return found.map(|(bit, _)| Self::Category(*bit)).ok_or(RuleError::UnknownName);
+            let absent = ABSENT_CATEGORIES.into_iter().find(|known| known.as_bytes() == name).map(Self::AbsentCategory);
+            return found.map(|(bit, _)| Self::Category(*bit)).or(absent).ok_or(RuleError::UnknownName);
         }
         let Some(bar) = name.iter().rposition(|byte| *byte == b'|') else {
             return lookup(name).map(|_| Self::Command(name.to_vec(), None));
@@ -76,6 +86,7 @@ impl Target {
         let is = |at: usize, name: &[u8]| request.args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name));
         match self {
             Self::Category(bit) => request.categories & bit != 0,
+            Self::AbsentCategory(_) => false,
             Self::Command(name, argument) => is(0, name) && argument.as_ref().is_none_or(|argument| is(1, argument)),
         }
     }
@@ -91,6 +102,7 @@ impl Target {
                 let name = acl::NAMES.iter().find(|(known, _)| known == bit).map_or("", |(_, name)| name);
                 format!("@{name}").into_bytes()
             }
+            Self::AbsentCategory(name) => format!("@{name}").into_bytes(),
             Self::Command(name, None) => name.clone(),
             Self::Command(name, Some(argument)) => [&name[..], b"|", argument].concat(),
         }
@@ -108,6 +120,8 @@ pub struct Selector {
     keys: Option<Vec<(u8, Vec<u8>)>>,
     /// `None`: all channels.
     channels: Option<Vec<Vec<u8>>>,
+    /// `None`: all databases.
+    databases: Option<Databases>,
 }
 
 impl Selector {
@@ -117,11 +131,12 @@ impl Selector {
             commands: Vec::new(),
             keys: Some(Vec::new()),
             channels: (!all_channels).then(Vec::new),
+            databases: None,
         }
     }
 
     pub(super) fn everything() -> Self {
-        Self { all_commands: true, commands: Vec::new(), keys: None, channels: None }
+        Self { all_commands: true, commands: Vec::new(), keys: None, channels: None, databases: None }
     }
 
     pub(super) fn apply(&mut self, rule: &[u8], vocabulary: Vocabulary<'_>) -> Result<(), RuleError> {
@@ -130,6 +145,9 @@ impl Selector {
             b"resetkeys" => self.keys = Some(Vec::new()),
             b"allchannels" | b"&*" => self.channels = None,
             b"resetchannels" => self.channels = Some(Vec::new()),
+            b"alldbs" => self.databases = None,
+            b"resetdbs" => self.databases = Some(Databases::default()),
+            [b'd', b'b', b'=', list @ ..] => self.databases = Some(Databases::parse(list)?),
             b"allcommands" | b"+@all" => (self.all_commands, self.commands) = (true, Vec::new()),
             b"nocommands" | b"-@all" => (self.all_commands, self.commands) = (false, Vec::new()),
             [b'~' | b'%', ..] => self.add_keys(rule)?,
@@ -194,20 +212,36 @@ impl Selector {
         channels.iter().map(|pattern| [b"&", &pattern[..]].concat()).collect()
     }
 
+    /// The rule about databases, unless all are permitted.
+    pub fn database_rule(&self) -> Option<Vec<u8>> {
+        self.databases.as_ref().map(Databases::rule)
+    }
+
     pub(super) fn rules(&self) -> Vec<Vec<u8>> {
         let reset = self.channels.iter().map(|_| b"resetchannels".to_vec()).collect();
-        [self.key_rules(), reset, self.channel_rules(), self.command_rules()].concat()
+        let databases = self.database_rule().into_iter().collect();
+        [self.key_rules(), reset, self.channel_rules(), databases, self.command_rules()].concat()
+    }
+
+    pub(super) fn has_newer_rules(&self) -> bool {
+        self.databases.is_some() || self.commands.iter().any(|(_, target)| matches!(target, Target::AbsentCategory(_)))
     }
 
     pub(super) fn permits_everything(&self) -> bool {
         let denies_none = self.all_commands && self.commands.iter().all(|(permits, _)| *permits);
-        denies_none && self.keys.is_none() && self.channels.is_none()
+        denies_none && self.keys.is_none() && self.channels.is_none() && self.databases.is_none()
     }
 
-    pub(super) fn check(&self, request: &Request<'_>) -> Result<(), Denial> {
+    pub(super) fn check(&self, db: u16, request: &Request<'_>) -> Result<(), Denial> {
         let rule = self.commands.iter().rfind(|(_, target)| target.covers(request));
         if request.flags & flag::NO_AUTH == 0 && !rule.map_or(self.all_commands, |(permits, _)| *permits) {
             return Err(Denial::Command);
+        }
+        if request.flags & flag::READS_ALL_KEYS != 0 && !self.may_read_everything(request) {
+            return Err(Denial::Command);
+        }
+        if let Some(databases) = &self.databases {
+            databases.check(db, request)?;
         }
         for (at, flags) in &request.keys {
             let reads = if flags & key::ACCESS == 0 { 0 } else { READ };
@@ -221,6 +255,15 @@ impl Selector {
             .find(|at| !self.permits_channel(request.args[*at], are_patterns))
             .map(Denial::Channel)
             .map_or(Ok(()), Err)
+    }
+
+    /// A grant by name or through `@admin` overrides the rules about keys and databases. A wider category, such as
+    /// `@blocking`, was not meant to.
+    fn may_read_everything(&self, request: &Request<'_>) -> bool {
+        let is_wider = |target: &Target| matches!(target, Target::Category(bit) if *bit != acl::ADMIN);
+        let rule =
+            self.commands.iter().rfind(|(permits, target)| target.covers(request) && !(*permits && is_wider(target)));
+        rule.map_or(self.all_commands, |(permits, _)| *permits) || self.reads_all_keys() && self.databases.is_none()
     }
 
     fn permits_key(&self, key: &[u8], needed: u8) -> bool {
@@ -249,6 +292,7 @@ impl Selector {
         let channels: u64 = request.channels().0.map(steps).sum();
         let [key_rules, channel_rules] =
             [self.keys.as_ref().map_or(0, Vec::len), self.channels.as_ref().map_or(0, Vec::len)].map(|len| len as u64);
-        self.commands.len() as u64 + keys * key_rules + channels * channel_rules
+        let databases = self.databases.as_ref().map_or(0, |_| request.args.len() as u64);
+        self.commands.len() as u64 + databases + keys * key_rules + channels * channel_rules
     }
 }

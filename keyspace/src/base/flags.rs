@@ -35,6 +35,8 @@ pub mod flag {
     pub const UNMARKED: u32 = 1 << 26;
     /// Not shown in COMMAND INFO: the read does not count as a use of its keys.
     pub const NO_TOUCH: u32 = 1 << 27;
+    /// Not shown in COMMAND INFO: the reply has the values of all databases, whatever their keys.
+    pub const READS_ALL_KEYS: u32 = 1 << 28;
 
     /// The names in COMMAND INFO, in Redis' order.
     pub static NAMES: &[(u32, &str)] = &[

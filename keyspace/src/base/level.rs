@@ -90,3 +90,9 @@ pub(crate) const STAGED_SCRIPTS: Level = 5;
 
 /// From this level on, the change log omits strings that GEORADIUS names as a destination but does not replace.
 pub(crate) const RECORDED_DESTINATIONS: Level = 5;
+
+/// From this level on, a user's rules can restrict databases, and name categories that only Redis has.
+pub(crate) const NEWER_RULES: Level = 5;
+
+/// From this level on, a group has a list of commands that its scripts cannot call.
+pub const DISABLED_COMMANDS: Level = 5;

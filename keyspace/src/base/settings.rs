@@ -1,8 +1,14 @@
 //! Settings that influence replies. They are part of the group's state: `CONFIG SET` changes them through a log entry.
 //! The caller validates the values before.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
+
+/// Followed by a command's name in lower case, this is a setting. While it is 1, scripts cannot call the command.
+const DISABLE: &str = "disable:";
 
 /// A setting: its name in redis.conf, its alias, its default, and the feature level that it needs.
 struct Spec {
@@ -83,6 +89,8 @@ pub enum Setting {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     values: [i64; SPECS.len()],
+    /// The names of the settings that begin with [`DISABLE`] and are 1.
+    disabled: Arc<BTreeSet<String>>,
 }
 
 impl Default for Settings {
@@ -91,7 +99,7 @@ impl Default for Settings {
         for (value, spec) in values.iter_mut().zip(&SPECS) {
             *value = spec.default;
         }
-        Self { values }
+        Self { values, disabled: Arc::default() }
     }
 }
 
@@ -131,19 +139,41 @@ impl Settings {
         Self::find(name).map_or(0, |at| SPECS[at].level)
     }
 
+    /// The commands that scripts cannot call, in lower case.
+    pub fn disabled_commands(&self) -> impl Iterator<Item = &str> {
+        self.disabled.iter().map(|name| &name[DISABLE.len()..])
+    }
+
+    /// The names and values to set, so that exactly these commands are disabled. They need [`level::DISABLED_COMMANDS`].
+    pub fn changes_to_disable(&self, commands: &[String]) -> Vec<(String, i64)> {
+        let wanted: BTreeSet<String> = commands.iter().map(|command| format!("{DISABLE}{command}")).collect();
+        wanted.symmetric_difference(&self.disabled).map(|name| (name.clone(), wanted.contains(name).into())).collect()
+    }
+
+    #[inline]
+    pub(crate) fn disables(&self, command: &[u8]) -> bool {
+        self.disabled_commands().any(|name| command.eq_ignore_ascii_case(name.as_bytes()))
+    }
+
     /// Changes a setting. Fails for an unknown one, because the member must not continue without it.
     pub(crate) fn set(&mut self, name: &str, value: i64) -> Result<(), Corrupt> {
+        if name.starts_with(DISABLE) {
+            let disabled = Arc::make_mut(&mut self.disabled);
+            _ = if value == 0 { disabled.remove(name) } else { disabled.insert(name.to_owned()) };
+            return Ok(());
+        }
         let at = Self::find(name).ok_or(Corrupt::Unknown { what: "setting" })?;
         self.values[at] = value;
         Ok(())
     }
 
     /// The settings that differ from their defaults, for the header of a view.
-    pub(crate) fn changed(&self) -> impl Iterator<Item = (&'static str, i64)> + '_ {
+    pub(crate) fn changed(&self) -> impl Iterator<Item = (&str, i64)> {
         SPECS
             .iter()
             .zip(&self.values)
             .filter(|(spec, value)| spec.default != **value)
             .map(|(spec, value)| (spec.name, *value))
+            .chain(self.disabled.iter().map(|name| (&name[..], 1)))
     }
 }

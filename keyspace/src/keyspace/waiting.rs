@@ -82,7 +82,7 @@ impl KeyspaceState {
     fn permits(&self, call: &Call<'_>) -> bool {
         match self.user_of(&call.admission) {
             Ok(Some(user)) if user.revision > call.admission.version => commands::lookup_full(&call.args)
-                .is_ok_and(|(command, _)| user.definition.check(&command.request(&call.args)).is_ok()),
+                .is_ok_and(|(command, _)| user.definition.check_in(call.db, &command.request(&call.args)).is_ok()),
             user => user.is_ok(),
         }
     }

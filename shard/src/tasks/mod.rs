@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_keyspace::settings::Settings as GroupSettings;
-use quorate_keyspace::{Admission, View, encode_create_unit, encode_level_unit, encode_setting_unit};
+use quorate_keyspace::{Admission, View, encode_create_unit, encode_level_unit, encode_setting_unit, level};
 use quorate_raft::{NodeError, Spawner, spawn};
 use tokio::sync::MutexGuard;
 use tokio::task::JoinHandle;
@@ -160,11 +161,24 @@ pub(crate) async fn init_keyspace(
             sleep(RETRY_PAUSE).await;
         }
     }
+    share_disabled_commands(process, executor).await;
     if let Some(users) = process.users.initial_users.get().filter(|_| process.users.awaits_seeding())
         && let Err(error) = executor.change_users(&Admission::MEMBER, NewUsers::replacing(Some(0), users)).await
     {
         tracing::warn!(%error, "cannot store the users of the configuration yet, retrying");
     }
+}
+
+/// Makes scripts obey this member's `rename-command`. Every member runs them, so they cannot read a member's own list.
+async fn share_disabled_commands(process: &ProcessCx, executor: &Executor) {
+    if executor.engine().level() < level::DISABLED_COMMANDS {
+        return;
+    }
+    let wanted = process.settings.disabled_commands();
+    let changes = executor.engine().known(|view| view.settings().changes_to_disable(&wanted));
+    let write = |(name, value): &(String, i64)| executor.write(Unit::of_member(encode_setting_unit(name, *value)));
+    // The next round repeats what fails, and the member's status warns meanwhile.
+    join_all(changes.iter().map(write).collect::<Vec<_>>()).await;
 }
 
 /// Repeating it changes nothing that has been done.

@@ -9,14 +9,14 @@ use std::path::Path;
 use bytes::Bytes;
 use quorate_common::acl::{DEFAULT, UserList, apply_rules, digest, line_of, parse_users};
 use quorate_common::config::{Id, Settings, write_whole};
-use quorate_keyspace::acl::{Definition, Named, Passwords, Vocabulary, has_spaces};
+use quorate_keyspace::Admission;
+use quorate_keyspace::acl::{Definition, Passwords, Vocabulary, has_spaces};
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::{Admission, SERVER_COMMANDS};
 use quorate_shard::users::NewUsers;
 
+use super::names::lookup;
 use crate::dispatch::{ClientCx, ServerCx};
 use crate::revocation::close_revoked;
-use crate::server::catalog;
 
 /// Maximum size of an ACL file.
 const FILE_BYTES: u64 = 64 << 20;
@@ -25,23 +25,6 @@ const NO_FILE: CmdError = CmdError::fixed(
     "ERR This Redis instance is not configured to use an ACL file. Quorate needs none, because it replicates and stores its \
      users; to load or save them all the same, set 'aclfile'",
 );
-
-/// Subcommands that only Redis has.
-const ABSENT: &str = "cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports \
-    cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget cluster|meet \
-    cluster|replicate cluster|reset cluster|saveconfig cluster|set-config-epoch cluster|setslot module|load \
-    module|loadex module|unload";
-
-/// Commands that only Redis has, such as RESTORE-ASKING, may be in the rules too.
-fn lookup(name: &[u8]) -> Option<Named> {
-    match catalog().lookup_full(name) {
-        Some(entry) if entry.is_sub => Some(Named::Subcommand),
-        Some(entry) if !entry.subcommands.is_empty() => Some(Named::Container),
-        Some(_) => Some(Named::Command),
-        None if ABSENT.split(' ').any(|known| known.as_bytes() == name) => Some(Named::Subcommand),
-        None => SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name).then_some(Named::Command),
-    }
-}
 
 fn vocabulary(settings: &Settings) -> Vocabulary<'static> {
     Vocabulary { lookup: &lookup, all_channels: *settings.text(Id::AclPubsubDefault) == *"allchannels" }

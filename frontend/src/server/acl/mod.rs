@@ -1,6 +1,7 @@
 //! ACL commands. `changes` has those that change users.
 
 mod changes;
+mod names;
 
 use bytes::Bytes;
 use quorate_common::resp::Command as Request;
@@ -13,8 +14,9 @@ use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 
 pub use self::changes::configured_users;
 pub(super) use self::changes::set_default_password;
+pub use self::names::check_disabled_commands;
 use super::catalog;
-use crate::dispatch::{NowFn, Place, ServerCx, ServerHandler, denial};
+use crate::dispatch::{NowFn, Place, ServerCx, ServerHandler, explain};
 
 fn whoami(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.bulk(cx.client().user.as_bytes());
@@ -41,6 +43,15 @@ fn write_selector(selector: &Selector, out: &mut ReplyBuf) {
         out.bulk(name.as_bytes());
         out.bulk(&rules.join(&b' '));
     }
+    if let Some(rule) = selector.database_rule() {
+        out.bulk(b"databases");
+        out.bulk(&rule);
+    }
+}
+
+/// Clients of Redis do not expect the field `databases`, so only a selector that restricts them has it.
+fn fields_of(selector: &Selector) -> usize {
+    3 + usize::from(selector.database_rule().is_some())
 }
 
 fn getuser(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -48,7 +59,7 @@ fn getuser(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         out.null();
         return Ok(());
     };
-    out.map(6);
+    out.map(3 + fields_of(&user.selectors()[0]));
     out.bulk(b"flags");
     out.set(user.flags().len());
     user.flags().iter().for_each(|flag| out.bulk(flag.as_bytes()));
@@ -59,7 +70,7 @@ fn getuser(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     out.bulk(b"selectors");
     out.array(user.selectors().len() - 1);
     for selector in &user.selectors()[1..] {
-        out.map(3);
+        out.map(fields_of(selector));
         write_selector(selector, out);
     }
     Ok(())
@@ -111,11 +122,11 @@ fn dryrun(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     let Some(user) = cx.users.get(name) else {
         return Err(CmdError::new(format!("ERR User '{}' not found", String::from_utf8_lossy(name))));
     };
-    if catalog().of_line(line).is_none() {
+    if catalog().of_line(line).is_none() || cx.disables(line[0]) {
         return Err(CmdError::new(format!("ERR Command '{}' not found", String::from_utf8_lossy(line[0]))));
     }
     let request = Request::from_args(line.iter().map(|arg| Bytes::copy_from_slice(arg)));
-    match denial(&user, &catalog().call(&request, LEVEL)?) {
+    match explain(cx.db, &user.stored(), &catalog().call(&request, LEVEL)?, true) {
         Some(why) => out.bulk(why.as_bytes()),
         None => out.ok(),
     }

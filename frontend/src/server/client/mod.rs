@@ -174,7 +174,7 @@ fn set_info(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 }
 
 fn list(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
-    let filter = Filter::parse(args, Purpose::List, &cx.shared.users, cx.shared.databases())?;
+    let filter = Filter::parse(args, Purpose::List, cx.shared.accounts(), cx.shared.databases())?;
     let now = Instant::now();
     let mut text = String::new();
     for client in filter.select(&cx.shared.clients, cx.client.id, now) {
@@ -187,9 +187,10 @@ fn list(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 
 /// Anybody who reaches a Sentinel port without a password could otherwise keep all clients from finding the leader.
 fn may_disturb_others(cx: &ClientCx<'_>) -> Result<(), CmdError> {
-    if cx.shared.watched.is_some() && !cx.shared.users.has_password() {
+    if cx.shared.is_anonymous(cx.client) {
         return Err(CmdError::fixed(
-            "ERR this subcommand needs a password on this port, and nothing was changed: set 'sentinel-requirepass'",
+            "ERR this subcommand needs a password on this port, and nothing was changed: authenticate as a user that may run \
+             SENTINEL, or set 'sentinel-requirepass'",
         ));
     }
     Ok(())
@@ -200,7 +201,7 @@ fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     let old_form = args.len() == 1;
     let filter = match args {
         [addr] => Filter::of_addr(addr),
-        more => Filter::parse(more, Purpose::Kill, &cx.shared.users, cx.shared.databases())?,
+        more => Filter::parse(more, Purpose::Kill, cx.shared.accounts(), cx.shared.databases())?,
     };
     let doomed = filter.select(&cx.shared.clients, cx.client.id, Instant::now());
     for client in &doomed {

@@ -40,10 +40,11 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     /// `user`: if it has restrictions. Patterns can name any key.
-    fn parse(args: &mut Args<'a>, may_store: bool, user: Option<&StoredUser>) -> Result<Self, CmdError> {
+    fn parse(args: &mut Args<'a>, may_store: bool, db: u16, user: Option<&StoredUser>) -> Result<Self, CmdError> {
         let command = COMMANDS.iter().find(|command| user.is_some() && is(args.all()[0], command.meta.name));
-        let may_read =
-            user.zip(command).is_none_or(|(user, sort)| user.definition.permits_any_read(&sort.request(args.all())));
+        let may_read = user
+            .zip(command)
+            .is_none_or(|(user, sort)| user.definition.permits_any_read(db, &sort.request(args.all())));
         let denied =
             |option| CmdError::new(format!("ERR {option} option of SORT denied due to insufficient ACL permissions."));
         let mut options = Self {
@@ -161,7 +162,7 @@ fn stored(cx: &WriteCx<'_>, item: &Item, options: &Options<'_>, meter: &mut Mete
 
 fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let key = args.next()?;
-    let options = Options::parse(args, true, cx.user())?;
+    let options = Options::parse(args, true, cx.db(), cx.user())?;
     let elements = cx.get(key).map_or(Ok(0), |item| count(item.value()))?;
     // A script pays only for the elements that it touches.
     let is_partial =
@@ -191,7 +192,7 @@ fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
 
 fn sort_ro(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let key = args.next()?;
-    let options = Options::parse(args, false, cx.user())?;
+    let options = Options::parse(args, false, cx.db(), cx.user())?;
     match cx.get(key) {
         Some(item) => reply(item, &options, cx, out),
         None => {
@@ -203,7 +204,7 @@ fn sort_ro(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 /// BY looks up a key for each element, and each GET one for each element of the result.
 fn steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    let Ok(options) = Options::parse(&mut Args::new(args, 2), true, None) else { return 0 };
+    let Ok(options) = Options::parse(&mut Args::new(args, 2), true, 0, None) else { return 0 };
     let elements = view.value(db, args[1]).and_then(|value| count(value).ok()).unwrap_or(0);
     let by = if options.by.is_some() && !options.keeps_order { elements } else { 0 };
     let found = limited(options.limit, elements).len().saturating_mul(options.get.len());
