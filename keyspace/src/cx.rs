@@ -58,6 +58,8 @@ enum Before {
     Missing,
     Expired,
     Live,
+    /// Live, with a value of this class that the change replaces.
+    Overwritten(u16),
 }
 
 /// The keyspace, for a command that may change it.
@@ -179,7 +181,7 @@ impl<'a> WriteCx<'a> {
     /// Like [`Database::upsert`], and frees the replaced item.
     fn upsert(&mut self, place: Place<'_>, event: Event, edit: impl FnOnce(Option<&mut Item>) -> Option<Item>) {
         let revision = self.revision;
-        let before = self.state.effects.any_wanted().then(|| self.before(place));
+        let before = self.state.effects.any_wanted().then(|| self.before(place, event));
         let old = self.database().upsert(place, revision, edit);
         self.state.changed = true;
         self.state.garbage.item(old);
@@ -195,10 +197,11 @@ impl<'a> WriteCx<'a> {
     }
 
     #[cold]
-    fn before(&self, place: Place<'_>) -> Before {
+    fn before(&self, place: Place<'_>, event: Event) -> Before {
         match self.state.dbs[usize::from(self.db)].get(place) {
             None => Before::Missing,
             Some(item) if item.is_expired(self.cutoff_ms) => Before::Expired,
+            Some(item) if event.overwrites() => Before::Overwritten(item.event_class()),
             Some(_) => Before::Live,
         }
     }
@@ -206,11 +209,14 @@ impl<'a> WriteCx<'a> {
     /// Reports a change of a key that exists now.
     #[cold]
     fn report(&mut self, place: Place<'_>, before: Before, event: Event) {
+        if let Before::Overwritten(old) = before {
+            self.notify_overwritten(place.key, Some(old));
+        }
         let effects = &mut self.state.effects;
         if before == Before::Expired {
             effects.expired(self.db, place.key);
         }
-        if before != Before::Live {
+        if matches!(before, Before::Missing | Before::Expired) {
             effects.event(self.db, place.key, Event::CREATED);
         }
         effects.changed(self.db, place.key);
@@ -220,6 +226,20 @@ impl<'a> WriteCx<'a> {
     /// Reports an event that no change reports by itself.
     pub fn notify(&mut self, key: &[u8], event: Event) {
         self.state.effects.event(self.db, key, event);
+    }
+
+    /// The class of a key's value, for [`WriteCx::notify_overwritten`]. `None` if nobody listens.
+    pub(crate) fn class_before(&self, key: &[u8]) -> Option<u16> {
+        self.state.effects.any_wanted().then(|| self.get(key))?.map(Item::event_class)
+    }
+
+    /// Reports that the key's value has replaced one of the class `old`, if there was one.
+    pub(crate) fn notify_overwritten(&mut self, key: &[u8], old: Option<u16>) {
+        if let Some(old) = old
+            && let Some(new) = self.get(key).map(Item::event_class)
+        {
+            self.state.effects.overwritten(self.db, key, old, new);
+        }
     }
 
     /// Publishes a message once the entry is applied: every member delivers it to its own subscribers. Returns the
@@ -527,9 +547,11 @@ impl<'a> WriteCx<'a> {
             return false;
         };
         debug_assert_eq!(item.key(), from);
+        let old = self.class_before(to);
         self.put(to, &item, Ttl::Keep);
         self.notify(from, Event::generic("rename_from"));
         self.notify(to, Event::generic("rename_to"));
+        self.notify_overwritten(to, old);
         true
     }
 

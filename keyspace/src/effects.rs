@@ -38,7 +38,11 @@ pub mod event {
     pub const MISS: u16 = 1 << 9;
     /// `e`: keys that were evicted.
     pub const EVICTED: u16 = 1 << 10;
-    /// `A`: all but `n` and `m`.
+    /// `o`: keys whose value was replaced. Not part of `A`.
+    pub(super) const OVERWRITTEN: u16 = 1 << 11;
+    /// `c`: keys whose value was replaced by one of another type. Not part of `A`.
+    pub(super) const TYPE_CHANGED: u16 = 1 << 12;
+    /// `A`: all but `n`, `m`, `o` and `c`.
     pub const ALL: u16 = (NEW - 1) | EVICTED;
 
     /// The class of a letter; 0 for letters that select no events of applied entries.
@@ -55,6 +59,8 @@ pub mod event {
             't' => STREAM,
             'n' => NEW,
             'm' => MISS,
+            'o' => OVERWRITTEN,
+            'c' => TYPE_CHANGED,
             'A' => ALL,
             _ => 0,
         }
@@ -109,6 +115,11 @@ impl Event {
     /// An event of [`event::STREAM`].
     pub const fn stream(name: &'static str) -> Self {
         Self::new(event::STREAM, name)
+    }
+
+    /// Whether the change replaces a whole value, and Redis announces that before this event.
+    pub(crate) fn overwrites(self) -> bool {
+        self.name == "set" || self.class != event::GENERIC && self.name.ends_with("store")
     }
 
     /// Whether clients that block on an existing stream have to look at it again.
@@ -419,6 +430,14 @@ impl Effects {
     pub(crate) fn event(&mut self, db: u16, key: &[u8], event: Event) {
         if self.wanted.meets(Interests::events(event.class)) {
             self.found.push(Effect::Event { db, key: Bytes::copy_from_slice(key), event });
+        }
+    }
+
+    /// `old` and `new` are the classes of the two values.
+    pub(crate) fn overwritten(&mut self, db: u16, key: &[u8], old: u16, new: u16) {
+        self.event(db, key, Event::new(event::OVERWRITTEN, "overwritten"));
+        if old != new {
+            self.event(db, key, Event::new(event::TYPE_CHANGED, "type_changed"));
         }
     }
 

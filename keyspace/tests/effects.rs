@@ -330,6 +330,26 @@ fn new_keys_are_announced_before_the_command() {
     }
 }
 
+/// The order is that of Redis 8.8.
+#[test]
+fn overwritten_keys_and_changed_types_are_announced() {
+    let all = Interests::events("Aoc".chars().map(event::class).sum());
+    for (line, events) in [
+        ("SET s 2 KEEPTTL", "overwritten s, set s"),
+        ("SET new 2", "set new"),
+        ("SETEX h 9 2", "overwritten h, type_changed h, set h, expire h"),
+        ("MSETEX 1 s 2 EX 9", "overwritten s, expire s, set s"),
+        ("APPEND s 2", "append s"),
+        ("BITOP NOT h s", "overwritten h, type_changed h, set h"),
+        ("SORT l ALPHA STORE l", "overwritten l, sortstore l"),
+        ("ZRANGESTORE s z 0 -1", "overwritten s, type_changed s, zrangestore s"),
+        ("RENAME s h", "rename_from s, rename_to h, overwritten h, type_changed h"),
+        ("COPY s t REPLACE", "copy_to t, overwritten t"),
+    ] {
+        assert_eq!(filled().effects(line, all).join(", "), events, "{line}");
+    }
+}
+
 #[test]
 fn expired_keys_are_announced_once() {
     let expired = Interests::events(event::EXPIRED | event::STRING | event::NEW);

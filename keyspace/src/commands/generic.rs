@@ -123,8 +123,10 @@ fn copy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         let shared = item.split().filter(|_| !charged_later).map_or(0, Elements::full_weight);
         cx.reserve(item.weight() + shared)?;
         let mut target = cx.in_db(db);
+        let old = target.class_before(to);
         target.put(to, item, Ttl::Keep);
         target.notify(to, Event::generic("copy_to"));
+        target.notify_overwritten(to, old);
     }
     out.int(i64::from(item.is_some()));
     Ok(())

@@ -215,10 +215,15 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         out.ok();
         return Ok(());
     }
+    let old = cx.class_before(key);
+    if old.is_some() {
+        cx.notify(key, Event::CREATED);
+    }
     match value {
         Restored::String(bytes) => cx.set_string(key, &bytes, ttl, RESTORED),
         Restored::Collection(value) => cx.set_value(key, value, ttl, RESTORED),
     }
+    cx.notify_overwritten(key, old);
     if let Some(seconds) = options.idle_seconds {
         cx.set_idle(key, seconds.unsigned_abs());
     }

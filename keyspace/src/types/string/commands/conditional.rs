@@ -8,6 +8,7 @@ use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, Ttl, WriteCx};
+use crate::effects::Event;
 use crate::spec::{Arg, Command, Find, Handler, KeyAt, KeySpec, Meta, Work, flag, key};
 use crate::types::traits::ELEMENT;
 
@@ -59,7 +60,9 @@ fn msetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     cx.reserve(pairs.len() * ELEMENT)?;
     for [key, value] in pairs {
         if matches!(ttl, Ttl::At(_)) {
-            cx.set_string(key, value, ttl, EXPIRE);
+            // Without a class, the event waits until after `expire`, as in Redis.
+            cx.set_string(key, value, ttl, Event { class: 0, ..SET });
+            cx.notify(key, EXPIRE);
             cx.notify(key, SET);
         } else {
             cx.set_string(key, value, ttl, SET);
