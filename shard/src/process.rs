@@ -164,6 +164,13 @@ impl ProcessCx {
                 level::required_version(level::DISABLED_COMMANDS)
             ));
         }
+        if self.tenant.is_none() && self.settings.requirepass().is_some() && self.users.initial().is_some() {
+            warnings.push(
+                "clients need no password, although 'requirepass' is set, because the group's user 'default' has 'nopass': \
+                 to require the password on all members, run CONFIG SET requirepass PASSWORD"
+                    .to_owned(),
+            );
+        }
         warnings
     }
 

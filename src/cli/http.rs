@@ -130,10 +130,17 @@ impl Client {
         }
         let unreadable =
             |error: FileError| refused("bad_token_file", error.to_string(), "pass --token-file FILE or --token TOKEN");
-        let from_file = access.token_file.as_deref().filter(|_| access.token.is_none()).map(read_secret);
-        let token = from_file.transpose().map_err(unreadable)?.or_else(|| access.token.clone());
-        if token.as_ref().is_some_and(|token| !token.bytes().all(|byte| byte.is_ascii_graphic())) {
-            return bad("the token must consist of printable ASCII characters without spaces");
+        let token_file = access.token_file.as_deref().filter(|_| access.token.is_none());
+        let token = token_file.map(read_secret).transpose().map_err(unreadable)?.or_else(|| access.token.clone());
+        if let Some(token) = token.as_ref().filter(|token| !token.bytes().all(|byte| byte.is_ascii_graphic())) {
+            let place = token_file.map_or_else(String::new, |file| format!(" in {}", file.display()));
+            let cause = if token == token.trim() {
+                "contains a space, or a character that is not printable ASCII"
+            } else {
+                "begins or ends with whitespace"
+            };
+            let hint = "remove that here and in the members' admin token, and restart each member that had it";
+            return Err(refused("bad_token", format!("the token{place} {cause}"), hint));
         }
         let tls = match &access.cacert {
             Some(file) if scheme == "https" => Some(https(file)?),

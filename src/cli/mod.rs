@@ -27,11 +27,12 @@ mod skip;
 mod status;
 mod table;
 mod tenant;
+mod variables;
 
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_common::errors::with_causes;
 
 /// A Raft-replicated, strongly consistent, Redis-compatible store.
@@ -93,15 +94,17 @@ impl Target {
 
 /// Runs the command line.
 pub fn main() -> ExitCode {
-    let command = Cli::parse_from(flags::join_bind_addresses(std::env::args_os())).command;
+    let (matches, empty) = variables::parse(Cli::command(), flags::join_bind_addresses(std::env::args_os()));
+    let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     // Whatever the umask of the user: data, logs, backups and configuration can contain secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     if !matches!(command, Command::Serve(_) | Command::Dev(_)) {
         // End quietly, and not with a panic, when the reader closes the pipe (`| head`).
         sigpipe::reset();
+        empty.iter().for_each(|variable| eprintln!("warning: {}", variable.warning()));
     }
     match command {
-        Command::Serve(serve) => report(serve.run()),
+        Command::Serve(serve) => report(serve.run(&empty)),
         Command::Dev(dev) => report(dev.run()),
         Command::Status(status) => status.run().unwrap_or_else(|problem| answer(&status.target, Err(problem))),
         Command::Member(member) => answer(&member.target, member.run()),

@@ -2,14 +2,23 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use clap::Args;
 use quorate_common::config::{Id, PATH, Settings, specs};
+use quorate_storage::disk::{OsDisk, write_file_atomically};
+use quorate_storage::identity::{DataDir, IDENTITY_FILE};
 
 use super::flags::SettingFlags;
+use super::variables::EmptyVariable;
 use super::{logging, parent};
+use crate::node::reach::Reach;
 use crate::node::{Start, check};
+
+/// An empty file in the data directory of a member that has taken an empty variable for its secret as unset. Without it, the
+/// member would change its secret at its second start.
+const MARKER: &str = "ignores-empty-secret";
 
 /// Not a `long_about`: with one, clap uses three lines for each setting.
 const AFTER_HELP: &str = "Start all members of a new group with the same --initial-members. Add a member to an \
@@ -56,48 +65,104 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self) -> anyhow::Result<()> {
-        let (settings, problems) =
-            Settings::load_all(self.file.as_deref().or(self.config.as_deref()), &self.settings.0);
-        refuse(problems.iter().map(ToString::to_string).collect())?;
+    pub(super) fn run(self, empty: &[EmptyVariable]) -> anyhow::Result<()> {
+        let (mut settings, mut problems) = self.load(&[]);
+        let for_secret: Vec<_> = empty.iter().filter(|variable| self.would_set_secret(variable)).collect();
+        let kept = self.with_empty_secret(&settings, problems.is_empty(), &for_secret);
+        let keeps_secret = kept.is_some();
+        if let Some(kept) = kept {
+            (settings, problems) = (kept, Vec::new());
+        }
+        let warn = |variable: &EmptyVariable| match &variable.name {
+            name if keeps_secret && self.would_set_secret(variable) => format!(
+                "the environment variable {name} is empty and overrides the configuration file, because this member has \
+                 data and its peers must have the same secret: to use the secret of the file, unset it on all members"
+            ),
+            _ => variable.warning(),
+        };
+        let mut warnings: Vec<String> = empty.iter().map(warn).collect();
+        // An empty variable may be the cause.
+        refuse(problems).inspect_err(|_| warnings.iter().for_each(|warning| eprintln!("warning: {warning}")))?;
         let start = self.start(&settings)?;
+        let reach = Reach::check(&settings, &start);
+        warnings.extend(settings.warnings());
+        warnings.extend(check::overridden_password(&settings));
+        warnings.extend(reach.warnings);
         let tls =
             quorate_common::tls::check(&settings).err().map(|error| error.to_string() + &misplaced_file(&settings));
         if self.check_config {
             let log = logging::check(&settings).err().map(|error| format!("{error:#}"));
-            refuse(check::problems(&settings, &start).into_iter().chain(tls).chain(log).collect())?;
+            refuse(
+                check::problems(&settings, &start).into_iter().chain(reach.problems).chain(tls).chain(log).collect(),
+            )?;
             let mut out = std::io::stdout().lock();
-            for warning in settings.warnings().into_iter().chain(check::missing_origin(&settings, &start)) {
+            for warning in warnings.into_iter().chain(check::missing_origin(&settings, &start)) {
                 let _ = writeln!(out, "warning: {warning}");
             }
             let _ = writeln!(out, "The configuration is valid.");
             return Ok(());
         }
-        refuse(Vec::from_iter(tls))?;
+        refuse(reach.problems.into_iter().chain(tls).collect())?;
         logging::init(&settings).context("cannot open the log")?;
-        settings.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        if !for_secret.is_empty() && !keeps_secret && !settings.dir().join(MARKER).exists() {
+            mark(&settings.dir())?;
+        }
         let parent_exit: quorate_raft::BoxFuture<()> =
             if self.exit_with_parent { Box::pin(parent::gone()?) } else { Box::pin(std::future::pending()) };
         crate::node::run(settings, start, parent_exit)
     }
 
+    /// The settings and their problems, if these variables override the file with their empty values.
+    fn load(&self, empty: &[&EmptyVariable]) -> (Settings, Vec<String>) {
+        let mut flags = self.settings.0.clone();
+        flags.extend(empty.iter().map(|variable| (variable.argument.clone(), String::new())));
+        let (settings, problems) = Settings::load_all(self.file.as_deref().or(self.config.as_deref()), &flags);
+        (settings, problems.iter().map(ToString::to_string).collect())
+    }
+
+    fn has_flag(&self, wanted: &str) -> bool {
+        self.settings.0.iter().any(|(name, _)| name == wanted)
+    }
+
+    fn would_set_secret(&self, variable: &EmptyVariable) -> bool {
+        matches!(&variable.argument[..], "secret" | "secret-file") && !self.has_flag(&variable.argument)
+    }
+
+    /// The settings of a member whose group may run with the secret that these empty variables leave, as up to version 0.3.
+    /// With the secret of its file, this member could not reach its peers.
+    fn with_empty_secret(&self, settings: &Settings, is_valid: bool, empty: &[&EmptyVariable]) -> Option<Settings> {
+        let has = |name| settings.dir().join(name).exists();
+        if empty.is_empty() || !has(IDENTITY_FILE) || has(MARKER) {
+            return None;
+        }
+        let (kept, problems) = self.load(empty);
+        // The file of the secret may be unreadable.
+        let differs = kept.secret() != settings.secret() || !is_valid;
+        (problems.is_empty() && differs).then_some(kept)
+    }
+
     /// A flag for one way to find the group overrides another way in the file.
     fn start(&self, settings: &Settings) -> anyhow::Result<Start> {
-        let has_flag = |wanted: &str| self.settings.0.iter().any(|(name, _)| name == wanted);
         let [members, join] = [(Id::InitialMembers, "join"), (Id::Join, "initial-members")]
-            .map(|(id, other)| if has_flag(other) { Vec::new() } else { settings.addresses(id) });
+            .map(|(id, other)| if self.has_flag(other) { Vec::new() } else { settings.addresses(id) });
         Ok(match (members.is_empty(), join.is_empty()) {
             _ if self.bootstrap => Start::Bootstrap,
             (false, false) => bail!("both 'initial-members' and 'join' are set: keep one of them"),
             (false, true) => Start::Form { members, rebuild: self.rebuild },
             (true, false) if self.rebuild => Start::Rebuild(join),
             (true, false) => Start::Join(join),
-            (true, true) if self.rebuild && !has_flag("join") && !has_flag("initial-members") => {
+            (true, true) if self.rebuild && !self.has_flag("join") && !self.has_flag("initial-members") => {
                 bail!("--rebuild needs the group's addresses: set --initial-members or --join")
             }
             (true, true) => Start::Resume,
         })
     }
+}
+
+fn mark(dir: &Path) -> anyhow::Result<()> {
+    let (_lock, path) = (DataDir::open(Arc::new(OsDisk), dir)?, dir.join(MARKER));
+    write_file_atomically(&OsDisk, &path, b"").with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn refuse(problems: Vec<String>) -> anyhow::Result<()> {

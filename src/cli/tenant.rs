@@ -121,6 +121,9 @@ impl Change {
         let password = self.password_file.as_deref().map(read_secret).transpose();
         let password =
             password.map_err(|error| refused("bad_password_file", error.to_string(), "nothing was changed"))?;
+        if password.as_ref().is_some_and(|password| password != password.trim()) {
+            eprintln!("warning: the password in the file begins or ends with whitespace, which counts as part of it");
+        }
         Ok(TenantOptions {
             password,
             force: self.force.then_some(true),

@@ -5,8 +5,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use quorate_common::acl::{DEFAULT, digest};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
+use quorate_keyspace::acl::Passwords;
 use quorate_storage::disk::OsDisk;
 use rustix::fs::{Access, access};
 
@@ -31,6 +33,22 @@ pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
 pub fn missing_origin(settings: &Settings, start: &Start) -> Option<String> {
     let is_new = *start == Start::Resume && matches!(identity::find(&OsDisk, settings), Ok(None));
     identity::check_new(settings, start).err().filter(|_| is_new).map(|error| error.to_string())
+}
+
+/// A warning if the configured user `default` does not have `requirepass` as its password.
+pub(crate) fn overridden_password(settings: &Settings) -> Option<String> {
+    let password = digest(settings.requirepass()?.as_bytes());
+    let users = quorate_frontend::server::configured_users(settings).ok()??;
+    let result = match &users.get(DEFAULT.as_bytes()).filter(|user| user.is_enabled)?.passwords {
+        Passwords::Any => "has 'nopass', so clients need no password",
+        Passwords::Listed(passwords) if !passwords.contains(&password) => "does not have that password",
+        _ => return None,
+    };
+    let place = settings.aclfile().map_or_else(|| "the configuration".to_owned(), |file| file.to_string());
+    Some(format!(
+        "the line 'user default' in {place} overrides 'requirepass' in a new group and after ACL LOAD, and it {result}: \
+         delete that line, or give it the password as '>PASSWORD'"
+    ))
 }
 
 /// The addresses on which this process could not listen.

@@ -13,6 +13,8 @@ pub mod offline;
 mod ports;
 #[cfg(not(madsim))]
 mod process;
+#[cfg(not(madsim))]
+pub(crate) mod reach;
 mod rebuild;
 mod replicas;
 #[cfg(not(madsim))]

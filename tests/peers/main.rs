@@ -5,6 +5,7 @@
 
 mod cases;
 mod clusters;
+mod conf_files;
 mod fields;
 mod files;
 mod golden;

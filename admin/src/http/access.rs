@@ -22,6 +22,13 @@ pub(super) fn check_token(headers: &HeaderMap, token: &str) -> Result<(), ApiErr
     });
     match given {
         Some(given) if same(given, token.as_bytes()) => Ok(()),
+        // Only a client that knows the token learns this.
+        Some(given) if !given.is_empty() && same(given, token.as_bytes().trim_ascii()) => Err(ApiError::new(
+            401,
+            "unauthorized",
+            "this member's admin token begins or ends with whitespace, which HTTP cannot carry",
+            "remove the whitespace from 'admin-token' or from its file, and restart the member",
+        )),
         _ => Err(ApiError::new(
             401,
             "unauthorized",

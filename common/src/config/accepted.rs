@@ -96,7 +96,11 @@ pub(super) static INERT_SETTINGS: &[Spec] = &[
     inert("repl-diskless-sync", Kind::Bool, "yes"),
     inert("repl-diskless-sync-delay", Kind::Int(0, INT_MAX), "5"),
     inert("repl-diskless-sync-max-replicas", Kind::Int(0, INT_MAX), "0"),
-    inert("repl-diskless-load", Kind::Enum(&["disabled", "on-empty-db", "swapdb"]), "disabled"),
+    inert(
+        "repl-diskless-load",
+        Kind::Enum(&["disabled", "on-empty-db", "swapdb", "flushdb", "flush-before-load"]),
+        "disabled",
+    ),
     inert("propagation-error-behavior", Kind::Enum(&["ignore", "panic", "panic-on-replicas"]), "ignore"),
     with(SENSITIVE, inert("masterauth", Kind::Text, "")),
     with(SENSITIVE, inert("masteruser", Kind::Text, "")),

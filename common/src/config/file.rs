@@ -73,12 +73,26 @@ pub(super) fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, FileErr
         Ok(length) if length > limit => {
             io::Error::other("the configuration is larger than 1 MB: is this the right file?")
         }
-        Ok(_) if bytes.contains(&0) => io::Error::other("this is no UTF-8 text: save it in that encoding"),
+        Ok(_) if let Some(encoding) = wide_encoding(&bytes) => {
+            io::Error::other(format!("the file is encoded as {encoding}: save it as UTF-8"))
+        }
+        Ok(_) if bytes.contains(&0) => io::Error::other("the file contains a zero byte, so it is not UTF-8 text"),
         Ok(_) if bytes.contains(&b'\n') => return Ok(bytes),
         // If lines end with CR alone, a comment would hide the rest of the file.
         Ok(_) => return Ok(bytes.into_iter().map(|byte| if byte == b'\r' { b'\n' } else { byte }).collect()),
     };
     Err(FileError::Read { path: path.to_owned(), why })
+}
+
+/// Recognizes UTF-16 and UTF-32 by their byte order mark, or by the zero bytes in ASCII text.
+fn wide_encoding(text: &[u8]) -> Option<&'static str> {
+    match text {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1..=127, 0, 0, 0, 1..=127, 0, 0, 0, ..] => Some("UTF-32"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..=127, 0, 1..=127, 0, ..] | [0, 1..=127, 0, 1..=127, ..] => {
+            Some("UTF-16")
+        }
+        _ => None,
+    }
 }
 
 /// The text without the byte order mark that some editors write.
@@ -100,9 +114,34 @@ pub(super) fn is_redis_conf(path: &Path, text: &[u8]) -> bool {
 }
 
 pub(super) fn parse_toml(path: &Path, text: &[u8]) -> Result<DocumentMut, FileError> {
-    let not_text = |error| FileError::Read { path: path.to_owned(), why: io::Error::other(error) };
+    let not_text = |error: std::str::Utf8Error| {
+        let line = text[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+        let why = io::Error::other(format!("line {line}: it is not UTF-8: save the file in that encoding"));
+        FileError::Read { path: path.to_owned(), why }
+    };
     let text = std::str::from_utf8(text).map_err(not_text)?;
-    text.parse().map_err(|why| FileError::Syntax { path: path.to_owned(), why: Box::new(why) })
+    text.parse().map_err(|why: toml_edit::TomlError| {
+        let number =
+            why.span().and_then(|span| text.get(..span.start)).map_or(0, |before| before.matches('\n').count());
+        match text.lines().nth(number).and_then(lookalike) {
+            Some(cause) => {
+                let why = io::Error::other(format!("{}; {cause}", position_and_cause(&why)));
+                FileError::Read { path: path.to_owned(), why }
+            }
+            None => FileError::Syntax { path: path.to_owned(), why: Box::new(why) },
+        }
+    })
+}
+
+/// Names a character that only looks like a space or a quote, as in text from a web page.
+pub(super) fn lookalike(line: &str) -> Option<&'static str> {
+    line.chars().find_map(|letter| match letter {
+        '\u{a0}' | '\u{202f}' => Some("the line has a no-break space: replace it with a plain one"),
+        '\u{2018}' | '\u{2019}' | '\u{201c}' | '\u{201d}' => {
+            Some("the line has curly quotes: replace them with straight ones")
+        }
+        _ => None,
+    })
 }
 
 /// The settings of a TOML file, in their order. Each may have an error of its own.

@@ -10,7 +10,7 @@ use quorate_storage::identity::IDENTITY_FILE;
 use thiserror::Error;
 
 use super::file::{self, FILE_BYTES, FileError, Given};
-use super::numbers::{loose_bytes, loose_millis};
+use super::numbers::{loose_bytes, millis};
 use super::redis_conf::RedisConf;
 use super::settings::{InvalidCombination, Settings, specs};
 use super::spec::{INERT, Kind, MILLISECONDS, PATH, SECONDS, SENSITIVE, Spec, Value};
@@ -87,18 +87,30 @@ fn respelled(spec: &Spec, value: &str) -> Option<String> {
     let value = value.trim();
     match spec.kind {
         Kind::Memory(..) | Kind::MemoryOrPercent(_) => loose_bytes(value).map(|bytes| bytes.to_string()),
-        Kind::Millis(..) => loose_millis(value, 1).map(|ms| ms.to_string()),
         Kind::Int(..) if spec.has(SECONDS | MILLISECONDS) => {
             let unit = if spec.has(SECONDS) { 1000 } else { 1 };
-            loose_millis(value, unit).filter(|ms| ms % unit == 0).map(|ms| (ms / unit).to_string())
+            millis(value, unit).filter(|ms| ms % unit == 0).map(|ms| (ms / unit).to_string())
         }
         Kind::Bool | Kind::Enum(_) => match &value.to_ascii_lowercase()[..] {
             "true" | "on" => Some("yes".to_owned()),
             "false" | "off" => Some("no".to_owned()),
+            "legacy" if spec.name == "log-format" => Some("human".to_owned()),
             word => Some(word.to_owned()),
         },
-        Kind::Int(..) | Kind::Octal(_) | Kind::Shaped(_) => Some(value.to_owned()),
+        Kind::Int(..) | Kind::Millis(..) | Kind::Octal(_) | Kind::Shaped(_) => Some(value.to_owned()),
         Kind::Text => None,
+    }
+}
+
+/// The closest that Quorate has to a value of a newer Redis or Valkey, if it lacks that value.
+fn substitute(spec: &Spec, value: &str) -> Option<String> {
+    /// The classes of events that name the fields of a hash.
+    const SUBKEY_EVENTS: [char; 4] = ['S', 'T', 'I', 'V'];
+    match (spec.name, &value.to_ascii_lowercase()[..]) {
+        ("log-format", "logfmt") => Some("human".to_owned()),
+        ("maxmemory-policy", policy @ ("allkeys-lrm" | "volatile-lrm")) => Some(policy.replace("lrm", "lru")),
+        ("notify-keyspace-events", _) => Some(value.replace(SUBKEY_EVENTS, "")),
+        _ => None,
     }
 }
 
@@ -132,12 +144,15 @@ impl Settings {
             // Without the file, most other checks would fail, too.
             return (loader.settings, vec![error.into()]);
         }
+        let is_set =
+            |settings: &Settings, (secret, file)| !(settings.text(secret).is_empty() && settings.text(file).is_empty());
+        let in_file: Vec<_> = SECRET_FILES.into_iter().filter(|ids| is_set(&loader.settings, *ids)).collect();
         for (name, value) in flags {
             if let Some(index) = loader.add(Given::new("flag", name, value)) {
                 loader.settings.mark_by_flag(index);
             }
         }
-        loader.finish()
+        loader.finish(&in_file)
     }
 
     /// For tests: the defaults with these changes.
@@ -195,8 +210,17 @@ impl Loader {
         };
         let (spec, present) = (self.settings.spec_at(index), self.settings.text_at(index));
         let read = |value: &str| spec.kind.read(&present, value);
+        let substituted = |problem| {
+            let Some(value) = substitute(spec, &given.value).and_then(|value| read(&value).ok()) else {
+                return Err(problem);
+            };
+            let warning = format!("Quorate does not have this value, and uses '{}'", value.text);
+            self.warnings.push(invalid(&given, spec, warning).to_string());
+            Ok(value)
+        };
         match read(&given.value)
             .or_else(|problem| respelled(spec, &given.value).map_or(Err(problem), |value| read(&value)))
+            .or_else(substituted)
         {
             Ok(value) => self.settings.store_initial(index, value),
             Err(problem) => {
@@ -229,7 +253,39 @@ impl Loader {
         }
     }
 
-    fn finish(mut self) -> (Settings, Vec<LoadError>) {
+    /// Reads a secret from its file, unless a flag overrides that. `was_in_file`: whether the configuration file sets it.
+    fn settle_secret(&mut self, secret: Id, file: Id, was_in_file: bool) {
+        let (name, path) = (self.settings.spec_at(secret as usize).name, self.settings.text(file));
+        let is_overridden = self.settings.is_by_flag(secret as usize) && !self.settings.is_by_flag(file as usize);
+        let mut place = String::new();
+        if !path.is_empty() && !is_overridden {
+            match read_secret(Path::new(&*path)) {
+                Ok(text) => self.set_text(secret, &text),
+                Err(error) => return self.problems.push(error.into()),
+            }
+            self.last.remove(&(secret as usize));
+            place = format!(" in {path}");
+        }
+        let text = self.settings.text(secret);
+        if text.is_empty() && was_in_file {
+            self.warnings
+                .push(format!("an empty value overrides '{name}' of the configuration file, so it is not set"));
+        }
+        // A final line break is a doubt.
+        let text = text.trim_end_matches(['\r', '\n']);
+        if text != text.trim() {
+            let result = if secret == Id::AdminToken {
+                "so every request with this token fails, because HTTP drops that space"
+            } else {
+                "which counts as part of it"
+            };
+            self.warnings
+                .push(format!("'{name}'{place} begins or ends with whitespace, {result}: remove the whitespace"));
+        }
+    }
+
+    /// `in_file`: the secrets that the configuration file sets.
+    fn finish(mut self, in_file: &[(Id, Id)]) -> (Settings, Vec<LoadError>) {
         let has_member = |settings: &Settings| settings.dir().join(IDENTITY_FILE).exists();
         let dir = self.settings.text(Id::Dir);
         if let Some((rest, home)) = dir.strip_prefix("~/").zip(std::env::home_dir())
@@ -239,18 +295,7 @@ impl Loader {
         }
         self.resolve_paths();
         for (secret, file) in SECRET_FILES {
-            if self.settings.is_by_flag(secret as usize) && !self.settings.is_by_flag(file as usize) {
-                continue;
-            }
-            let path = self.settings.text(file);
-            match (!path.is_empty()).then(|| read_secret(Path::new(&*path))) {
-                Some(Ok(text)) => {
-                    self.set_text(secret, &text);
-                    self.last.remove(&(secret as usize));
-                }
-                Some(Err(error)) => self.problems.push(error.into()),
-                None => {}
-            }
+            self.settle_secret(secret, file, in_file.contains(&(secret, file)));
         }
         for (index, given) in &self.last {
             let (spec, value) = (self.settings.spec_at(*index), self.settings.value_at(*index));

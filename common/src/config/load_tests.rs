@@ -42,6 +42,8 @@ fn usual_spellings_mean_what_they_say() {
         ("maxmemory = '1.5gb'", "maxmemory", "1610612736"),
         ("timeout = '300s'", "timeout", "300"),
         ("timeout = '1d'", "timeout", "86400"),
+        ("timeout = '1h30m'", "timeout", "5400"),
+        ("check-interval = '1 hour 30 mins 2.5s'", "check-interval", "5402500"),
         ("log_format = 'json'", "log-format", "json"),
         ("bind = '127.0.0.1,::1'", "bind", "127.0.0.1 ::1"),
     ] {
@@ -50,6 +52,9 @@ fn usual_spellings_mean_what_they_say() {
     assert_eq!(load("a.toml", "backup-interval = '1d'").unwrap().backup_interval().as_secs(), 86_400);
     for text in ["initial-members = 'a:8001, b:8001,'", "initial-members = ['a:8001', 'b:8001']"] {
         assert_eq!(load("a.toml", text).unwrap().addresses(super::Id::InitialMembers), ["a:8001", "b:8001"]);
+    }
+    for time in ["1h30", "30m1h", "1h-30m", "h", "", "1.5", "9999999999999w"] {
+        assert!(load("a.toml", &format!("check-interval = '{time}'")).is_err(), "{time}");
     }
     for line in ["timeout = '1500ms'", "maxmemory = '1e30gb'", "maxmemory = '-1 GB'", "advertise-peer = \"a\\u001b:1\""]
     {

@@ -29,25 +29,11 @@ pub fn parse_size(text: &str) -> Option<u64> {
     u64::try_from(bytes(text).or_else(|| loose_bytes(text))?).ok()
 }
 
-/// `250`, `250ms`, `5s`, `2m`, `1h`.
-pub(super) fn millis(text: &str) -> Option<i64> {
-    let unit_at = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(unit_at);
-    let scale: i64 = match unit.to_ascii_lowercase().as_str() {
-        "" | "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
-    };
-    digits.parse::<i64>().ok()?.checked_mul(scale)
-}
-
 /// Splits a number, which may have a fraction, from its unit, and multiplies it by what `scale` says for that.
 fn scaled(text: &str, scale: impl Fn(&str) -> Option<i64>) -> Option<i64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
     let product = number.parse::<f64>().ok()? * scale(&unit.trim().to_ascii_lowercase())? as f64;
-    (product < i64::MAX as f64).then_some(product.round() as i64)
+    (product <= i64::MAX as f64).then_some(product.round() as i64)
 }
 
 /// Like [`bytes`], and also `8 GB`, `8GiB`, `8Gi`, `1.5gb` and `1tb`.
@@ -63,15 +49,31 @@ pub(super) fn loose_bytes(text: &str) -> Option<i64> {
     })
 }
 
-/// Like [`millis`], and also `1d`, `1.5h` and `5 minutes`. A bare number counts `bare` milliseconds.
-pub(super) fn loose_millis(text: &str, bare: i64) -> Option<i64> {
-    scaled(text, |unit| match unit {
-        "" => (!text.contains('.')).then_some(bare),
-        "ms" => Some(1),
-        "s" | "sec" | "second" | "seconds" => Some(1000),
-        "m" | "min" | "minute" | "minutes" => Some(60_000),
-        "h" | "hour" | "hours" => Some(3_600_000),
-        "d" | "day" | "days" => Some(86_400_000),
-        _ => None,
+/// `250`, `250ms`, `1.5h`, `5 minutes`, `1h30m`. A bare number counts `bare` milliseconds.
+pub(super) fn millis(text: &str, bare: i64) -> Option<i64> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return text.parse::<i64>().ok()?.checked_mul(bare);
+    }
+    let (mut rest, mut sum, mut last_unit) = (text, 0_i64, i64::MAX);
+    while !rest.is_empty() {
+        let unit_at = rest.find(char::is_alphabetic)?;
+        let end = rest[unit_at..].find(|c: char| !c.is_alphabetic()).map_or(rest.len(), |length| unit_at + length);
+        // Units must descend: `1m1h` and `5s5s` are mistakes.
+        let unit = time_unit(&rest[unit_at..end].to_ascii_lowercase()).filter(|unit| *unit < last_unit)?;
+        sum = sum.checked_add(scaled(&rest[..unit_at], |more| more.is_empty().then_some(unit))?)?;
+        (rest, last_unit) = (rest[end..].trim_start(), unit);
+    }
+    Some(sum)
+}
+
+fn time_unit(name: &str) -> Option<i64> {
+    Some(match name {
+        "ms" | "msec" | "millisecond" | "milliseconds" => 1,
+        "s" | "sec" | "secs" | "second" | "seconds" => 1000,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
+        "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
+        "d" | "day" | "days" => 86_400_000,
+        "w" | "week" | "weeks" => 604_800_000,
+        _ => return None,
     })
 }

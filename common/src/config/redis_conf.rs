@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_keyspace::glob;
 
-use super::file::{FILE_BYTES, FileError, Given, read_bounded, without_mark};
+use super::file::{FILE_BYTES, FileError, Given, lookalike, read_bounded, without_mark};
 use super::settings::specs;
 use super::shapes::INSTEAD_OF_RENAMING;
 use super::spec::WORDS;
@@ -30,13 +30,17 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("tls-client-key-file-pass", "members use 'tls-key-file' in both directions"),
 ];
 
-/// Other settings of Redis 8.8 and Valkey 9.1 that CONFIG does not know here. They tune what Quorate does not have.
+/// Other settings of Redis 8.8 and Valkey 9.1 that CONFIG does not know here. They tune what Quorate does not have. The last two
+/// lines have the obsolete settings that those versions still skip, and the settings of modules.
 const WITHOUT_EFFECT: &str = "active-defrag-* aof-* array-* cluster-* commandlog-* rdma-* repl-* replica-* slot-migration-* \
     stream-idmp-* tls-session-* *cpulist dual-channel-replication-enabled extended-redis-compatibility gopher-enabled hash-seed \
     hide-user-data-from-log import-mode key-memory-histograms locale-collate log-timestamp-format lookahead \
     max-new-connections-per-cycle max-new-tls-connections-per-cycle mptcp prefetch-batch-max-size primaryauth primaryuser \
     rdb-version-check slowlog-entry-max-* syslog-facility tls-auto-reload-interval tls-dh-params-file \
-    tls-prefer-server-ciphers vset-force-single-threaded-execution";
+    tls-prefer-server-ciphers vset-force-single-threaded-execution debug-context enable-debug-assert io-threads-always-active \
+    lazyexpire-nested-arbitrary-keys lua-enable-*-api min-*-avoid-copy-reply* use-exit-on-panic \
+    events-per-io-thread list-max-ziplist-entries list-max-ziplist-value lua-replicate-commands \
+    *.* bf-* cf-* search-* ts-*";
 
 /// The content of a file and of those that it includes.
 #[derive(Default)]
@@ -98,7 +102,9 @@ impl RedisConf {
                 continue;
             }
             if let Err(problem) = self.add_line(path, number, line, depth) {
-                let why = io::Error::other(format!("line {number}: {problem}"));
+                let cause =
+                    lookalike(&String::from_utf8_lossy(line)).map_or_else(String::new, |cause| format!("; {cause}"));
+                let why = io::Error::other(format!("line {number}: {problem}{cause}"));
                 self.problems.push(FileError::Read { path: path.to_owned(), why });
             }
         }
@@ -110,7 +116,7 @@ impl RedisConf {
             words.into_iter().map(String::from_utf8).collect::<Result<_, _>>().map_err(|_| "it is not UTF-8")?;
         let Some((name, values)) = words.split_first() else { return Ok(()) };
         let (name, mut value) = (name.to_ascii_lowercase().replace('_', "-"), values.join(" "));
-        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
             || value.starts_with("= ")
             || values.is_empty()
         {

@@ -179,7 +179,7 @@ pub(super) fn oom_values(_: &str, wished: &str) -> Result<String, String> {
 
 /// What a signal does: `default`, or a combination of the others.
 pub(super) fn shutdown_words(_: &str, wished: &str) -> Result<String, String> {
-    const WORDS: [&str; 5] = ["default", "save", "nosave", "now", "force"];
+    const WORDS: [&str; 7] = ["default", "save", "nosave", "now", "force", "safe", "failover"];
     let mut given = [false; WORDS.len()];
     let list = words(wished);
     for word in &list {
@@ -199,12 +199,13 @@ pub(super) fn shutdown_words(_: &str, wished: &str) -> Result<String, String> {
 /// The classes of keyspace events, in the order in which Redis shows them.
 pub(super) fn keyspace_events(_: &str, wished: &str) -> Result<String, String> {
     const CLASSES: &str = "g$lshzxetd";
-    const MORE: &str = "nKEm";
-    if !wished.chars().all(|letter| letter == 'A' || CLASSES.contains(letter) || MORE.contains(letter)) {
-        return Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into());
+    const MORE: &str = "nocKEm";
+    // `a` selects the events of arrays, of which there are none.
+    if !wished.chars().all(|letter| "Aa".contains(letter) || CLASSES.contains(letter) || MORE.contains(letter)) {
+        return Err("Invalid event class character. Use 'Ag$lshzxeKEtmdnoca'.".into());
     }
     let all = wished.contains('A') || CLASSES.chars().all(|class| wished.contains(class));
-    let classes = if all { "A".to_owned() } else { chosen(CLASSES, wished) };
+    let classes = if all { "A".to_owned() } else { chosen(CLASSES, wished) + &chosen("a", wished) };
     Ok(classes + &chosen(MORE, wished))
 }
 

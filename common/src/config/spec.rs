@@ -142,7 +142,7 @@ impl Kind {
             Kind::Memory(min, max) => within(bytes(wished).ok_or("argument must be a memory value")?, min, max),
             Kind::MemoryOrPercent(max_percent) => memory_or_percent(wished, max_percent),
             Kind::Millis(min, max) => {
-                within(millis(wished).ok_or("argument must be a time, in milliseconds or with a unit")?, min, max)
+                within(millis(wished, 1).ok_or("argument must be a time, in milliseconds or with a unit")?, min, max)
             }
             Kind::Octal(max) => {
                 let number = i64::from_str_radix(wished, 8)

@@ -240,9 +240,10 @@ settings! {
     Loglevel "loglevel", Kind::Enum(LOG_LEVELS), "notice", NONE, "Minimum severity to log";
     Logfile "logfile", Kind::Text, "", FIXED | PATH, "Log file [default: standard error]";
     LogFormat "log-format", Kind::Enum(LOG_FORMATS), "human", PINNED, "Format of log lines";
-    SlowlogLogSlowerThan "slowlog-log-slower-than", Kind::Int(-1, ANY), "10000", NONE,
+    SlowlogLogSlowerThan "slowlog-log-slower-than" or "commandlog-execution-slower-than", Kind::Int(-1, ANY), "10000", NONE,
         "Record commands in the slow log that take longer than this many microseconds, replication included; -1: none";
-    SlowlogMaxLen "slowlog-max-len", Kind::Int(0, ANY), "128", NONE, "Maximum number of entries in the slow log";
+    SlowlogMaxLen "slowlog-max-len" or "commandlog-slow-execution-max-len", Kind::Int(0, ANY), "128", NONE,
+        "Maximum number of entries in the slow log";
     LatencyMonitorThreshold "latency-monitor-threshold", Kind::Int(0, ANY), "0", MILLISECONDS,
         "Record events in the latency monitor that take at least this many milliseconds; 0: disabled";
     LatencyTracking "latency-tracking", Kind::Bool, "yes", NONE, "Keep a latency histogram for each command";
@@ -252,7 +253,7 @@ settings! {
         "Classes of keyspace events to publish";
 
     ["Process"]
-    IoThreads "io-threads", Kind::Int(0, 128), "0", FIXED,
+    IoThreads "io-threads", Kind::Int(0, 256), "0", FIXED,
         "Number of threads that serve clients and peers; 0: the number of cores minus one";
     ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", SECONDS,
         "Seconds that clients have to move to other members after a signal; the whole stop takes at most twice as long";

@@ -74,14 +74,14 @@ fn errors_match_those_of_redis() {
             "pubsub 1 2 -3",
             "Error in hard, soft or soft_seconds setting in buffer limit configuration.",
         ),
-        ("notify-keyspace-events", "KEq", "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."),
+        ("notify-keyspace-events", "KEq", "Invalid event class character. Use 'Ag$lshzxeKEtmdnoca'."),
         (
             "latency-tracking-info-percentiles",
             "50 101",
             "latency-tracking-info-percentiles parameters should sit between [0.0,100.0]",
         ),
         ("shutdown-on-sigterm", "save nosave", "shutdown options SAVE and NOSAVE can't be used simultaneously"),
-        ("repl-diskless-load", "x", "argument(s) must be one of the following: disabled, on-empty-db, swapdb"),
+        ("sanitize-dump-payload", "x", "argument(s) must be one of the following: no, yes, clients"),
     ] {
         assert_eq!(set(&settings, &[(name, value)]), failed(name, problem), "{name} {value}");
     }
@@ -216,6 +216,9 @@ fn shapes_are_kept_as_redis_shows_them() {
     for (name, value, shown) in [
         ("notify-keyspace-events", "KEA", "AKE"),
         ("notify-keyspace-events", "Kgx$", "g$xK"),
+        ("notify-keyspace-events", "KEAoca", "AocKE"),
+        ("notify-keyspace-events", "aKEocnm", "anocKEm"),
+        ("backup-interval", "1h30m", "5400000"),
         ("latency-tracking-info-percentiles", "50.0 99.90 100", "50 99.9 100"),
         ("latency-tracking-info-percentiles", "", ""),
         ("shutdown-on-sigint", "force NOW", "now force"),
