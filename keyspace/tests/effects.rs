@@ -14,8 +14,7 @@ use quorate_keyspace::{
     encode_level_unit, encode_panic_unit, level,
 };
 
-const ALL: u16 = u16::MAX >> 1;
-const EVERYTHING: Interests = Interests::events(ALL & !event::NEW).and(Interests::CHANGES);
+const EVERYTHING: Interests = Interests::events(event::ALL).and(Interests::CHANGES);
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -388,7 +387,7 @@ fn effects_of_a_transaction_are_ordered_and_none_without_execution() {
     let mut member = filled();
     let watch = member.watch("s");
     let unit = member.unit(UnitKind::Transaction, std::slice::from_ref(&watch), &["SET s 2", "INCR h", "DEL s"]);
-    let events = Interests::events(ALL & !event::NEW);
+    let events = Interests::events(event::ALL);
     assert_eq!(member.effects_of(std::slice::from_ref(&unit), events), ["set s", "del s"]);
     assert_eq!(member.effects_of(&[unit], events), [""; 0], "the watched key has changed");
 }
