@@ -302,9 +302,11 @@ impl Item {
         bytes as u64
     }
 
-    /// Like [`Item::footprint`], but with the gaps of a sparse string, which other servers store.
+    /// Like [`Item::footprint`], but with the parts of a split value, and with the gaps of a sparse string.
     pub(crate) fn dense_bytes(&self) -> u64 {
-        self.footprint().max(self.as_str().map_or(0, |string| string.len() as u64))
+        let elements = self.fixed().value.as_deref().and_then(Value::elements);
+        let bytes = self.as_str().map(Str::len).or(elements.map(|elements| elements.full_weight()));
+        self.footprint().max(bytes.unwrap_or(0) as u64)
     }
 
     /// Takes the value out of its own allocation, or copies it if a view shares it. [`Item::store`] puts it back.
