@@ -260,7 +260,7 @@ fn a_command_that_waits_for_shards_fails_if_another_one_overtakes_it() {
     cluster.members[2].kill();
     let member = &cluster.members[0];
     let waits_for = |shards: usize| {
-        let tenant = member.ask("/v1/shards").ok()?.json()["resharding"][0].take();
+        let tenant = member.ask("/v1/shards").ok()?.json()["resharding"][0].clone();
         (tenant["shards"] == shards && tenant["state"].as_str()?.contains("member 3 is down")).then_some(())
     };
     for (shards, other, error) in

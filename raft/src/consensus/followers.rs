@@ -133,17 +133,22 @@ impl Followers {
         self.was_cut.until(|| cuts() != before).await;
     }
 
-    /// Records that a request to a member has failed. Returns whether to log it.
+    /// Records that a request to a member has failed. Returns whether the member's disk is the cause.
     pub(crate) fn request_failed(&self, id: MemberId, error: &RequestError) -> bool {
         let trouble = match error {
             RequestError::Rejected(code::NO_ROOM, _) => Trouble::NoRoom,
             RequestError::Rejected(code::DISK_HANGS, _) => Trouble::DiskHangs,
-            _ => return true,
+            _ => return false,
         };
         let (reported, mut disks) = (Instant::now(), self.disks.lock());
         let disk = disks.entry(id).or_insert_with(|| DiskReport { trouble, reported, throttle: Throttle::default() });
         (disk.trouble, disk.reported) = (trouble, reported);
-        disk.throttle.is_due(())
+        true
+    }
+
+    /// Records that a snapshot has failed. Returns whether to log it.
+    pub(crate) fn snapshot_failed(&self, id: MemberId, error: &RequestError) -> bool {
+        !self.request_failed(id, error) || self.disks.lock().get_mut(&id).is_some_and(|disk| disk.throttle.is_due(()))
     }
 
     /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still answer.

@@ -377,7 +377,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let (network, target) = (&self.network, self.target);
         let last = snapshot.meta.last_log_id;
         let mut sending = Sending::new(&network.followers, target);
-        tracing::info!(group = network.group, to = target, "sending a snapshot");
+        // A member that has trouble with its disk rejects several attempts a second.
+        if network.followers.trouble(target, &vote).is_none() {
+            tracing::info!(group = network.group, to = target, "sending a snapshot");
+        }
         let sent = AtomicU64::new(0);
         let mut log_error = true;
         let result = tokio::select! {
@@ -385,7 +388,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             closed = cancel => Err(StreamingError::Closed(closed)),
             result = self.send_snapshot(&vote, snapshot, &sent) => {
                 result.map_err(|error| {
-                    log_error = network.followers.request_failed(target, &error);
+                    log_error = network.followers.snapshot_failed(target, &error);
                     StreamingError::Unreachable(Unreachable::new(&error))
                 })
             }
