@@ -293,7 +293,7 @@ fn outcomes_are_restored_and_written_unchanged() {
 
 #[test]
 fn users_records_and_evictions_are_written_unchanged() {
-    let (mut member, mut files) = (Member::newest(), Files::new());
+    let (mut member, mut files) = (Member::at_level(4), Files::new());
     member.set("maxmemory-policy", 3);
     member.run("SET evicted value EX 100");
     let evict = Evictor::new(1).choose(&member.keyspace, member.now_ms, 1).unwrap();
@@ -311,7 +311,7 @@ fn users_records_and_evictions_are_written_unchanged() {
 #[test]
 fn links_and_the_change_log_are_written_unchanged() {
     use quorate_keyspace::{Link, LinkPosition, LinkStep, entry};
-    let (mut member, mut files) = (Member::newest(), Files::new());
+    let (mut member, mut files) = (Member::at_level(4), Files::new());
     member.set("change-log", 1);
     let (positions, description) = (vec![LinkPosition { offset: 300, db: 1 }], b"{}".to_vec());
     let link = Link { id: 7, follows: true, is_loading: true, positions, description, ..Link::default() };

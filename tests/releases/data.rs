@@ -5,6 +5,7 @@ use crate::BINARY;
 use crate::tenants::log_in;
 use quorate_testkit::resp::{decode, encode, reply_length, split_line};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
+use std::collections::BTreeSet;
 use std::fs;
 use std::mem::{replace, take};
 use std::path::Path;
@@ -163,12 +164,12 @@ fn unpack(release: &Path) -> Cluster {
 pub fn check_directory(release: &Path) {
     let mut cluster = unpack(release);
     succeed(Path::new(BINARY), &["log", "verify", "--dir", &cluster.members[0].dir.display().to_string()]);
-    compare(&mut cluster, release, true);
+    compare(&mut cluster, release, false);
     let output = cluster.members[0].output();
     assert!(output.contains("checkpoint loaded") && output.contains("replayed the log after"), "{output}");
     // Once more, from a checkpoint that this build has written on top of the old one.
     assert!(cluster.members[0].stop().success());
-    compare(&mut cluster, release, true);
+    compare(&mut cluster, release, false);
 }
 
 pub fn check_backup(release: &Path) {
@@ -177,11 +178,12 @@ pub fn check_backup(release: &Path) {
     let [backup, dir] =
         [&cluster.root().join("backup"), &cluster.members[0].dir].map(|path| path.display().to_string());
     succeed(Path::new(BINARY), &["restore", &backup, "--dir", &dir]);
-    compare(&mut cluster, release, false);
+    compare(&mut cluster, release, true);
 }
 
-/// Starts the member, and compares its replies with those of the release. A backup has no change log.
-fn compare(cluster: &mut Cluster, release: &Path, has_changes: bool) {
+/// Starts the member, and compares its replies with those of the release. A restored backup has no change log, and lists the
+/// keys of several shards in another order.
+fn compare(cluster: &mut Cluster, release: &Path, is_restored: bool) {
     let contents = fs::read(cluster.root().join("contents")).unwrap();
     let member = &mut cluster.members[0];
     member.start();
@@ -200,7 +202,14 @@ fn compare(cluster: &mut Cluster, release: &Path, has_changes: bool) {
             let mut found = leaves(&found).into_iter();
             leaves(&expected).into_iter().all(|leaf| found.any(|other| other == leaf))
         };
-        if found != expected && !is_extended && (has_changes || request.items()[0] != Value::bulk("CHANGES")) {
+        let sorted = |keys: &Value| keys.items().iter().map(|key| format!("{key:?}")).collect::<BTreeSet<_>>();
+        let is_excused = is_restored
+            && match request.items()[0].as_text().as_deref() {
+                Some("CHANGES") => true,
+                Some("KEYS") => sorted(&found) == sorted(&expected),
+                _ => false,
+            };
+        if found != expected && !is_extended && !is_excused {
             let [request, expected, found] = [request, expected, found].map(|value| format!("{value:?}"));
             differences.push(format!("{request}\n  was {expected:.400}\n  is  {found:.400}"));
         }

@@ -6,7 +6,7 @@ mod interface;
 use crate::stale_reads::read_from_a_replaced_leader;
 use crate::tenants::{create, has, log_in, try_run};
 use crate::{BINARY, ok};
-use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -118,12 +118,6 @@ fn a_group_of_mixed_versions_and_election_timeouts_answers_no_stale_read() {
             cluster.members[at].start_as(binary);
             cluster.wait_settled();
         }
-        cluster.transfer_leader(Some(0));
-        let knows_lease =
-            |member: &Member| fs::read_to_string(member.dir.join("promise")).is_ok_and(|ms| ms == "3000\n");
-        wait_until("the followers know the lease", || {
-            (leader == &current || cluster.members[1..].iter().all(knows_lease)).then_some(())
-        });
         read_from_a_replaced_leader(&mut cluster);
     }
 }

@@ -107,8 +107,12 @@ pub fn admitted_unit(admission: &Admission<'_>, lines: &[&str]) -> Bytes {
 impl Member {
     /// A member at the highest feature level.
     pub fn newest() -> Self {
+        Self::at_level(LEVEL)
+    }
+
+    pub fn at_level(level: quorate_keyspace::Level) -> Self {
         let mut member = Self::default();
-        member.apply(encode_level_unit(LEVEL));
+        member.apply(encode_level_unit(level));
         member
     }
 
