@@ -8,6 +8,8 @@ use quorate_keyspace::acl::{DEFAULT, Definition, Digest, Passwords, RuleError, V
 use quorate_keyspace::error::CmdError;
 use sha2::{Digest as _, Sha256};
 
+use crate::config::wide_encoding;
+
 /// Maximum number of a user's rules, and their maximum size. Each new rule is compared with all earlier ones.
 const MAX_RULES: usize = 10_000;
 const MAX_RULE_BYTES: usize = 1 << 20;
@@ -114,15 +116,6 @@ fn may_be_password(word: &[u8], rules: &[&[u8]]) -> bool {
 fn lines_of(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let lines = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).split(|byte| *byte == b'\n');
     lines.flat_map(|line| line.trim_ascii_end().split(|byte| *byte == b'\r'))
-}
-
-/// The encoding of a text that has several bytes for each letter, with or without a byte order mark.
-fn wide_encoding(text: &[u8]) -> Option<&'static str> {
-    match text {
-        [0, 0, ..] | [_, _, 0, 0, ..] => Some("UTF-32"),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..] => Some("UTF-16"),
-        _ => None,
-    }
 }
 
 /// A user's line in ACL LIST and in an ACL file.

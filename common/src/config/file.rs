@@ -85,9 +85,12 @@ pub(super) fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, FileErr
 }
 
 /// Recognizes UTF-16 and UTF-32 by their byte order mark, or by the zero bytes in ASCII text.
-fn wide_encoding(text: &[u8]) -> Option<&'static str> {
+pub(crate) fn wide_encoding(text: &[u8]) -> Option<&'static str> {
     match text {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1..=127, 0, 0, 0, 1..=127, 0, 0, 0, ..] => Some("UTF-32"),
+        [0xff, 0xfe, 0, 0, ..]
+        | [0, 0, 0xfe, 0xff, ..]
+        | [0, 0, 0, 1..=127, ..]
+        | [1..=127, 0, 0, 0, 1..=127, 0, 0, 0, ..] => Some("UTF-32"),
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..=127, 0, 1..=127, 0, ..] | [0, 1..=127, 0, 1..=127, ..] => {
             Some("UTF-16")
         }

@@ -26,6 +26,7 @@ mod typed;
 
 pub use change::{Change, SetError};
 pub use file::FileError;
+pub(crate) use file::wide_encoding;
 pub use load::{LoadError, read_secret};
 pub use numbers::parse_size;
 pub use rewrite::{RewriteError, write_whole};
