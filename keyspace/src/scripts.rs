@@ -226,6 +226,10 @@ pub(crate) trait Runner {
     fn gathers(&self) -> bool {
         false
     }
+    /// Whether `rename-command` hides this command from the script.
+    fn disables(&self, command: &[u8]) -> bool {
+        self.view().settings().disables(command)
+    }
     /// Whether the script has to end.
     fn is_killed(&self) -> bool {
         false
@@ -337,7 +341,7 @@ impl ScriptHost<'_> {
     fn run(&mut self, args: &[&[u8]]) -> Result<u64, Refusal> {
         let level = self.runner.view().level();
         let name = args.first().copied().unwrap_or_default();
-        if self.runner.view().settings().disables(name) {
+        if self.runner.disables(name) {
             return Err(UNKNOWN_COMMAND.into());
         }
         let command = commands::lookup(name).or_else(|| server_commands::lookup(args));
@@ -477,7 +481,7 @@ impl Host for ScriptHost<'_> {
     }
 
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool> {
-        let name = args.first().filter(|name| !self.runner.view().settings().disables(name))?.to_ascii_lowercase();
+        let name = args.first().filter(|name| !self.runner.disables(name))?.to_ascii_lowercase();
         let is_known = commands::is_known(args) || SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name);
         let Some(user) = self.user.as_ref().filter(|_| is_known) else { return is_known.then_some(true) };
         // The interpreter cannot charge this work, so it is taken from the budget for commands.

@@ -150,3 +150,13 @@ fn an_import_leaves_the_cached_scripts_of_the_group() {
         assert_eq!(conn.call(&["EVALSHA", &sha1, "0"]).unwrap(), Value::Int(1));
     }
 }
+
+#[test]
+fn the_scripts_of_a_file_may_call_a_disabled_command() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args("--rename-command flushall"));
+    let (mut conn, flush) = (cluster.members[0].conn(), ["EVAL", "return redis.call('flushall')", "0"]);
+    quorate_testkit::wait_until("scripts obey", || conn.call(&flush).unwrap().error().map(drop));
+    import(&cluster, &[&[encode(&["SET", "a", "1"]), encode(&flush), encode(&["SET", "b", "1"])].concat()], "")
+        .unwrap();
+    assert_eq!(conn.cmd("KEYS *").unwrap().items(), [Value::bulk("b")]);
+}

@@ -160,6 +160,11 @@ impl Runner for Writing<'_> {
         self.is_trial
     }
 
+    /// The source of a link has run the script already.
+    fn disables(&self, command: &[u8]) -> bool {
+        !self.state.in_link && self.view().settings().disables(command)
+    }
+
     fn has_no_memory(&self) -> bool {
         self.state.account.has_no_memory
     }
