@@ -162,9 +162,14 @@ fn the_port_keeps_little_for_a_client_without_a_password() {
         fails(&mut conn, line, error);
     }
     // What libraries and redis-cli send when they connect.
-    for line in
-        ["CLIENT TRACKING ON OPTIN", "CLIENT SETINFO lib-name a", "CLIENT SETNAME a", "CLIENT HELP", "COMMAND DOCS"]
-    {
+    for line in [
+        "CLIENT TRACKING ON OPTIN",
+        "CLIENT SETINFO lib-name a",
+        "CLIENT SETNAME a",
+        "CLIENT GETREDIR",
+        "CLIENT HELP",
+        "COMMAND DOCS",
+    ] {
         assert_eq!(conn.cmd(line).unwrap().error(), None, "{line}");
     }
     let mut others: Vec<Conn> = (0..64).map(|_| sentinel(&cluster, 0)).collect();

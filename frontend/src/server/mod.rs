@@ -78,9 +78,9 @@ pub fn catalog() -> &'static Catalog {
 
 /// The commands of the Sentinel port: its own, and those about the connection that a Sentinel has, too.
 fn sentinel_catalog() -> &'static Catalog {
-    const SHARED: &str = "auth client|getname client|id client|info client|kill client|list client|no-evict client|pause \
-        client|reply client|setinfo client|setname client|unblock client|unpause command hello psubscribe punsubscribe quit \
-        subscribe unsubscribe";
+    const SHARED: &str = "auth client|caching client|getname client|getredir client|id client|info client|kill client|list \
+        client|no-evict client|pause client|reply client|setinfo client|setname client|trackinginfo client|unblock \
+        client|unpause command hello psubscribe punsubscribe quit subscribe unsubscribe";
     static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         let is_shared = |name: &str| SHARED.split_ascii_whitespace().any(|shared| shared == name);
         let others = || TABLES.iter().copied().flatten();
