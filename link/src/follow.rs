@@ -21,7 +21,7 @@ use crate::error::{Error, Result, shown};
 use crate::input::{Input, Sink};
 use crate::links::{Links, Progress};
 use crate::rdb::{self, Options, Summary};
-use crate::source::{continues, discover, have_same_slots, is_related, refusal};
+use crate::source::{REFUSES, continues, discover, have_same_slots, is_related, refusal};
 use crate::spool::Spool;
 use crate::state::{Description, Shard, Writer};
 use crate::stream::{Batch, next_batch};
@@ -147,7 +147,9 @@ async fn replicate(links: &Links) -> Result<Infallible> {
     if !resumes {
         if is_same && link.has_loaded {
             // An invisible migration may be the reason for this load, which would lack its keys.
-            topology.check_complete().map_err(|error| Error::Temporary(error.to_string()))?;
+            topology
+                .check_complete()
+                .map_err(|error| Error::Temporary(format!("the cluster {REFUSES} in full: {error}")))?;
         }
         topology.check_quiet(&credentials).await?;
     }
