@@ -78,16 +78,16 @@ fn checkpoint_error(path: &Path, error: &CheckpointError) -> NodeError {
     if error.is_damage() { NodeError::Damaged(reason) } else { NodeError::Storage(reason) }
 }
 
-/// Runs until the node is dropped.
-async fn watch_disk(node: Weak<Inner>) {
+/// Runs until the node is dropped, and not on the consensus thread, which waits for the disk once the log's queue is full.
+fn watch_disk(node: Weak<Inner>) -> std::io::Result<()> {
     let mut before = None;
-    loop {
-        tokio::time::sleep(disk_watch::LOOK_EVERY).await;
-        let Some(node) = node.upgrade() else { return };
+    runtime::repeat("disk-watch", disk_watch::LOOK_EVERY, move || {
+        let node = node.upgrade()?;
         let pending = node.stores.wal.pending_batch();
         node.disk.look(pending.is_some() && pending == before);
         before = pending;
-    }
+        Some(())
+    })
 }
 
 impl Node {
@@ -139,7 +139,7 @@ impl Node {
         inner.transport.serve(messages::SERVICE, Arc::new(GroupService(Arc::downgrade(&inner.groups))));
         inner.transport.serve(clocks::SERVICE, Arc::new(ClockService(inner.config.clock.clone())));
         inner.transport.serve(siblings::SERVICE, inner.siblings.clone());
-        spawn(watch_disk(Arc::downgrade(&inner)));
+        watch_disk(Arc::downgrade(&inner)).map_err(storage)?;
         Ok(Node { inner })
     }
 

@@ -184,6 +184,36 @@ async fn taking_its_time<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
+/// Calls `step` with pauses until it returns `None`, on a thread of its own.
+#[cfg(not(madsim))]
+pub(crate) fn repeat(
+    name: &str,
+    pause: Duration,
+    mut step: impl FnMut() -> Option<()> + Send + 'static,
+) -> io::Result<()> {
+    let run = move || {
+        while step().is_some() {
+            std::thread::sleep(pause);
+        }
+    };
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+/// The simulator has one thread.
+#[cfg(madsim)]
+pub(crate) fn repeat(
+    _name: &str,
+    pause: Duration,
+    mut step: impl FnMut() -> Option<()> + Send + 'static,
+) -> io::Result<()> {
+    spawn(async move {
+        while step().is_some() {
+            tokio::time::sleep(pause).await;
+        }
+    });
+    Ok(())
+}
+
 /// A thread of low priority. It runs when no other thread needs the processor.
 pub(crate) struct Background {
     #[cfg(not(madsim))]

@@ -140,6 +140,11 @@ impl Roster {
         self.others.lock().get(&id)?.1.cluster_port
     }
 
+    /// Whether another member is known to acknowledge entries before it has synced them.
+    pub fn syncs_later(&self, id: MemberId) -> bool {
+        self.others.lock().get(&id).is_some_and(|(_, profile)| profile.syncs_later)
+    }
+
     /// Resolves when the result of [`Roster::list`] may differ from that at the time of this call.
     pub fn next_change(&self, group: &Group) -> impl Future<Output = ()> {
         let (profiles, leadership) = (self.changed.next(), group.leadership().next());

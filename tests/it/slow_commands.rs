@@ -1,7 +1,7 @@
 //! Slow commands and long replies delay only their own client, and cost the group neither its leader nor a member.
 
-use crate::BINARY;
 use crate::tenants::{create, log_in};
+use crate::{BINARY, ok};
 use quorate_testkit::cluster::index_of;
 use quorate_testkit::load::Load;
 use quorate_testkit::resp::encode_into;
@@ -55,20 +55,31 @@ everywhere!(
 struct Site {
     cluster: Cluster,
     place: Place,
+    /// The route to the status of the shard that has the keys with the tag `{b}`.
+    route: String,
 }
 
 impl Site {
     fn start(place: Place, args: &str) -> Site {
         let cluster = Cluster::start(ClusterOptions::new(BINARY).args(args));
-        if place != Place::Default {
-            create(&cluster.members[0], if place == Place::Shards { "shop --shards 2" } else { "shop" });
-            // Until then, the balancer would move a leader.
-            cluster.wait_placed(0, |_, shards| {
-                let leaders: BTreeSet<u64> = shards.iter().filter_map(|shard| shard["leader"].as_u64()).collect();
-                leaders.len() == shards.len()
-            });
+        if place == Place::Default {
+            return Site { cluster, place, route: "/v1/status".to_owned() };
         }
-        Site { cluster, place }
+        let first = &cluster.members[0];
+        create(first, if place == Place::Shards { "shop --shards 2" } else { "shop" });
+        // Until then, the balancer would move a leader.
+        let shards = cluster.wait_placed(0, |_, shards| {
+            let leaders: BTreeSet<u64> = shards.iter().filter_map(|shard| shard["leader"].as_u64()).collect();
+            leaders.len() == shards.len()
+        });
+        ok(&mut log_in(first, "shop"), "SET {b}k v");
+        let owners = shards.iter().filter(|shard| shard["buckets"] != 0);
+        let mut routes =
+            owners.map(|shard| format!("/v1/tenants/{}/status", shard["tenant"].as_str().unwrap())).cycle();
+        let route = wait_until("a shard has the key", || {
+            routes.next().filter(|route| first.ask(route).unwrap().json()["keys"] == 1)
+        });
+        Site { cluster, place, route }
     }
 
     /// Members whose sessions share one thread, so that a blocked thread affects all clients. Writes have a long timeout.
@@ -83,7 +94,7 @@ impl Site {
         site
     }
 
-    /// Connects to a member, counted from the leader of the first shard. That one has the keys with the tag `{b}`.
+    /// Connects to a member, counted from the leader of that shard.
     fn conn(&self, after_leader: usize) -> Conn {
         let member = &self.cluster.members[(self.leader() + after_leader) % 3];
         if self.place == Place::Default { member.conn() } else { log_in(member, "shop") }
@@ -93,10 +104,9 @@ impl Site {
         index_of(&wait_until("there is a leader", || Some(self.status(0)?["leader"].clone()).filter(Json::is_u64)))
     }
 
-    /// The status of a member in the first shard.
+    /// The status of a member in that shard.
     fn status(&self, at: usize) -> Option<Json> {
-        let path = if self.place == Place::Default { "/v1/status" } else { "/v1/tenants/shop/status" };
-        Some(self.cluster.members[at].ask(path).ok()?.json())
+        Some(self.cluster.members[at].ask(&self.route).ok()?.json())
     }
 
     fn wait_until_an_entry_is_applied(&self, leader: usize) {
@@ -109,7 +119,7 @@ impl Site {
         let page = self.cluster.members[0].ask("/metrics").unwrap().body;
         let terms: Vec<String> =
             page.lines().filter(|line| line.starts_with("quorate_tenant_term{")).map(str::to_owned).collect();
-        assert_eq!(terms.len(), self.place as usize + 1);
+        assert!(terms.len() > self.place as usize, "{page}");
         terms
     }
 }

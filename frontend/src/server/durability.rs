@@ -137,10 +137,12 @@ fn waitaof<'a>(
         let timeout = timeout(args[3])?;
         let synced_first = cx.settings.appendfsync() == Appendfsync::Always;
         // Any voter that has acknowledged the writes may be one that has not synced them.
-        let members = cx.members(&cx.group().await);
-        let voters = || members.iter().filter(|member| member.status.voter);
-        let lazy = voters().filter(|member| synced_first && member.profile.syncs_later).count() as u64;
-        let others = (voters().count() as u64).saturating_sub(1);
+        let roster = cx.tenant.as_ref().map_or(&cx.roster, |tenant| &tenant.member.roster);
+        let (mut lazy, mut others) = (0, u64::MAX);
+        for voters in cx.shards()?.iter().map(|shard| shard.group().voters()) {
+            lazy = lazy.max(voters.iter().filter(|id| synced_first && roster.syncs_later(**id)).count() as u64);
+            others = others.min((voters.len() as u64).saturating_sub(1));
+        }
         let wanted = wanted as u64;
         let needed = if wanted == 0 { 0 } else { (wanted + lazy).min(others).max(wanted) };
         let held = wait_replicated(cx, needed, timeout).await?.saturating_sub(lazy);

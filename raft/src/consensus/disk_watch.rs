@@ -55,7 +55,14 @@ impl DiskWatch {
         self.hangs_for().is_some()
     }
 
-    pub(crate) async fn until_it_hangs(&self) {
-        self.began_to_hang.until(|| self.hangs()).await;
+    /// Resolves when the disk hangs, and still does after `grace`.
+    pub(crate) async fn until_it_hangs(&self, grace: Duration) {
+        loop {
+            self.began_to_hang.until(|| self.hangs()).await;
+            tokio::time::sleep(grace).await;
+            if self.hangs() {
+                return;
+            }
+        }
     }
 }

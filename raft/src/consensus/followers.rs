@@ -71,6 +71,8 @@ struct NeededLog {
 pub(crate) struct Followers {
     matched: Mutex<BTreeMap<MemberId, Matched>>,
     disks: Mutex<BTreeMap<MemberId, DiskReport>>,
+    /// The last leadership under which each member acknowledged entries that it had not synced.
+    unsynced: Mutex<BTreeMap<MemberId, Vote>>,
     /// How often the stream to each member was cut.
     cuts: Mutex<BTreeMap<MemberId, u64>>,
     was_cut: Signal,
@@ -159,9 +161,17 @@ impl Followers {
         }
     }
 
+    /// Records that a power failure may take entries that a member has acknowledged under the leadership `vote`.
+    pub(crate) fn syncs_later(&self, id: MemberId, vote: Vote) {
+        self.unsynced.lock().insert(id, vote);
+    }
+
     /// A member's log conflicts at `index`. Returns `None` if that is normal. Otherwise this replica had acknowledged
     /// this entry under the same leadership, so it has lost data: returns whether this is reported for the first time.
     pub(crate) fn conflicts(&self, id: MemberId, replica: u32, vote: Vote, index: u64) -> Option<bool> {
+        if self.unsynced.lock().get(&id) == Some(&vote) {
+            return None;
+        }
         let mut all = self.matched.lock();
         let matched = all
             .get_mut(&id)
@@ -256,6 +266,8 @@ mod tests {
         followers.matches(3, 10, vote, 50);
         followers.matches(3, 0, vote, 201);
         assert_eq!([119, 50].map(|index| followers.conflicts(3, 10, vote, index)), [None, Some(true)]);
+        followers.syncs_later(3, vote);
+        assert_eq!(followers.conflicts(3, 10, vote, 50), None, "whatever its policy after the power failure");
     }
 
     #[test]

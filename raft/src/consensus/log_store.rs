@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use futures_util::Stream;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
@@ -380,6 +381,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let (done, durable) = wait();
         self.log.purge(upto.index(), log_id_bytes(&upto), done);
-        durable.await
+        // openraft sends and answers no heartbeats while it waits here, and nothing depends on when a purge reaches the disk.
+        durable.now_or_never().unwrap_or(Ok(()))
     }
 }

@@ -255,16 +255,17 @@ impl<S> AppendStream<S> {
                 terms.map_or(Duration::ZERO, |terms| terms.promise),
             );
         }
+        if !terms.map_or_else(|| self.network.log.sync_policy() == SyncPolicy::Always, |terms| terms.syncs) {
+            self.network.followers.syncs_later(self.target, vote);
+        }
         match &answer {
             Ok(Some(id)) => {
                 self.network.followers.matches(self.target, self.network.replica(), vote, id.index());
                 self.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
             }
             Err(AppendError::Conflict { log_id: at, .. }) => {
-                // With another policy a power failure may take acknowledged entries.
-                if terms.map_or(self.network.log.sync_policy() == SyncPolicy::Always, |terms| terms.syncs)
-                    && let Some(is_news) =
-                        self.network.followers.conflicts(self.target, self.network.replica(), vote, at.index())
+                if let Some(is_news) =
+                    self.network.followers.conflicts(self.target, self.network.replica(), vote, at.index())
                 {
                     let reason = format!(
                         "member {} no longer has entry {} that it had acknowledged: its disk has lost data; remove \

@@ -18,6 +18,7 @@ use crate::consensus::marker::Marker;
 use crate::runtime::{self, Instant, spawn};
 
 /// A member promises no more, so that an operator who corrects a far too long timeout does not wait long for elections.
+/// It also takes this for the lease of a leader of an earlier version, until one of them has reported its own.
 const LONGEST: Duration = Duration::from_secs(5);
 /// Why a member takes no part in an election.
 pub(crate) const BOUND: &str = "a leader may still rely on the promise of this member";
@@ -28,7 +29,7 @@ pub(crate) struct Promises {
     pub(crate) duration: Duration,
     /// The promises of the previous process last until then.
     inherited_until: Instant,
-    /// The longest lease that a leader of an earlier version is known to assume, in milliseconds.
+    /// The longest lease that a leader of an earlier version is known to assume, in milliseconds; zero: none has said.
     assumed_ms: AtomicU64,
     marker: tokio::sync::Mutex<Marker>,
 }
@@ -105,7 +106,7 @@ impl Promise {
     /// Whether this member must neither vote nor ask for votes, even if openraft would.
     pub(crate) fn binds(&self) -> bool {
         let (now, assumed_at) = (Instant::now(), self.assumed_at.load(SeqCst));
-        now < self.member.inherited_until
-            || assumed_at != 0 && now.as_nanos() < assumed_at + self.member.assumed().as_nanos() as u64
+        let assumed = Some(self.member.assumed()).filter(|lease| !lease.is_zero()).unwrap_or(LONGEST);
+        now < self.member.inherited_until || assumed_at != 0 && now.as_nanos() < assumed_at + assumed.as_nanos() as u64
     }
 }

@@ -1,6 +1,7 @@
 //! Answers the requests that other members send to this group: entries, votes, transfers and snapshots.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 #[cfg(madsim)]
@@ -22,6 +23,11 @@ use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
 use crate::runtime::Instant;
 use crate::transport::{Answers, Election, Frame, RequestHandler, code};
+
+/// Enough to answer a heartbeat, which needs no disk.
+const APPEND_GRACE: Duration = Duration::from_millis(500);
+/// A snapshot may itself keep a slow disk busy, and so would the next one.
+const SNAPSHOT_GRACE: Duration = Duration::from_secs(10);
 
 pub(crate) struct Requests {
     pub(crate) raft: RaftHandle,
@@ -58,7 +64,7 @@ impl Requests {
         }
     }
 
-    async fn append_all(&self, mut requests: mpsc::Receiver<Append>, answers: Answers) {
+    async fn append_all(&self, mut requests: mpsc::Receiver<Append>, answers: &Answers) {
         let terms =
             || Terms { promise: self.promise.member.duration, syncs: self.log.sync_policy() == SyncPolicy::Always };
         // Returns whether the stream goes on.
@@ -78,8 +84,7 @@ impl Requests {
         {
             return;
         }
-        let Some(first) = (if first.is_some() { first } else { requests.recv().await }) else { return };
-        let state = (Some(first), requests, self.log.clone(), answers.clone());
+        let state = (first, requests, self.log.clone(), answers.clone());
         let input = futures_util::stream::unfold(state, |(first, mut requests, log, answers)| async move {
             let request = match first {
                 Some(request) => request,
@@ -93,19 +98,22 @@ impl Requests {
             }
             Some((request, (None, requests, log, answers)))
         });
-        let answer_all = async {
-            let mut output = std::pin::pin!(self.raft.stream_append(input));
-            while let Some(next) = output.next().await
-                && answer(next.map_err(|fatal| fatal.to_string()))
-            {}
-        };
+        let mut output = std::pin::pin!(self.raft.stream_append(input));
+        while let Some(next) = output.next().await {
+            if !answer(next.map_err(|fatal| fatal.to_string())) {
+                return;
+            }
+        }
+    }
+
+    /// Fails a stream of entries or a snapshot once the disk has hung for `grace` longer. The leader would keep its log for it.
+    async fn unless_disk_hangs(&self, grace: Duration, answers: &Answers, work: impl Future<Output = ()>) {
         tokio::select! {
             biased;
-            // Otherwise the leader would keep its log for this stream.
-            () = self.disk.until_it_hangs() => {
+            () = work => {}
+            () = self.disk.until_it_hangs(grace) => {
                 answers.fail(code::DISK_HANGS, HANGS);
             }
-            () = answer_all => {}
         }
     }
 }
@@ -120,7 +128,9 @@ impl RequestHandler for Requests {
     }
 
     fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {
-        Box::pin(async move { self.append_all(requests, answers).await })
+        Box::pin(
+            async move { self.unless_disk_hangs(APPEND_GRACE, &answers, self.append_all(requests, &answers)).await },
+        )
     }
 
     fn elect(self: Arc<Self>, request: Election, answers: Answers) -> BoxFuture<()> {
@@ -176,9 +186,10 @@ impl RequestHandler for Requests {
         Box::pin(async move {
             if self.disk.hangs() {
                 answers.fail(code::DISK_HANGS, HANGS);
-            } else {
-                self.snapshots.receive(begin, frames, answers).await;
+                return;
             }
+            self.unless_disk_hangs(SNAPSHOT_GRACE, &answers, self.snapshots.receive(begin, frames, answers.clone()))
+                .await;
         })
     }
 }
@@ -197,7 +208,7 @@ mod tests {
     use crate::types::SnapshotMeta;
     use crate::{Member, Start};
 
-    const LONG: std::time::Duration = std::time::Duration::from_secs(30);
+    const LONG: Duration = Duration::from_secs(30);
 
     /// Lets the log write until `work` is done. At other times nothing reaches the disk.
     async fn with_disk<T>(driver: &mut WalDriver, work: impl Future<Output = T>) -> T {

@@ -35,6 +35,8 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_secs(5);
 const SNAPSHOT_LOG_BYTES: u64 = 1 << 30;
 /// For how long a member may delay a purge without acknowledging an entry.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
+/// Time between two syncs that only test the disk.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// A disk that is full for this long will not get room by itself.
 const FULL_FOR: Duration = Duration::from_secs(1);
 /// Minimum time between two attempts to get room.
@@ -52,6 +54,7 @@ pub(super) struct Maintenance {
     full_since: Option<Instant>,
     /// When this leader last looked for a member with room.
     last_room_search: Instant,
+    last_probe: Instant,
     /// Since when a purge is due, and the last entry that each other member had acknowledged then.
     purge_due: Option<(Instant, BTreeMap<MemberId, Option<u64>>)>,
     /// A [`MaintenanceTask`] is running.
@@ -99,6 +102,7 @@ impl Maintenance {
             last_checkpoint: now,
             full_since: None,
             last_room_search: now,
+            last_probe: now,
             purge_due: None,
             busy: Arc::default(),
             announced: Arc::default(),
@@ -129,11 +133,23 @@ impl Maintenance {
         } else {
             self.full_since.get_or_insert_with(Instant::now);
         }
+        self.probe_disk();
         self.mark();
         self.checkpoint(metrics);
         self.purge(metrics);
         self.relocate(metrics);
         self.start_task(metrics, leader);
+    }
+
+    /// Only the log notices a disk that hangs, and it has no work of its own while the leader waits for a snapshot's receiver.
+    fn probe_disk(&mut self) {
+        let consensus = &self.replica.consensus;
+        if !consensus.requests.snapshots.is_receiving() || consensus.disk.hangs() {
+            self.last_probe = Instant::now();
+        } else if self.last_probe.elapsed() >= PROBE_EVERY {
+            self.last_probe = Instant::now();
+            consensus.log.sync(Box::new(drop));
+        }
     }
 
     /// Records once, on disk, that this directory holds a log of the group.

@@ -179,7 +179,7 @@ pub const ALL: &[Scenario] = &[
         (plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (500, 2000);
     }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
-    scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, |plan| plan.tuning.step_us = LONG_STEP_US),
+    scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
         64 << 10),
     scenario!(placement::replicas_move_back_and_forth_and_no_client_notices, |plan| {

@@ -14,6 +14,7 @@ use quorate_keyspace::View;
 
 use super::script::{ScenarioResult, Stage, expect, say};
 use crate::invariants::convergence;
+use crate::plan::TENANT;
 use crate::workloads::caller::Caller;
 use crate::workloads::client::Connection;
 
@@ -162,26 +163,18 @@ pub async fn a_sleeping_leader_that_is_cut_off_serves_no_old_value(s: Stage) -> 
     s.mend()
 }
 
-/// The transaction takes several election timeouts, in which the leader gets no other request.
+/// The write takes many election timeouts, in which the leader gets no other request.
 pub async fn a_slow_write_does_not_delay_the_reads_of_its_tenant(s: Stage) -> ScenarioResult {
-    create(&s, "a").await?;
-    let leader = leader_of(&s, "a", 0).await?;
-    let (mut slow, mut quick) = (log_in(&s, leader, "a").await?, log_in(&s, leader, "a").await?);
-    for key in 0..20 {
-        say(&mut slow, &["SET", &format!("k{key}"), "old"]).await?;
-    }
-    let command = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-    let transaction =
-        [vec![command("MULTI"), command("SET k0 new")], vec![command("KEYS none*"); 64], vec![command("EXEC")]];
-    slow.send(&transaction.concat()).await?;
+    let leader = leader_of(&s, TENANT, 0).await?;
+    let (mut slow, mut quick) = (s.connection(leader).await?, s.connection(leader).await?);
+    say(&mut slow, &["SET", "k", "old"]).await?;
+    s.machine(leader)?.next_entry_ms.store(NAP_MS + 500, Relaxed);
+    slow.send(&[["SET", "k", "new"].map(str::to_owned).to_vec()]).await?;
     s.wait(NAP_MS).await;
-    let read = say(&mut quick, &["GET", "k0"]).await?;
-    expect(read.text() == Some(b"old"), format!("the read has waited for the transaction: {read:?}"))?;
-    for _ in transaction.concat() {
-        let reply = slow.reply(Duration::from_secs(30)).await?;
-        expect(reply.error().is_none(), format!("the transaction answered {reply:?}"))?;
-    }
-    Ok(())
+    let read = say(&mut quick, &["GET", "k"]).await?;
+    expect(read.text() == Some(b"old"), format!("the read has waited for the write: {read:?}"))?;
+    let written = slow.reply(Duration::from_secs(6)).await?;
+    expect(written.error().is_none(), format!("the write answered {written:?}"))
 }
 
 /// Its few entries are in the oldest segment.

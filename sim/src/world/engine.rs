@@ -1,6 +1,8 @@
 //! Wraps the server's engine: shows every change to the oracles, and injects the deliberate faults of the state machine.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -102,7 +104,10 @@ impl StateMachine for CheckedEngine {
     }
 
     fn prepare(&self, entry: &Bytes) -> Option<quorate_raft::BoxFuture<()>> {
-        self.engine.prepare(entry)
+        let slow = |ms| -> quorate_raft::BoxFuture<()> { Box::pin(tokio::time::sleep(Duration::from_millis(ms))) };
+        self.engine
+            .prepare(entry)
+            .or_else(|| Some(self.machine.next_entry_ms.swap(0, Relaxed)).filter(|ms| *ms > 0).map(slow))
     }
 
     fn must_sync(&self, entry: &Bytes) -> bool {

@@ -82,6 +82,8 @@ pub struct Machine {
     pub sync_us: AtomicU64,
     /// While this is set, its log writes nothing.
     pub disk_hangs: AtomicBool,
+    /// The time that it takes to apply the next entry, in milliseconds.
+    pub next_entry_ms: AtomicU64,
     /// Multiplies the election timeout of the plan; takes effect at the next start.
     pub timeout_factor: AtomicU64,
     /// The number of times that its log has written and synced.
@@ -127,6 +129,7 @@ impl Machine {
             skew_us: AtomicI64::new(0),
             sync_us: AtomicU64::new(sync_us),
             disk_hangs: AtomicBool::new(false),
+            next_entry_ms: AtomicU64::new(0),
             timeout_factor: AtomicU64::new(1),
             syncs: AtomicU64::new(0),
             begins: AtomicBool::new(begins),
