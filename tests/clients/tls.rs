@@ -1,4 +1,4 @@
-//! redis-cli, redis-py and ioredis connect with TLS, with the certificates that `docs/operations.md` describes.
+//! redis-cli, redis-py and ioredis connect with TLS, with the certificates that `docs/security.md` describes.
 
 use std::fs::{create_dir, read_to_string};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::{BINARY, node, python};
 
 /// Runs the documented commands in this directory: for an authority and a server, and again for a client.
 fn create_certificates(dir: &Path) {
-    let page = read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md")).unwrap();
+    let page = read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/security.md")).unwrap();
     let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let commands = blocks.filter(|block| block.starts_with("openssl req -x509")).collect::<String>();
     let of_server = commands.find("openssl req -newkey").expect("the commands for a server");
