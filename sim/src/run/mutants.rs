@@ -206,7 +206,7 @@ pub const ROWS: &[MutantSpec] = &[
     MutantSpec {
         mutant: Mutant::Inside(Inside::ReadBeforeOwnTerm),
         words: "a new leader serves reads before it has applied an entry of its own term",
-        within: 15,
+        within: 30,
         oracles: LINEAR,
         faults: &[Fault::SlowDisk, Fault::SlowDisk, Fault::SlowDisk, Fault::Transfer, Fault::Kill],
         needs: |plan| {

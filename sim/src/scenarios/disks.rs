@@ -33,8 +33,9 @@ pub async fn a_follower_whose_disk_stalls_does_not_keep_the_leaders_log(s: Stage
     }
     expect(status(&s, stalled).await?.disk_hangs.is_some(), "the follower does not report its disk")?;
     s.machine(stalled)?.disk_hangs.store(false, Relaxed);
-    s.leads_with(stalled, &kept).await?;
-    expect(status(&s, stalled).await?.disk_hangs.is_none(), "the follower still reports its disk")
+    s.wait(1000).await;
+    expect(status(&s, stalled).await?.disk_hangs.is_none(), "the follower still reports its disk")?;
+    s.leads_with(stalled, &kept).await
 }
 
 /// Its followers could commit without it, but only until consensus has to wait for its disk.

@@ -1,4 +1,4 @@
-//! Users: a permission ends on all members when its revocation is acknowledged (`docs/operations.md`, "When a change applies").
+//! Users: a permission ends on all members when its revocation is acknowledged (`docs/security.md`, "When a change applies").
 //!
 //! An administrator creates a user, who connects to every machine and keeps sending commands. The administrator revokes and
 //! grants the user's permissions, and finally deletes the user. A command that begins after a revocation was acknowledged
