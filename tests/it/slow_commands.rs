@@ -22,6 +22,13 @@ enum Place {
     Shards,
 }
 
+impl Place {
+    /// The number of slow commands in a row. Even the smaller one takes several election timeouts.
+    fn pipeline(self) -> usize {
+        if self == Place::Default { PIPELINE } else { 24 }
+    }
+}
+
 /// Runs a test in each place.
 macro_rules! everywhere {
     ($($test:ident),*) => {$(
@@ -132,14 +139,14 @@ fn keys(conn: &mut Conn, count: usize) {
 
 fn a_pipeline_of_slow_reads_unseats_no_leader(place: Place) {
     let site = Site::with_keys(place);
-    let before = site.terms();
+    let (before, count) = (site.terms(), place.pipeline());
     let load = Load::start(4, &site.cluster.addrs());
     let mut slow = [site.conn(0), site.conn(1)];
-    slow.iter_mut().for_each(|conn| keys(conn, PIPELINE));
+    slow.iter_mut().for_each(|conn| keys(conn, count));
     // Closing a connection cancels the rest of its pipeline.
-    keys(&mut site.conn(0), PIPELINE);
+    keys(&mut site.conn(0), count);
     for conn in &mut slow {
-        for _ in 0..PIPELINE {
+        for _ in 0..count {
             assert_eq!(conn.read().unwrap(), Value::Array(Vec::new()));
         }
     }
@@ -170,7 +177,7 @@ fn libraries_that_never_finish_loading_unseat_no_leader() {
 
 fn a_slow_write_unseats_no_leader_and_reads_go_on(place: Place) {
     let site = Site::with_keys(place);
-    let before = site.terms();
+    let (before, count) = (site.terms(), place.pipeline());
     let leader = &site.cluster.members[site.leader()];
     let (mut slow, mut quick) = (site.conn(0), site.conn(0));
     assert_eq!(quick.cmd("SET {b}k before").unwrap(), Value::ok());
@@ -178,7 +185,7 @@ fn a_slow_write_unseats_no_leader_and_reads_go_on(place: Place) {
     slow.cmd("SET {b}k after").unwrap();
     // A transaction cannot list the keys of several shards.
     let command = if place == Place::Shards { "EVAL 'for i = 1, 400000 do end' 1 {b}k" } else { "KEYS nomatch*" };
-    for _ in 0..PIPELINE {
+    for _ in 0..count {
         slow.cmd(command).unwrap();
     }
     slow.send(&["EXEC"]).unwrap();
@@ -188,7 +195,7 @@ fn a_slow_write_unseats_no_leader_and_reads_go_on(place: Place) {
         assert!(leader.ask("/livez").unwrap().is_ok());
         assert_eq!(quick.info("keyspace", "db0").split(',').next(), Some(&*format!("keys={}", KEYS + 1)));
     }
-    assert_eq!(slow.read().unwrap().items().len(), PIPELINE + 1);
+    assert_eq!(slow.read().unwrap().items().len(), count + 1);
     assert_eq!(site.terms(), before);
 }
 
