@@ -3,7 +3,6 @@
 //! Definitions are replicated state, and scripts check their calls against them. So the meaning of a rule belongs to a feature
 //! level. Rules name commands and categories; no command table is needed to evaluate them.
 
-mod databases;
 mod selector;
 
 pub use self::selector::{Denial, Request, Selector};
