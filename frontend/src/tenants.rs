@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::spec::flag;
 
 use crate::context::Shared;
-use crate::dispatch::Entry;
-
-/// Commands that control the member, or use its files.
-const OF_OPERATORS: [&str; 6] = ["acl|load", "acl|save", "config|rewrite", "debug", "memory|purge", "shutdown"];
+use crate::dispatch::{Entry, SessionOp};
 
 /// What a user name refers to.
 pub(crate) enum Named<'a> {
@@ -46,13 +44,13 @@ fn split(name: &[u8]) -> Option<(&str, &[u8])> {
 /// Why no user of this tenant may run a command.
 pub(crate) fn refusal(shared: &Shared, entry: &Entry) -> Option<CmdError> {
     let (tenant, name) = (shared.tenant.as_ref()?, entry.full_name.as_str());
-    if name == "migrate" && !tenant.record().allow_migrate {
+    if entry.session_op() == Some(SessionOp::Migrate) && !tenant.record().allow_migrate {
         return Some(CmdError::new(format!(
             "NOPERM This tenant may not use MIGRATE; an operator can allow it with 'quorate tenant set {} --allow-migrate yes'",
             tenant.name
         )));
     }
-    OF_OPERATORS
-        .contains(&name)
+    entry
+        .has(flag::OPERATOR_ONLY)
         .then(|| CmdError::new(format!("NOPERM Only users of the tenant 'default' may run the '{name}' command")))
 }

@@ -26,7 +26,7 @@ use crate::base::number;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::commands;
 use crate::effects::ScriptCalls;
-use crate::spec::{Command, Group, Handler, Meta, Script, ScriptCode, flag, keys_of, resolve};
+use crate::spec::{Command, Group, Handler, Keywords, Meta, Script, ScriptCode, flag, keys_of, resolve};
 use crate::state::programs;
 use crate::state::script_account::Loads;
 use crate::state::users::StoredUser;
@@ -441,12 +441,10 @@ impl ScriptHost<'_> {
 
 /// Whether a call has the option BLOCK. Commands that always block return at once in scripts.
 fn may_block(command: &Command<Handler>, args: &[&[u8]]) -> bool {
-    let options = match command.meta.name {
-        "xread" => 1,
-        // After GROUP with the names of group and consumer.
-        "xreadgroup" => 4,
-        _ => return false,
-    };
+    if command.meta.group != Group::Stream || command.meta.flags & flag::BLOCKING == 0 {
+        return false;
+    }
+    let options = if command.meta.keywords == Keywords::AfterGroup { 4 } else { 1 };
     args.iter().skip(options).take_while(|arg| !is(arg, "streams")).any(|arg| is(arg, "block"))
 }
 

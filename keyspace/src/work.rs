@@ -16,7 +16,7 @@ use crate::base::resp::read_command;
 use crate::base::wire::Reader;
 use crate::commands;
 use crate::entry::{Commands, Entry, Origin, Unit, encode_entry_at};
-use crate::spec::{self, Command, Group, Handler, Work, key};
+use crate::spec::{self, Command, Group, Handler, Wakes, Work, key};
 use crate::state::db::Slots;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
@@ -138,26 +138,10 @@ impl KeyspaceState {
         if self.waiters.is_empty() || !matches!(command.handler, Handler::Write(_)) {
             return 0;
         }
-        let name = command.meta.name;
-        // They can concern calls for any key, or bring a value of any size that each call returns.
-        if matches!(
-            name,
-            "rename"
-                | "renamenx"
-                | "copy"
-                | "move"
-                | "restore"
-                | "restore-asking"
-                | "sort"
-                | "swapdb"
-                | "flushdb"
-                | "flushall"
-        ) {
-            return u64::MAX;
-        }
-        // No other command on a stream wakes its readers.
-        if command.meta.group == Group::Stream && !matches!(name, "xadd" | "destroy") {
-            return 0;
+        match command.meta.wakes {
+            Wakes::Any => return u64::MAX,
+            Wakes::Pops if command.meta.group == Group::Stream => return 0,
+            Wakes::Pops | Wakes::Readers => {}
         }
         let keys = spec::keys_of(&command.meta, args).unwrap_or_default();
         let steps = keys.iter().map(|(at, flags)| {

@@ -10,7 +10,7 @@ use quorate_keyspace::base::buckets::slot_ranges;
 use quorate_keyspace::cx::ReadCx;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, flag};
+use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
 use quorate_raft::GroupStatus;
@@ -354,6 +354,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 arity: 3,
                 flags: flag::STALE,
                 args: &[Arg::int("slot")],
+                sharding: Sharding::SlotArgument,
                 ..Meta::BASE
             },
             handler: ServerHandler::Later(Place::Leader, |cx, args, out| read_slot(cx, count_in_slot, args, out)),
@@ -370,6 +371,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 flags: flag::STALE,
                 args: &[Arg::int("slot"), Arg::int("count")],
                 tips: &["nondeterministic_output"],
+                sharding: Sharding::SlotArgument,
                 ..Meta::BASE
             },
             handler: ServerHandler::Later(Place::Leader, |cx, args, out| read_slot(cx, keys_in_slot, args, out)),

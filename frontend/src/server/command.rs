@@ -244,6 +244,8 @@ fn command_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) ->
     Ok(())
 }
 
+const OPEN: u32 = flag::LOADING | flag::STALE | flag::IGNORES_PAUSE;
+
 pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
     meta: Meta {
         name: "command",
@@ -252,7 +254,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
         group: Group::Server,
         complexity: "O(N) with N the number of commands",
         arity: -1,
-        flags: flag::LOADING | flag::STALE,
+        flags: OPEN | flag::SENTINEL,
         acl: acl::CONNECTION,
         tips: &["nondeterministic_output_order"],
         ..Meta::BASE
@@ -266,7 +268,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "2.8.13",
                 group: Group::Server,
                 arity: 2,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
@@ -281,7 +283,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Server,
                 complexity: "O(N) with N the number of requested commands",
                 arity: -2,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 args: &[Arg::string("command-name").optional().multiple()],
                 tips: &["nondeterministic_output_order"],
@@ -298,7 +300,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Server,
                 complexity: "O(N) with N the number of arguments",
                 arity: -3,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 args: &[Arg::string("command"), Arg::string("arg").optional().multiple()],
                 ..Meta::BASE
@@ -314,7 +316,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Server,
                 complexity: "O(N) with N the number of arguments",
                 arity: -3,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 args: &[Arg::string("command"), Arg::string("arg").optional().multiple()],
                 ..Meta::BASE
@@ -329,7 +331,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "5.0.0",
                 group: Group::Server,
                 arity: 2,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
@@ -344,7 +346,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Server,
                 complexity: "O(N) with N the number of requested commands",
                 arity: -2,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 args: &[Arg::string("command-name").optional().multiple()],
                 tips: &["nondeterministic_output_order"],
@@ -362,7 +364,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Server,
                 complexity: "O(N) with N the number of commands",
                 arity: -2,
-                flags: flag::LOADING | flag::STALE,
+                flags: OPEN,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of(
                     "filterby",

@@ -14,6 +14,7 @@ use quorate_shard::executor::Unit;
 use super::acl::set_default_password;
 use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
+use crate::server::secrets;
 
 /// How long CONFIG SET waits until this member has applied a group setting.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -209,7 +210,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "2.8.0",
                 group: Group::Server,
                 arity: 2,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::OPERATOR_ONLY,
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 ..Meta::BASE
             },
@@ -228,6 +229,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 args: &[Arg::block("data", &[Arg::string("parameter"), Arg::string("value")]).multiple()],
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 history: &[("7.0.0", "Accepts several settings.")],
+                redact: Some(secrets::config_set),
                 ..Meta::BASE
             },
             handler: ServerHandler::Later(Place::Here, set),

@@ -3,6 +3,7 @@
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, KeySpec, Meta, acl, flag, key};
 
 use crate::dispatch::{ServerHandler, SessionOp};
+use crate::server::secrets;
 
 pub(super) static TABLE: &[Command<ServerHandler>] = &[
     Command {
@@ -26,10 +27,18 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             group: Group::Connection,
             complexity: "O(N) with N the number of passwords of the user",
             arity: -2,
-            flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::FAST | flag::NO_AUTH | flag::ALLOW_BUSY,
+            flags: flag::NOSCRIPT
+                | flag::LOADING
+                | flag::STALE
+                | flag::FAST
+                | flag::NO_AUTH
+                | flag::ALLOW_BUSY
+                | flag::IGNORES_PAUSE
+                | flag::SENTINEL,
             acl: acl::CONNECTION,
             args: &[Arg::string("username").optional().since("6.0.0"), Arg::string("password")],
             history: &[("6.0.0", "Accepts a user name before the password.")],
+            redact: Some(secrets::all_from::<1>),
             ..Meta::BASE
         },
         handler: ServerHandler::Session(SessionOp::Auth),
@@ -86,7 +95,14 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             since: "6.0.0",
             group: Group::Connection,
             arity: -1,
-            flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::FAST | flag::NO_AUTH | flag::ALLOW_BUSY,
+            flags: flag::NOSCRIPT
+                | flag::LOADING
+                | flag::STALE
+                | flag::FAST
+                | flag::NO_AUTH
+                | flag::ALLOW_BUSY
+                | flag::IGNORES_PAUSE
+                | flag::SENTINEL,
             acl: acl::CONNECTION,
             args: &[Arg::block(
                 "arguments",
@@ -98,6 +114,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             )
             .optional()],
             history: &[("6.2.0", "The protocol version is optional; without it the reply describes the connection.")],
+            redact: Some(secrets::hello),
             ..Meta::BASE
         },
         handler: ServerHandler::Session(SessionOp::Hello),
@@ -138,7 +155,13 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             summary: "Closes this connection.",
             group: Group::Connection,
             arity: -1,
-            flags: flag::ALLOW_BUSY | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::FAST | flag::NO_AUTH,
+            flags: flag::ALLOW_BUSY
+                | flag::NOSCRIPT
+                | flag::LOADING
+                | flag::STALE
+                | flag::FAST
+                | flag::NO_AUTH
+                | flag::SENTINEL,
             acl: acl::CONNECTION,
             deprecated: Some(Deprecated { since: "7.2.0", replaced_by: "closing the connection" }),
             ..Meta::BASE
@@ -194,7 +217,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             summary: "Selects the database for this connection.",
             group: Group::Connection,
             arity: 2,
-            flags: flag::LOADING | flag::STALE | flag::FAST,
+            flags: flag::LOADING | flag::STALE | flag::FAST | flag::IGNORES_PAUSE,
             acl: acl::CONNECTION,
             args: &[Arg::int("index")],
             ..Meta::BASE

@@ -14,7 +14,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::item::Item;
 use quorate_keyspace::number::parse_double;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::spec::{Command, Group, Meta, flag};
+use quorate_keyspace::spec::{Command, Group, Meta, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
 use quorate_shard::executor::Unit;
 
@@ -321,7 +321,9 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
         group: Group::Server,
         complexity: "Depends on the subcommand.",
         arity: -2,
-        flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::PROTECTED,
+        flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::PROTECTED | flag::OPERATOR_ONLY,
+        sharding: Sharding::Debug,
+        is_internal: true,
         ..Meta::BASE
     },
     handler: ServerHandler::Later(Place::Here, debug),

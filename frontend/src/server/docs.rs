@@ -50,13 +50,11 @@ pub(super) fn write_docs(catalog: &Catalog, entry: &Entry, out: &mut ReplyBuf) {
 }
 
 fn doc_flags(entry: &Entry) -> Vec<&'static str> {
-    /// Commands that Redis documents as internal.
-    const SYSTEM: &[&str] = &["debug", "pfdebug", "pfselftest"];
     let mut flags = Vec::new();
     if entry.meta.deprecated.is_some() {
         flags.push("deprecated");
     }
-    if SYSTEM.contains(&entry.full_name.as_str()) {
+    if entry.meta.is_internal {
         flags.push("syscmd");
     }
     flags

@@ -297,6 +297,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "4.0.0",
                 group: Group::Server,
                 arity: 2,
+                flags: flag::OPERATOR_ONLY,
                 tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
                 ..Meta::BASE
             },

@@ -50,6 +50,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             ("4.0.7", "Accepts `AUTH`."),
             ("6.0.0", "Accepts `AUTH2`."),
         ],
+        redact: Some(crate::migrate::redact),
         ..Meta::BASE
     },
     handler: ServerHandler::Session(SessionOp::Migrate),

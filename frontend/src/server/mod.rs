@@ -27,6 +27,7 @@ mod process;
 mod pubsub;
 pub(crate) mod replication;
 mod scripts;
+mod secrets;
 mod sentinel;
 
 use std::sync::{Arc, LazyLock};
@@ -35,7 +36,7 @@ use bytes::Bytes;
 use quorate_common::resp::Command as Request;
 use quorate_keyspace::LEVEL;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::spec::Command;
+use quorate_keyspace::spec::{Command, flag};
 use quorate_shard::executor::ServerCommandRunner;
 use quorate_shard::process::ProcessCx;
 
@@ -78,15 +79,12 @@ pub fn catalog() -> &'static Catalog {
 
 /// The commands of the Sentinel port: its own, and those about the connection that a Sentinel has, too.
 fn sentinel_catalog() -> &'static Catalog {
-    const SHARED: &str = "auth client|caching client|getname client|getredir client|id client|info client|kill client|list \
-        client|no-evict client|pause client|reply client|setinfo client|setname client|trackinginfo client|unblock \
-        client|unpause command hello psubscribe punsubscribe quit subscribe unsubscribe";
     static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
-        let is_shared = |name: &str| SHARED.split_ascii_whitespace().any(|shared| shared == name);
+        let is_shared = |command: &Command<ServerHandler>| command.meta.flags & flag::SENTINEL != 0;
         let others = || TABLES.iter().copied().flatten();
-        let whole = others().filter(|command| is_shared(command.meta.name));
+        let whole = others().filter(|command| is_shared(command));
         let subcommands = others().flat_map(|command| command.subcommands.iter().map(|sub| (command.meta.name, sub)));
-        let single = subcommands.filter(|(name, sub)| is_shared(&format!("{name}|{}", sub.meta.name)));
+        let single = subcommands.filter(|(_, sub)| is_shared(sub));
         let catalog = Catalog::without_keyspace(whole.chain(sentinel::TABLE));
         single.fold(catalog, |catalog, (container, sub)| catalog.with_subcommand(container, sub))
     });

@@ -77,7 +77,13 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             group: Group::Server,
             complexity: "O(N) with N the number of keys that changed since the last checkpoint",
             arity: -1,
-            flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::NO_MULTI | flag::ALLOW_BUSY,
+            flags: flag::ADMIN
+                | flag::NOSCRIPT
+                | flag::LOADING
+                | flag::STALE
+                | flag::NO_MULTI
+                | flag::ALLOW_BUSY
+                | flag::OPERATOR_ONLY,
             args: &[
                 Arg::one_of("save-selector", &[Arg::word("nosave", "NOSAVE"), Arg::word("save", "SAVE")]).optional(),
                 Arg::word("now", "NOW").optional().since("7.0.0"),

@@ -96,7 +96,7 @@ const fn sub(name: &'static str, arity: i32, handler: ServerHandler, meta: Meta)
 }
 
 const fn session(name: &'static str, arity: i32, op: SessionOp, meta: Meta) -> Command<ServerHandler> {
-    let meta = Meta { flags: flag::PUBSUB | flag::NOSCRIPT, ..meta };
+    let meta = Meta { flags: meta.flags | flag::PUBSUB | flag::NOSCRIPT, ..meta };
     sub(name, arity, ServerHandler::Session(op), meta)
 }
 
@@ -111,6 +111,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             summary: "Subscribes to all channels that match the patterns.",
             since: "2.0.0",
             complexity: "O(N) with N the number of patterns",
+            flags: flag::SENTINEL,
             args: &[Arg::pattern("pattern").multiple()],
             ..Meta::BASE
         },
@@ -209,6 +210,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             summary: "Unsubscribes from patterns, or from all.",
             since: "2.0.0",
             complexity: "O(N) with N the number of patterns",
+            flags: flag::SENTINEL,
             args: &[Arg::pattern("pattern").optional().multiple()],
             ..Meta::BASE
         },
@@ -234,6 +236,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             summary: "Subscribes to channels.",
             since: "2.0.0",
             complexity: "O(N) with N the number of channels",
+            flags: flag::SENTINEL,
             args: &[Arg::string("channel").multiple()],
             ..Meta::BASE
         },
@@ -259,6 +262,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             summary: "Unsubscribes from channels, or from all.",
             since: "2.0.0",
             complexity: "O(N) with N the number of channels",
+            flags: flag::SENTINEL,
             args: &[Arg::string("channel").optional().multiple()],
             ..Meta::BASE
         },

@@ -6,16 +6,13 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::config::Settings;
 use quorate_keyspace::spec::flag;
-use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::routing::may_block;
 use super::{Session, split_replies};
 use crate::dispatch::{Admitted, Call, Permit};
-use crate::migrate::redact;
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Records a run of commands: calls, time, errors and slow commands.
@@ -80,27 +77,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
 /// The command without secrets, redacted like in Redis.
 fn redacted<'c>(call: &Call<'c>) -> Cow<'c, [Bytes]> {
-    let command = call.request;
-    let secret: SmallVec<[usize; 4]> = match call.entry.full_name.as_str() {
-        "auth" => (1..command.len()).collect(),
-        // Redact everything after AUTH, even if the name or the password is missing.
-        "hello" => match command.iter().skip(2).position(|word| word.eq_ignore_ascii_case(b"auth")) {
-            Some(at) => (at + 3..command.len().min(at + 5)).collect(),
-            None => SmallVec::new(),
-        },
-        "config|set" => {
-            let names = (2..command.len().saturating_sub(1)).step_by(2);
-            names.filter(|at| Settings::is_sensitive(&command[*at])).map(|at| at + 1).collect()
-        }
-        "acl|setuser" => (2..command.len()).collect(),
-        // Its arguments are those of any command.
-        "acl|dryrun" => (4..command.len()).collect(),
-        "migrate" => return redact(command.args()).into(),
-        _ => return command.args().into(),
-    };
-    let mut shown = command.args().to_vec();
-    for at in secret {
-        shown[at] = Bytes::from_static(b"(redacted)");
-    }
-    shown.into()
+    let line = call.request.args();
+    call.entry.meta.redact.map_or(line.into(), |redact| redact(line).into())
 }

@@ -28,7 +28,7 @@ pub(super) const MONITORS: CmdError = CmdError::fixed("ERR Replica can't interac
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Why a command is not allowed between MULTI and EXEC. Nothing may be queued while memory is exhausted, because
     /// the queue itself needs memory.
-    pub(super) fn unfit_for_multi(&self, entry: &Entry) -> Option<CmdError> {
+    pub(super) fn unfit_for_multi(&self, entry: &Entry, request: &Command) -> Option<CmdError> {
         if entry.has(flag::NO_MULTI) {
             return Some(CmdError::fixed("ERR Command not allowed inside a transaction"));
         }
@@ -38,7 +38,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if entry.session_op() == Some(SessionOp::Migrate) {
             return Some(MIGRATE_IN_MULTI);
         }
-        let may_repeat = self.state.idempotency_key.is_some() || entry.meta.name == "idempotency-key";
+        let may_repeat = self.state.idempotency_key.is_some() || sets_key(request);
         (!entry.ends_multi() && !may_repeat && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
     }
 
@@ -59,23 +59,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     fn queued(&self, flags: u32) -> bool {
         let multi = self.state.multi.iter();
         multi.flat_map(|multi| &multi.queued).any(|queued| queued.flags & flags != 0)
-    }
-
-    /// Whether CLIENT PAUSE does not delay a command: CLIENT UNPAUSE, and what clients send when they connect. In
-    /// Redis, no client can end a pause that delays all commands.
-    pub(super) fn ignores_pause(entry: &Entry) -> bool {
-        [
-            "auth",
-            "client|capa",
-            "client|maint_notifications",
-            "client|setinfo",
-            "client|setname",
-            "client|unpause",
-            "hello",
-            "select",
-        ]
-        .contains(&&*entry.full_name)
-            || entry.full_name.starts_with("command")
     }
 
     /// Waits while CLIENT PAUSE delays commands. Returns false if the connection was closed meanwhile; then nothing may

@@ -429,14 +429,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return self.refuse(request, &error, Some(entry));
         }
         if self.state.multi.is_some()
-            && let Some(error) = self.unfit_for_multi(entry)
+            && let Some(error) = self.unfit_for_multi(entry, request)
         {
             return self.refuse(request, &error, Some(entry));
         }
         if let Some(error) = self.exec_out_of_memory(entry) {
             return self.refuse(request, &error, Some(entry));
         }
-        if self.shared.clients.has_pause() && !Self::ignores_pause(entry) && !self.may_begin(admitted).await {
+        if self.shared.clients.has_pause() && !entry.has(flag::IGNORES_PAUSE) && !self.may_begin(admitted).await {
             return;
         }
         if self.state.multi.is_some() && !entry.runs_in_multi() {

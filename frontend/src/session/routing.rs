@@ -14,7 +14,7 @@ use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
-use quorate_keyspace::spec::{self, flag};
+use quorate_keyspace::spec::{self, Join, Sharding, flag};
 use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
 use quorate_raft::GroupId;
 use quorate_shard::executor::{Across, ExecError, Executor, Refusal, Retries, Routes};
@@ -104,11 +104,11 @@ pub(super) fn reach_of(call: &Call<'_>) -> (Reach, Vec<u16>) {
         let keys = if reach == Reach::Slots { named_keys(command, &args) } else { Vec::new() };
         return (reach, keys.into_iter().map(slot_of).collect());
     }
-    let slots: Vec<u16> = match (&*call.entry.full_name, &args[..]) {
-        ("cluster|countkeysinslot" | "cluster|getkeysinslot", [_, _, slot, ..]) => {
+    let slots: Vec<u16> = match (call.entry.meta.sharding, &args[..]) {
+        (Sharding::SlotArgument, [_, _, slot, ..]) => {
             parse_int(slot).and_then(|slot| u16::try_from(slot).ok()).into_iter().collect()
         }
-        ("debug", [_, sub, key, ..]) if DEBUG_OF_KEY.iter().any(|name| is(sub, name)) => {
+        (Sharding::Debug, [_, sub, key, ..]) if DEBUG_OF_KEY.iter().any(|name| is(sub, name)) => {
             vec![slot_of(key)]
         }
         _ => spec::keys_of(call.entry.meta, &args).into_iter().flatten().map(|(at, _)| slot_of(args[at])).collect(),
@@ -160,7 +160,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return Target::Nowhere(error);
         }
         let is_digest = |sub: &[u8], keys: usize| is(sub, "digest") || is(sub, "digest-value") && keys > 1;
-        if call.entry.meta.name == "debug"
+        if call.entry.meta.sharding == Sharding::Debug
             && matches!(&slices(call.request)[..], [_, sub, keys @ ..] if is_digest(sub, keys.len()))
         {
             return Target::Nowhere(DIGEST);
@@ -171,7 +171,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 Target::Shard(routes.owner(0))
             }
             Reach::Nothing => Target::Home,
-            Reach::Around(_) if call.entry.meta.name == "scan" && self.redirects() => Target::Across,
+            Reach::Around(_) if call.entry.meta.sharding == Sharding::Cursor && self.redirects() => Target::Across,
             Reach::Slot(slot) | Reach::Around(slot) => Target::Shard(routes.owner(slot)),
             Reach::Slots => target_of(routes, slots.into_iter()),
             Reach::Database | Reach::Everything | Reach::Unknown => Target::Across,
@@ -247,7 +247,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) async fn across(&mut self, call: Admitted<'_>) {
         let (permit, Some(routes)) = (call.first(), self.route.routes.clone()) else { return };
         let is_whole = matches!(reach_of(&permit).0, Reach::Database | Reach::Around(_));
-        if is_whole && self.own_buckets(&routes) == 0 || permit.entry.meta.name == "scan" {
+        if is_whole && self.own_buckets(&routes) == 0 || permit.entry.meta.sharding == Sharding::Cursor {
             return self.read_own_buckets(&routes, call).await;
         }
         let (commands, notices) = (vec![(self.state.db, permit)], self.may_notify(Take::Nothing));
@@ -265,9 +265,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     async fn read_own_buckets(&mut self, routes: &Routes, call: Admitted<'_>) {
         let permit = call.first();
         let Reach::Around(slot) = reach_of(&permit).0 else {
-            return match permit.entry.meta.name {
-                "dbsize" => self.out.int(0),
-                "keys" => self.out.array(0),
+            return match permit.entry.meta.sharding {
+                Sharding::Database(Join::Sum) => self.out.int(0),
+                Sharding::Database(Join::Union) => self.out.array(0),
                 _ => self.out.null(),
             };
         };
@@ -331,7 +331,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
 #[inline]
 fn is_sort(call: &Call<'_>) -> bool {
-    call.entry.meta.name.starts_with("sort")
+    call.entry.meta.sharding == Sharding::Patterns
 }
 
 /// Cluster clients send FUNCTION LOAD and DELETE to every master, but the first has changed all shards. Returns the reply to such a

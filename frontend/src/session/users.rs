@@ -94,9 +94,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let is_outdated = self.shared.users.is_outdated() && self.relies_on_copy(entry);
         // These read keys without a unit that could name its user.
         let reads_keys = entry.session_op() == Some(SessionOp::Migrate) || entry.runs_on_leader() && self.asks_leader();
-        let shows_users = entry.has(flag::ADMIN)
-            && (entry.full_name.starts_with("acl|") && entry.meta.name != "log"
-                || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass")));
+        let shows_users = entry.meta.needs_users
+            || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass"));
         // A tenant confirms its users regularly only while it has listeners, and the last confirmation may be about to expire.
         let listens = self.shared.tenant.is_some()
             && (matches!(entry.session_op(), Some(SessionOp::Subscribe(_) | SessionOp::Monitor))

@@ -19,6 +19,7 @@ pub mod flag {
     pub const FAST: u32 = 1 << 13;
     pub const NO_AUTH: u32 = 1 << 14;
     pub const MAY_REPLICATE: u32 = 1 << 15;
+    /// Not shown in COMMAND INFO: the Sentinel port offers this row, too.
     pub const SENTINEL: u32 = 1 << 16;
     pub const ONLY_SENTINEL: u32 = 1 << 17;
     pub const NO_MANDATORY_KEYS: u32 = 1 << 18;
@@ -37,6 +38,12 @@ pub mod flag {
     pub const NO_TOUCH: u32 = 1 << 27;
     /// Not shown in COMMAND INFO: the reply has the values of all databases, whatever their keys.
     pub const READS_ALL_KEYS: u32 = 1 << 28;
+    /// Not shown in COMMAND INFO: a write with the same result on a replica, so the change log records it unchanged.
+    pub const REPEATABLE: u32 = 1 << 29;
+    /// Not shown in COMMAND INFO: CLIENT PAUSE does not delay it, so that a client can connect and end the pause.
+    pub const IGNORES_PAUSE: u32 = 1 << 30;
+    /// Not shown in COMMAND INFO: it controls the member or uses its files, so only the tenant `default` may run it.
+    pub const OPERATOR_ONLY: u32 = 1 << 31;
 
     /// The names in COMMAND INFO, in Redis' order.
     pub static NAMES: &[(u32, &str)] = &[

@@ -9,7 +9,9 @@ use crate::base::reply::ReplyBuf;
 use crate::base::{level, number};
 use crate::cx::{Wait, WriteCx};
 use crate::effects::event;
-use crate::spec::{Arg, Begin, Command, Deprecated, Find, Group, Handler, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{
+    Arg, Begin, Command, Deprecated, Find, Group, Handler, KeySpec, Meta, Pop, Record, Work, acl, flag, key,
+};
 use crate::types::list::End;
 use crate::types::list::commands::ends::{
     end_of, lmpop_steps, move_one, move_steps, pop, pop_many, pop_many_args, pop_many_steps,
@@ -154,6 +156,8 @@ const ZPOP: Meta = Meta {
     keys: SOURCES,
     args: &[Arg::key("key", 0).multiple(), TIMEOUT],
     history: AS_DOUBLE,
+    record: Record::Pop,
+    pop: Some(Pop::Scored),
     ..Meta::BASE
 };
 
@@ -177,6 +181,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::one_of("whereto", ENDS),
                 TIMEOUT,
             ],
+            record: Record::TimeoutLast,
             ..Meta::BASE
         },
     ),
@@ -198,6 +203,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::one_of("where", ENDS),
                 Arg::int("count").token("COUNT").optional(),
             ],
+            record: Record::TimeoutFirst,
+            pop: Some(Pop::Chosen),
             ..Meta::BASE
         },
     ),
@@ -214,6 +221,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
             keys: SOURCES,
             args: &[Arg::key("key", 0).multiple(), TIMEOUT],
             history: AS_DOUBLE,
+            record: Record::Pop,
+            pop: Some(Pop::Left),
             ..Meta::BASE
         },
     ),
@@ -230,6 +239,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
             keys: SOURCES,
             args: &[Arg::key("key", 0).multiple(), TIMEOUT],
             history: AS_DOUBLE,
+            record: Record::Pop,
+            pop: Some(Pop::Right),
             ..Meta::BASE
         },
     ),
@@ -247,6 +258,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             args: &[Arg::key("source", 0), Arg::key("destination", 1), TIMEOUT],
             history: AS_DOUBLE,
             deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`BLMOVE` with `RIGHT` and `LEFT`" }),
+            record: Record::TimeoutLast,
             ..Meta::BASE
         },
     ),
@@ -268,6 +280,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::one_of("where", &[Arg::word("min", "MIN"), Arg::word("max", "MAX")]),
                 Arg::int("count").token("COUNT").optional(),
             ],
+            record: Record::TimeoutFirst,
+            pop: Some(Pop::Scored),
             ..Meta::BASE
         },
     ),

@@ -6,7 +6,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::Item;
-use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, WriteFn, flag, key};
+use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Record, WriteFn, flag, key};
 
 /// The meaning of a command's TTL argument.
 #[derive(Clone, Copy)]
@@ -171,6 +171,7 @@ const fn sets(
         keys: CHANGED,
         args,
         history: &[("7.0.0", "Accepts the conditions `NX`, `XX`, `GT` and `LT`.")],
+        record: Record::Expiry,
         ..Meta::BASE
     };
     generic(name, -3, Handler::Write(handler), meta)
@@ -211,7 +212,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             since: "2.2.0",
             summary: "Removes a key's TTL, so that it never expires.",
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: CHANGED,
             args: &[KEY],
             ..Meta::BASE

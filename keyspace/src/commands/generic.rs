@@ -9,7 +9,7 @@ use crate::base::reply::ReplyBuf;
 use crate::chunking::Elements;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
-use crate::spec::{Arg, Command, Handler, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{Arg, Command, Handler, Join, KeySpec, Meta, Sharding, Wakes, Work, acl, flag, key};
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::value::ValueRef;
@@ -168,7 +168,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "6.2.0",
             complexity: "O(1): both keys share the value until one of them changes",
             work: Work::Grows,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RO | key::ACCESS), KeySpec::at(2, key::OW | key::UPDATE)],
             args: &[
                 Arg::key("source", 0),
@@ -176,6 +176,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::int("destination-db").token("DB").optional(),
                 Arg::word("replace", "REPLACE").optional(),
             ],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),
@@ -187,9 +188,11 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Deletes keys and returns how many existed.",
             complexity: "O(N) for N keys; the memory of large values is freed in the background",
             work: Work::Arguments,
+            flags: flag::REPEATABLE,
             keys: &[KeySpec::range(1, -1, 1, key::RM | key::DELETE)],
             args: &[KEY.multiple()],
             tips: MULTI_SHARD,
+            sharding: Sharding::Split(1, Join::Sum),
             ..Meta::BASE
         },
     ),
@@ -206,6 +209,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             args: &[KEY.multiple()],
             tips: MULTI_SHARD,
             history: &[("3.0.3", "Accepts several `key` arguments.")],
+            sharding: Sharding::Split(1, Join::Sum),
             ..Meta::BASE
         },
     ),
@@ -220,6 +224,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             acl: acl::DANGEROUS,
             args: &[Arg::pattern("pattern")],
             tips: &["request_policy:all_shards", "nondeterministic_output_order"],
+            sharding: Sharding::Database(Join::Union),
             ..Meta::BASE
         },
     ),
@@ -230,9 +235,10 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Moves a key to a different database.",
             work: Work::Grows,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY, Arg::int("db")],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),
@@ -245,6 +251,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             work: Work::Of(randomkey_steps),
             flags: flag::TOUCHES_ARBITRARY_KEYS,
             tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
+            sharding: Sharding::Database(Join::Any),
             ..Meta::BASE
         },
     ),
@@ -255,8 +262,10 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Renames a key, overwriting the destination.",
             work: Work::Grows,
+            flags: flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::DELETE), KeySpec::at(2, key::OW | key::UPDATE)],
             args: &[KEY, Arg::key("newkey", 1)],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),
@@ -267,10 +276,11 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Renames a key unless the destination exists.",
             work: Work::Grows,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::DELETE), KeySpec::at(2, key::OW | key::INSERT)],
             args: &[KEY, Arg::key("newkey", 1)],
             history: &[("3.2.0", "Naming a key twice is no longer an error.")],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),
@@ -287,6 +297,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             keys: &[KeySpec::range(1, -1, 1, key::RO)],
             args: &[KEY.multiple()],
             tips: MULTI_SHARD,
+            sharding: Sharding::Split(1, Join::Sum),
             ..Meta::BASE
         },
     ),
@@ -311,10 +322,11 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "4.0.0",
             complexity: "O(N) for N keys; the memory of large values is freed in the background",
             work: Work::Arguments,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::range(1, -1, 1, key::RM | key::DELETE)],
             args: &[KEY.multiple()],
             tips: MULTI_SHARD,
+            sharding: Sharding::Split(1, Join::Sum),
             ..Meta::BASE
         },
     ),

@@ -8,7 +8,8 @@
 //!    adds the group and the ACL category; `Meta { summary: "..", .., ..Meta::BASE }` holds the rest. The flags `write` and
 //!    `readonly` follow from the type of the handler.
 //! 3. If older builds lack the command, set `level` to the level that introduces it ([`crate::base::level`]).
-//! 4. Set `flag::RETURNS_VALUE` if it writes and may reply with values or elements.
+//! 4. Set `flag::RETURNS_VALUE` if it writes and may reply with values or elements, and `flag::REPEATABLE` if it has
+//!    the same result on a replica. Set `record`, `sharding` and the other fields of `Meta` if their defaults do not fit.
 //! 5. Add a new family to `table.rs`.
 //!
 //! Tests find new commands in the table. They fail until a write has a line in `EVENTS` in `tests/effects.rs`. The replies of
@@ -24,7 +25,7 @@
 //! * A change names the event that Redis announces for it (`Event`). `cx.notify` adds further ones.
 //! * Call `cx.reserve` before a command creates more memory than its arguments take.
 //! * Charge `out.meter()` for work that is not proportional to the arguments or to the reply. Scripts pay for it.
-//! * The change log records a write as `record.rs` says, by default as the new values of its keys. `cx.record` overrides that.
+//! * The change log records a write as its row says, by default as the new values of its keys. `cx.record` overrides that.
 //! * Followers discard replies: skip an expensive one if `out.is_muted()`.
 
 mod blocking;

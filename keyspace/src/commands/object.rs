@@ -14,7 +14,7 @@ use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
 use crate::rdb::{self, Encodings, Payload};
-use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Work, acl, flag, key};
+use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Wakes, Work, acl, flag, key};
 use crate::types::string::{self, Str};
 use crate::types::traits::GroupState;
 use crate::types::value::Value;
@@ -280,6 +280,7 @@ const RESTORE: Meta = Meta {
         ("5.0.0", "Accepts `ABSTTL`."),
         ("5.0.0", "Accepts `IDLETIME` and `FREQ`."),
     ],
+    wakes: Wakes::Any,
     ..Meta::BASE
 };
 

@@ -4,7 +4,7 @@ use crate::base::args::is;
 use crate::base::error::CmdError;
 use crate::base::hasher::{SLOTS, slot_of};
 use crate::commands::scan::cursor;
-use crate::spec::{Command, Handler, keys_of};
+use crate::spec::{Command, Handler, Keywords, Sharding, keys_of};
 
 /// The error of a SORT whose patterns may name keys of any slot.
 pub const SORT_SPANS_SLOTS: CmdError = CmdError::fixed(
@@ -35,7 +35,7 @@ pub enum Reach {
 pub fn named_keys<'a>(command: &Command<Handler>, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let named = keys_of(&command.meta, args).unwrap_or_default();
     let mut keys: Vec<&[u8]> = named.into_iter().map(|(at, _)| args[at]).collect();
-    if keys.len() > 1 && command.meta.name.starts_with("georadius") {
+    if keys.len() > 1 && command.meta.keywords == Keywords::Repeated {
         // The key specs find the first destination, but the last one counts.
         let stores = args.windows(2).skip(5).filter(|pair| is(pair[0], "store") || is(pair[0], "storedist"));
         keys.extend(stores.map(|pair| pair[1]));
@@ -49,10 +49,10 @@ pub fn reach(command: &Command<Handler>, args: &[&[u8]]) -> Reach {
         return Reach::Slot(slot_of(key));
     }
     if command.meta.keys.is_empty() {
-        return match (command.handler, command.meta.name) {
+        return match (command.handler, command.meta.sharding) {
             (Handler::Write(_), _) => Reach::Everything,
-            (_, "dbsize" | "keys" | "randomkey") => Reach::Database,
-            (_, "scan") => {
+            (_, Sharding::Database(_)) => Reach::Database,
+            (_, Sharding::Cursor) => {
                 let slot = cursor(args[1]).ok().map(|cursor| cursor >> 32).filter(|slot| *slot < SLOTS as u64);
                 slot.map_or(Reach::Nothing, |slot| Reach::Around(slot as u16))
             }
@@ -79,7 +79,7 @@ pub(crate) fn only_key<'a>(command: &Command<Handler>, args: &[&'a [u8]]) -> Opt
 
 /// The part before the `*` of each pattern of SORT that has one.
 fn sort_patterns<'a>(command: &Command<Handler>, args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
-    let mut rest = if matches!(command.meta.name, "sort" | "sort_ro") { &args[2..] } else { &[] };
+    let mut rest = if command.meta.sharding == Sharding::Patterns { &args[2..] } else { &[] };
     std::iter::from_fn(move || {
         loop {
             let [word, value, ..] = *rest else { return None };

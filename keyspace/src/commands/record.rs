@@ -14,7 +14,7 @@ use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::item::NEVER;
 use crate::rdb::{Dump, Encodings};
-use crate::spec::{Group, Meta, WriteFn, key, keys_of};
+use crate::spec::{Group, Meta, Record, WriteFn, flag, key, keys_of};
 use crate::types::hash::Hash;
 use crate::types::value::Variant;
 
@@ -29,21 +29,22 @@ pub(crate) fn run(
     let line = args.all();
     let keys = keys_of(meta, line).unwrap_or_default();
     keys.iter().for_each(|(at, _)| cx.drop_due(line[*at]));
-    let pops = matches!(meta.name, "blpop" | "brpop" | "bzpopmin" | "bzpopmax");
+    let pops = matches!(meta.record, Record::Pop);
     let popped = keys.iter().filter(|_| pops).map(|(at, _)| line[*at]).find(|key| cx.exists(key));
     let done = handler(cx, args, out);
     if !cx.is_unrecorded() {
         return done;
     }
     let unblocked = &line[0][1..];
-    let has = |word: &str| line.iter().any(|arg| is(arg, word));
-    match meta.name {
-        _ if pops => cx.record(&[unblocked, popped.unwrap_or_default()]),
-        "blmove" | "brpoplpush" => cx.record(&[&[unblocked], &line[1..line.len() - 1]].concat()),
-        "blmpop" | "bzmpop" => cx.record(&[&[unblocked], &line[2..]].concat()),
-        "expire" | "pexpire" | "expireat" | "pexpireat" | "getex" => record_expiry(cx, line[1]),
-        "hincrbyfloat" => record_fields(cx, line[1], [line[2]].into_iter(), true),
-        "georadius" | "georadiusbymember" => {
+    match meta.record {
+        _ if meta.flags & flag::REPEATABLE != 0 => cx.record(line),
+        Record::RepeatableIf(is_repeatable) if is_repeatable(line) => cx.record(line),
+        Record::Pop => cx.record(&[unblocked, popped.unwrap_or_default()]),
+        Record::TimeoutLast => cx.record(&[&[unblocked], &line[1..line.len() - 1]].concat()),
+        Record::TimeoutFirst => cx.record(&[&[unblocked], &line[2..]].concat()),
+        Record::Expiry => record_expiry(cx, line[1]),
+        Record::Field => record_fields(cx, line[1], [line[2]].into_iter(), true),
+        Record::Destinations => {
             // The last of several destinations counts.
             let stores = line.windows(2).filter(|pair| is(pair[0], "store") || is(pair[0], "storedist"));
             for pair in stores {
@@ -54,45 +55,24 @@ pub(crate) fn run(
                 }
             }
         }
-        "restore" if meta.group == Group::Scripting => {
-            // Under the version of Redis 7.0.
+        Record::Libraries => {
             let mut payload = Dump::default();
             payload.raw(&line[2][..line[2].len() - 10]);
             cx.record(&[&line[..2], &[&payload.finish()], &line[3..]].concat());
         }
-        "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" | "hpersist" | "hgetex" | "hgetdel" | "hsetex" => {
+        Record::Fields | Record::FieldExpiries => {
             let at = line.iter().skip(2).position(|arg| is(arg, "fields")).map_or(0, |at| at + 3);
-            let (count, sets) = (parse_int(line[at]).unwrap_or(0) as usize, meta.name == "hsetex");
+            let (count, sets) = (parse_int(line[at]).unwrap_or(0) as usize, matches!(meta.record, Record::Fields));
             record_fields(cx, line[1], line[at + 1..].iter().copied().step_by(1 + usize::from(sets)).take(count), sets);
         }
-        "set" if line.len() == 3 => cx.record(line),
-        "bitop" if ["and", "or", "xor", "not"].iter().any(|operation| is(line[1], operation)) => cx.record(line),
-        "zunionstore" | "zinterstore" if !has("count") => cx.record(line),
-        name if is_repeatable(name) || matches!(meta.group, Group::Stream | Group::Scripting) => cx.record(line),
-        _ => {
+        Record::Values if matches!(meta.group, Group::Stream | Group::Scripting) => cx.record(line),
+        Record::Values | Record::RepeatableIf(_) => {
             let written = keys.iter().filter(|(_, flags)| flags & key::RO == 0);
             written.for_each(|(at, _)| record_key(cx, line[*at]));
         }
     }
     cx.is_unrecorded();
     done
-}
-
-/// Whether a command has the same result on a replica.
-#[rustfmt::skip]
-fn is_repeatable(name: &str) -> bool {
-    matches!(
-        name,
-        "del" | "unlink" | "copy" | "move" | "rename" | "renamenx" | "persist" | "flushall" | "flushdb" | "swapdb"
-            | "append" | "decr" | "decrby" | "incr" | "incrby" | "mset" | "msetnx" | "setrange"
-            | "bitfield" | "setbit" | "pfadd" | "pfmerge"
-            | "hdel" | "hincrby" | "hmset" | "hset" | "hsetnx"
-            | "linsert" | "lmove" | "lmpop" | "lpop" | "lpush" | "lpushx" | "lrem" | "lset" | "ltrim"
-            | "rpop" | "rpoplpush" | "rpush" | "rpushx"
-            | "sadd" | "sdiffstore" | "sinterstore" | "smove" | "srem" | "sunionstore"
-            | "geoadd" | "zadd" | "zdiffstore" | "zincrby" | "zmpop" | "zpopmax" | "zpopmin" | "zrangestore"
-            | "zrem" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore"
-    )
 }
 
 /// Records a key as it is now.

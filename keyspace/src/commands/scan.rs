@@ -9,7 +9,7 @@ use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
 use crate::cx::ReadCx;
-use crate::spec::{Arg, Command, Handler, Meta, Work, flag};
+use crate::spec::{Arg, Command, Handler, Meta, Sharding, Work, flag};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -149,6 +149,7 @@ pub static COMMANDS: &[Command<Handler>] = &[generic(
         ],
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
         history: &[("6.0.0", "Accepts `TYPE`.")],
+        sharding: Sharding::Cursor,
         ..Meta::BASE
     },
 )];

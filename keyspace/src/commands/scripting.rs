@@ -10,7 +10,9 @@ use crate::base::reply::ReplyBuf;
 use crate::base::{glob, level};
 use crate::cx::{ReadCx, WriteCx};
 use crate::rdb::{Dump, Payload};
-use crate::spec::{Arg, Command, Group, Handler, KeySpec, Meta, Script, ScriptCode, Work, acl, flag, key};
+use crate::spec::{
+    Arg, Command, Group, Handler, KeySpec, Meta, Record, Script, ScriptCode, Wakes, Work, acl, flag, key,
+};
 use crate::state::programs;
 
 /// Redis' type of a library in an RDB file.
@@ -541,6 +543,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
                         )
                         .optional(),
                     ],
+                    record: Record::Libraries,
+                    wakes: Wakes::Any,
                     ..Meta::BASE
                 },
             ),

@@ -6,7 +6,7 @@ use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
-use crate::spec::{Arg, Command, Group, Handler, Meta, Work, acl, flag};
+use crate::spec::{Arg, Command, Group, Handler, Join, Meta, Sharding, Wakes, Work, acl, flag};
 
 fn dbsize(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     cx.enter_all();
@@ -72,6 +72,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Returns the number of keys in the selected database.",
             flags: flag::FAST,
             tips: &["request_policy:all_shards", "response_policy:agg_sum"],
+            sharding: Sharding::Database(Join::Sum),
             ..Meta::BASE
         },
     ),
@@ -83,10 +84,12 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Deletes all keys of all databases.",
             complexity: "O(N) for N keys in all databases",
             work: Work::Arguments,
+            flags: flag::REPEATABLE,
             acl: acl::DANGEROUS,
             args: FLUSH_ARGS,
             tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
             history: &[("4.0.0", "Accepts `ASYNC`."), ("6.2.0", "Accepts `SYNC`.")],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),
@@ -98,10 +101,12 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Deletes all keys of the selected database.",
             complexity: "O(N) for N keys in the database",
             work: Work::Arguments,
+            flags: flag::REPEATABLE,
             acl: acl::DANGEROUS,
             args: FLUSH_ARGS,
             tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
             history: &[("4.0.0", "Accepts `ASYNC`."), ("6.2.0", "Accepts `SYNC`.")],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),
@@ -114,9 +119,10 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "4.0.0",
             complexity: "O(N) for N clients that watch keys of either database",
             work: Work::Grows,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             acl: acl::DANGEROUS,
             args: &[Arg::int("index1"), Arg::int("index2")],
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),

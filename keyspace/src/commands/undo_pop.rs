@@ -1,6 +1,8 @@
 //! Puts back elements that a blocking command has popped for a client that disconnected before it received the reply.
 
 use crate::base::number;
+use crate::commands::table::lookup;
+use crate::spec::Pop;
 use crate::state::waiters::Call;
 
 /// Approximate size of a command, because one command may have popped more than an entry can hold.
@@ -22,18 +24,16 @@ pub fn is_pop(call: &[u8]) -> bool {
 
 /// The first words of the command that undoes a call.
 fn inverse(call: &Call<'_>) -> Option<&'static [&'static [u8]]> {
-    let name = call.args.first()?.to_ascii_lowercase();
     let right = |word: &&[u8]| word.eq_ignore_ascii_case(b"right");
-    Some(match &name[..] {
-        b"blpop" => &[b"LPUSH"],
-        b"brpop" => &[b"RPUSH"],
+    Some(match lookup(call.args.first()?)?.meta.pop? {
+        Pop::Left => &[b"LPUSH"],
+        Pop::Right => &[b"RPUSH"],
         // The end follows the keys.
-        b"blmpop" => match number::parse_int(call.args.get(2)?).and_then(|keys| call.args.get(3 + keys as usize)) {
+        Pop::Chosen => match number::parse_int(call.args.get(2)?).and_then(|keys| call.args.get(3 + keys as usize)) {
             Some(end) if right(end) => &[b"RPUSH"],
             _ => &[b"LPUSH"],
         },
-        b"bzpopmin" | b"bzpopmax" | b"bzmpop" => &[b"ZADD", b"NX"],
-        _ => return None,
+        Pop::Scored => &[b"ZADD", b"NX"],
     })
 }
 

@@ -19,7 +19,7 @@ use crate::base::settings::Setting;
 use crate::commands::{self, Reach, load, named_keys, reach};
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::{Head, Item, NEVER};
-use crate::spec::{Command, Handler};
+use crate::spec::{Command, Handler, Sharding};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::{Link, LinkPosition, LinkStep};
@@ -347,13 +347,16 @@ impl KeyspaceState {
     fn own_part<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, CmdError> {
         let keys = named_keys(command, args);
         let own = keys.iter().filter(|key| self.owns(key)).count();
-        let width = match (reach(command, args), command.meta.name) {
+        let width = match (reach(command, args), command.meta.sharding) {
             (Reach::Nothing, _) if !self.layout.is_home => return Ok(Vec::new()),
             (Reach::Unknown, _) => return Err(SPANS_SHARDS),
             _ if own == keys.len() => return Ok(args.to_vec()),
             _ if own == 0 => return Ok(Vec::new()),
-            (_, "del" | "unlink") => 1,
-            (_, "mset" | "msetnx") => 2,
+            (_, Sharding::Split(width, _) | Sharding::SplitInLinks(width))
+                if matches!(command.handler, Handler::Write(_)) =>
+            {
+                width
+            }
             _ => return Err(SPANS_SHARDS),
         };
         let kept = args[1..].chunks(width).filter(|group| self.owns(group[0]));

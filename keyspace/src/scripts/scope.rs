@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::base::error::CmdError;
 use crate::base::hasher::slot_of;
 use crate::commands::{Reach, named_keys, only_key, reach};
-use crate::spec::{Command, Handler};
+use crate::spec::{Command, Handler, Sharding};
 
 pub(super) const UNDECLARED: CmdError = CmdError::fixed(
     "CROSSSLOT With several shards, a script can only use the keys in KEYS, and others with the same hash tag if all in KEYS have \
@@ -39,7 +39,7 @@ impl<'a> Scope<'a> {
         match reach(command, args) {
             Reach::Nothing => true,
             Reach::Slot(slot) if common.is_some() => Some(slot) == *common,
-            Reach::Around(slot) => Some(slot) == *common && command.meta.name != "scan",
+            Reach::Around(slot) => Some(slot) == *common && command.meta.sharding != Sharding::Cursor,
             Reach::Slot(_) | Reach::Slots => named_keys(command, args).iter().all(|key| declared.contains(key)),
             Reach::Database | Reach::Everything | Reach::Unknown => false,
         }

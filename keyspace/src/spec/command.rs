@@ -1,5 +1,8 @@
 //! A command: its description and its handler.
 
+use bytes::Bytes;
+
+use super::behavior::{Keywords, Pop, Record, Sharding, Wakes};
 use super::key_spec::{Begin, Find, FindKeys, KeySpec};
 use super::syntax::Arg;
 use crate::base::args::Args;
@@ -87,6 +90,9 @@ pub struct Deprecated {
     pub replaced_by: &'static str,
 }
 
+/// Returns the arguments of a call (the name first) without its secrets.
+type Redact = fn(&[Bytes]) -> Vec<Bytes>;
+
 /// The description of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Meta {
@@ -122,6 +128,22 @@ pub struct Meta {
     pub deprecated: Option<Deprecated>,
     /// The feature level that a group needs for the command.
     pub level: Level,
+    /// How the change log records it.
+    pub record: Record,
+    /// How it runs on several shards.
+    pub sharding: Sharding,
+    /// Which blocking calls it can wake.
+    pub wakes: Wakes,
+    /// Which keys its key specs miss.
+    pub keywords: Keywords,
+    /// Set if it blocks, and removes the elements that it returns.
+    pub pop: Option<Pop>,
+    /// Set if its arguments may hold secrets, which must not reach logs or monitors.
+    pub redact: Option<Redact>,
+    /// It shows or changes users, so the member first brings its copy of them up to date.
+    pub needs_users: bool,
+    /// COMMAND DOCS marks it as `syscmd`.
+    pub is_internal: bool,
 }
 
 impl Meta {
@@ -143,6 +165,14 @@ impl Meta {
         history: &[],
         deprecated: None,
         level: 0,
+        record: Record::Values,
+        sharding: Sharding::Keys,
+        wakes: Wakes::Pops,
+        keywords: Keywords::First,
+        pop: None,
+        redact: None,
+        needs_users: false,
+        is_internal: false,
     };
 
     /// Whether this number of arguments, including the name, is valid.

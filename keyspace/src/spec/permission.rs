@@ -1,5 +1,6 @@
 //! Describes a call for the permission check.
 
+use super::behavior::Keywords;
 use super::command::{Command, HasAccess, Meta};
 use super::key_spec::{Begin, KeyAt};
 use super::keys::keys_of;
@@ -12,11 +13,10 @@ impl Meta {
     pub fn request<'a>(&self, flags: u32, categories: u32, args: &'a [&'a [u8]]) -> Request<'a> {
         // A call whose keys cannot be found is invalid, and its handler rejects it.
         let mut keys = keys_of(self, args).unwrap_or_default();
-        // Key specs stop at the first occurrence of a keyword, but handlers do not.
-        match self.name {
-            "xreadgroup" => keys = streams(args, self.keys[0].flags),
-            "georadius" | "georadiusbymember" => keys = self.all_after_keywords(args),
-            _ => {}
+        match self.keywords {
+            Keywords::AfterGroup => keys = streams(args, self.keys[0].flags),
+            Keywords::Repeated => keys = self.all_after_keywords(args),
+            Keywords::First => {}
         }
         // `redis.acl_check_cmd` may ask about a call with too few arguments.
         keys.retain(|(at, _)| *at < args.len());

@@ -17,6 +17,7 @@ pub(super) use self::changes::set_default_password;
 pub use self::names::check_disabled_commands;
 use super::catalog;
 use crate::dispatch::{NowFn, Place, ServerCx, ServerHandler, explain};
+use crate::server::secrets;
 
 fn whoami(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.bulk(cx.client().user.as_bytes());
@@ -205,8 +206,10 @@ fn acl_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 
 const OPEN: u32 = flag::NOSCRIPT | flag::LOADING | flag::STALE;
 const ADMIN: Meta = Meta { since: "6.0.0", group: Group::Server, flags: flag::ADMIN | OPEN, ..Meta::BASE };
+const USERS: Meta = Meta { needs_users: true, ..ADMIN };
 /// A change needs the log.
-const CHANGE: Meta = Meta { flags: ADMIN.flags & !flag::LOADING, ..ADMIN };
+const CHANGE: Meta = Meta { flags: ADMIN.flags & !flag::LOADING, ..USERS };
+const FILE: Meta = Meta { flags: CHANGE.flags | flag::OPERATOR_ONLY, ..CHANGE };
 const USER: Arg = Arg::string("username");
 const ALL_USERS: &str = "O(N) with N the number of users";
 const RULES: &str = "O(N) with N the number of rules";
@@ -262,7 +265,9 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 summary: "Checks whether a user may run a command, without running it.",
                 since: "7.0.0",
                 args: &[USER, Arg::string("command"), Arg::string("arg").optional().multiple()],
-                ..ADMIN
+                // Its arguments are those of any command.
+                redact: Some(secrets::all_from::<4>),
+                ..USERS
             },
         ),
         command(
@@ -288,7 +293,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                     ("6.2.0", "Returns the channel patterns."),
                     ("7.0.0", "Returns selectors, and key and channel patterns as rules."),
                 ],
-                ..ADMIN
+                ..USERS
             },
         ),
         command(
@@ -308,7 +313,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             Meta {
                 summary: "Lists the rules of all users in the format of an ACL file.",
                 complexity: ALL_USERS,
-                ..ADMIN
+                ..USERS
             },
         ),
         command(
@@ -318,7 +323,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             Meta {
                 summary: "Replaces the users of the group with those in this member's ACL file.",
                 complexity: ALL_USERS,
-                ..CHANGE
+                ..FILE
             },
         ),
         command(
@@ -337,7 +342,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             "save",
             2,
             here(save),
-            Meta { summary: "Writes the users to this member's ACL file.", complexity: ALL_USERS, ..CHANGE },
+            Meta { summary: "Writes the users to this member's ACL file.", complexity: ALL_USERS, ..FILE },
         ),
         command(
             "setuser",
@@ -351,6 +356,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                     ("6.2.0", "Accepts channel patterns."),
                     ("7.0.0", "Accepts selectors, and `%R~` and `%W~`."),
                 ],
+                redact: Some(secrets::all_from::<2>),
                 ..CHANGE
             },
         ),
@@ -358,7 +364,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             "users",
             2,
             here(users),
-            Meta { summary: "Lists the names of all users.", complexity: ALL_USERS, ..ADMIN },
+            Meta { summary: "Lists the names of all users.", complexity: ALL_USERS, ..USERS },
         ),
         command(
             "whoami",

@@ -366,7 +366,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "6.0.0",
                 group: Group::Connection,
                 arity: 3,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of("mode", &[Arg::word("yes", "YES"), Arg::word("no", "NO")])],
                 ..Meta::BASE
@@ -381,7 +381,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "8.0.0",
                 group: Group::Connection,
                 arity: -3,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::IGNORES_PAUSE,
                 acl: acl::CONNECTION,
                 args: &[Arg::string("capability").multiple()],
                 ..Meta::BASE
@@ -396,7 +396,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "2.6.9",
                 group: Group::Connection,
                 arity: 2,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
@@ -410,7 +410,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "6.0.0",
                 group: Group::Connection,
                 arity: 2,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
@@ -438,7 +438,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "5.0.0",
                 group: Group::Connection,
                 arity: 2,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
@@ -467,7 +467,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "6.2.0",
                 group: Group::Connection,
                 arity: 2,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 tips: &["nondeterministic_output"],
                 ..Meta::BASE
@@ -483,7 +483,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Connection,
                 complexity: "O(N) with N the number of connections",
                 arity: -3,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of(
                     "filter",
@@ -510,7 +510,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Connection,
                 complexity: "O(N) with N the number of connections",
                 arity: -2,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of("filter", FILTERS).optional().multiple()],
                 tips: &["nondeterministic_output"],
@@ -535,7 +535,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "8.0.0",
                 group: Group::Connection,
                 arity: -3,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::IGNORES_PAUSE,
                 acl: acl::CONNECTION,
                 args: &[
                     Arg::one_of("enabled", &[Arg::word("on", "ON"), Arg::word("off", "OFF")]),
@@ -553,7 +553,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "7.0.0",
                 group: Group::Connection,
                 arity: 3,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of("enabled", &[Arg::word("on", "ON"), Arg::word("off", "OFF")])],
                 ..Meta::BASE
@@ -583,7 +583,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "3.0.0",
                 group: Group::Connection,
                 arity: -3,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[
                     Arg::int("timeout"),
@@ -604,7 +604,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "3.2.0",
                 group: Group::Connection,
                 arity: 3,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of(
                     "action",
@@ -622,7 +622,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "7.2.0",
                 group: Group::Connection,
                 arity: 4,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::IGNORES_PAUSE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::one_of(
                     "attr",
@@ -641,7 +641,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "2.6.9",
                 group: Group::Connection,
                 arity: 3,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::IGNORES_PAUSE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[Arg::string("connection-name")],
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
@@ -681,7 +681,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 since: "6.2.0",
                 group: Group::Connection,
                 arity: 2,
-                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
@@ -696,7 +696,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Connection,
                 complexity: "O(log N) with N the number of connections",
                 arity: -3,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 args: &[
                     Arg::int("client-id"),
@@ -716,7 +716,12 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 group: Group::Connection,
                 complexity: "O(N) with N the number of paused connections",
                 arity: 2,
-                flags: flag::ADMIN | flag::NOSCRIPT | flag::LOADING | flag::STALE,
+                flags: flag::ADMIN
+                    | flag::NOSCRIPT
+                    | flag::LOADING
+                    | flag::STALE
+                    | flag::IGNORES_PAUSE
+                    | flag::SENTINEL,
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },

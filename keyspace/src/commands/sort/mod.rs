@@ -14,7 +14,7 @@ use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::{Event, event};
 use crate::item::Item;
 use crate::sequence::Text;
-use crate::spec::{Arg, Command, Handler, KeyAt, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{Arg, Command, Handler, KeyAt, KeySpec, Meta, Sharding, Wakes, Work, acl, flag, key};
 use crate::state::users::StoredUser;
 use crate::state::view::View;
 use crate::types::list::{List, ListLimits};
@@ -265,6 +265,7 @@ const fn sorting(name: &'static str, handler: Handler, meta: Meta) -> Command<Ha
         complexity: "O(N+M*log(M)) for N elements to sort and M elements to return",
         work: Work::Of(steps),
         acl: acl::SET | acl::SORTEDSET | acl::LIST | acl::DANGEROUS,
+        sharding: Sharding::Patterns,
         ..meta
     };
     Command { meta, handler, subcommands: &[] }
@@ -281,6 +282,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             keys: &[KEY, PATTERNS, STORE],
             find_keys: Some(sort_keys),
             args: ARGS,
+            wakes: Wakes::Any,
             ..Meta::BASE
         },
     ),

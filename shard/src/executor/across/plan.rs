@@ -12,7 +12,7 @@ use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full, named_key
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_keyspace::spec::Handler;
+use quorate_keyspace::spec::{Handler, Join, Sharding};
 use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of, slot_of};
 use quorate_raft::GroupId;
 
@@ -42,20 +42,6 @@ impl Part {
     }
 }
 
-/// How the replies of several shards become that of one command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Join {
-    /// They are alike.
-    First,
-    Sum,
-    /// Arrays whose elements have no order.
-    Union,
-    /// Any that is not null.
-    Any,
-    /// MGET: the group of each element.
-    Elements(Vec<GroupId>),
-}
-
 /// A part while commands are added.
 #[derive(Default)]
 struct Draft<'a> {
@@ -75,8 +61,8 @@ pub(super) struct Plan {
     is_one_command: bool,
     /// A command may look at keys that it does not name.
     looks_around: bool,
-    /// For each command, the groups that run it.
-    joins: Vec<(Vec<GroupId>, Join)>,
+    /// For each command, the groups that run it, and the group of each key if it is split.
+    joins: Vec<(Vec<GroupId>, Join, Vec<GroupId>)>,
     proto: Proto,
 }
 
@@ -90,16 +76,6 @@ pub(super) fn everywhere(routes: &Routes, unit: &Bytes) -> Vec<Part> {
         keys: Vec::new(),
     };
     routes.defined().into_iter().map(part).collect()
-}
-
-/// The number of arguments for each key of a command that can be split by key, and how its replies are joined.
-fn splitting(name: &str) -> Option<(usize, Join)> {
-    match name {
-        "mget" => Some((1, Join::Elements(Vec::new()))),
-        "mset" => Some((2, Join::First)),
-        "del" | "unlink" | "exists" | "touch" => Some((1, Join::Sum)),
-        _ => None,
-    }
 }
 
 impl Plan {
@@ -126,7 +102,7 @@ impl Plan {
         for (db, permit) in &request.commands {
             let args: Vec<&'a [u8]> = permit.args().iter().map(|arg| &arg[..]).collect();
             let (command, _) = lookup_full(&args)?;
-            let (reach, name) = (reach(command, &args), command.meta.name);
+            let reach = reach(command, &args);
             let mut groups = BTreeSet::new();
             for key in named_keys(command, &args) {
                 let (slot, group) = (slot_of(key), owner(slot_of(key)));
@@ -138,7 +114,7 @@ impl Plan {
             plan.looks_around |= matches!(reach, Reach::Around(_)) || matches!(command.handler, Handler::Script(_));
             cannot_gather |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
             plan.is_whole |= matches!(reach, Reach::Database | Reach::Everything);
-            let mut join = Join::First;
+            let (mut join, mut owners) = (Join::First, Vec::new());
             match reach {
                 Reach::Unknown => return Err(SORT_SPANS_SLOTS),
                 Reach::Around(slot) => {
@@ -150,14 +126,15 @@ impl Plan {
                 Reach::Database => {
                     let covered = shards.iter().filter(|(_, buckets)| buckets & request.buckets != 0);
                     groups.extend(covered.map(|(shard, _)| shard.group.id()));
-                    join = [("dbsize", Join::Sum), ("keys", Join::Union)]
-                        .into_iter()
-                        .find(|row| row.0 == name)
-                        .map_or(Join::Any, |row| row.1);
                 }
                 Reach::Nothing | Reach::Slot(_) | Reach::Slots => {}
             }
-            let split = splitting(name).filter(|_| groups.len() > 1);
+            let mut split = None;
+            match command.meta.sharding {
+                Sharding::Database(how) => join = how,
+                Sharding::Split(width, how) if groups.len() > 1 => split = Some((width, how)),
+                _ => {}
+            }
             plan.gathers |= reach == Reach::Slots && groups.len() > 1 && split.is_none();
             if groups.is_empty() {
                 // Any part can run it. The home of a member's buckets has none.
@@ -170,7 +147,7 @@ impl Plan {
                     groups
                         .iter()
                         .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, vec![args[0]])));
-                    let owners: Vec<GroupId> = args[1..].chunks(width).map(|one| owner(slot_of(one[0]))).collect();
+                    owners = args[1..].chunks(width).map(|one| owner(slot_of(one[0]))).collect();
                     for (one, group) in args[1..].chunks(width).zip(&owners) {
                         drafts
                             .entry(*group)
@@ -180,7 +157,7 @@ impl Plan {
                             .into_iter()
                             .for_each(|(_, line)| line.extend(one));
                     }
-                    join = if matches!(how, Join::Elements(_)) { Join::Elements(owners) } else { how };
+                    join = how;
                 }
                 _ => {
                     if reach == Reach::Slots {
@@ -191,7 +168,7 @@ impl Plan {
                         .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, args.clone())));
                 }
             }
-            plan.joins.push((groups.into_iter().collect(), join));
+            plan.joins.push((groups.into_iter().collect(), join, owners));
             whole.push((*db, args));
         }
         if plan.gathers && cannot_gather {
@@ -243,7 +220,7 @@ impl Plan {
         }
         let mut out = ReplyBuf::new(self.proto);
         out.array(self.joins.len());
-        for (groups, join) in &self.joins {
+        for (groups, join, owners) in &self.joins {
             let next = |group| rests.get_mut(group).and_then(Iterator::next).unwrap_or(MISSING);
             let replies: Vec<&[u8]> = groups.iter().map(next).collect();
             let first = *first_error_or_reply(&replies);
@@ -263,7 +240,7 @@ impl Plan {
                     out.array(all.len());
                     all.into_iter().for_each(|element| out.raw(element));
                 }
-                Join::Elements(owners) => {
+                Join::Elements => {
                     let mut rests: BTreeMap<_, _> = groups.iter().zip(arrays().map(Vec::into_iter)).collect();
                     out.array(owners.len());
                     owners

@@ -10,7 +10,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands::expire::Conditions;
 use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
-use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Work, WriteFn, flag, key};
+use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Record, Work, WriteFn, flag, key};
 use crate::types::hash::{Entry, Hash, HashLimits, LATEST_END};
 use crate::types::traits::{ELEMENT, NEVER};
 
@@ -454,7 +454,8 @@ const fn command(name: &'static str, arity: i32, handler: Handler, meta: Meta) -
 
 const fn sets(name: &'static str, summary: &'static str, args: &'static [Arg], handler: WriteFn) -> Command<Handler> {
     let flags = flag::DENYOOM | flag::FAST;
-    let meta = Meta { summary, since: "7.4.0", flags, keys: CHANGED, args, ..Meta::BASE };
+    let meta =
+        Meta { summary, since: "7.4.0", flags, keys: CHANGED, args, record: Record::FieldExpiries, ..Meta::BASE };
     command(name, -6, Handler::Write(handler), meta)
 }
 
@@ -484,6 +485,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::FAST | flag::RETURNS_VALUE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::DELETE)],
             args: &[KEY, FIELDS],
+            record: Record::FieldExpiries,
             ..Meta::BASE
         },
     ),
@@ -497,6 +499,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::FAST | flag::RETURNS_VALUE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE).notes("RW and UPDATE because it changes the TTL")],
             args: &[KEY, expiration(&[EX, PX, EXAT, PXAT, Arg::word("persist", "PERSIST")]), FIELDS],
+            record: Record::FieldExpiries,
             ..Meta::BASE
         },
     ),
@@ -510,6 +513,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::FAST,
             keys: CHANGED,
             args: &[KEY, FIELDS],
+            record: Record::FieldExpiries,
             ..Meta::BASE
         },
     ),
@@ -544,6 +548,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::block("fields", &[Arg::int("numfields"), PAIRS]).token("FIELDS"),
             ],
             history: &[("9.0.0", "Accepts `NX` and `XX`, as Valkey does.")],
+            record: Record::Fields,
             ..Meta::BASE
         },
     ),

@@ -14,7 +14,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands::scan;
 use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
-use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeySpec, Meta, Record, Work, acl, flag, key};
 use crate::state::view::View;
 use crate::types::hash::{Entry, Hash, HashLimits, HashRef};
 use crate::types::traits::{ELEMENT, NEVER};
@@ -236,7 +236,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "2.0.0",
             complexity: "O(N) for N fields",
             work: Work::Arguments,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::DELETE)],
             args: &[KEY, FIELD.multiple()],
             history: &[("2.4.0", "Accepts several `field` arguments.")],
@@ -291,7 +291,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Increments the integer value of a field by a number; a missing field counts as 0.",
             since: "2.0.0",
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY, FIELD, Arg::int("increment")],
             ..Meta::BASE
@@ -307,6 +307,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::DENYOOM | flag::FAST,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY, FIELD, Arg::double("increment")],
+            record: Record::Field,
             ..Meta::BASE
         },
     ),
@@ -363,7 +364,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "2.0.0",
             complexity: "O(N) for N fields",
             work: Work::Arguments,
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE)],
             args: &[KEY, PAIRS],
             deprecated: Some(Deprecated { since: "4.0.0", replaced_by: "`HSET` with several pairs" }),
@@ -420,7 +421,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "2.0.0",
             complexity: "O(N) for N fields",
             work: Work::Arguments,
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE)],
             args: &[KEY, PAIRS],
             history: &[("4.0.0", "Accepts several `field` and `value` pairs.")],
@@ -434,7 +435,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Meta {
             summary: "Sets a field only if it does not exist.",
             since: "2.0.0",
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::INSERT)],
             args: &[KEY, FIELD, Arg::string("value")],
             ..Meta::BASE

@@ -39,7 +39,7 @@ const fn list(name: &'static str, arity: i32, handler: Handler, meta: Meta) -> C
 const PUSH: Meta = Meta {
     complexity: "O(N) for N elements",
     work: Work::Arguments,
-    flags: flag::DENYOOM | flag::FAST,
+    flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
     keys: &[KeySpec::one(key::RW | key::INSERT)],
     args: &[KEY, ELEMENT.multiple()],
     ..Meta::BASE
@@ -48,7 +48,7 @@ const PUSH: Meta = Meta {
 /// The common metadata of LPOP and RPOP.
 const POP: Meta = Meta {
     complexity: "O(N) for N returned elements",
-    flags: flag::FAST | flag::RETURNS_VALUE,
+    flags: flag::FAST | flag::RETURNS_VALUE | flag::REPEATABLE,
     keys: &[KeySpec::one(key::RW | key::ACCESS | key::DELETE)],
     args: &[KEY, COUNT.optional().since("6.2.0")],
     history: &[("6.2.0", "Accepts the `count` argument.")],
@@ -81,7 +81,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "2.2.0",
             complexity: "O(N) for N elements up to the pivot",
             work: Work::Values,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::INSERT)],
             args: &[
                 KEY,
@@ -112,7 +112,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Pops an element from one list, pushes it to another and returns it.",
             since: "6.2.0",
             work: Work::Of(move_steps),
-            flags: flag::DENYOOM | flag::RETURNS_VALUE,
+            flags: flag::DENYOOM | flag::RETURNS_VALUE | flag::REPEATABLE,
             keys: MOVED,
             args: &[
                 Arg::key("source", 0),
@@ -132,7 +132,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "7.0.0",
             complexity: "O(N+M) for N keys and M returned elements",
             work: Work::Of(lmpop_steps),
-            flags: flag::RETURNS_VALUE,
+            flags: flag::RETURNS_VALUE | flag::REPEATABLE,
             keys: &[KeySpec::counted(1, key::RW | key::ACCESS | key::DELETE)],
             args: &[Arg::int("numkeys"), KEY.multiple(), Arg::one_of("where", ENDS), COUNT.token("COUNT").optional()],
             ..Meta::BASE
@@ -210,6 +210,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Removes elements that are equal to a given one.",
             complexity: "O(N) for a list of N elements",
             work: Work::Values,
+            flags: flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::DELETE)],
             args: &[KEY, COUNT, ELEMENT],
             ..Meta::BASE
@@ -223,7 +224,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Replaces the element at an index of a list.",
             complexity: "O(log(N)) for a list of N elements",
             work: Work::Arguments,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE)],
             args: &[KEY, Arg::int("index"), ELEMENT],
             ..Meta::BASE
@@ -237,6 +238,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Removes all elements of a list that are outside a range of indexes.",
             complexity: "O(log(N)) for a list of N elements; removed elements are freed in the background",
             work: Work::Arguments,
+            flags: flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::DELETE)],
             args: &[KEY, Arg::int("start"), Arg::int("stop")],
             ..Meta::BASE
@@ -260,7 +262,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Moves the last element of a list to the head of another, and returns it.",
             since: "1.2.0",
             work: Work::Of(move_steps),
-            flags: flag::DENYOOM | flag::RETURNS_VALUE,
+            flags: flag::DENYOOM | flag::RETURNS_VALUE | flag::REPEATABLE,
             keys: MOVED,
             args: &[Arg::key("source", 0), Arg::key("destination", 1)],
             deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`LMOVE` from `RIGHT` to `LEFT`" }),

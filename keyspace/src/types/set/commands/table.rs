@@ -31,7 +31,7 @@ pub(crate) static COMMANDS: &[Command<Handler>] = &[
             summary: "Adds members to a set and returns how many are new.",
             complexity: "O(N) for N members",
             work: Work::Arguments,
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::INSERT)],
             args: &[KEY, MEMBER.multiple()],
             history: &[("2.4.0", "Accepts several `member` arguments.")],
@@ -72,7 +72,7 @@ pub(crate) static COMMANDS: &[Command<Handler>] = &[
             summary: "Stores the difference between the first set and all others in a key.",
             complexity: OF_ALL,
             work: Work::Values,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::OW | key::UPDATE), READ_REST],
             args: STORE_ARGS,
             ..Meta::BASE
@@ -114,7 +114,7 @@ pub(crate) static COMMANDS: &[Command<Handler>] = &[
             summary: "Stores the intersection of several sets in a key.",
             complexity: OF_SMALLEST,
             work: Work::Of(combine::sinterstore_steps),
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE), READ_REST],
             args: STORE_ARGS,
             ..Meta::BASE
@@ -167,7 +167,7 @@ pub(crate) static COMMANDS: &[Command<Handler>] = &[
         Handler::Write(smove),
         Meta {
             summary: "Moves a member from one set to another.",
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::DELETE), KeySpec::at(2, key::RW | key::INSERT)],
             args: &[Arg::key("source", 0), Arg::key("destination", 1), MEMBER],
             ..Meta::BASE
@@ -212,7 +212,7 @@ pub(crate) static COMMANDS: &[Command<Handler>] = &[
             summary: "Removes members from a set, and deletes the key with the last member.",
             complexity: "O(N) for N members",
             work: Work::Arguments,
-            flags: flag::FAST,
+            flags: flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::DELETE)],
             args: &[KEY, MEMBER.multiple()],
             history: &[("2.4.0", "Accepts several `member` arguments.")],
@@ -261,7 +261,7 @@ pub(crate) static COMMANDS: &[Command<Handler>] = &[
             summary: "Stores the union of several sets in a key.",
             complexity: OF_ALL,
             work: Work::Values,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::OW | key::UPDATE), READ_REST],
             args: STORE_ARGS,
             ..Meta::BASE

@@ -3,7 +3,9 @@
 use super::{groups, info, pending, range_steps, read, release, trim_steps};
 use super::{xadd, xdel, xlen, xrange, xrevrange, xsetid, xtrim};
 use crate::base::level;
-use crate::spec::{Arg, Begin, Command, Find, Group, Handler, KeySpec, Meta, ReadFn, Work, WriteFn, acl, flag, key};
+use crate::spec::{
+    Arg, Begin, Command, Find, Group, Handler, KeySpec, Keywords, Meta, ReadFn, Wakes, Work, WriteFn, acl, flag, key,
+};
 
 const KEY: Arg = Arg::key("key", 0);
 const GROUP: Arg = Arg::string("group");
@@ -142,6 +144,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 ("7.0.0", "Accepts `<ms>-*` as ID."),
                 WITH_REFERENCES,
             ],
+            wakes: Wakes::Readers,
             ..Meta::BASE
         },
     ),
@@ -342,6 +345,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::word("noack", "NOACK").optional(),
                 STREAMS,
             ],
+            keywords: Keywords::AfterGroup,
             ..Meta::BASE
         },
     ),
@@ -450,6 +454,7 @@ static XGROUP: &[Command<Handler>] = &[
             work: Work::Arguments,
             keys: &[KeySpec::at(2, key::RW | key::DELETE)],
             args: &[KEY, GROUP],
+            wakes: Wakes::Readers,
             ..Meta::BASE
         },
     ),

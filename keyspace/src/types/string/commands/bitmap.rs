@@ -9,7 +9,7 @@ use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
-use crate::spec::{Arg, Command, Group, Handler, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{Arg, Command, Group, Handler, KeySpec, Meta, Record, Work, acl, flag, key};
 use crate::types::string::Str;
 
 const NOT_A_BIT: CmdError = CmdError::fixed("ERR bit is not an integer or out of range");
@@ -309,7 +309,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "3.2.0",
             complexity: "O(1) for each operation",
             work: Work::Grows,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE | key::ACCESS | key::VARIABLE_FLAGS)],
             find_keys: Some(bitfield_keys),
             args: &[
@@ -402,6 +402,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 Arg::key("destkey", 0),
                 Arg::key("key", 1).multiple(),
             ],
+            record: Record::RepeatableIf(|line| ["and", "or", "xor", "not"].iter().any(|name| is(line[1], name))),
             ..Meta::BASE
         },
     ),
@@ -461,7 +462,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Sets or clears the bit at an offset of a string and returns its previous value.",
             since: "2.2.0",
             work: Work::Grows,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY, Arg::int("offset"), Arg::int("value")],
             ..Meta::BASE

@@ -20,7 +20,9 @@ use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
-use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeyAt, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{
+    Arg, Command, Deprecated, Group, Handler, Join, KeyAt, KeySpec, Meta, Record, Sharding, Work, acl, flag, key,
+};
 use crate::state::view::View;
 use crate::types::string::Str;
 use crate::types::traits::ELEMENT;
@@ -283,7 +285,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "2.0.0",
             complexity: "O(M) for M appended bytes, independent of the string's length",
             work: Work::Arguments,
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::INSERT)],
             args: &[KEY, Arg::string("value")],
             ..Meta::BASE
@@ -295,7 +297,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Handler::Write(decr),
         Meta {
             summary: "Decrements the integer value of a key by one; a missing key counts as 0.",
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY],
             ..Meta::BASE
@@ -307,7 +309,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Handler::Write(decrby),
         Meta {
             summary: "Decrements the integer value of a key by a number; a missing key counts as 0.",
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY, Arg::int("decrement")],
             ..Meta::BASE
@@ -363,6 +365,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 )
                 .optional(),
             ],
+            record: Record::Expiry,
             ..Meta::BASE
         },
     ),
@@ -400,7 +403,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Handler::Write(incr),
         Meta {
             summary: "Increments the integer value of a key by one; a missing key counts as 0.",
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY],
             ..Meta::BASE
@@ -412,7 +415,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
         Handler::Write(incrby),
         Meta {
             summary: "Increments the integer value of a key by a number; a missing key counts as 0.",
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
             args: &[KEY, Arg::int("increment")],
             ..Meta::BASE
@@ -464,6 +467,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             keys: &[KeySpec::range(1, -1, 1, key::RO | key::ACCESS)],
             args: &[KEY.multiple()],
             tips: &["request_policy:multi_shard"],
+            sharding: Sharding::Split(1, Join::Elements),
             ..Meta::BASE
         },
     ),
@@ -476,10 +480,11 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "1.0.1",
             complexity: "O(N) for N keys",
             work: Work::Arguments,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::range(1, -1, 2, key::OW | key::UPDATE)],
             args: &[Arg::block("data", &[KEY, Arg::string("value")]).multiple()],
             tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
+            sharding: Sharding::Split(2, Join::First),
             ..Meta::BASE
         },
     ),
@@ -492,9 +497,10 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "1.0.1",
             complexity: "O(N) for N keys",
             work: Work::Arguments,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::range(1, -1, 2, key::OW | key::INSERT)],
             args: &[Arg::block("data", &[KEY, Arg::string("value")]).multiple()],
+            sharding: Sharding::SplitInLinks(2),
             ..Meta::BASE
         },
     ),
@@ -551,6 +557,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 ("7.0.0", "`NX` and `GET` can be combined."),
                 ("8.4.0", "Accepts `IFEQ`, `IFNE`, `IFDEQ` and `IFDNE`."),
             ],
+            record: Record::RepeatableIf(|line| line.len() == 3),
             ..Meta::BASE
         },
     ),
@@ -590,7 +597,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "2.2.0",
             complexity: "O(1) for short values; O(M) for M bytes if the value is long or the string must grow",
             work: Work::Grows,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE)],
             args: &[KEY, Arg::int("offset"), Arg::string("value")],
             ..Meta::BASE

@@ -1,7 +1,7 @@
 //! Unions, intersections and differences of sorted sets.
 
 use super::{KEY, Scores, Stored, WITH_SCORES, event, put_entries, zset};
-use crate::base::args::{self, Args};
+use crate::base::args::{self, Args, is};
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
@@ -12,7 +12,7 @@ use crate::base::settings::Setting;
 use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
-use crate::spec::{Arg, Command, Handler, KeySpec, Meta, Work, flag, key};
+use crate::spec::{Arg, Command, Handler, KeySpec, Meta, Record, Work, flag, key};
 use crate::types::set::{Member, Set, SetRef};
 use crate::types::traits::{ELEMENT, ValueType};
 use crate::types::value::Variant;
@@ -397,8 +397,15 @@ const COMBINED: &[Arg] = &[NUMKEYS, KEY.multiple(), WEIGHTS, AGGREGATE, WITH_SCO
 const COMBINED_STORE: &[Arg] = &[DESTINATION, NUMKEYS, Arg::key("key", 1).multiple(), WEIGHTS, AGGREGATE];
 
 const REPLY: Meta = Meta { since: "6.2.0", work: Work::Values, keys: SOURCES, args: COMBINED, ..Meta::BASE };
-const STORED: Meta =
-    Meta { since: "2.0.0", work: Work::Values, flags: flag::DENYOOM, keys: STORE, args: COMBINED_STORE, ..Meta::BASE };
+const STORED: Meta = Meta {
+    since: "2.0.0",
+    work: Work::Values,
+    flags: flag::DENYOOM,
+    keys: STORE,
+    args: COMBINED_STORE,
+    record: Record::RepeatableIf(|line| !line.iter().any(|arg| is(arg, "count"))),
+    ..Meta::BASE
+};
 
 pub(super) const ZUNION: Command<Handler> = zset(
     "zunion",
@@ -462,6 +469,7 @@ pub(super) const ZDIFFSTORE: Command<Handler> = zset(
         since: "6.2.0",
         complexity: DIFFERENCE,
         args: &[DESTINATION, NUMKEYS, Arg::key("key", 1).multiple()],
+        flags: STORED.flags | flag::REPEATABLE,
         ..STORED
     },
 );

@@ -132,7 +132,7 @@ const ONE: Meta = Meta {
     since: "5.0.0",
     complexity: "O(log(N)*M) for M members to remove from a sorted set of N members",
     work: Work::Of(pop_steps),
-    flags: flag::FAST | flag::RETURNS_VALUE,
+    flags: flag::FAST | flag::RETURNS_VALUE | flag::REPEATABLE,
     keys: &[KeySpec::one(KEYS)],
     args: &[KEY, Arg::int("count").optional()],
     ..Meta::BASE
@@ -161,7 +161,7 @@ pub(super) const ZMPOP: Command<Handler> = zset(
         since: "7.0.0",
         complexity: "O(K) + O(M*log(N)) for K keys and M members to remove from a sorted set of N members",
         work: Work::Of(zmpop_steps),
-        flags: flag::RETURNS_VALUE,
+        flags: flag::RETURNS_VALUE | flag::REPEATABLE,
         keys: &[KeySpec::counted(1, KEYS)],
         args: &[
             Arg::int("numkeys"),

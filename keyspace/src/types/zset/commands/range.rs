@@ -10,7 +10,7 @@ use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
-use crate::spec::{Arg, Command, Deprecated, Handler, KeySpec, Meta, Work, key};
+use crate::spec::{Arg, Command, Deprecated, Handler, KeySpec, Meta, Work, flag, key};
 use crate::state::view::View;
 use crate::types::zset::{Entry, ZSet, ZSetRef};
 
@@ -307,7 +307,7 @@ pub(super) const ZRANGESTORE: Command<Handler> = zset(
         since: "6.2.0",
         complexity: "O(log(N)+M) for a sorted set of N members, M of them stored",
         work: Work::Of(store_steps),
-        flags: crate::spec::flag::DENYOOM,
+        flags: flag::DENYOOM | flag::REPEATABLE,
         keys: &[KeySpec::one(key::OW | key::UPDATE), KeySpec::at(2, key::RO | key::ACCESS)],
         args: &[
             Arg::key("dst", 0),
@@ -413,6 +413,7 @@ pub(super) const ZREVRANGEBYLEX: Command<Handler> = zset(
 /// The commands that remove a range.
 const REMOVE: Meta = Meta {
     complexity: "O(log(N)+M) for a sorted set of N members, M of them removed",
+    flags: flag::REPEATABLE,
     keys: &[KeySpec::one(key::RW | key::DELETE)],
     ..Meta::BASE
 };

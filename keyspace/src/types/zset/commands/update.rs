@@ -174,7 +174,7 @@ pub(super) const ZADD: Command<Handler> = zset(
         since: "1.2.0",
         complexity: "O(log(N)) for each member, for a sorted set of N members",
         work: Work::Arguments,
-        flags: flag::DENYOOM | flag::FAST,
+        flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
         keys: &[KeySpec::one(key::RW | key::UPDATE)],
         args: &[
             KEY,
@@ -202,7 +202,7 @@ pub(super) const ZINCRBY: Command<Handler> = zset(
         since: "1.2.0",
         complexity: "O(log(N)) for a sorted set of N members",
         work: Work::Arguments,
-        flags: flag::DENYOOM | flag::FAST,
+        flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
         keys: &[KeySpec::one(key::RW | key::ACCESS | key::UPDATE)],
         args: &[KEY, Arg::int("increment"), MEMBER],
         ..Meta::BASE
@@ -218,7 +218,7 @@ pub(super) const ZREM: Command<Handler> = zset(
         since: "1.2.0",
         complexity: "O(M*log(N)) for M members to remove from a sorted set of N members",
         work: Work::Arguments,
-        flags: flag::FAST,
+        flags: flag::FAST | flag::REPEATABLE,
         keys: &[KeySpec::one(key::RW | key::DELETE)],
         args: &[KEY, MEMBER.multiple()],
         history: &[("2.4.0", "Accepts several members.")],

@@ -141,7 +141,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Adds elements to a HyperLogLog, creating it if the key does not exist.",
             complexity: "O(1) for each element",
             work: Work::Of(add_steps),
-            flags: flag::DENYOOM | flag::FAST,
+            flags: flag::DENYOOM | flag::FAST | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::INSERT)],
             args: &[KEY, Arg::string("element").optional().multiple()],
             ..Meta::BASE
@@ -173,6 +173,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             flags: flag::DENYOOM | flag::ADMIN | flag::RETURNS_VALUE,
             keys: &[KeySpec::at(2, key::RW | key::ACCESS)],
             args: &[Arg::string("subcommand"), KEY],
+            is_internal: true,
             ..Meta::BASE
         },
     ),
@@ -184,7 +185,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             summary: "Merges HyperLogLogs into one.",
             complexity: "O(N) for N keys, with a large constant",
             work: Work::Of(steps_of_keys),
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::ACCESS | key::INSERT), KeySpec::range(2, -1, 1, key::RO | key::ACCESS)],
             args: &[Arg::key("destkey", 0), Arg::key("sourcekey", 1).optional().multiple()],
             ..Meta::BASE
@@ -199,6 +200,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             complexity: "O(1) with a very large constant",
             work: Work::Of(|_, _, _| debug::SELF_TEST_STEPS),
             flags: flag::ADMIN | flag::UNMARKED,
+            is_internal: true,
             ..Meta::BASE
         },
     ),

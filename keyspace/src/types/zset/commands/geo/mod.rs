@@ -14,7 +14,9 @@ use crate::base::level;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
-use crate::spec::{Arg, Begin, Command, Deprecated, Group, Handler, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{
+    Arg, Begin, Command, Deprecated, Group, Handler, KeySpec, Keywords, Meta, Record, Work, acl, flag, key,
+};
 use crate::types::zset::ZSet;
 
 const NO_MEMBER: CmdError = CmdError::fixed("ERR could not decode requested zset member");
@@ -194,7 +196,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             since: "3.2.0",
             complexity: "O(log(N)) for each member, for a sorted set of N members",
             work: Work::Arguments,
-            flags: flag::DENYOOM,
+            flags: flag::DENYOOM | flag::REPEATABLE,
             keys: &[KeySpec::one(key::RW | key::UPDATE)],
             args: &[
                 KEY,
@@ -272,6 +274,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
                     STORE,
                 ],
                 history: &[("6.2.0", "Accepts `ANY` after `COUNT`."), UPPER_CASE],
+                keywords: Keywords::Repeated,
+                record: Record::Destinations,
                 ..Meta::BASE
             },
         ),
@@ -307,6 +311,8 @@ pub static COMMANDS: &[Command<Handler>] = &[
                 keys: &stored_from(5),
                 args: &[KEY, MEMBER, RADIUS, UNIT, WITH_COORD, WITH_DIST, WITH_HASH, LIMIT, ORDER, STORE],
                 history: &[UPPER_CASE],
+                keywords: Keywords::Repeated,
+                record: Record::Destinations,
                 ..Meta::BASE
             },
         ),
