@@ -422,6 +422,6 @@ fn ownership_of(view: &View) -> Ownership {
         has_decisions: view.decided().next().is_some(),
         refusal: view
             .why_unsplittable()
-            .map(|error| error.text().replace("ERR ", "the tenant cannot move buckets while ")),
+            .map(|error| format!("the tenant cannot move buckets while {}", error.reason())),
     }
 }

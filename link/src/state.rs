@@ -1,6 +1,7 @@
 //! The replicated state of a link, and the units that change it.
 
 use quorate_keyspace::entry::encode_link_unit;
+use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::{Link, LinkStep};
 use quorate_shard::executor::{ExecError, Executor, Refusal, Unit};
@@ -62,8 +63,7 @@ impl Description {
 
     /// Whether this error of a load only means that a key was on its way between two masters.
     pub(crate) fn is_move(&self, error: &str) -> bool {
-        // The text is replicated state, so it never changes.
-        self.is_cluster() && error.ends_with("the key occurs twice")
+        self.is_cluster() && error.ends_with(CmdError::DUPLICATE_KEY.reason())
     }
 
     pub(crate) fn of(link: &Link) -> Self {
@@ -110,10 +110,10 @@ impl<'a> Writer<'a> {
         }
         let reply = self.executor.write(Unit::of_member(encode_link_unit(self.id, self.version, step))).await?.concat();
         let text = String::from_utf8_lossy(reply.trim_ascii_end());
-        match text.strip_prefix("-TRYAGAIN ") {
-            Some(why) => Err(Error::Temporary(why.to_owned())),
-            None => parse_int(&text.as_bytes()[1..])
-                .ok_or_else(|| Error::Fatal(text.trim_start_matches("-ERR ").to_owned())),
+        match CmdError::of_reply(&reply).as_ref().map(CmdError::code) {
+            Some(ErrorCode::TryAgain(why)) => Err(Error::Temporary(why.to_owned())),
+            Some(ErrorCode::Invalid(why)) => Err(Error::Fatal(why.to_owned())),
+            _ => parse_int(&text.as_bytes()[1..]).ok_or_else(|| Error::Fatal(text.into_owned())),
         }
     }
 

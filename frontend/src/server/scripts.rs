@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_keyspace::args::Args;
-use quorate_keyspace::error::CmdError;
+use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, acl, flag};
@@ -20,15 +20,14 @@ fn kill<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
         for shard in shards.filter(|shard| !shard.engine().is_home()).collect::<Vec<_>>() {
             let reply =
                 if shard.group().is_leader() { None } else { shard.run_on_leader(Proto::Resp2, 0, &args).await? };
-            outcomes.push(match reply.as_ref().map(|reply| reply.trim_ascii_end()) {
+            outcomes.push(match reply {
                 None => shard.engine().scripts().kill(),
-                Some([b'-', error @ ..]) => Err(CmdError::new(String::from_utf8_lossy(error))),
-                Some(_) => Ok(()),
+                Some(reply) => CmdError::of_reply(&reply).map_or(Ok(()), Err),
             });
         }
         // A script that cannot be stopped matters more than a shard without one.
         let rank =
-            |outcome: &Result<(), CmdError>| outcome.as_ref().err().map(|error| error.text().starts_with("NOTBUSY"));
+            |outcome: &Result<(), CmdError>| outcome.as_ref().err().map(|error| error.code() == ErrorCode::NotBusy);
         outcomes.into_iter().min_by_key(rank).unwrap_or(Ok(()))?;
         out.ok();
         Ok(())

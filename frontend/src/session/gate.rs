@@ -232,9 +232,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let line = if command[0].eq_ignore_ascii_case(b"exec") {
             (self.state.multi, self.state.watches) = (None, Watches::default());
-            let why = error.text().trim_start_matches("ERR ");
-            format!("EXECABORT Transaction discarded because of: {why}").into_bytes()
-        } else if entry.is_none() && error.text().starts_with("ERR unknown command ") {
+            format!("EXECABORT Transaction discarded because of: {}", error.reason()).into_bytes()
+        } else if entry.is_none() && error.is_unknown_command() {
             // Copy the bytes unchanged, because they may be invalid UTF-8.
             CmdError::unknown_command_line(&slices(command))
         } else {

@@ -42,7 +42,7 @@ use quorate_common::resp::{Command, Limits, Parser, skip_reply};
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::{UnitHead, UnitKind};
-use quorate_keyspace::error::CmdError;
+use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, Prefetch, ReadRun};
@@ -687,8 +687,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let (proto, db) = (self.state.proto, self.state.db);
             match self.route.group(&self.shared).run_on_leader(proto, db, permit.request.args()).await {
                 Ok(None) => {}
-                Ok(Some(reply)) if reply.starts_with(b"-TRYAGAIN") => return Err(ExecError::MOVED.into()),
                 Ok(Some(reply)) => {
+                    if let Some(ErrorCode::TryAgain(_)) = CmdError::of_reply(&reply).as_ref().map(CmdError::code) {
+                        return Err(CmdError::KEYS_MOVING);
+                    }
                     self.out.raw(&reply);
                     return Ok(());
                 }

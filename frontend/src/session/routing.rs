@@ -337,10 +337,11 @@ fn is_sort(call: &Call<'_>) -> bool {
 /// Cluster clients send FUNCTION LOAD and DELETE to every master, but the first has changed all shards. Returns the reply to such a
 /// repetition.
 fn repeated_definition(home: &Executor, call: &Call<'_>, reply: &[u8]) -> Option<Bytes> {
+    let error = CmdError::of_reply(reply)?;
     if call.entry.full_name == "function|delete" {
-        return reply.starts_with(b"-ERR Library not found").then(|| Bytes::from_static(b"+OK\r\n"));
+        return (error == CmdError::NO_LIBRARY).then(|| Bytes::from_static(b"+OK\r\n"));
     }
-    let name = reply.strip_prefix(b"-ERR Library '")?.strip_suffix(b"' already exists\r\n")?;
+    let name = error.existing_library()?.as_bytes();
     let is_same =
         home.engine().known(|view| view.library(name).as_deref() == call.request.last().map(|source| &source[..]));
     is_same.then(|| [format!("${}\r\n", name.len()).as_bytes(), name, b"\r\n"].concat().into())

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::{Kind, Take};
+use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
@@ -37,12 +38,12 @@ const WATCH_KEYS: usize = 4096;
 const SSUBSCRIBE_IN_MULTI: CmdError = CmdError::fixed("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
 
 /// The reply to a queued command if its user is no longer permitted to run it at EXEC.
-fn denied_since(denial: &CmdError) -> CmdError {
-    let reason = match denial.text().strip_prefix("NOPERM No permissions to access a ") {
-        Some("key") => "no permission to touch the specified keys",
-        Some(_) => "no permission to access one of the channels used as arguments",
-        None if denial.text().ends_with("access database") => "no permission to access the database",
-        None => "no permission to execute the command or subcommand",
+fn denied_since(denial: Option<Denial>) -> CmdError {
+    let reason = match denial {
+        Some(Denial::Key(_)) => "no permission to touch the specified keys",
+        Some(Denial::Channel(_)) => "no permission to access one of the channels used as arguments",
+        Some(Denial::Database(_)) => "no permission to access the database",
+        Some(Denial::Command) | None => "no permission to execute the command or subcommand",
     };
     CmdError::new(format!(
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no \
@@ -156,10 +157,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// The rules may have changed since a command was queued.
     fn admit_queued<'c>(&self, db: u16, call: &'c Resolved<'c>) -> Result<Admitted<'c>, CmdError> {
-        let admitted = admit_in(db, self.state.user.as_deref(), std::slice::from_ref(call)).map_err(|denial| {
-            let _ = call.as_ref().inspect(|call| self.log_denial(db, call, "exec"));
-            denied_since(&denial)
-        })?;
+        let admitted = admit_in(db, self.state.user.as_deref(), std::slice::from_ref(call))
+            .map_err(|_| denied_since(call.as_ref().ok().and_then(|call| self.log_denial(db, call, "exec"))))?;
         match admitted.first().entry.session_op() {
             Some(SessionOp::Subscribe(Kind::ShardChannel)) => Err(SSUBSCRIBE_IN_MULTI),
             _ => Ok(admitted),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_common::acl::{DEFAULT, Denied, Login, Proof, digest};
 use quorate_common::config::ReadMode;
+use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::is;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
@@ -133,7 +134,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// # Errors
     /// The reply to each command.
     pub(super) async fn readmit(&mut self, error: CmdError) -> Result<(), CmdError> {
-        if error == ExecError::MOVED.into() {
+        if error == CmdError::KEYS_MOVING {
             return if Box::pin(self.route.retries.pause(self.shared.settings.write_timeout())).await {
                 Ok(())
             } else {
@@ -155,19 +156,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
     }
 
-    /// Records in ACL LOG that the user may not make a call, if that is so. `running` is the command that the client has sent.
-    pub(super) fn log_denial(&self, db: u16, call: &Call<'_>, running: &'static str) {
-        let Some(user) = &self.state.user else { return };
-        let args = slices(call.request);
-        if let Err(denial) = check(db, &user.stored(), call, &args) {
-            self.log(
-                &self.shared,
-                denial.reason(),
-                denial.object(&call.entry.full_name, &args),
-                user.raw_name(),
-                running,
-            );
-        }
+    /// Records in ACL LOG that the user may not make a call, if that is so, and returns why. `running` is the command that the
+    /// client has sent.
+    pub(super) fn log_denial(&self, db: u16, call: &Call<'_>, running: &'static str) -> Option<Denial> {
+        let (user, args) = (self.state.user.as_ref()?, slices(call.request));
+        let denial = check(db, &user.stored(), call, &args).err()?;
+        self.log(&self.shared, denial.reason(), denial.object(&call.entry.full_name, &args), user.raw_name(), running);
+        Some(denial)
     }
 
     fn log(&self, shared: &Shared, reason: &'static str, object: &[u8], user: &[u8], running: &'static str) {

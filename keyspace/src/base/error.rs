@@ -2,7 +2,11 @@
 //!
 //! Problems of the member itself, such as damaged bytes, are [`Corrupt`] and stop the member.
 
+mod decode;
+
 use std::borrow::Cow;
+
+pub use self::decode::ErrorCode;
 
 /// The error reply of a command, without the leading `-`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -19,7 +19,7 @@ const DAMAGED: CmdError =
 /// `LOAD key expiry value` creates a key. The expiry is 0 for none. An empty value only checks that the key is new.
 pub(crate) fn load(cx: &mut WriteCx<'_>, key: &[u8], expiry: u64, value: &[u8]) -> Result<(), CmdError> {
     if cx.exists(key) {
-        return Err(CmdError::fixed("ERR the key occurs twice"));
+        return Err(CmdError::DUPLICATE_KEY);
     }
     if value.is_empty() {
         return Ok(());

@@ -121,8 +121,7 @@ fn function_load(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) 
     }
     let library = cx.load_library(source)?;
     if options.is_empty() && cx.has_library(library.name()) {
-        let name = CmdError::shown(library.name());
-        return Err(CmdError::new(format!("ERR Library '{name}' already exists")));
+        return Err(CmdError::library_exists(library.name()));
     }
     install(cx, std::slice::from_ref(&library), Policy::Replace)?;
     out.bulk(library.name());
@@ -163,7 +162,7 @@ fn function_restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
 
 fn function_delete(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     if !cx.remove_library(args.next()?) {
-        return Err(CmdError::fixed("ERR Library not found"));
+        return Err(CmdError::NO_LIBRARY);
     }
     out.ok();
     Ok(())

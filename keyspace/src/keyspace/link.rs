@@ -285,7 +285,7 @@ impl KeyspaceState {
         self.show = show;
         self.open_account();
         if link.error.is_empty() && link.is_loading {
-            link.error = self.overwritten(&link).map(|error| reason(&error).to_owned()).unwrap_or_default();
+            link.error = self.overwritten(&link).map(|error| error.reason().to_owned()).unwrap_or_default();
         }
         Ok((link, is_cut && !self.layout.is_sharded()))
     }
@@ -450,16 +450,12 @@ fn is_ignored(args: &[&[u8]]) -> bool {
     args.first().is_none_or(|name| IGNORED.iter().any(|ignored| is(name, ignored)))
 }
 
-fn reason(error: &CmdError) -> &str {
-    error.text().strip_prefix("ERR ").unwrap_or(error.text())
-}
-
 /// Describes a command that has failed, by its name and its first argument.
 fn failure(args: &[&[u8]], error: &CmdError) -> String {
     let shown = |arg: &[u8]| arg[..arg.len().min(100)].escape_ascii().to_string();
     let first = args.get(1).map(|first| format!(" \"{}\"", shown(first))).unwrap_or_default();
     let what = if matches!(args[0], b"LOAD" | b"EXTEND") { "the key".into() } else { shown(args[0]).to_uppercase() };
-    format!("cannot apply {what}{first}: {}", reason(error))
+    format!("cannot apply {what}{first}: {}", error.reason())
 }
 
 /// An XADD without the options with which Redis 8.6 recognizes repeated messages.

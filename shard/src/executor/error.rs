@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_keyspace::USERS_CHANGED;
-use quorate_keyspace::error::CmdError;
+use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_raft::{GroupId, MemberId, Pieces};
 
 /// Why there is no reply.
@@ -43,7 +43,7 @@ pub enum Refusal {
     #[error("TRYAGAIN The users have changed meanwhile; nothing was done")]
     UsersChanged,
     /// The shard does not own the keys. The session looks up their owner again.
-    #[error("TRYAGAIN The keys are moving to another shard; nothing was done")]
+    #[error("{}", CmdError::KEYS_MOVING.text())]
     Moved,
     /// A transaction across shards has held the keys until the timeout.
     #[error("TRYAGAIN Transactions across shards held the keys until write-timeout; nothing was done")]
@@ -61,9 +61,10 @@ pub enum Refusal {
 impl Refusal {
     /// Decodes the line that another member has sent.
     pub(super) fn decode(line: String) -> Self {
-        match line.split_once(' ') {
-            Some(("ERR", why)) => Self::Invalid(why.to_owned()),
-            _ if line == Self::Moved.to_string() => Self::Moved,
+        let error = CmdError::new(&line);
+        match error.code() {
+            ErrorCode::Invalid(why) => Self::Invalid(why.to_owned()),
+            _ if error == CmdError::KEYS_MOVING => Self::Moved,
             _ => Self::Forwarded(line),
         }
     }
