@@ -22,7 +22,7 @@ use crate::skip::SkipService;
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The number of the admin service among the services between peers.
-pub const PEER_SERVICE: u8 = 2;
+pub const PEER_SERVICE: u8 = quorate_raft::services::ADMIN;
 
 /// How long a backup waits until this member has applied the required entries.
 pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,11 +1,7 @@
 //! The encoding of byte strings in messages between members: the length as a big-endian `u32`, then the bytes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-
-/// A message from another member could not be decoded.
-#[derive(Debug, thiserror::Error)]
-#[error("a malformed message from another member")]
-pub struct Malformed;
+pub use quorate_raft::services::Malformed;
 
 /// Appends a byte string.
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {

@@ -8,14 +8,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_common::config::write_whole;
+use quorate_raft::services::CREDENTIALS;
 use quorate_raft::{BoxFuture, MemberId, Pieces, Service, blocking};
 use quorate_shard::executor::Executor;
 
 use crate::address::Credentials;
 use crate::error::{Error, Result};
 
-/// The number of this service between peers. A request is the id of a link; the response is its credentials, or empty.
-pub(crate) const SERVICE: u8 = 6;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The credentials of one link, with its id. They are useless to another link, which may name other hosts.
@@ -56,7 +55,8 @@ impl CredentialStore {
         let members = group.members();
         let others = members.iter().map(|(id, ..)| *id).filter(|id| *id != group.member_id());
         let answers =
-            join_all(others.map(|id| executor.node().call(id, group.service(SERVICE), request.clone(), TIMEOUT))).await;
+            join_all(others.map(|id| executor.node().call(id, group.service(CREDENTIALS), request.clone(), TIMEOUT)))
+                .await;
         let found =
             answers.into_iter().flatten().find_map(|answer| serde_json::from_slice::<Credentials>(&answer).ok());
         let lost = "no member has the credentials of the source: run 'quorate follow resume' with its URL";
@@ -65,6 +65,7 @@ impl CredentialStore {
     }
 }
 
+/// A request is the id of a link; the response is its credentials, or empty.
 impl Service for CredentialStore {
     fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         let credentials = body.first_chunk().and_then(|id| self.get(u64::from_be_bytes(*id)));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
+use quorate_raft::services::CREDENTIALS;
 use quorate_shard::executor::Executor;
 use quorate_shard::process::ProcessCx;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::address::{Credentials, host_of};
 use crate::connection::greet;
-use crate::credentials::{self, CredentialStore};
+use crate::credentials::CredentialStore;
 use crate::error::{Error, Result};
 use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
@@ -115,7 +116,7 @@ impl Links {
     /// Also starts to answer other members. [`crate::follow::run`] does the rest.
     pub fn new(process: Arc<ProcessCx>, executor: Arc<Executor>) -> Arc<Self> {
         let credentials = CredentialStore::open(process.settings.dir().join("link-credentials"));
-        executor.node().serve(executor.group().service(credentials::SERVICE), credentials.clone());
+        executor.node().serve(executor.group().service(CREDENTIALS), credentials.clone());
         Arc::new(Self { process, executor, credentials, progress: Mutex::default(), changing: Default::default() })
     }
 

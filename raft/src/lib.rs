@@ -28,6 +28,7 @@ mod node;
 mod offline;
 mod placement;
 mod runtime;
+pub mod services;
 mod signal;
 mod skips;
 mod stream;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, FutureExt, join_all};
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointStore};
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
@@ -18,16 +18,15 @@ use crate::consensus::log_store::{Durable, LogStore};
 use crate::consensus::promise::Promises;
 use crate::consensus::{Consensus, Host, raft_config};
 use crate::error::{CallError, NodeError};
-use crate::group::Group;
-use crate::group::clocks::{self, ClockService};
-use crate::group::messages;
 use crate::group::replica::{Handle, Replica};
 use crate::group::seat::Seat;
-use crate::group::service::{GroupService, Groups};
-use crate::group::siblings::{self, Siblings};
+use crate::group::service::{self, Groups};
+use crate::group::siblings::Siblings;
+use crate::group::{Group, clocks};
 use crate::offline::{NewGroup, chunks_of, write_group};
 use crate::placement::ReplicaId;
 use crate::runtime::{self, Instant, Spawner, spawn};
+use crate::services::{self, service_fn};
 use crate::transport::{Directory, Security, Transport};
 use crate::types::{GroupId, Member, MemberId};
 
@@ -136,9 +135,11 @@ impl Node {
             consensus: Spawner::current(),
             stopped: AtomicBool::new(false),
         });
-        inner.transport.serve(messages::SERVICE, Arc::new(GroupService(Arc::downgrade(&inner.groups))));
-        inner.transport.serve(clocks::SERVICE, Arc::new(ClockService(inner.config.clock.clone())));
-        inner.transport.serve(siblings::SERVICE, inner.siblings.clone());
+        let (groups, clock) = (Arc::downgrade(&inner.groups), inner.config.clock.clone());
+        let answer = move |from, body| service::answer(groups.clone(), from, body).map(|answer| vec![answer]);
+        inner.transport.serve(services::GROUPS, service_fn(answer));
+        inner.transport.serve(services::CLOCKS, service_fn(move |_, _| clocks::answer(clock.clone())));
+        inner.transport.serve(services::LEADS, inner.siblings.clone());
         watch_disk(Arc::downgrade(&inner)).map_err(storage)?;
         Ok(Node { inner })
     }
@@ -375,7 +376,7 @@ impl Node {
     /// of the same service. The numbers from 252 on are reserved.
     pub fn serve(&self, service: impl Into<ServiceId>, handler: Arc<dyn Service>) {
         let service = service.into();
-        if service.number < siblings::SERVICE {
+        if service.number < services::RESERVED {
             self.inner.transport.serve(service, handler);
         }
     }

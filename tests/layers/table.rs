@@ -60,7 +60,7 @@ pub const CRATES: &[Crate] = &[
         crates: &["quorate_storage"],
         layers: &[
             "api clock config counters error events gather placement runtime signal skips stream throttle types unauthenticated",
-            "codec",
+            "codec services",
             "transport",
             "consensus",
             "group",

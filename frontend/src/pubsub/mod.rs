@@ -22,8 +22,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_common::hub::{Hub, Kind, Message};
-use quorate_common::wire::get_all;
-use quorate_raft::{BoxFuture, MemberId, Pieces, Service};
+use quorate_common::wire::{Malformed, get_all};
+use quorate_raft::MemberId;
+use quorate_raft::services::PUBSUB;
 use quorate_shard::engine::Engine;
 use quorate_shard::executor::{Executor, Router};
 use quorate_shard::process::ProcessCx;
@@ -32,8 +33,8 @@ use batches::Batches;
 use outbox::{ANSWER_TIMEOUT, Outbox};
 pub use quorate_shard::tasks::subscribers as reports;
 use wire::{
-    PUBLISH_HEADER, Request, SERVICE, decode_counts, digest, encode_counts, encode_digests, encode_messages,
-    encode_names, encoded_len,
+    PUBLISH_HEADER, Request, decode_counts, digest, encode_counts, encode_digests, encode_messages, encode_names,
+    encoded_len,
 };
 
 /// How long messages wait on a member that has not applied their publisher's last transaction. The messages of other
@@ -66,7 +67,7 @@ impl PubSub {
         if let Some(main) = self.process.router().map(Router::main) {
             let (hub, engine) = (self.process.hub.clone(), main.engine().clone());
             let for_peers = ForPeers { hub, engine, delivering: Mutex::default() };
-            main.node().serve(main.group().service(SERVICE), Arc::new(for_peers));
+            main.group().serve(Arc::new(for_peers), ForPeers::answer);
         }
     }
 
@@ -84,7 +85,7 @@ impl PubSub {
         let mut outboxes = self.outboxes.lock();
         let others: Vec<_> = ids
             .map(|id| {
-                let start = || Outbox::start(main.node().clone(), id, group.service(SERVICE), metrics.clone());
+                let start = || Outbox::start(main.node().clone(), id, group.service(PUBSUB), metrics.clone());
                 (id, outboxes.entry(id).or_insert_with(start).clone())
             })
             .collect();
@@ -158,10 +159,9 @@ impl PubSub {
     /// Sends a request to all other members, and returns the responses that arrive in time.
     async fn ask(&self, request: Request) -> Vec<Bytes> {
         let Some(main) = self.main() else { return Vec::new() };
-        let (body, service) = (request.encode(), main.group().service(SERVICE));
         let others = self.others();
         let others = others.iter().filter(|(_, outbox)| !outbox.is_silent());
-        let answers = others.map(|(id, _)| main.node().call(*id, service, body.clone(), ANSWER_TIMEOUT));
+        let answers = others.map(|(id, _)| main.group().ask(*id, &request, ANSWER_TIMEOUT));
         join_all(answers).await.into_iter().flatten().collect()
     }
 
@@ -221,34 +221,33 @@ struct ForPeers {
     delivering: Mutex<BTreeMap<MemberId, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-impl Service for ForPeers {
-    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let (hub, engine) = (self.hub.clone(), self.engine.clone());
-        let delivering = self.delivering.lock().entry(from).or_default().clone();
-        Box::pin(async move {
-            let answer = match Request::decode(body) {
-                Ok(Request::Publish(after, messages)) => {
-                    let _turn = delivering.lock().await;
-                    engine.reported(after, LAG).await;
-                    encode_counts(hub.deliver(&messages).await)
-                }
-                Ok(Request::Names(kind)) => encode_names(&hub.names(kind)),
-                Ok(Request::Patterns) => encode_digests(&hub.names(Kind::Pattern)),
-                Ok(Request::Subscribers(kind, names)) => {
-                    encode_counts(names.iter().map(|name| hub.subscribers(kind, name)))
-                }
-                Err(malformed) => {
-                    tracing::warn!(%malformed, "ignored a request of another member");
-                    Bytes::new()
-                }
-            };
-            vec![answer]
-        })
+impl ForPeers {
+    async fn answer(self: Arc<Self>, from: MemberId, request: Result<Request, Malformed>) -> Bytes {
+        let Self { hub, engine, delivering } = &*self;
+        match request {
+            Ok(Request::Publish(after, messages)) => {
+                let delivering = delivering.lock().entry(from).or_default().clone();
+                let _turn = delivering.lock().await;
+                engine.reported(after, LAG).await;
+                encode_counts(hub.deliver(&messages).await)
+            }
+            Ok(Request::Names(kind)) => encode_names(&hub.names(kind)),
+            Ok(Request::Patterns) => encode_digests(&hub.names(Kind::Pattern)),
+            Ok(Request::Subscribers(kind, names)) => {
+                encode_counts(names.iter().map(|name| hub.subscribers(kind, name)))
+            }
+            Err(malformed) => {
+                tracing::warn!(%malformed, "ignored a request of another member");
+                Bytes::new()
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_raft::services::PeerRequest;
+
     use super::*;
 
     #[test]

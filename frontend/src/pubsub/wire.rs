@@ -3,10 +3,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::hub::{Kind, Message};
 use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
+use quorate_raft::services::{PUBSUB, PeerRequest};
 use sha2::{Digest, Sha256};
-
-/// The id of this service on the peer transport.
-pub const SERVICE: u8 = 3;
 
 /// A request to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,9 +53,11 @@ pub(super) fn encode_messages(messages: &[Message]) -> Bytes {
     out.freeze()
 }
 
-impl Request {
-    /// Encodes the request.
-    pub fn encode(&self) -> Bytes {
+impl PeerRequest for Request {
+    const SERVICE: u8 = PUBSUB;
+    type Response = Bytes;
+
+    fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
             Self::Publish(after, messages) => return encode_publish(*after, [encode_messages(messages)].iter()),
@@ -75,8 +75,7 @@ impl Request {
         out.freeze()
     }
 
-    /// Decodes a request.
-    pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+    fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         let request = bytes.try_get_u8().map_err(|_| Malformed)?;
         if request == PUBLISH {
             let after = bytes.try_get_u64().map_err(|_| Malformed)?;

@@ -9,13 +9,10 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::replica::Replica;
-use crate::api::{BoxFuture, Pieces, Service};
+use crate::api::Pieces;
 use crate::clock::{GroupClock, Reading, Voters, monotonic_us};
+use crate::services::CLOCKS;
 use crate::types::MemberId;
-
-/// The service that returns a member's clocks: its wall clock in microseconds, group time in milliseconds, and the index
-/// of its latest membership. A member of an older version omits the index, or does not offer it and counts as silent.
-pub(crate) const SERVICE: u8 = 254;
 
 /// The pause between two rounds of readings.
 const READ_EVERY: Duration = Duration::from_millis(500);
@@ -26,17 +23,11 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// A clock that is off by more deserves a warning. In milliseconds.
 const WARN_ABOVE_MS: u64 = 1000;
 
-/// Returns this member's clocks to other members.
-pub(crate) struct ClockService(pub(crate) Arc<GroupClock>);
-
-impl Service for ClockService {
-    fn call(&self, _from: MemberId, _body: Bytes) -> BoxFuture<Pieces> {
-        let clock = self.0.clone();
-        Box::pin(async move {
-            let answer = [clock.wall_us().cast_unsigned(), clock.now_ms(), clock.membership.load(Relaxed)];
-            vec![answer.map(u64::to_be_bytes).concat().into()]
-        })
-    }
+/// Returns this member's clocks to another: its wall clock in microseconds, group time in milliseconds, and the index of its latest
+/// membership. A member of an older version omits the index, or does not offer the service and counts as silent.
+pub(crate) async fn answer(clock: Arc<GroupClock>) -> Pieces {
+    let answer = [clock.wall_us().cast_unsigned(), clock.now_ms(), clock.membership.load(Relaxed)];
+    vec![answer.map(u64::to_be_bytes).concat().into()]
 }
 
 /// Reads the other members' clocks for as long as the group runs.
@@ -92,7 +83,7 @@ impl Replica {
 
     async fn read_clock(&self, id: MemberId) -> Option<(Reading, u64)> {
         let asked = monotonic_us();
-        let answer = self.transport.call(id, SERVICE, Bytes::new(), TIMEOUT).await.ok()?;
+        let answer = self.transport.call(id, CLOCKS, Bytes::new(), TIMEOUT).await.ok()?;
         let mut fields = answer.as_chunks().0.iter().copied().map(u64::from_be_bytes);
         let (wall, group_ms) = (fields.next()?.cast_signed(), fields.next()?);
         // A restarted member does not know how long it was down. The others do, even if no majority agrees.

@@ -13,12 +13,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::Group;
-use super::messages::{Request, SERVICE, outcome};
+use super::messages::{Request, outcome};
 use super::replica::Replica;
 use crate::codec::system::SystemCommand;
 use crate::consensus::digests::{Digest, DigestAt};
 use crate::error::{CallError, ChangeError};
 use crate::runtime::Instant;
+use crate::services::GROUPS;
 use crate::types::MemberId;
 
 /// The pause between two questions to a member that still computes its digest.
@@ -172,7 +173,7 @@ impl Replica {
         if id == self.me.member {
             return Ok(self.consensus.machine.digest_at(index));
         }
-        let answer = self.transport.call(id, SERVICE, Request::Digest(index).encode(self.id), ANSWER_TIMEOUT).await?;
+        let answer = self.transport.call(id, GROUPS, Request::Digest(index).encode(self.id), ANSWER_TIMEOUT).await?;
         Ok(match answer.first() {
             Some(&outcome::DONE) => answer[1..].try_into().map_or(DigestAt::Missing, DigestAt::Known),
             Some(&outcome::NOT_YET) => DigestAt::Pending,
@@ -186,7 +187,7 @@ impl Replica {
             return;
         }
         let body = Request::Verdict(index, right).encode(self.id);
-        if let Err(error) = self.transport.call(id, SERVICE, body, ANSWER_TIMEOUT).await {
+        if let Err(error) = self.transport.call(id, GROUPS, body, ANSWER_TIMEOUT).await {
             tracing::warn!(
                 group = self.id,
                 member = id,

@@ -15,13 +15,14 @@ use futures_util::future::join_all;
 
 use super::Group;
 use super::majority::majority_stays;
-use super::messages::{Request, SERVICE, outcome};
+use super::messages::{Request, outcome};
 use super::replica::{CAUGHT_UP, Handle, Replica};
 use crate::codec::catalog::{Catalog, CatalogChange};
 use crate::codec::system::SystemCommand;
 use crate::error::ChangeError;
 use crate::placement::{Placement, listing, number_of};
 use crate::runtime::Instant;
+use crate::services::GROUPS;
 use crate::signal::Signal;
 use crate::types::{GroupId, Member, MemberId, Metrics};
 
@@ -109,7 +110,7 @@ impl Handle {
                 (Some((leader, _)), Some(own)) if leader == self.me.member => own.confirms_absence(id, number).await,
                 (Some((leader, _)), _) => {
                     let request = Request::Lacks(id, number).encode(self.id);
-                    let answer = self.transport.call(leader, SERVICE, request, FOUNDER_TIMEOUT).await;
+                    let answer = self.transport.call(leader, GROUPS, request, FOUNDER_TIMEOUT).await;
                     answer.is_ok_and(|answer| answer.first() == Some(&outcome::DONE))
                 }
                 (None, _) => false,
@@ -211,7 +212,7 @@ impl Replica {
         while is_needed() && Instant::now() < deadline {
             let others = founders.iter().filter(|id| **id != self.me.member && self.transport.is_connected(**id));
             let answers =
-                join_all(others.map(|id| self.transport.call(*id, SERVICE, request.clone(), FOUNDER_TIMEOUT))).await;
+                join_all(others.map(|id| self.transport.call(*id, GROUPS, request.clone(), FOUNDER_TIMEOUT))).await;
             let is_open = |answer: &&Bytes| answer.first() == Some(&outcome::DONE);
             if 1 + answers.iter().flatten().filter(is_open).count() > founders.len() / 2 {
                 break;

@@ -9,9 +9,10 @@ use bytes::Bytes;
 use super::majority::missing_voters;
 use super::replica::Handle;
 use super::seat::Seat;
-use super::siblings::{Leads, SERVICE, Siblings};
+use super::siblings::{Leads, Siblings};
 use crate::codec::wire::{Malformed, Reader};
 use crate::runtime::{Instant, Spawner, spawn};
+use crate::services::LEADS;
 use crate::types::MemberId;
 
 impl Siblings<Handle> {
@@ -86,7 +87,7 @@ impl Siblings<Handle> {
 
     async fn ask(self: Arc<Self>, main: Arc<Seat>, id: MemberId, run: Option<u128>, known: u64) {
         let request = Bytes::copy_from_slice(&known.to_be_bytes());
-        let answer = main.transport.call(id, SERVICE, request, main.timings.election_max * 2).await;
+        let answer = main.transport.call(id, LEADS, request, main.timings.election_max * 2).await;
         let mut changed = BTreeSet::new();
         if let Some(peer) = self.peers.lock().get_mut(&id) {
             peer.is_asked = false;

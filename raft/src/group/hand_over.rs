@@ -13,10 +13,11 @@ use futures_util::future::join;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
-use super::messages::{NOT_OPEN, Request, SERVICE, outcome};
+use super::messages::{NOT_OPEN, Request, outcome};
 use super::replica::{CAUGHT_UP, Replica};
 use crate::error::ChangeError;
 use crate::runtime::Instant;
+use crate::services::GROUPS;
 use crate::types::{MemberId, Metrics};
 
 /// How long a successor may take to catch up while writes continue.
@@ -172,7 +173,7 @@ impl Replica {
 
     /// A member's answer to [`Request::Fit`]; empty if there is none.
     async fn ask_if_fit(&self, id: MemberId, index: u64, timeout: Duration) -> Bytes {
-        self.transport.call(id, SERVICE, Request::Fit(index).encode(self.id), timeout).await.unwrap_or_default()
+        self.transport.call(id, GROUPS, Request::Fit(index).encode(self.id), timeout).await.unwrap_or_default()
     }
 
     /// Hands leadership to a member whose disk has room, because this one's is full or hangs.

@@ -18,12 +18,13 @@ use uuid::Uuid;
 use super::Group;
 use super::hand_over::Target;
 use super::majority::{majority_stays, no_majority};
-use super::messages::{Request, SERVICE, outcome};
+use super::messages::{Request, outcome};
 use super::replica::{CAUGHT_UP, Replica};
 use super::seat::Seat;
 use crate::codec::system::SystemCommand;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::{Instant, random_u128};
+use crate::services::GROUPS;
 use crate::types::{Data, Member, MemberId, Metrics, TypeConfig};
 
 /// A change takes two entries. If it takes longer than this, the majority is gone.
@@ -350,7 +351,7 @@ impl Replica {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let body = request.encode(self.id);
-            let answer = self.transport.call(leader, SERVICE, body, TIMEOUT * 2).await;
+            let answer = self.transport.call(leader, GROUPS, body, TIMEOUT * 2).await;
             let again = match answer {
                 Ok(answer) => match answer.first() {
                     Some(&outcome::DONE) => return Ok(()),

@@ -6,9 +6,6 @@ use crate::codec::wire::{Reader, put_member};
 use crate::consensus::digests::Digest;
 use crate::types::{GroupId, Member, MemberId};
 
-/// The service that answers these requests.
-pub(crate) const SERVICE: u8 = 255;
-
 /// The text of the answer of a member without a replica.
 pub(crate) const NOT_OPEN: &[u8] = b"the group is not open on this member";
 

@@ -7,6 +7,7 @@
 //!
 //! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on `siblings`.
 
+mod calls;
 pub(crate) mod clocks;
 mod compaction;
 pub(crate) mod comparison;

@@ -11,9 +11,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
 
 use super::Group;
-use super::messages::{Request, SERVICE};
+use super::messages::Request;
 use super::replica::Replica;
 use crate::codec::wire::Reader;
+use crate::services::GROUPS;
 use crate::types::{GroupId, MemberId};
 
 /// Maximum duration of a pause.
@@ -44,7 +45,7 @@ impl Group {
         let (replica, body) = (&self.handle, request.encode(self.id()));
         let is_there = |id: &MemberId| *id != self.member_id() && replica.siblings.is_alive(*id);
         let others = self.members().into_iter().map(|(id, ..)| id).filter(is_there);
-        let calls = join_all(others.map(|id| replica.transport.call(id, SERVICE, body.clone(), LIMIT)));
+        let calls = join_all(others.map(|id| replica.transport.call(id, GROUPS, body.clone(), LIMIT)));
         let (answers, own) = futures_util::future::join(calls, here).await;
         answers.into_iter().flatten().chain([own]).collect()
     }

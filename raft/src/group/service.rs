@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 
 use super::Group;
 use super::messages::{NOT_OPEN, Request, outcome};
-use crate::api::{BoxFuture, Pieces, Service};
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
 use crate::types::{GroupId, MemberId};
@@ -16,16 +15,7 @@ use crate::types::{GroupId, MemberId};
 /// The groups that a node hosts.
 pub(crate) type Groups = Mutex<BTreeMap<GroupId, Group>>;
 
-pub(crate) struct GroupService(pub(crate) Weak<Groups>);
-
-impl Service for GroupService {
-    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let groups = self.0.clone();
-        Box::pin(async move { vec![answer(&groups, from, body).await] })
-    }
-}
-
-async fn answer(groups: &Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
+pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
     let Some((group, request)) = Request::decode(body) else {
         return encode(outcome::REJECTED, b"the request is malformed");
     };

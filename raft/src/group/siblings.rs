@@ -15,10 +15,6 @@ use tokio::sync::Semaphore;
 use crate::api::{BoxFuture, Pieces, Service};
 use crate::types::{GroupId, MemberId};
 
-/// The service that returns the groups that a member leads. A request has the version of the list that its sender knows. The
-/// answer has the current version and, if that is another one, the id and the term of each group.
-pub(crate) const SERVICE: u8 = 252;
-
 /// Maximum number of dependent groups that write a checkpoint at the same time. Each open store takes tens of megabytes.
 const CHECKPOINTS: usize = 2;
 
@@ -110,6 +106,8 @@ impl<G> Siblings<G> {
     }
 }
 
+/// A request has the version of the list that its sender knows. The answer has the current version and, if that is another one,
+/// the id and the term of each group that this member leads.
 impl<G: Send + Sync + 'static> Service for Siblings<G> {
     fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         let (own, mut out) = (self.own.lock(), BytesMut::new());

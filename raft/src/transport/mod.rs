@@ -47,6 +47,7 @@ use self::shared::{OnRefused, Shared};
 use crate::api::{Pieces, Service, ServiceId};
 use crate::error::CallError;
 use crate::runtime::{Instant, Spawner, spawn};
+use crate::services::{RELAY, service_fn};
 use crate::types::{GroupId, Member, MemberId};
 
 /// The pause before a member that did not answer is asked again.
@@ -123,7 +124,8 @@ impl Transport {
         let shared = Arc::new(Shared::new(directory, security, frame_limit));
         spawn(accept::accept_loop(listener, shared.clone()));
         let transport = Self { shared, local };
-        transport.serve(relay::SERVICE, Arc::new(relay::Relay(Arc::downgrade(&transport.shared))));
+        let shared = Arc::downgrade(&transport.shared);
+        transport.serve(RELAY, service_fn(move |from, body| relay::answer(shared.upgrade(), from, body)));
         Ok(transport)
     }
 

@@ -3,7 +3,7 @@
 //! A call passes through at most one relaying member, so it cannot travel in circles: the relay calls only members that
 //! it is connected to, and the destination never forwards a call. The response shows whether the call has arrived.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -12,13 +12,12 @@ use futures_util::future::FusedFuture;
 use super::connection::RequestError;
 use super::peer::Peer;
 use super::shared::Shared;
-use crate::api::{BoxFuture, Pieces, Service, ServiceId};
+use crate::api::{Pieces, ServiceId};
 use crate::error::CallError;
 use crate::runtime::Instant;
+use crate::services::RELAY;
 use crate::types::MemberId;
 
-/// The number of this service. Earlier builds do not have it.
-pub(crate) const SERVICE: u8 = 253;
 /// How long a member must have been unreachable. Usually another leader is elected in this time.
 const MIN_OUTAGE: Duration = Duration::from_millis(500);
 
@@ -43,7 +42,7 @@ struct RelayedCall {
 impl RelayedCall {
     /// Appends the call, after the number of this service.
     fn encode(&self, out: &mut BytesMut) {
-        out.put_u8(SERVICE);
+        out.put_u8(RELAY);
         out.put_u8(self.step);
         out.put_u64(self.member);
         out.put_u8(self.service.number);
@@ -61,19 +60,12 @@ impl RelayedCall {
 }
 
 /// Answers the relayed calls of peers.
-pub(super) struct Relay(pub(super) Weak<Shared>);
-
-impl Service for Relay {
-    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let shared = self.0.upgrade();
-        Box::pin(async move {
-            match (shared, RelayedCall::decode(body)) {
-                (Some(shared), Some(call)) if call.step == PASS_ON => pass_on(&shared, from, call).await,
-                (Some(shared), Some(call)) if call.step == DELIVER => deliver(&shared, call).await,
-                (None, _) => failure(NOT_SENT, "the relaying member is stopping"),
-                _ => failure(NOT_SENT, "a malformed call through another member"),
-            }
-        })
+pub(super) async fn answer(shared: Option<Arc<Shared>>, from: MemberId, body: Bytes) -> Pieces {
+    match (shared, RelayedCall::decode(body)) {
+        (Some(shared), Some(call)) if call.step == PASS_ON => pass_on(&shared, from, call).await,
+        (Some(shared), Some(call)) if call.step == DELIVER => deliver(&shared, call).await,
+        (None, _) => failure(NOT_SENT, "the relaying member is stopping"),
+        _ => failure(NOT_SENT, "a malformed call through another member"),
     }
 }
 
@@ -93,7 +85,7 @@ async fn pass_on(shared: &Shared, from: MemberId, call: RelayedCall) -> Pieces {
 }
 
 async fn deliver(shared: &Shared, call: RelayedCall) -> Pieces {
-    let Some((home, handler)) = shared.service(call.service).filter(|_| call.service.number != SERVICE) else {
+    let Some((home, handler)) = shared.service(call.service).filter(|_| call.service.number != RELAY) else {
         return failure(NOT_SENT, "this member doesn't offer the service");
     };
     match home.spawn(handler.call(call.member, call.body)).await {

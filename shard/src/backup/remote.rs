@@ -1,14 +1,15 @@
 //! The state of a group that another member holds for a backup or a move, and encodes piece by piece.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_common::wire::{get_bytes, put_bytes};
 use quorate_keyspace::{Restore, View};
-use quorate_raft::{BoxFuture, Capture, MemberId, Pieces, Service, blocking, spawn};
+use quorate_raft::services::{STATES, service_fn};
+use quorate_raft::{Capture, MemberId, blocking, spawn};
 use quorate_storage::backup::PIECE_BYTES;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -18,8 +19,6 @@ use super::source::{Label, Puller, Source};
 use crate::engine::{keyspace_of, state_of};
 use crate::executor::Executor;
 
-/// The number of this service between peers.
-const SERVICE: u8 = 8;
 /// How long a member may take to apply what a leader has.
 pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A state is dropped after this time without a request.
@@ -47,46 +46,39 @@ type Asked = (Request, oneshot::Sender<Bytes>);
 /// The held states, by the member that has asked and its token.
 type Held = BTreeMap<(MemberId, u64), mpsc::Sender<Asked>>;
 
-struct Holder {
-    executor: Weak<Executor>,
-    held: Arc<Mutex<Held>>,
-}
-
 /// Starts to hold states for other members.
 pub(crate) fn serve_states(executor: &Arc<Executor>) {
-    let holder = Holder { executor: Arc::downgrade(executor), held: Arc::default() };
-    executor.node().serve(executor.group().service(SERVICE), Arc::new(holder));
+    let (weak, held) = (Arc::downgrade(executor), Arc::<Mutex<Held>>::default());
+    let service = service_fn(move |from, body| {
+        let answer = answer(weak.upgrade(), held.clone(), from, body);
+        async { answer.await.map_or_else(|| vec![vec![0].into()], |bytes| vec![vec![1].into(), bytes]) }
+    });
+    executor.node().serve(executor.group().service(STATES), service);
 }
 
-impl Service for Holder {
-    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let (executor, held) = (self.executor.upgrade(), self.held.clone());
-        let answer = async move {
-            let (token, request) = serde_json::from_slice(&body).ok()?;
-            let state = match request {
-                Request::Hold(index) => executor?.group().capture(Some(index), APPLY_TIMEOUT).await.ok()?,
-                Request::HoldReleased(number) => {
-                    let view = state_of(executor?.engine().with(|view| view.released(number))?);
-                    Capture { index: 0, term: 0, leader: 0, view }
-                }
-                request => {
-                    let ((done, answer), holder) = (oneshot::channel(), held.lock().get(&(from, token))?.clone());
-                    holder.send((request, done)).await.ok()?;
-                    return answer.await.ok();
-                }
-            };
-            let view = keyspace_of(&*state.view)?;
-            let facts = [view.revision(), view.keys(), view.layout().is_sharded().into()];
-            let (requests, asked) = mpsc::channel(1);
-            held.lock().insert((from, token), requests);
-            spawn(async move {
-                hold(state, asked).await;
-                held.lock().remove(&(from, token));
-            });
-            Some(facts.map(u64::to_be_bytes).concat().into())
-        };
-        Box::pin(async { answer.await.map_or_else(|| vec![vec![0].into()], |bytes| vec![vec![1].into(), bytes]) })
-    }
+async fn answer(executor: Option<Arc<Executor>>, held: Arc<Mutex<Held>>, from: MemberId, body: Bytes) -> Option<Bytes> {
+    let (token, request) = serde_json::from_slice(&body).ok()?;
+    let state = match request {
+        Request::Hold(index) => executor?.group().capture(Some(index), APPLY_TIMEOUT).await.ok()?,
+        Request::HoldReleased(number) => {
+            let view = state_of(executor?.engine().with(|view| view.released(number))?);
+            Capture { index: 0, term: 0, leader: 0, view }
+        }
+        request => {
+            let ((done, answer), holder) = (oneshot::channel(), held.lock().get(&(from, token))?.clone());
+            holder.send((request, done)).await.ok()?;
+            return answer.await.ok();
+        }
+    };
+    let view = keyspace_of(&*state.view)?;
+    let facts = [view.revision(), view.keys(), view.layout().is_sharded().into()];
+    let (requests, asked) = mpsc::channel(1);
+    held.lock().insert((from, token), requests);
+    spawn(async move {
+        hold(state, asked).await;
+        held.lock().remove(&(from, token));
+    });
+    Some(facts.map(u64::to_be_bytes).concat().into())
 }
 
 async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
@@ -183,7 +175,7 @@ impl HeldState {
     async fn ask(executor: Arc<Executor>, hold: Request) -> Option<Self> {
         let ((holder, _), token) = (executor.group().leader()?, executor.engine().random());
         let ask = async move |request: Request| {
-            let (body, service) = (serde_json::to_vec(&(token, request)).ok()?, executor.group().service(SERVICE));
+            let (body, service) = (serde_json::to_vec(&(token, request)).ok()?, executor.group().service(STATES));
             let mut answer = executor.node().call(holder, service, body.into(), HELD_FOR).await.ok()?;
             (answer.try_get_u8().ok()? == 1).then_some(answer)
         };

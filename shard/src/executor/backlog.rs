@@ -12,7 +12,7 @@ use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::wire::{self, Request, Response};
+use super::wire::{Request, Response};
 use super::{Executor, left};
 
 /// Maximum time between two samples while requests are late.
@@ -140,11 +140,10 @@ impl Executor {
 
     /// `None` if this member leads, or the leader does not answer or runs an earlier build.
     async fn leaders_position(&self) -> Option<Position> {
-        let (leader, service) = (self.leader_elsewhere()?, self.group.service(wire::SERVICE));
         // Other requests take no sample meanwhile, so a former leader must not use up their time.
-        let (request, limit) = (Request::Position.encode(), self.write_timeout() / 4);
-        let answer = self.node.call_unless(leader, service, request, limit, pending()).await.ok()?;
-        let Ok(Response::Done { replies, .. }) = Response::decode(answer) else { return None };
+        let (leader, limit) = (self.leader_elsewhere()?, self.write_timeout() / 4);
+        let answer = self.group.ask_unless(leader, &Request::Position, limit, pending()).await;
+        let Ok(Response::Done { replies, .. }) = answer else { return None };
         let mut bytes = Bytes::from(replies.concat());
         let mut next = || bytes.try_get_u64().ok();
         Some(Position { committed: next()?, applied: next()?, unit: next()? })

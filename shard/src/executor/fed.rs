@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use futures_util::future::join_all;
 use quorate_common::metrics::memory::Room;
 use quorate_keyspace::{Interests, View, level};
 use quorate_raft::{MemberId, Signal};
 use tokio::time::{sleep, timeout};
 
-use super::feed_wire::{Poll, Request, SERVICE, code, decode_update};
+use super::feed_wire::{Poll, Request, code, decode_update};
 use super::peers::NO_TIMEOUT;
 use super::{ExecError, Executor, RETRY_PAUSE};
 use crate::engine::Position;
@@ -227,8 +227,7 @@ impl Executor {
             let leads = group.leader().is_some_and(|(leader, _)| leader == source);
             let over = async { if leads { group.lost(source).await } else { std::future::pending().await } };
             let limit = if leads { NO_TIMEOUT } else { TIMEOUT };
-            let answer = self.node.call_unless(source, group.service(SERVICE), request.encode(), limit, over);
-            answer.await.map_or_else(|_| Bytes::new(), |pieces| pieces.concat().into())
+            group.ask_unless(source, &request, limit, over).await.unwrap_or_default()
         };
         match answer.try_get_u8() {
             Ok(code::DONE) => {}
@@ -271,7 +270,7 @@ impl Executor {
                 let (run, known) =
                     (group.connected_run(id)?, announced.get(&id).map_or(Some(Interests::NONE), |(_, known)| *known));
                 let request = (known != Some(interests) || repeats).then_some(Request { interests, poll: None })?;
-                let answer = self.node.call(id, group.service(SERVICE), request.encode(), TIMEOUT).await;
+                let answer = group.ask(id, &request, TIMEOUT).await;
                 Some((id, (run, answer.ok().map(|_| interests))))
             };
             let answers = join_all(members.iter().map(|(id, ..)| tell(*id)).collect::<Vec<_>>()).await;

@@ -9,11 +9,10 @@ use quorate_common::wire::{Malformed, get_bytes, put_bytes};
 use quorate_keyspace::effects::CallCounts;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{CallOwner, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls, View};
+use quorate_raft::services::{FEEDS, PeerRequest};
 
 use crate::engine::{Position, Summary, Update};
 
-/// The number of the service between peers.
-pub(super) const SERVICE: u8 = 7;
 /// More than there are names of commands and events.
 const NAMES: usize = 4096;
 
@@ -124,8 +123,11 @@ impl Reader {
     }
 }
 
-impl Request {
-    pub(super) fn encode(self) -> Bytes {
+impl PeerRequest for Request {
+    const SERVICE: u8 = FEEDS;
+    type Response = Bytes;
+
+    fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u32(self.interests.bits());
         out.put_u8(self.poll.is_some().into());
@@ -140,7 +142,7 @@ impl Request {
         out.freeze()
     }
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+    fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let poll = |from: &mut Reader| {
             Ok(Poll {
                 owner: from.0.try_get_u128().map_err(|_| Malformed)?,

@@ -4,7 +4,7 @@
 //! plain writes cause no messages of their own, and an idle group none at all.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,12 +12,13 @@ use parking_lot::Mutex;
 use quorate_common::metrics::memory::Room;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{Interests, View, level};
-use quorate_raft::{BoxFuture, MemberId, Pieces, Service};
+use quorate_raft::services::{FEEDS, PeerRequest, service_fn};
+use quorate_raft::{MemberId, Pieces};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::Executor;
-use super::feed_wire::{Poll, Request, SERVICE, code, encode_update};
+use super::feed_wire::{Poll, Request, code, encode_update};
 use crate::engine::{KEPT_FOR, Summary, Update, is_urgent, share_of};
 
 /// How long effects that are not urgent wait.
@@ -39,24 +40,20 @@ struct Listener {
     poll: oneshot::Sender<()>,
 }
 
-struct Feeding(Weak<Executor>);
-
-impl Service for Feeding {
-    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        // Not in the future, because the requests of a member must take effect in their order.
-        let accepted = self.0.upgrade().zip(Request::decode(body).ok());
-        // While the group is upgraded, its leader would collect for a poll that it cannot answer.
-        let accepted = accepted.filter(|(executor, request)| {
-            request.poll.is_none() || executor.group.is_dependent() || executor.engine.level() >= level::TENANTS
-        });
-        let accepted = accepted.map(|(executor, request)| (executor.accept(from, request), executor, request.poll));
-        Box::pin(async move {
-            vec![match accepted {
-                Some((replaced, executor, Some(poll))) => executor.answer_poll(from, poll, replaced).await,
-                Some(_) => answer(code::DONE),
-                None => answer(code::NOT_NOW),
-            }]
-        })
+fn answer_request(executor: Option<Arc<Executor>>, from: MemberId, body: Bytes) -> impl Future<Output = Pieces> {
+    // Not in the future, because the requests of a member must take effect in their order.
+    let accepted = executor.zip(Request::decode(body).ok());
+    // While the group is upgraded, its leader would collect for a poll that it cannot answer.
+    let accepted = accepted.filter(|(executor, request)| {
+        request.poll.is_none() || executor.group.is_dependent() || executor.engine.level() >= level::TENANTS
+    });
+    let accepted = accepted.map(|(executor, request)| (executor.accept(from, request), executor, request.poll));
+    async move {
+        vec![match accepted {
+            Some((replaced, executor, Some(poll))) => executor.answer_poll(from, poll, replaced).await,
+            Some(_) => answer(code::DONE),
+            None => answer(code::NOT_NOW),
+        }]
     }
 }
 
@@ -66,7 +63,9 @@ fn answer(code: u8) -> Bytes {
 
 impl Executor {
     pub(super) fn serve_feeds(self: &Arc<Self>) {
-        self.node.serve(self.group.service(SERVICE), Arc::new(Feeding(Arc::downgrade(self))));
+        let executor = Arc::downgrade(self);
+        let service = service_fn(move |from, body| answer_request(executor.upgrade(), from, body));
+        self.node.serve(self.group.service(FEEDS), service);
     }
 
     /// Registers the interests in a request. The result ends when the same member polls again.

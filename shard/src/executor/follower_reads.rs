@@ -16,7 +16,7 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, timeout};
 
 use super::Executor;
-use super::wire::{self, Request, Response};
+use super::wire::{Request, Response};
 
 /// How long a round waits for the leader's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -88,9 +88,8 @@ impl Executor {
 
     async fn reach_read_index(&self, leader: MemberId) -> Option<()> {
         self.group.connected_run(leader)?;
-        let (service, request) = (self.group.service(wire::SERVICE), Request::ReadIndex.encode());
-        let answer = self.node.call_unless(leader, service, request, RESPONSE_TIMEOUT, pending()).await.ok()?;
-        let Ok(Response::Done { replies, .. }) = Response::decode(answer) else { return None };
+        let answer = self.group.ask_unless(leader, &Request::ReadIndex, RESPONSE_TIMEOUT, pending()).await;
+        let Ok(Response::Done { replies, .. }) = answer else { return None };
         let mut numbers = Bytes::from(replies.concat());
         let (index, now_ms) = (numbers.try_get_u64().ok()?, numbers.try_get_u64().ok()?);
         // Otherwise a slow clock could show keys that have expired on the leader.

@@ -12,7 +12,7 @@ use quorate_keyspace::snapshot::CallReport;
 use tokio::time::sleep;
 
 use super::calls::PAUSE;
-use super::wire::{self, Request, Response};
+use super::wire::{Request, Response};
 use super::{Executor, Unit};
 
 /// How long an acknowledgement waits for further outcomes, if no client waits for it.
@@ -62,10 +62,9 @@ impl Executor {
     async fn ask_for_report(&self) -> Option<CallReport> {
         let (owner, seen) = (self.engine.calls().owner()?, self.engine.calls().seen());
         let Some(leader) = self.leader_elsewhere() else { return self.report(owner, seen) };
-        let request = Request::Calls { owner, seen, is_relayed: !self.receives_log() }.encode();
-        let (service, lost) = (self.group.service(wire::SERVICE), self.group.lost(leader));
-        let answer = self.node.call_unless(leader, service, request, self.write_timeout(), lost).await.ok()?;
-        let Ok(Response::Done { replies, .. }) = Response::decode(answer) else { return None };
+        let request = Request::Calls { owner, seen, is_relayed: !self.receives_log() };
+        let answer = self.group.ask_unless(leader, &request, self.write_timeout(), self.group.lost(leader)).await;
+        let Ok(Response::Done { replies, .. }) = answer else { return None };
         CallReport::decode(&replies.concat()).ok()
     }
 

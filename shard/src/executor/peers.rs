@@ -1,13 +1,13 @@
 //! Requests to the leader, and the leader's answers. [`wire`] has their encoding.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_raft::{BoxFuture, CallError, MemberId, Pieces, Service};
+use quorate_raft::{BoxFuture, CallError, MemberId};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
@@ -31,8 +31,13 @@ pub trait ServerCommandRunner: Send + Sync + 'static {
 impl Executor {
     /// Starts to answer other members. `runner` runs the server commands that they forward.
     pub fn set_command_runner(self: &Arc<Self>, runner: Arc<dyn ServerCommandRunner>) {
-        let service = ForPeers { executor: Arc::downgrade(self), runner };
-        self.node.serve(self.group.service(wire::SERVICE), Arc::new(service));
+        self.group.serve((Arc::downgrade(self), runner), |(executor, runner), from, request| async move {
+            match (executor.upgrade(), request) {
+                (Some(executor), Ok(request)) => executor.answer(from, request, &*runner).await,
+                (_, Err(malformed)) => Response::Refused(ExecError::invalid(malformed).to_string()),
+                (None, _) => Response::NotLeader,
+            }
+        });
         self.serve_feeds();
     }
 
@@ -141,25 +146,5 @@ fn respond<T>(attempt: Attempt<T>, done: impl FnOnce(T) -> Response) -> Response
         Attempt::Done(Err(ExecError::NotDone(refusal))) => Response::Refused(refusal.to_string()),
         Attempt::Done(Err(ExecError::Unknown(line))) => Response::Unknown(line),
         Attempt::Again => Response::NotLeader,
-    }
-}
-
-/// Serves the requests of other members.
-struct ForPeers {
-    executor: Weak<Executor>,
-    runner: Arc<dyn ServerCommandRunner>,
-}
-
-impl Service for ForPeers {
-    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let (executor, runner) = (self.executor.upgrade(), self.runner.clone());
-        Box::pin(async move {
-            let response = match (executor, Request::decode(body)) {
-                (Some(executor), Ok(request)) => executor.answer(from, request, &*runner).await,
-                (_, Err(malformed)) => Response::Refused(ExecError::invalid(malformed).to_string()),
-                (None, _) => Response::NotLeader,
-            };
-            response.encode()
-        })
     }
 }

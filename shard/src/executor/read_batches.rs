@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::reads::reads_of_unit;
-use super::wire::{self, Request, Response};
+use super::wire::{Request, Response};
 use super::{ANSWER_BYTES, Executor, ReadReplies};
 
 /// Maximum number of reads that wait for the next batch.
@@ -61,10 +61,10 @@ impl Executor {
         &self,
         (reads, sessions): (Vec<(Bytes, bool)>, Vec<oneshot::Sender<ReadReplies>>),
     ) -> Option<()> {
-        let (leader, request) = (self.leader_elsewhere()?, Request::Reads(reads).encode());
-        let (service, lost) = (self.group.service(wire::SERVICE), self.group.lost(leader));
-        let answer = self.node.call_unless(leader, service, request, RESPONSE_TIMEOUT, lost).await.ok()?;
-        let Ok(Response::Done { revision, replies, .. }) = Response::decode(answer) else { return None };
+        let leader = self.leader_elsewhere()?;
+        let answer =
+            self.group.ask_unless(leader, &Request::Reads(reads), RESPONSE_TIMEOUT, self.group.lost(leader)).await;
+        let Ok(Response::Done { revision, replies, .. }) = answer else { return None };
         let whole = replies.concat();
         let (mut heads, mut rest) = whole.split_at_checked(sessions.len() * HEAD_BYTES)?;
         for session in sessions {

@@ -7,9 +7,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
 use quorate_keyspace::reply::Proto;
 use quorate_raft::Pieces;
+use quorate_raft::services::{self, PeerRequest, PeerResponse};
 
 /// The id of this service on the peer transport.
-pub const SERVICE: u8 = 1;
+pub const SERVICE: u8 = services::COMMANDS;
 /// Size of the header before the replies.
 const DONE_BYTES: usize = 1 + 4;
 
@@ -278,6 +279,29 @@ impl Response {
             3 => Ok(Response::Unknown(text()?)),
             _ => Err(Malformed),
         }
+    }
+}
+
+impl PeerRequest for Request {
+    const SERVICE: u8 = SERVICE;
+    type Response = Response;
+
+    fn encode(&self) -> Bytes {
+        Request::encode(self)
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+        Request::decode(bytes)
+    }
+}
+
+impl PeerResponse for Response {
+    fn encode(self) -> Pieces {
+        Response::encode(self)
+    }
+
+    fn decode(pieces: Pieces) -> Result<Self, Malformed> {
+        Response::decode(pieces)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::executor::Executor;
 use crate::process::ProcessCx;
 
 /// The number of this service between peers.
-const SERVICE: u8 = 4;
+const SERVICE: u8 = quorate_raft::services::PROFILES;
 /// Timeout for a member to confirm a profile. The next round sends it again.
 const TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a preferred member must be healthy before it gets the leadership. Doubles with each transfer, so that a member

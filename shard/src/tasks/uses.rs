@@ -5,44 +5,36 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_raft::{BoxFuture, MemberId, Pieces, Service};
+use quorate_raft::Pieces;
+use quorate_raft::services::{KEY_USES, service_fn};
 use tokio::time::sleep;
 
 use crate::engine::Engine;
 use crate::executor::Executor;
 
-/// The number of the service for reads between peers.
-const SERVICE: u8 = 5;
 /// Reads are collected for this long, and a member that does not take them within it misses them.
 const BATCH_TIME: Duration = Duration::from_millis(100);
 /// Number of reads that are merged under one acquisition of the lock.
 const MERGED: usize = 256;
 
-struct Receiver(Arc<Engine>);
-
-impl Service for Receiver {
-    fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let engine = self.0.clone();
-        Box::pin(async move {
-            for reads in body.as_chunks().0.chunks(MERGED) {
-                let now_ms = engine.now_ms();
-                engine.with(|keyspace| reads.iter().for_each(|read| keyspace.merge_use(read, now_ms)));
-                tokio::task::yield_now().await;
-            }
-            Vec::new()
-        })
+async fn merge_reads(engine: Arc<Engine>, body: Bytes) -> Pieces {
+    for reads in body.as_chunks().0.chunks(MERGED) {
+        let now_ms = engine.now_ms();
+        engine.with(|keyspace| reads.iter().for_each(|read| keyspace.merge_use(read, now_ms)));
+        tokio::task::yield_now().await;
     }
+    Vec::new()
 }
 
 /// Sends the reads that this member has served to the others, so that any leader knows which keys are in use.
 pub(super) async fn share_reads(executor: Arc<Executor>) {
-    let (node, group) = (executor.node(), executor.group());
-    node.serve(group.service(SERVICE), Arc::new(Receiver(executor.engine().clone())));
+    let (node, group, engine) = (executor.node(), executor.group(), executor.engine().clone());
+    node.serve(group.service(KEY_USES), service_fn(move |_, body| merge_reads(engine.clone(), body)));
     loop {
         let reads = Bytes::from(executor.engine().uses().take().await.into_flattened());
         let may_lead = |votes: bool| votes || !group.is_dependent();
         let others = group.members().into_iter().filter(|(id, _, votes)| *id != group.member_id() && may_lead(*votes));
-        let calls = others.map(|(id, ..)| node.call(id, group.service(SERVICE), reads.clone(), BATCH_TIME));
+        let calls = others.map(|(id, ..)| node.call(id, group.service(KEY_USES), reads.clone(), BATCH_TIME));
         tokio::join!(join_all(calls), sleep(BATCH_TIME));
     }
 }

@@ -1,0 +1,91 @@
+//! The numbers of all services between members, and the types with which a crate defines one.
+//!
+//! Invariant: a number never changes and is never reused. `docs/formats.md` describes the messages.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::api::{BoxFuture, Pieces, Service};
+use crate::types::MemberId;
+
+/// Runs commands for the clients of another member.
+pub const COMMANDS: u8 = 1;
+/// Answers admin requests.
+pub const ADMIN: u8 = 2;
+/// Delivers published messages, and reports subscriptions.
+pub const PUBSUB: u8 = 3;
+/// Receives the profile of a member.
+pub const PROFILES: u8 = 4;
+/// Receives the keys that another member's clients have read.
+pub const KEY_USES: u8 = 5;
+/// Returns the credentials of a link.
+pub const CREDENTIALS: u8 = 6;
+/// Feeds members that have no replica.
+pub const FEEDS: u8 = 7;
+/// Holds a state for a backup or a move.
+pub const STATES: u8 = 8;
+
+/// This crate reserves the numbers from here on.
+pub(crate) const RESERVED: u8 = LEADS;
+/// Returns the groups that a member leads.
+pub(crate) const LEADS: u8 = 252;
+/// Relays a call to a third member. Earlier builds do not have it.
+pub(crate) const RELAY: u8 = 253;
+/// Returns a member's clocks.
+pub(crate) const CLOCKS: u8 = 254;
+/// Answers requests about a group that are not part of consensus.
+pub(crate) const GROUPS: u8 = 255;
+
+/// A message from another member could not be decoded.
+#[derive(Debug, thiserror::Error)]
+#[error("a malformed message from another member")]
+pub struct Malformed;
+
+/// A request to a service of a group. See [`Group::ask`](crate::Group::ask) and [`Group::serve`](crate::Group::serve).
+pub trait PeerRequest: Sized {
+    /// The number of the service.
+    const SERVICE: u8;
+    /// The type of its responses.
+    type Response: PeerResponse;
+
+    /// Encodes the body of a call.
+    fn encode(&self) -> Bytes;
+    /// Decodes the body of a call.
+    fn decode(bytes: Bytes) -> Result<Self, Malformed>;
+}
+
+/// The response to a [`PeerRequest`].
+pub trait PeerResponse: Sized {
+    /// Encodes the response.
+    fn encode(self) -> Pieces;
+    /// Decodes a response, which may be split anywhere.
+    fn decode(pieces: Pieces) -> Result<Self, Malformed>;
+}
+
+impl PeerResponse for Bytes {
+    fn encode(self) -> Pieces {
+        vec![self]
+    }
+
+    fn decode(pieces: Pieces) -> Result<Self, Malformed> {
+        Ok(pieces.concat().into())
+    }
+}
+
+/// Turns a function into a service. The transport calls it in the order of a peer's calls, so it must be quick. Each future
+/// runs in a task of its own.
+pub fn service_fn<F>(answer: impl Fn(MemberId, Bytes) -> F + Send + Sync + 'static) -> Arc<dyn Service>
+where
+    F: Future<Output = Pieces> + Send + 'static,
+{
+    Arc::new(FnService(move |from, body| -> BoxFuture<Pieces> { Box::pin(answer(from, body)) }))
+}
+
+struct FnService<A>(A);
+
+impl<A: Fn(MemberId, Bytes) -> BoxFuture<Pieces> + Send + Sync + 'static> Service for FnService<A> {
+    fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
+        self.0(from, body)
+    }
+}
