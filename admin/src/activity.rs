@@ -1,29 +1,88 @@
-//! What one member reports for the dashboard.
+//! What one member reports for the dashboard: about all its tenants together, or about one.
+
+use std::cmp::Reverse;
 
 use quorate_common::metrics::slowlog::SlowEntry;
 use quorate_shard::process::ProcessCx;
 use serde_json::{Value, json};
 
+use crate::inventory::{OpenTenant, open_tenants};
+use crate::load::{Load, used_buckets};
+use crate::tenant_events::TenantEvents;
+
 const SLOW_COMMANDS: usize = 10;
 
-/// The recent past of this process.
-pub(crate) fn activity(process: &ProcessCx) -> Value {
-    let (metrics, backups) = (&process.metrics, &process.metrics.backups);
-    let slow = |entry: SlowEntry| {
-        let words: Vec<_> = entry.args.iter().map(|word| String::from_utf8_lossy(word)).collect();
-        json!({ "at_ms": entry.at_s * 1000, "took_us": entry.took_us, "command": words.join(" "), "client": entry.addr })
+/// The last minutes of this member.
+#[derive(Default)]
+pub(crate) struct Activity {
+    pub(crate) load: Load,
+    pub(crate) tenant_events: TenantEvents,
+}
+
+/// The newest slow commands of these tenants.
+fn slow_commands(tenants: &[OpenTenant]) -> Vec<Value> {
+    let mut all: Vec<(&str, SlowEntry)> = Vec::new();
+    for OpenTenant { name, metrics, .. } in tenants {
+        all.extend(metrics.slowlog.newest(SLOW_COMMANDS).into_iter().map(|entry| (name.as_str(), entry)));
+    }
+    all.sort_by_key(|(_, entry)| Reverse(entry.at_s));
+    let view = |(tenant, SlowEntry { at_s, took_us, args, addr, .. }): (&str, SlowEntry)| {
+        let words: Vec<_> = args.iter().map(|word| String::from_utf8_lossy(word)).collect();
+        json!({ "at_ms": at_s * 1000, "took_us": took_us, "command": words.join(" "), "client": addr, "tenant": tenant })
     };
-    json!({
-        "samples": metrics.history.samples(),
-        "events": metrics.history.events(),
-        "slow": metrics.slowlog.newest(SLOW_COMMANDS).into_iter().map(slow).collect::<Vec<_>>(),
-        "clients": metrics.clients.get(),
-        "backups": process.settings.backup_dir().map(|dir| json!({
-            "dir": dir.to_string_lossy(),
-            "last_ms": backups.last_s.get() * 1000,
-            "last_bytes": backups.last_bytes.get(),
-            "running": backups.running(),
-            "failed": backups.last_failed(),
-        })),
-    })
+    all.into_iter().take(SLOW_COMMANDS).map(view).collect()
+}
+
+impl Activity {
+    /// The report about all tenants together.
+    pub(crate) fn of_member(&self, member: &ProcessCx) -> Value {
+        let (tenants, backups) = (open_tenants(member), &member.metrics.backups);
+        json!({
+            "samples": self.load.history.samples(),
+            "rates": *self.load.rates.lock(),
+            "events": member.metrics.history.events(),
+            "tenant_events": self.tenant_events.all(),
+            "slow": slow_commands(&tenants),
+            "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
+            "memory": member.metrics.memory.get(),
+            "backups": member.settings.backup_dir().map(|dir| json!({
+                "dir": dir.to_string_lossy(),
+                "last_ms": backups.last_s.get() * 1000,
+                "last_bytes": backups.last_bytes.get(),
+                "running": backups.running(),
+                "failed": backups.last_failed(),
+            })),
+        })
+    }
+
+    /// The report about one tenant; null unless it is open on this member.
+    pub(crate) fn of_tenant(&self, member: &ProcessCx, name: &str) -> Value {
+        let Some(tenant) = open_tenants(member).into_iter().find(|tenant| tenant.name == name) else {
+            return Value::Null;
+        };
+        let (metrics, mut events) = (tenant.metrics.clone(), Vec::new());
+        for shard in &tenant.shards {
+            let id = Some(shard.group().id()).filter(|_| tenant.shards.len() > 1);
+            for event in shard.engine().memory().history.events() {
+                events.push(json!({ "at_ms": event.at_ms, "text": event.text, "shard": id }));
+            }
+        }
+        // Whole histograms, because the percentiles of several members cannot be combined.
+        let latencies = metrics
+            .commands
+            .iter()
+            .filter_map(|(index, stat)| Some((metrics.name(index).to_owned(), json!(used_buckets(stat.latency()?)))));
+        let latencies: serde_json::Map<_, _> = latencies.collect();
+        let mut tenant_events = self.tenant_events.all();
+        tenant_events.retain(|event| event.tenant == name);
+        json!({
+            "samples": metrics.history.samples(),
+            "rates": { name: self.load.rates.lock().get(name).copied().unwrap_or(0) },
+            "events": events,
+            "tenant_events": tenant_events,
+            "slow": slow_commands(&[tenant]),
+            "clients": metrics.clients.get(),
+            "latencies": latencies,
+        })
+    }
 }

@@ -661,7 +661,7 @@ pub struct TenantView {
     pub state: String,
     /// The member that leads it.
     pub leader: Option<u64>,
-    /// The number of replicas that it should have; null if every member has one.
+    /// The number of replicas that each of its shards should have; null if every member has one.
     #[serde(default)]
     pub replicas: Option<usize>,
     /// The members that vote in it, without those that an unfinished change adds or removes.
@@ -707,6 +707,8 @@ pub enum TenantRequest {
     Follow { version: u64, name: String },
     /// Asks a member for the recent requests of a tenant that several shards would refuse.
     CrossSlot { name: String },
+    /// The recent past of a tenant on this member.
+    Activity { name: String },
 }
 
 /// A request about the group's link.

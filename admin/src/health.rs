@@ -54,6 +54,7 @@ impl AdminService {
     pub async fn metrics(&self) -> String {
         let mut page = Page::new();
         self.backend().local().metrics(&mut page);
+        self.cluster_metrics(&mut page).await;
         group_metrics(&mut page, &self.backend().status().await);
         let at_risk = self.members_here(false).await.zone_warning().is_some();
         page.gauge(

@@ -207,7 +207,7 @@ impl Route {
     fn handler(self) -> MethodRouter<App> {
         match self {
             Self::Status => get(|app| ask(app, Request::Status)),
-            Self::Overview => get(async |Extension(app): Extension<App>| answer(Ok(app.service.overview().await))),
+            Self::Overview => get(overview),
             Self::Members => get(|app| ask(app, Request::Members)),
             Self::Add => post(add),
             Self::Promote => post(promote),
@@ -382,6 +382,11 @@ async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
     answer(app.service.handle(request).await)
 }
 
+async fn overview(Extension(app): Extension<App>, RawQuery(query): RawQuery) -> Response {
+    let tenant = query.as_deref().and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix("tenant=")));
+    answer(Ok(app.service.overview_of(tenant).await))
+}
+
 fn drain(id: &str, drains: bool) -> Result<ShardRequest, ApiError> {
     Ok(ShardRequest::Drain { id: read_id(id)?, drains })
 }
@@ -533,7 +538,7 @@ fn read_body<T: DeserializeOwned>(
             413,
             "too_large",
             "the request body is too large",
-            "send at most 64 KiB; 1 MiB for a link, and 4 MiB for an import",
+            "send at most 64 KB; 1 MB for a link, and 4 MB for an import",
         ),
         _ => ApiError::bad_request("cannot read the request body", "send the complete body"),
     })?;

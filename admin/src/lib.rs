@@ -13,14 +13,17 @@
 mod activity;
 pub mod api;
 pub mod backend;
+mod cluster_metrics;
 pub mod forming;
 pub mod health;
 // The simulator has its own server, because axum does not run in it.
 #[cfg(not(madsim))]
 pub mod http;
+mod inventory;
 pub mod join;
 pub mod leave;
 mod link;
+mod load;
 mod metrics;
 pub mod moved;
 mod overview;
@@ -30,6 +33,8 @@ mod resharding;
 pub mod service;
 mod shards;
 pub mod skip;
+pub mod summary;
+mod tenant_events;
 mod tenants;
 pub mod waiting;
 

@@ -61,8 +61,14 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
 fn tenant_metrics(page: &mut Page, member: &ProcessCx) {
     type Value = fn(&ProcessCx, &Executor) -> u64;
     let gauges: [(&str, &str, Value); 7] = [
-        ("quorate_tenant_keys", "Number of keys of a tenant.", |_, main| main.totals().keys()),
-        ("quorate_tenant_data_bytes", "Estimated size of a tenant's data.", |_, main| main.totals().footprint()),
+        ("quorate_tenant_keys", "Number of keys of a tenant. For sums, use quorate_shard_keys.", |_, main| {
+            main.totals().keys()
+        }),
+        (
+            "quorate_tenant_data_bytes",
+            "Estimated size of a tenant's data. For sums, use quorate_shard_data_bytes.",
+            |_, main| main.totals().footprint(),
+        ),
         ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |tenant, _| {
             tenant.tenant.as_ref().filter(|_| tenant.shard_of().is_none()).map_or(0, |_| tenant.settings.maxmemory())
         }),

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_shard::tenants::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
-use crate::api::{LinkRequest, MembersView, Request, ShardRequest};
+use crate::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, TenantRequest};
 use crate::service::AdminService;
 use crate::shards::REPORT_TIMEOUT;
 
@@ -13,39 +14,66 @@ use crate::shards::REPORT_TIMEOUT;
 const TIMEOUT: Duration = Duration::from_millis(700);
 
 impl AdminService {
+    /// Records this member's load and the changes of tenants, until it is dropped.
+    pub async fn record_activity(&self) {
+        let Some(member) = self.backend().local().process() else { return };
+        let Some(router) = member.router() else { return };
+        tokio::join!(self.activity.load.sample(member), self.activity.tenant_events.follow(member, router.main()));
+    }
+
     /// `GET /v1/overview`.
     pub async fn overview(&self) -> Value {
+        self.overview_of(None).await
+    }
+
+    /// With a tenant, the activity and the link are those of that tenant.
+    pub(crate) async fn overview_of(&self, tenant: Option<&str>) -> Value {
         let (status, known) = (self.status().await, self.members_here(false).await);
-        let ask = async |id: u64, request: Request| match id == status.id {
-            true => self.here(request).await.ok(),
-            false => self.ask(id, &request, TIMEOUT).await.ok(),
+        let member = self.backend().local().process();
+        let ask = async |service: &Self, id: u64, request: Request, timeout| match id == status.id {
+            true => service.here(request).await.ok(),
+            false => service.ask(id, &request, timeout).await.ok(),
         };
-        let of_leader = async |request: Request| ask(status.leader?, request).await;
+        let activity =
+            tenant.map_or(Request::Activity, |name| Request::Tenant(TenantRequest::Activity { name: name.into() }));
         let reports = known.members.iter().map(async |member| {
             // Older versions report their status only.
-            let (status, activity) = tokio::join!(ask(member.id, Request::Status), ask(member.id, Request::Activity));
+            let (status, activity) = tokio::join!(
+                ask(self, member.id, Request::Status, TIMEOUT),
+                ask(self, member.id, activity.clone(), TIMEOUT)
+            );
             Some(json!({ "status": status?, "activity": activity }))
         });
-        let tenants = self.backend().local().process().map(crate::tenants::list);
-        // The leader itself waits for a member that hangs.
+        let members = async { ask(self, status.leader?, Request::Members, TIMEOUT).await };
         let placement = async {
-            let groups = self.backend().local().process().map(crate::tenants::list_groups)?;
-            let leader = status.leader.filter(|_| groups.len() > 1)?;
-            match (leader == status.id, Request::Shards(ShardRequest::List)) {
-                (true, request) => self.here(request).await.ok(),
-                (false, request) => self.ask(leader, &request, REPORT_TIMEOUT + TIMEOUT).await.ok(),
-            }
+            let has_tenants = !self.backend().local().main()?.group().catalog().records.is_empty();
+            let leader = status.leader.filter(|_| has_tenants || tenant.is_some())?;
+            // The leader itself waits for a member that hangs.
+            ask(self, leader, Request::Shards(ShardRequest::List), REPORT_TIMEOUT + TIMEOUT).await
         };
-        let link = of_leader(Request::Link(LinkRequest::Status));
-        let (reports, members, link, placement) =
-            tokio::join!(join_all(reports), of_leader(Request::Members), link, placement);
+        let link = async {
+            let request = Request::Link(LinkRequest::Status);
+            let Some(name) = tenant.filter(|name| *name != DEFAULT_TENANT) else {
+                return ask(self, status.leader?, request, TIMEOUT).await;
+            };
+            let service = self.tenants.get(name)?;
+            let (leader, _) = service.backend().local().main()?.group().leader()?;
+            ask(&service, leader, request, TIMEOUT).await
+        };
+        let (reports, members, link, placement) = tokio::join!(join_all(reports), members, link, placement);
+        let reports: Vec<Value> = reports.into_iter().flatten().collect();
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
+        let placement: Option<ShardsView> = placement.and_then(|placement| serde_json::from_value(placement).ok());
+        let tenants = member.map(crate::tenants::list);
+        let used_memory = reports.iter().filter_map(|report| report["activity"]["memory"].as_u64()).sum();
+        let cluster = member.zip(tenants.as_deref().filter(|tenants| !tenants.is_empty()));
         json!({
             "id": status.id,
             "now_ms": self.backend().local().now_ms(),
             "lost_majority": group.lost_majority().map(|lost| lost.to_string()),
             "group": group,
-            "reports": reports.into_iter().flatten().collect::<Vec<_>>(),
+            "cluster": cluster.map(|(member, tenants)| self.summary(member, tenants, placement.as_ref(), used_memory)),
+            "reports": reports,
             "tenants": tenants,
             "placement": placement,
             "knows_link": link.is_some(),

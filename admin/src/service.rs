@@ -20,6 +20,7 @@ use quorate_shard::tenants::Registry;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::activity::Activity;
 use crate::api::{
     AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, ProgressView, Request, StatusView,
     WantedRole, address_view,
@@ -56,6 +57,7 @@ pub struct AdminService {
     /// Serializes additions, so that two requests cannot add the same address.
     adding: tokio::sync::Mutex<()>,
     links: OnceLock<Arc<Links>>,
+    pub(super) activity: Activity,
     pub(super) sightings: parking_lot::Mutex<crate::placer::Sightings>,
 }
 
@@ -79,6 +81,7 @@ impl AdminService {
             had_all_tenants: AtomicBool::new(false),
             adding: tokio::sync::Mutex::new(()),
             links: OnceLock::new(),
+            activity: Activity::default(),
             sightings: Default::default(),
         })
     }
@@ -244,7 +247,9 @@ impl AdminService {
             Request::Tenant(request) => self.answer_tenants(request).await,
             Request::Shards(request) => self.answer_shards(request).await,
             Request::Status => Ok(to_value(self.status().await)),
-            Request::Activity => Ok(self.backend.local().process().map_or(Value::Null, crate::activity::activity)),
+            Request::Activity => {
+                Ok(self.backend.local().process().map_or(Value::Null, |member| self.activity.of_member(member)))
+            }
             Request::Backup => {
                 let process = self.backend.local().process().filter(|process| process.settings.backup_dir().is_some());
                 let hint = "set backup-dir and restart it, or run 'quorate backup FILE'";

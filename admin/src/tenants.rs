@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::api::{ApiError, Request, TenantOptions, TenantRequest, TenantView};
+use crate::inventory::open_tenants;
 use crate::placer::Placer;
 use crate::service::AdminService;
 use crate::shards::Survey;
@@ -41,8 +42,9 @@ pub(crate) fn no_such_tenant(name: &str) -> ApiError {
 
 fn find(catalog: &Catalog, name: &str) -> Result<(GroupId, Tenant), ApiError> {
     if name == DEFAULT_TENANT {
-        let hint = "nothing was changed: the settings of the members configure it, except for --shards and --replicas";
-        return Err(ApiError::new(409, "refused", "the tenant 'default' cannot be changed or deleted here", hint));
+        let message = "the tenant 'default' cannot be deleted, and has no quota, port, TLS or MIGRATE option";
+        let hint = "nothing was changed: it uses the members' settings, such as maxmemory and port";
+        return Err(ApiError::new(409, "refused", message, hint));
     }
     let is_named = |tenant: &Tenant| tenant.name == name && tenant.shard_of.is_none();
     Tenant::all(catalog).into_iter().find(|(_, tenant)| is_named(tenant)).ok_or_else(|| no_such_tenant(name))
@@ -55,9 +57,8 @@ fn find_for(
     name: &str,
     options: &TenantOptions,
 ) -> Result<(GroupId, Tenant), ApiError> {
-    let TenantOptions { shards, replicas, force, .. } = *options;
-    match name == DEFAULT_TENANT && *options == (TenantOptions { shards, replicas, force, ..TenantOptions::default() })
-    {
+    let TenantOptions { maxmemory, port, tls, allow_migrate, .. } = *options;
+    match name == DEFAULT_TENANT && (maxmemory, port, tls, allow_migrate) == (None, None, None, None) {
         true => Ok((main, Tenant::of_default(catalog))),
         false => find(catalog, name),
     }
@@ -167,7 +168,7 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
         group: id,
         state: state.to_owned(),
         leader,
-        replicas: Some(tenant.replicas).filter(|_| tenant.name != DEFAULT_TENANT),
+        replicas: Some(tenant.replicas).filter(|_| tenant.name != DEFAULT_TENANT || tenant.sharding.wanted > 1),
         voters: executor.map(|executor| executor.group().settled_voters()).unwrap_or_default(),
         keys: total(View::keys),
         shards: tenant.sharding.wanted,
@@ -240,6 +241,7 @@ impl AdminService {
                     tenant.as_deref().or((name == DEFAULT_TENANT).then_some(process)).map(|tenant| &tenant.metrics);
                 Ok(json!(metrics.map(|metrics| metrics.cross_slot.recent(process.env.wall_ms()))))
             }
+            TenantRequest::Activity { name } => Ok(self.activity.of_tenant(process, &name)),
             TenantRequest::Create { name, options } => {
                 self.add_tenant(&name, &options, None).await?;
                 let generated = options.password.is_none().then(|| generate_password(process));
@@ -279,6 +281,11 @@ impl AdminService {
                 })
                 .await?;
                 self.configure(&name, &options).await?;
+                // The catalog has neither of these, so the other members record no event.
+                let policy = options.maxmemory_policy.map(|policy| format!("eviction policy {policy}"));
+                for change in policy.into_iter().chain(options.password.map(|_| "new password".to_owned())) {
+                    self.activity.tenant_events.record(process.env.wall_ms(), &name, format!("was changed: {change}"));
+                }
                 self.report(&name, None).await
             }
             TenantRequest::Delete { name, group } => {
@@ -401,8 +408,8 @@ impl AdminService {
         };
         let started = async {
             process.tenants.until_followed(main.group().catalog().version, "").await;
-            let tenant = process.tenants.open.get(name)?;
-            let executor: Arc<Executor> = tenant.router()?.main().clone();
+            let tenant = open_tenants(process).into_iter().find(|tenant| tenant.name == name)?;
+            let executor: Arc<Executor> = tenant.primary.clone();
             executor.engine().progress().until(|| executor.engine().level() >= level::TENANTS).await;
             Some((tenant, executor))
         };

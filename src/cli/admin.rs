@@ -5,14 +5,16 @@ use quorate_admin::api::{ApiError, CheckView, MembersView, ShardsView, TransferT
 use quorate_shard::tenants::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
-use super::Target;
 use super::http::{self, Problem};
+use super::{ShardChoice, Target};
 
 /// Show or transfer leadership
 #[derive(Debug, Args)]
 pub(super) struct LeaderCommand {
     #[command(flatten)]
     pub(super) target: Target,
+    #[command(flatten)]
+    pub(super) shard: ShardChoice,
     #[command(subcommand)]
     action: Option<Leadership>,
 }
@@ -56,6 +58,8 @@ impl LeaderCommand {
 pub(super) struct Snapshot {
     #[command(flatten)]
     pub(super) target: Target,
+    #[command(flatten)]
+    pub(super) shard: ShardChoice,
 }
 
 impl Snapshot {
@@ -101,6 +105,8 @@ impl ResetDefaultUser {
 pub(super) struct Check {
     #[command(flatten)]
     pub(super) target: Target,
+    #[command(flatten)]
+    pub(super) shard: ShardChoice,
 }
 
 impl Check {

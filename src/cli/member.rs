@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use quorate_admin::api::{AddMember, AddedView, MembersView, WantedRole};
 use quorate_keyspace::LEVEL;
 
-use super::Target;
 use super::http::{self, Client, Problem};
 use super::status::members_table;
+use super::{ShardChoice, Target};
 use super::{progress, shard};
 
 /// List, add, promote, drain and remove members
@@ -23,7 +23,7 @@ pub(super) struct MemberCommand {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// List the members with their health and replication lag
-    List,
+    List(ShardChoice),
     /// Add a member before it starts
     ///
     /// This is optional, because 'quorate serve --join URL' adds the member itself. If you add it first, this command
@@ -95,11 +95,15 @@ impl Wait {
 }
 
 impl MemberCommand {
+    pub(super) fn shard(&self) -> ShardChoice {
+        if let Action::List(shard) = self.action { shard } else { ShardChoice::default() }
+    }
+
     pub(super) fn run(&self) -> Result<(), Problem> {
         let client = self.target.client()?;
         let json = self.target.json;
         match &self.action {
-            Action::List => {
+            Action::List(_) => {
                 let answer = client.get("/v1/members")?;
                 if json {
                     http::print_json(&answer);

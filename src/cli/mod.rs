@@ -25,6 +25,7 @@ mod serve;
 mod shard;
 mod skip;
 mod status;
+mod summary;
 mod table;
 mod tenant;
 mod variables;
@@ -34,6 +35,7 @@ use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_common::errors::with_causes;
+use quorate_shard::tenants::DEFAULT_TENANT;
 
 /// A Raft-replicated, strongly consistent, Redis-compatible store.
 #[derive(Debug, Parser)]
@@ -92,10 +94,42 @@ impl Target {
     }
 }
 
+/// For commands that can work on one shard.
+#[derive(Clone, Copy, Debug, Default, Args)]
+struct ShardChoice {
+    /// Work on this shard of the tenant; 'quorate shard list' shows the numbers
+    #[arg(long, value_name = "NUMBER", global = true)]
+    shard: Option<u64>,
+}
+
+impl Command {
+    /// Turns `--tenant shop --shard 7` into `--tenant shop:7`, which is the shard's name in the admin interface.
+    fn select_shard(&mut self) -> Result<(), clap::Error> {
+        let (choice, target) = match self {
+            Self::Status(status) => (status.shard, &mut status.target),
+            Self::Member(member) => (member.shard(), &mut member.target),
+            Self::Leader(leader) => (leader.shard, &mut leader.target),
+            Self::Snapshot(snapshot) => (snapshot.shard, &mut snapshot.target),
+            Self::Check(check) => (check.shard, &mut check.target),
+            Self::Skip(skip) => (skip.shard, &mut skip.target),
+            _ => return Ok(()),
+        };
+        let Some(shard) = choice.shard else { return Ok(()) };
+        let tenant = target.access.tenant.as_deref().unwrap_or(DEFAULT_TENANT);
+        if tenant.contains(':') {
+            let message = format!("--tenant {tenant} already names a shard: omit --shard\n");
+            return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, message));
+        }
+        target.access.tenant = Some(format!("{tenant}:{shard}"));
+        Ok(())
+    }
+}
+
 /// Runs the command line.
 pub fn main() -> ExitCode {
     let (matches, empty) = variables::parse(Cli::command(), flags::join_bind_addresses(std::env::args_os()));
-    let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
+    let mut command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
+    command.select_shard().unwrap_or_else(|error| error.exit());
     // Whatever the umask of the user: data, logs, backups and configuration can contain secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     if !matches!(command, Command::Serve(_) | Command::Dev(_)) {

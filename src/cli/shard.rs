@@ -61,7 +61,8 @@ fn tables(view: &ShardsView) -> String {
         let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
         let why = shard.why.clone().unwrap_or_default();
         vec![
-            shard.tenant.clone(),
+            shard.tenant_name().to_owned(),
+            shard.group.to_string(),
             shard.state.clone(),
             leader,
             bytes(shard.bytes),
@@ -78,12 +79,15 @@ fn tables(view: &ShardsView) -> String {
     let resharding: String = view.resharding.iter().map(|tenant| format!("\n{}\n", resharding_text(tenant))).collect();
     format!(
         "{}{resharding}\nWithout 'default', which every member holds:\n\n{}",
-        table(&["tenant", "state", "leader", "data", "buckets", "replicas", "why"], &shards.collect::<Vec<_>>()),
+        table(
+            &["tenant", "shard", "state", "leader", "data", "buckets", "replicas", "why"],
+            &shards.collect::<Vec<_>>()
+        ),
         table(&["member", "zone", "state", "replicas", "leaders", "data"], &members.collect::<Vec<_>>()),
     )
 }
 
-fn resharding_text(view: &ReshardingView) -> String {
+pub(super) fn resharding_text(view: &ReshardingView) -> String {
     format!(
         "{} gets {} shard{}; {} of 128 buckets have yet to move; {}",
         view.tenant,

@@ -12,9 +12,9 @@ use quorate_admin::skip::{SkipView, TakeStep};
 use quorate_raft::{MemberId, SkipStep, UnitId};
 use serde_json::json;
 
-use super::Target;
 use super::http::{self, Client, Problem};
 use super::progress::Line;
+use super::{ShardChoice, Target};
 
 const PATH: &str = "/v1/skip";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,6 +30,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Skip {
     #[command(flatten)]
     pub(super) target: Target,
+    #[command(flatten)]
+    pub(super) shard: ShardChoice,
     /// Index of the log entry, as the member's log names it
     index: u64,
     /// Members that are permanently lost, and cannot be asked. If one has applied the entry, an acknowledged write is lost

@@ -1,36 +1,43 @@
-//! `quorate status`: shows one member, and the group as it sees it.
+//! `quorate status`: shows the cluster, and the member that answers.
 
 use std::process::ExitCode;
 
 use clap::Args;
 use quorate_admin::api::{ApiError, MemberView, MembersView, StatusView};
-use quorate_common::metrics::process::human_bytes;
 
-use super::Target;
 use super::http::{self, Problem};
+use super::summary::Summary;
 use super::table::{bytes, duration, table};
+use super::{ShardChoice, Target};
 
 /// Group time ahead by less than this, in milliseconds, is not shown.
 const SHOWN_AHEAD_MS: u64 = 1000;
 
-/// Show the state of a member and its group
+/// Sum up the cluster, name the tenants in trouble, and show the state of a member
 ///
 /// The command fails if no majority of the voters responds to the member, or if the member has stopped.
 #[derive(Debug, Args)]
 pub(super) struct Status {
     #[command(flatten)]
     pub(super) target: Target,
+    #[command(flatten)]
+    pub(super) shard: ShardChoice,
 }
 
 impl Status {
     pub(super) fn run(&self) -> Result<ExitCode, Problem> {
         let client = self.target.client()?;
-        let answer = client.get("/v1/status")?;
+        let mut answer = client.get("/v1/status")?;
         let status: StatusView = http::view(&client, answer.clone())?;
         let members = client.get("/v1/members").and_then(|answer| http::view::<MembersView>(&client, answer));
         let lost = members.as_ref().ok().and_then(MembersView::lost_majority);
         let code = if lost.is_some() || status.failed.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+        let summary = Summary::fetch(&self.target);
+        let of_cluster = summary.as_ref().filter(|_| self.target.access.tenant.is_none());
         if self.target.json {
+            if let Some(summary) = of_cluster {
+                answer["cluster"] = serde_json::json!(summary.cluster);
+            }
             http::print_json(&answer);
             return Ok(code);
         }
@@ -40,6 +47,11 @@ impl Status {
         }
         let leader = status.leader.map_or("unknown".to_owned(), |id| format!("member {id}"));
         println!("Group {}, term {}, leader: {leader}\n", status.group, status.term);
+        let totals = of_cluster.map(Summary::totals).unwrap_or_default();
+        let lines = totals + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
+        if !lines.is_empty() {
+            println!("{lines}");
+        }
         match members {
             Ok(members) => print!("{}", members_table(&members)),
             // The member's own status is available even so.
@@ -48,7 +60,9 @@ impl Status {
         println!("\nMember {} ({}) at {}", status.id, status.role, client.base());
         println!("  version     {}, process {}, up {}", status.version, status.pid, duration(status.uptime_seconds));
         println!("  features    level {}", status.feature_level);
-        println!("  keys        {}", status.keys);
+        if of_cluster.is_none() {
+            println!("  keys        {}", status.keys);
+        }
         println!(
             "  log         last entry {}, committed {}, applied {}, checkpoint {}",
             status.last_log, status.committed, status.applied, status.snapshot
@@ -109,9 +123,9 @@ pub(super) fn members_table(view: &MembersView) -> String {
         let limits =
             view.members.iter().filter(|member| member.voter).filter_map(|member| Some((member.maxmemory?, member.id)));
         text.push_str(&match limits.min() {
-            Some((bytes, id)) => format!(
+            Some((limit, id)) => format!(
                 "  Eviction ({policy}): the smallest maxmemory of a voter decides, {} on member {id}.\n",
-                human_bytes(bytes)
+                bytes(limit)
             ),
             None => format!("  Eviction ({policy}): no voter has a maxmemory, so no key is evicted.\n"),
         });

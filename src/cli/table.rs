@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+pub(super) use quorate_common::metrics::process::format_size as bytes;
+
 /// Formats a table. Each line begins with two blanks and has no trailing ones.
 pub(super) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
@@ -27,18 +29,6 @@ pub(super) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     line(head.to_vec());
     rows.iter().for_each(|row| line(row.iter().map(String::as_str).collect()));
     out
-}
-
-/// `1.5 MB`
-pub(super) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1000.0 && unit + 1 < UNITS.len() {
-        value /= 1000.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
 /// `3 d 4 h`, `5 min 2 s`

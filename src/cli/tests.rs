@@ -80,7 +80,7 @@ fn admin_addresses_are_checked() {
 fn a_table_is_as_wide_as_its_cells() {
     let rows = [vec!["1".into(), "leader".into(), "12".into()], vec!["12".into(), "x".into(), "-".into()]];
     assert_eq!(table(&["id", "role", "lag"], &rows), "  id  role    lag\n   1  leader   12\n  12  x         -\n");
-    assert_eq!([bytes(0), bytes(999), bytes(1500), bytes(2_000_000_000)], ["0 B", "999 B", "1.5 kB", "2.0 GB"]);
+    assert_eq!([0, 1023, 1536, 100 << 20, 2_000_000_000].map(bytes), ["0 B", "1023 B", "1.5 KB", "100 MB", "1.86 GB"]);
     assert_eq!(
         [duration(59), duration(61), duration(3660), duration(90_000)],
         ["59 s", "1 min 1 s", "1 h 1 min", "1 d 1 h"]

@@ -122,6 +122,11 @@ impl Member {
         tasks.extend(self.ports.sentinel.clone().map(|sentinel| Task::on(&here, revocation::follow_users(sentinel))));
         tasks.push(Task::on(&here, users::mark_later(process.clone(), &self.dir)));
         tasks.push(Task::on(&here, services::sample_metrics(self.sessions.clone())));
+        // Only the dashboard needs it, and the simulator has none.
+        if !cfg!(madsim) {
+            let admin = admin.clone();
+            tasks.push(Task::on(&here, async move { admin.record_activity().await }));
+        }
         let replicas = Replicas::new(environment, process.clone(), main.clone());
         let mut tenants = Tenants::new(replicas, self.sessions.clone(), admin.clone(), self.ports.sentinel.clone());
         let loaded = async {

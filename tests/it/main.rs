@@ -35,6 +35,7 @@ mod membership;
 mod memory;
 mod migrate;
 mod notifications;
+mod overview;
 mod panics;
 mod permissions;
 mod placement;

@@ -62,7 +62,8 @@ fn the_page_of_settings_is_current() {
 fn the_page_of_metrics_is_current() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2));
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only after a command or an error.
+    // Some metrics have samples only with a tenant, or after a command or an error.
+    crate::tenants::create(leader, "shop");
     assert_eq!(leader.conn().cmd("SET key value").unwrap(), Value::ok());
     assert!(leader.conn().cmd("INCR key").unwrap().error().is_some());
     let text = http::get(leader.admin, "/metrics").unwrap().body;
@@ -70,7 +71,8 @@ fn the_page_of_metrics_is_current() {
     let types: BTreeMap<_, _> = described("# TYPE ").collect();
     let mut page = "# Metrics\n\n\
         Each member serves these at `/metrics` of its admin port, in Prometheus' text format. The labels are those of a\n\
-        leader without trouble. [runbook.md](runbook.md) explains the alerts.\n\n\
+        leader without trouble. [operations.md](operations.md#metrics-of-tenants) shows how to add up tenants and shards,\n\
+        and [runbook.md](runbook.md) explains the alerts.\n\n\
         | metric | type | labels | meaning |\n|---|---|---|---|\n"
         .to_owned();
     for (name, help) in described("# HELP ").collect::<BTreeMap<_, _>>() {

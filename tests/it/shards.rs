@@ -233,7 +233,7 @@ fn files_carry_all_shards_of_a_tenant() {
         (0..300).for_each(|n| has(&mut conn, &format!("k{n}"), &n.to_string()));
     }
     run(member, "tenant delete to --yes");
-    wait_until("its shards are gone", || (!run(member, "shard list").contains("to:")).then_some(()));
+    wait_until("its shards are gone", || (!run(member, "shard list --json").contains("to:")).then_some(()));
 }
 
 #[test]

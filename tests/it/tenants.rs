@@ -190,7 +190,7 @@ fn bad_requests_change_nothing() {
         ("tenant set shop".into(), "nothing to set"),
         ("tenant set blog --port 0".into(), "no tenant"),
         ("tenant delete shop".into(), "--yes"),
-        ("tenant delete default --yes".into(), "cannot be changed or deleted"),
+        ("tenant delete default --yes".into(), "cannot be deleted"),
         (format!("tenant restore blog {}", text.display()), "backup"),
         ("status --tenant blog".into(), "no tenant"),
         ("member remove 1 --tenant shop".into(), "omit --tenant"),
@@ -321,7 +321,7 @@ fn one_backup_holds_all_tenants_at_one_instant() {
     let missing = try_run(member, &format!("tenant restore copy {root}/3.backup")).unwrap_err();
     assert!(missing.contains("--from: default, a, b"), "{missing}");
     assert!(try_run(member, &format!("tenant restore a {root}/3.backup")).unwrap_err().contains("is in use"));
-    assert!(run(&cluster.members[1], &format!("tenant restore copy {root}/3.backup --from a")).contains("67.1 MB"));
+    assert!(run(&cluster.members[1], &format!("tenant restore copy {root}/3.backup --from a")).contains("64 MB"));
     let mut copy = log_in_with(member, "copy", "a");
     assert_eq!(size(&mut copy), sizes[3][0]);
     ["AUTH copy.ann ann", "SET only copy"].iter().for_each(|line| ok(&mut copy, line));

@@ -262,6 +262,10 @@ fn certificates_are_replaced_while_the_server_runs() {
     wait_until("the member warns that the certificate expires", || {
         cluster.members[0].output().contains("the TLS certificate expires soon").then_some(())
     });
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    let [start, expiry] = ["start", "expiry"]
+        .map(|end| crate::full_disk::metric(&cluster.members[0], &format!("quorate_certificate_{end}_time_seconds")));
+    assert!(0.0 < start && start < now && now < expiry && expiry < now + 14.0 * 86_400.0, "{start} to {expiry}");
 }
 
 #[test]

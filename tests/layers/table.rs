@@ -130,10 +130,12 @@ pub const CRATES: &[Crate] = &[
             "quorate_link",
         ],
         layers: &[
-            "api placer resharder",
+            "api inventory placer resharder tenant_events",
+            "load",
             "activity join link metrics skip",
             "backend forming leave moved waiting",
             "resharding service shards tenants",
+            "cluster_metrics summary",
             "health overview",
             "http",
         ],

@@ -55,7 +55,7 @@ pub(super) async fn import(
     let step = async {
         let ImportQuery { id, version, step } = read_query(query)?;
         let body = body
-            .map_err(|_| ApiError::bad_request("cannot read the request body", "send all of it, and at most 4 MiB"))?;
+            .map_err(|_| ApiError::bad_request("cannot read the request body", "send all of it, and at most 4 MB"))?;
         app.service.links()?.import(id, version.into(), step, &body).await.map_err(api_error)?;
         Ok(json!({ "version": u64::from(version) + 1 }))
     };

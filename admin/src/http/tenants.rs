@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use super::data::read_query;
 use super::{App, Connection, answer, read_body, refuse};
 use crate::api::{ApiError, Request, TenantOptions, TenantRequest};
+use crate::inventory::open_tenants;
 use crate::service::AdminService;
 use crate::tenants::{generate_password, no_such_tenant};
 
@@ -41,6 +42,10 @@ pub(super) async fn select(
     mut request: HttpRequest,
     next: Next,
 ) -> Response {
+    let name = match resolve_shard(&app.service, name) {
+        Ok(name) => name,
+        Err(error) => return refuse(error),
+    };
     let service = match app.service.tenants.get(&name) {
         Some(service) => service,
         None if name == DEFAULT_TENANT => app.service.clone(),
@@ -51,6 +56,22 @@ pub(super) async fn select(
     };
     request.extensions_mut().insert(App { service, is_one_tenant: true, ..app });
     next.run(request).await
+}
+
+/// Checks the shard in `TENANT:SHARD`. The primary group goes by the name of its tenant.
+fn resolve_shard(service: &AdminService, name: String) -> Result<String, ApiError> {
+    let (Some((tenant, shard)), Ok((member, _))) = (name.split_once(':'), service.cluster()) else { return Ok(name) };
+    let Some(open) = open_tenants(member).into_iter().find(|open| open.name == tenant) else {
+        return Ok(name);
+    };
+    if shard.parse() == Ok(open.id()) {
+        return Ok(open.name);
+    }
+    if member.may_have_tenant(&name) {
+        return Ok(name);
+    }
+    let hint = "nothing was changed: 'quorate shard list' shows the shards";
+    Err(ApiError::new(404, "no_such_tenant", format!("the tenant {tenant} has no shard {shard:.20}"), hint))
 }
 
 pub(super) async fn create(

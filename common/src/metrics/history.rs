@@ -6,12 +6,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 /// Time between two samples, which also begin at multiples of it, so that those of all members fit together.
-const INTERVAL_MS: u64 = 2000;
+pub const INTERVAL_MS: u64 = 2000;
 /// Five minutes.
 const SAMPLES: usize = 150;
 const EVENTS: usize = 50;
 
-/// Totals since the start, or since CONFIG RESETSTAT.
+/// The load of a member or a tenant. The counts are totals since the start.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Sample {
     /// Unix time in milliseconds.
@@ -22,8 +22,10 @@ pub struct Sample {
     pub writes: u64,
     /// The sum of their latencies, in microseconds.
     pub write_us: u64,
-    /// Allocated memory in bytes, at this time.
+    /// The bytes that a member has allocated at this time, or the size of a tenant's data.
     pub memory: u64,
+    /// The 99th percentile of the latency of commands since the previous sample, in microseconds; 0 without commands.
+    pub p99_us: u64,
 }
 
 /// Something that happened to the group, as this member saw it.
@@ -51,7 +53,7 @@ fn push<T>(ring: &mut VecDeque<T>, limit: usize, item: T) {
 
 impl History {
     /// Takes a sample if this interval has none.
-    pub(super) fn offer(&self, now_ms: u64, sample: impl FnOnce() -> Sample) {
+    pub fn offer(&self, now_ms: u64, sample: impl FnOnce() -> Sample) {
         let mut samples = self.samples.lock();
         if samples.back().is_none_or(|last| last.at_ms / INTERVAL_MS != now_ms / INTERVAL_MS) {
             push(&mut samples, SAMPLES, sample());

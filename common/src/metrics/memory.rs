@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize,
 
 use parking_lot::Mutex;
 
-use super::process::human_bytes;
+use super::process::format_size;
 use super::shard_sizes::ShardSizes;
 use super::{Metrics, allocator};
 
@@ -322,8 +322,8 @@ impl Metrics {
         Some(format!(
             "this member {state} maxmemory ({} of {}) and {effect} commands that need memory; reads and deletions \
              work: delete keys or raise maxmemory",
-            human_bytes(used),
-            human_bytes(limit)
+            format_size(used),
+            format_size(limit)
         ))
     }
 

@@ -26,7 +26,7 @@ use quorate_keyspace::ScriptCalls;
 use backups::Backups;
 use commands::CommandStats;
 use histogram::{Counter, Gauge, Histogram};
-use history::{History, Sample};
+use history::History;
 use latency::LatencyMonitor;
 use sampler::Sampler;
 use slowlog::SlowLog;
@@ -270,15 +270,10 @@ impl Metrics {
 
     /// Samples rates and memory; call it about every 100 ms.
     pub fn tick(&self, now_ms: u64) {
-        let commands = self.commands.total_calls();
-        self.ops.sample(now_ms, commands);
+        self.ops.sample(now_ms, self.commands.total_calls());
         self.net_in_rate.sample(now_ms, self.net_in.get());
         self.net_out_rate.sample(now_ms, self.net_out.get());
         self.watch_memory(now_ms);
-        self.history.offer(now_ms, || {
-            let (writes, write_us) = (self.propose.count(), self.propose.sum() / 1000);
-            Sample { at_ms: now_ms, commands, writes, write_us, memory: self.memory.get() }
-        });
     }
 
     /// Commands, bytes in and bytes out per second.

@@ -52,7 +52,20 @@ fn parse_stat(text: &str) -> Option<CpuTimes> {
     Some(CpuTimes { user: next()?, system: next()?, user_children: next()?, system_children: next()? })
 }
 
-/// Formats a size for people: 1.50M.
+/// Formats a size for operators, in the powers of 1024 that settings use: `1.5 KB`, `100 MB`. The dashboard's `bytes` does the same.
+pub fn format_size(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KB", "MB", "GB", "TB"];
+    let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
+    let value = bytes as f64 / (1u64 << (10 * power)) as f64;
+    let scale = match value {
+        ..10.0 => 100.0,
+        ..100.0 => 10.0,
+        _ => 1.0,
+    };
+    format!("{} {}", (value * scale).round() / scale, UNITS[power])
+}
+
+/// Formats a size as Redis does in INFO: 1.50M.
 pub fn human_bytes(bytes: u64) -> String {
     const STEPS: [(u64, &str); 4] = [(1 << 40, "T"), (1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")];
     STEPS

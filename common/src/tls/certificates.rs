@@ -266,6 +266,10 @@ async fn refuse_http(mut stream: TcpStream) -> io::Result<()> {
 }
 
 impl Tls for Certificates {
+    fn validity(&self) -> Option<(u64, u64)> {
+        self.contexts().validity.map(|validity| (validity.begin.as_secs(), validity.end.as_secs()))
+    }
+
     fn accept_client(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>> {
         let accepted = self.accept_named_client(stream);
         Box::pin(async { Ok(accepted.await?.0) })

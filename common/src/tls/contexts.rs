@@ -170,8 +170,8 @@ fn reason(error: &Error, ca_file: &str) -> String {
 /// When a certificate is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Validity {
-    begin: UnixTime,
-    end: UnixTime,
+    pub(super) begin: UnixTime,
+    pub(super) end: UnixTime,
 }
 
 impl Validity {

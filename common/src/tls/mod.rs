@@ -39,6 +39,10 @@ pub trait Tls: PeerTls {
     fn connect_admin(&self, host: &str, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
     /// Begins a session on a connection to the target of a MIGRATE, if `tls-cluster` is set.
     fn connect_target(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
+    /// When this member's certificate becomes valid and when it expires, in seconds since 1970. `None` without a certificate.
+    fn validity(&self) -> Option<(u64, u64)> {
+        None
+    }
 }
 
 /// Accepts a connection to the admin port. `tls`: `None` in the simulator.

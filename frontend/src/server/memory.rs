@@ -1,7 +1,7 @@
 //! MEMORY, and the figures of memory that INFO shows too.
 
 use quorate_common::metrics::allocator::PURGE_REQUESTS;
-use quorate_common::metrics::process::{anonymous_bytes, human_bytes, machine_bytes, resident_bytes};
+use quorate_common::metrics::process::{anonymous_bytes, format_size, machine_bytes, resident_bytes};
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
@@ -144,13 +144,13 @@ fn doctor(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         findings.push(format!(
             "The process holds {} of unused memory, usually gaps that deleted keys have left. New keys fill them, and \
              a restart removes them. They do not count towards maxmemory.",
-            human_bytes(unused.bytes.cast_unsigned())
+            format_size(unused.bytes.cast_unsigned())
         ));
     }
     if findings.is_empty() {
         findings.push("No problems found.".to_owned());
     }
-    let [used, peak, resident, machine] = [memory.total, memory.peak, memory.resident, machine].map(human_bytes);
+    let [used, peak, resident, machine] = [memory.total, memory.peak, memory.resident, machine].map(format_size);
     let text = format!(
         "Used memory: {used}, peak: {peak}. Resident memory: {resident}, machine: {machine}.\n{}\n",
         findings.join("\n")

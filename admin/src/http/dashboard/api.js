@@ -5,22 +5,27 @@
  *   clock_skew_ms: ?number, progress: ?{bytes: number, total: number}}} Member
  * @typedef {{members: Member[], leader: ?number, term: number, group: string, changing: boolean, removed: boolean}} Group
  * @typedef {{id: number, version: string, keys: number, warnings?: string[], failed?: string}} Status
- * @typedef {{at_ms: number, commands: number, writes: number, write_us: number, memory: number}} Sample
+ * @typedef {{at_ms: number, commands: number, writes: number, write_us: number, memory: number, p99_us?: number}} Sample
  * @typedef {{dir: string, last_ms: number, last_bytes: number, running: boolean, failed: boolean}} Backups
- * @typedef {{samples: Sample[], events: {at_ms: number, text: string}[], clients: number, backups: ?Backups,
- *   slow: {at_ms: number, took_us: number, command: string, client: string}[]}} Activity
+ * @typedef {{samples: Sample[], events: {at_ms: number, text: string, shard?: ?number}[], clients: number, backups?: ?Backups,
+ *   tenant_events?: {at_ms: number, tenant: string, text: string}[], rates?: Record<string, number>,
+ *   latencies?: Record<string, [number, number][]>,
+ *   slow: {at_ms: number, took_us: number, command: string, client: string, tenant?: string}[]}} Activity
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
- *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number}} Tenant
+ *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[]}} Tenant
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica
- * @typedef {{tenant: string, state: string, why: ?string, leader: ?number, bytes: number, buckets: number, replicas: Replica[]}} Shard
+ * @typedef {{group: number, tenant: string, state: string, why: ?string, leader: ?number, bytes: number, buckets: number,
+ *   replicas: Replica[]}} Shard
  * @typedef {{tenant: string, shards: number, buckets_left: number, state: string}} Resharding
  * @typedef {{members: {id: number, state: string, replicas: number, leaders: number}[], shards: Shard[],
  *   resharding: Resharding[]}} Placement
+ * @typedef {{tenants: number, keys: number, data_bytes: number, used_memory: number, moving_shards: number,
+ *   troubles: {tenant: string, shard: ?number, code: string, message: string}[]}} Cluster
  * @typedef {{question: string, consequence: string, verb: string, fields?: Element[], run: () => Promise<string>}} Action
  * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], knows_link: boolean,
- *   link: ?Link, tenants: ?Tenant[], placement: ?Placement}} Overview
+ *   link: ?Link, tenants: ?Tenant[], placement: ?Placement, cluster: ?Cluster}} Overview
  */
 
 const TOKEN = 'quorate-admin-token';

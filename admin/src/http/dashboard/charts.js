@@ -9,31 +9,43 @@ const SPAN_MS = 300_000;
 /** A line ends where samples are further apart. */
 const GAP_MS = 5000;
 
-/** @type {Chart[]} A value that is negative, as after CONFIG RESETSTAT, or no number, is left out. */
-const CHARTS = [
-  {
+/** @type {Record<string, Chart>} A value that is negative, as after CONFIG RESETSTAT, or no number, is left out. */
+const CHARTS = {
+  commands: {
     title: 'Commands per second',
     value: (now, before) => Math.round((1000 * (now.commands - before.commands)) / (now.at_ms - before.at_ms)),
     format: count,
   },
-  {
+  writes: {
     title: 'Mean latency of writes',
     value: (now, before) => (now.write_us - before.write_us) / (now.writes - before.writes) / 1000,
     format: duration,
   },
-  { title: 'Memory', value: (now) => now.memory, format: bytes },
-];
+  p99: { title: 'Latency of commands, p99', value: (now) => (now.p99_us || NaN) / 1000, format: duration },
+  memory: { title: 'Memory', value: (now) => now.memory, format: bytes },
+  data: { title: 'Data', value: (now) => now.memory, format: bytes },
+};
+
+/** @param {import('./api.js').Overview} overview @returns {number} the sum of all members in their last interval */
+export function commandsPerSecond({ reports }) {
+  const rates = reports.map(({ activity }) => {
+    const [before, now] = activity?.samples.slice(-2) ?? [];
+    return now ? Math.max(0, CHARTS.commands.value(now, before)) : 0;
+  });
+  return rates.reduce((sum, rate) => sum + rate, 0);
+}
 
 /** @param {number} id of a member @returns {string} the class that gives it its colour */
 export function series(id) {
   return `series-${(id + 4) % 5}`;
 }
 
-/** @param {import('./api.js').Overview} overview @returns {Element[]} */
-export function charts({ reports, now_ms }) {
+/** @param {import('./api.js').Overview} overview @param {boolean} ofTenant @returns {Element[]} */
+export function charts({ reports, now_ms }, ofTenant) {
+  const { commands, writes, p99, memory, data } = CHARTS;
   const oldest = Math.min(...reports.map(({ activity }) => activity?.samples[0]?.at_ms ?? now_ms));
   const minutes = Math.ceil(Math.min(SPAN_MS, Math.max(1, now_ms - oldest)) / 60_000);
-  return CHARTS.map(({ title, value, format }) => {
+  return (ofTenant ? [commands, p99, data] : [commands, writes, memory]).map(({ title, value, format }) => {
     const lines = reports.map(({ status, activity }) => {
       const samples = activity?.samples ?? [];
       const points = samples.slice(1).map((sample, at) => ({ ms: sample.at_ms, y: value(sample, samples[at]) }));

@@ -42,10 +42,22 @@ export function count(value) {
   return value.toLocaleString('en', { maximumSignificantDigits: 3 });
 }
 
-/** @param {number} value @returns {string} */
+/** @param {string} text @returns {Element} */
+export function code(text) {
+  return element('code', {}, text);
+}
+
+/** @param {number} number @param {string} noun @returns {string} */
+export function plural(number, noun) {
+  return `${number} ${noun}${number === 1 ? '' : 's'}`;
+}
+
+/** The same as `format_size` in Rust. @param {number} value @returns {string} */
 export function bytes(value) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(1, value)) / 10));
-  return `${count(value / 1024 ** power)} ${['B', 'KB', 'MB', 'GB', 'TB'][power]}`;
+  const scaled = value / 1024 ** power;
+  const scale = scaled < 10 ? 100 : scaled < 100 ? 10 : 1;
+  return `${Math.round(scaled * scale) / scale} ${['B', 'KB', 'MB', 'GB', 'TB'][power]}`;
 }
 
 /** @param {number} ms @returns {string} */

@@ -1,42 +1,61 @@
 // Keeps the page up to date, asks for the token, and runs actions after a confirmation.
 
 import { Refusal, forgetToken, rememberToken, request } from './api.js';
+import { TENANT_ACTIONS, createTenant, restoreTenant } from './dialogs.js';
 import { byId, element, time } from './dom.js';
-import { TENANT_ACTIONS, createTenant, restoreTenant } from './tenants.js';
 import { show, survives } from './views.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Action} Action */
 
-const REFRESH_MS = 1000;
+/** Members take a sample this often. */
+const REFRESH_MS = 2000;
+/** A page whose data takes long to collect pauses for this many times as long, so that it cannot keep a member busy. */
+const SLOW_FACTOR = 4;
+const MAX_PAUSE_MS = 10_000;
 const TIMEOUT_MS = 4000;
 
 const dialog = /** @type {HTMLDialogElement} */ (byId('confirmation'));
 const token = /** @type {HTMLInputElement} */ (byId('token'));
 /** @type {?Overview} */
 let latest = null;
+/** Counts the calls of `refresh`. Only the latest one shows its response, and plans the next. */
+let refreshes = 0;
+let timer = 0;
+
+/** @returns {?string} the tenant whose page is open */
+function openTenant() {
+  return /^#tenant\/([\w-]+)$/.exec(location.hash)?.[1] ?? null;
+}
 
 /** @returns {Promise<void>} */
 async function refresh() {
+  if (!byId('login').hidden) return;
+  clearTimeout(timer);
+  const [turn, name, began] = [++refreshes, openTenant(), performance.now()];
   try {
     if (!latest || !document.hidden) {
-      const response = await request('GET', 'v1/overview', { signal: AbortSignal.timeout(TIMEOUT_MS) });
-      latest = /** @type {Overview} */ (await response.json());
-      show(latest);
+      const path = name === null ? 'v1/overview' : `v1/overview?tenant=${name}`;
+      const overview = await (await request('GET', path, { signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
+      if (turn !== refreshes) return;
+      latest = /** @type {Overview} */ (overview);
+      show(latest, name);
+      document.title = name === null ? 'Quorate' : `${name} · Quorate`;
       Object.assign(byId('group'), { hidden: false, className: '' });
       byId('offline').hidden = true;
     }
   } catch (error) {
+    if (turn !== refreshes) return;
     // More requests would count as guesses, and delay the right token.
     if (error instanceof Refusal && error.status === 401) return askForToken();
     const what = error instanceof Refusal ? `This member reports: ${error.message}.` : 'This member does not answer.';
-    const age = latest ? ` The page shows the group as of ${time(latest.now_ms)}.` : '';
+    const age = latest ? ` The page shows the cluster as of ${time(latest.now_ms)}.` : '';
     const textContent = `${what}${age} The admin port of every other member has the same dashboard.`;
     if (byId('offline').textContent !== textContent) byId('offline').textContent = textContent;
     byId('offline').hidden = false;
     byId('group').className = 'stale';
   }
-  setTimeout(refresh, REFRESH_MS);
+  timer = setTimeout(refresh, Math.min(MAX_PAUSE_MS, Math.max(REFRESH_MS, SLOW_FACTOR * (performance.now() - began))));
 }
 
 function askForToken() {
@@ -98,8 +117,8 @@ const ACTIONS = {
     return {
       question: `Remove member ${id}?`,
       consequence:
-        'It leaves the group for good, and can come back only as a new member with an empty data directory. ' +
-        `Voters left: ${left.length}. The group then ${isSafe ? 'survives the loss of one' : 'stops if one of them fails'}.`,
+        'It leaves the cluster for good, and can come back only as a new member with an empty data directory. ' +
+        `Voters left: ${left.length}. The cluster then ${isSafe ? 'survives the loss of one' : 'stops if one of them fails'}.`,
       verb: 'Remove',
       run: change('DELETE', `v1/members/${id}`, `Member ${id} was removed. Stop its process.`),
     };
@@ -131,11 +150,12 @@ function confirm({ question, consequence, verb, fields = [], run }) {
     const asked = yes.onclick;
     [yes.hidden, no.textContent, outcome.textContent] = [true, 'Close', 'Working…'];
     no.focus();
-    const lost = 'The connection failed, so the outcome is unknown. Look at the group before you try again.';
+    const lost = 'The connection failed, so the outcome is unknown. Look at the cluster before you try again.';
     const result = await run().then(
       (textContent) => ({ textContent, className: 'good' }),
       (error) => ({ textContent: error instanceof Refusal ? error.message : lost, className: 'bad' }),
     );
+    refresh();
     // The dialog may ask another question by now.
     if (yes.onclick !== asked) return;
     Object.assign(outcome, result);
@@ -153,10 +173,21 @@ byId('members').onclick = ({ target }) => {
 };
 byId('create').onclick = () => confirm(createTenant());
 byId('restore').onclick = () => confirm(restoreTenant());
-byId('tenants').onclick = ({ target }) => {
-  const { action, name } = /** @type {HTMLElement} */ (target).dataset;
+byId('tenants').onclick = byId('heading').onclick = ({ target }) => {
+  const { action, name = openTenant() } = /** @type {HTMLElement} */ (target).dataset;
   const tenant = latest?.tenants?.find((one) => one.name === name);
   if (action && tenant) confirm(TENANT_ACTIONS[action](tenant));
+};
+byId('search').oninput = () => latest && show(latest, null);
+byId('more').onclick = () => {
+  byId('more').setAttribute('value', 'all');
+  if (latest) show(latest, null);
+};
+window.onhashchange = () => {
+  // Until the response arrives, the page still shows the previous subject.
+  byId('group').className = 'stale';
+  window.scrollTo(0, 0);
+  refresh();
 };
 byId('login').onsubmit = (event) => {
   event.preventDefault();

@@ -1,15 +1,102 @@
-// The rows of the tenants, and the dialogs that change them.
+// The list of tenants, and the tables on the page of one tenant.
 
-import { Refusal, request } from './api.js';
-import { byId, bytes, cell, element } from './dom.js';
+import { byId, bytes, cell, count, duration, element, plural } from './dom.js';
 
-/** @typedef {import('./api.js').Action} Action */
+/** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Shard} Shard */
-/** @typedef {import('./api.js').Tenant} Tenant */
+/** @typedef {import('./api.js').Tenant & {rate: number, isIll: boolean}} Listed */
 
-const MB = 2 ** 20;
+/** The number of tenants that the list shows at first. */
+const FIRST_ROWS = 15;
+const PERCENTILES = [0.5, 0.99, 0.999];
 
-const BUCKETS_HEADING = element('th', {}, 'Buckets');
+/** @type {Record<string, string>} The state of a tenant with a problem, by the problem's code. */
+const TROUBLES = {
+  no_leader: 'no leader',
+  no_password: 'no password',
+  replica_down: 'replica down',
+  placement: 'move waits',
+  resharding: 'resharding stuck',
+  quota: 'near quota',
+  link: 'link fails',
+};
+
+/** @type {Record<string, (a: Listed, b: Listed) => number>} Ties stay in the server's order: 'default', and then by name. */
+const ORDERS = {
+  name: () => 0,
+  commands: (a, b) => b.rate - a.rate,
+  data: (a, b) => b.used_memory - a.used_memory,
+};
+
+/** @param {Shard} shard @returns {string} */
+export function tenantOf(shard) {
+  return shard.tenant.split(':')[0];
+}
+
+/** @param {Overview} overview @returns {Map<string, Shard[]>} by the names of their tenants */
+export function shardsOf({ placement }) {
+  const all = new Map();
+  for (const shard of placement?.shards ?? []) all.set(tenantOf(shard), [...(all.get(tenantOf(shard)) ?? []), shard]);
+  return all;
+}
+
+/** @param {string} name @returns {Element} */
+export function tenantLink(name) {
+  return element('a', { href: `#tenant/${encodeURIComponent(name)}` }, name);
+}
+
+/** @param {string} state @param {?string} [why] @returns {Element} */
+function stateCell(state, why) {
+  const tone = { ok: 'good', 'no leader': 'bad', moving: 'info', resharding: 'info' }[state] ?? 'warn';
+  return cell('State', why ? `${state}: ${why}` : state, tone);
+}
+
+/** Tenants in trouble come first. @param {Overview} overview @returns {Record<string, Node[]>} */
+export function tenantTable(overview) {
+  const [filter, order, more] = /** @type {HTMLInputElement[]} */ (['filter', 'order', 'more'].map(byId));
+  const troubles = new Map(overview.cluster?.troubles.toReversed().map(({ tenant, code }) => [tenant, TROUBLES[code] ?? code]));
+  const rates = new Map();
+  for (const [name, rate] of overview.reports.flatMap(({ activity }) => Object.entries(activity?.rates ?? {}))) {
+    rates.set(name, (rates.get(name) ?? 0) + rate);
+  }
+  const all = (overview.tenants ?? []).map((one) => ({ ...one, rate: rates.get(one.name) ?? 0, isIll: troubles.has(one.name) }));
+  byId('search').hidden = all.length <= FIRST_ROWS && !filter.value;
+  const found = all.filter(({ name }) => name.includes(filter.value.trim().toLowerCase()));
+  found.sort((a, b) => Number(b.isIll) - Number(a.isIll) || ORDERS[order.value](a, b));
+  const shown = more.value === 'all' ? found : found.slice(0, FIRST_ROWS);
+  more.hidden = shown.length === found.length;
+  const shards = shardsOf(overview);
+  const rows = shown.map((tenant) => {
+    const own = shards.get(tenant.name) ?? [];
+    let state = troubles.get(tenant.name) ?? tenant.state;
+    if (state === 'ok' && own.some((shard) => shard.state === 'moving')) state = 'moving';
+    if (!tenant.isIll && overview.placement?.resharding.some((move) => move.tenant === tenant.name)) state = 'resharding';
+    return tenantRow(tenant, state, own);
+  });
+  const none = element('tr', {}, element('td', { colspan: '9', class: 'quiet' }, 'No tenant matches.'));
+  return { tenants: rows.length ? rows : [none], more: [document.createTextNode(`Show all ${plural(found.length, 'tenant')}`)] };
+}
+
+/** @param {Listed} tenant @param {string} state @param {Shard[]} shards @returns {Element} */
+function tenantRow({ name, port, tls, keys, used_memory, maxmemory, rate, voters }, state, shards) {
+  /** @param {string} action @param {string} label @returns {Element} */
+  const button = (action, label) =>
+    element('button', { 'data-action': action, 'data-name': name, 'aria-label': `${label}: tenant ${name}` }, label);
+  const members = shards.length ? shards.flatMap(({ replicas }) => replicas.map(({ member }) => member)) : voters;
+  return element(
+    'tr',
+    {},
+    element('td', {}, element('strong', {}, tenantLink(name))),
+    stateCell(state),
+    cell('Commands/s', count(rate)),
+    cell('Keys', keys.toLocaleString('en')),
+    cell('Data', bytes(used_memory)),
+    cell('Quota', maxmemory ? bytes(maxmemory) : null),
+    cell('Members', [...new Set(members)].sort((a, b) => a - b).join(', ')),
+    cell('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : null),
+    element('td', {}, element('div', { class: 'buttons' }, name !== 'default' && button('delete', 'Delete'), button('set', 'Change'))),
+  );
+}
 
 /** @param {import('./api.js').Replica} replica @returns {string} */
 function replicaText({ member, state, progress }) {
@@ -17,167 +104,41 @@ function replicaText({ member, state, progress }) {
   return state === 'voter' ? `${member}` : `${member} (${state}${percent})`;
 }
 
-/** @param {string} state @param {?string} [why] @returns {Element} */
-function stateCell(state, why) {
-  return cell('State', why ? `${state}: ${why}` : state, { ok: 'good', 'no leader': 'bad' }[state] ?? 'warn');
+/** @param {Shard[]} shards those of one tenant @returns {Element[]} */
+export function shardRows(shards) {
+  const rows = shards.map((shard) => {
+    const isBare = shard.buckets === 0 && shard.tenant === tenantOf(shard);
+    return element(
+      'tr',
+      {},
+      element('td', {}, element('strong', {}, `${shard.group}`), isBare && element('span', { class: 'quiet' }, ' users and settings')),
+      stateCell(shard.state, shard.why),
+      cell('Leader', shard.leader?.toString()),
+      cell('Replicas', shard.replicas.map(replicaText).join(', ')),
+      cell('Buckets', `${shard.buckets}`),
+      cell('Data', bytes(shard.bytes)),
+    );
+  });
+  return rows.length ? rows : [element('tr', {}, element('td', { colspan: '6', class: 'quiet' }, 'Unknown: no leader has answered.'))];
 }
 
-/**
- * Each tenant, followed by its further shards (TENANT:GROUP). The table has a column of buckets only while such a shard exists.
- * @param {Tenant[]} tenants @param {Shard[]} shards @returns {Element[]}
- */
-export function tenantRows(tenants, shards) {
-  const hasBuckets = shards.some((shard) => shard.tenant.includes(':'));
-  if (hasBuckets) byId('tenants').closest('table')?.querySelector('th:last-child')?.before(BUCKETS_HEADING);
-  else BUCKETS_HEADING.remove();
-  const byName = new Map(shards.map((shard) => [shard.tenant, shard]));
-  return tenants.flatMap((tenant) => [
-    tenantRow(tenant, hasBuckets, byName.get(tenant.name)),
-    ...shards.filter((shard) => shard.tenant.startsWith(`${tenant.name}:`)).map(shardRow),
-  ]);
+/** Adds up the histograms of all members. The most frequent command comes first. @param {Overview} overview @returns {Element[]} */
+export function latencyRows({ reports }) {
+  /** @type {Map<string, [number, number][]>} */
+  const merged = new Map();
+  for (const [command, buckets] of reports.flatMap(({ activity }) => Object.entries(activity?.latencies ?? {}))) {
+    merged.set(command, [...(merged.get(command) ?? []), ...buckets]);
+  }
+  const commands = [...merged].map(([command, buckets]) => ({ command, buckets, calls: buckets.reduce((sum, [, n]) => sum + n, 0) }));
+  const rows = commands.sort((a, b) => b.calls - a.calls).map(({ command, buckets, calls }) => {
+    buckets.sort(([a], [b]) => a - b);
+    const percentiles = PERCENTILES.map((share) => {
+      let seen = 0;
+      const bucket = buckets.find(([, n]) => (seen += n) >= calls * share);
+      return cell(`p${share * 100}`, bucket && duration(bucket[0] / 1e6));
+    });
+    const name = element('td', {}, element('code', {}, command.replace('|', ' ').toUpperCase()));
+    return element('tr', {}, name, cell('Calls', calls.toLocaleString('en')), ...percentiles);
+  });
+  return rows.length ? rows : [element('tr', {}, element('td', { colspan: '5', class: 'quiet' }, 'No commands yet.'))];
 }
-
-/** @param {Shard} shard @returns {Element} */
-function shardRow(shard) {
-  return element(
-    'tr',
-    {},
-    element('td', {}, shard.tenant),
-    stateCell(shard.state, shard.why),
-    cell('Leader', shard.leader?.toString()),
-    cell('Replicas', shard.replicas.map(replicaText).join(', ')),
-    cell('Port', null),
-    cell('Keys', null),
-    cell('Data', bytes(shard.bytes)),
-    cell('Quota', null),
-    cell('Buckets', `${shard.buckets}`),
-    element('td', {}),
-  );
-}
-
-/** @param {Tenant} tenant @param {boolean} hasBuckets @param {Shard} [shard] its first group @returns {Element} */
-function tenantRow({ name, state: seen, leader, port, tls, keys, used_memory, maxmemory }, hasBuckets, shard) {
-  const state = seen === 'ok' && shard ? shard.state : seen;
-  /** @param {string} action @param {string} label @returns {Element} */
-  const button = (action, label) =>
-    element('button', { 'data-action': action, 'data-name': name, 'aria-label': `${label}: tenant ${name}` }, label);
-  const buttons = name === 'default' ? [] : [button('set', 'Change'), button('delete', 'Delete')];
-  return element(
-    'tr',
-    {},
-    element('td', {}, element('strong', {}, name)),
-    stateCell(state, shard?.why),
-    cell('Leader', leader?.toString()),
-    cell('Replicas', shard?.replicas.map(replicaText).join(', ')),
-    cell('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : null),
-    cell('Keys', keys.toLocaleString('en')),
-    cell('Data', bytes(used_memory)),
-    cell('Quota', maxmemory ? bytes(maxmemory) : null),
-    hasBuckets && cell('Buckets', shard?.buckets.toString()),
-    element('td', {}, element('div', { class: 'buttons' }, ...buttons)),
-  );
-}
-
-/** @param {string} label @param {Partial<HTMLInputElement>} properties @returns {{row: Element, input: HTMLInputElement}} */
-function field(label, properties = {}) {
-  const input = Object.assign(document.createElement('input'), { autocomplete: 'off' }, properties);
-  return { row: element('label', {}, label, input), input };
-}
-
-/** @param {HTMLInputElement} input @returns {number} 0 if it is empty */
-function number({ value }) {
-  if (!/^\s*(\d+(\.\d+)?)?\s*$/.test(value)) throw new Refusal(400, `"${value}" is no number; nothing was changed`);
-  return Number(value);
-}
-
-/** @param {Partial<Tenant>} tenant @returns {{rows: Element[], read: () => object}} the fields for what an operator sets */
-function options({ maxmemory, maxmemory_policy = 'noeviction', port, tls = false, allow_migrate = false, replicas }) {
-  const quota = field('Quota in MB', { value: maxmemory ? `${maxmemory / MB}` : '', placeholder: 'none' });
-  const policy = field('Eviction policy', { value: maxmemory_policy });
-  const own = field('Port', { value: `${port ?? ''}`, placeholder: 'none' });
-  const copies = field('Replicas', { value: `${replicas ?? ''}`, placeholder: '3' });
-  const secure = field('TLS on that port', { type: 'checkbox', checked: tls });
-  const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
-  const password = field('New password', { type: 'password', autocomplete: 'new-password', placeholder: 'optional' });
-  return {
-    rows: [quota, policy, own, copies, secure, migrate, password].map(({ row }) => row),
-    read: () => ({
-      maxmemory: Math.round(number(quota.input) * MB),
-      // The tenant's users may have changed it meanwhile.
-      maxmemory_policy: policy.input.value === maxmemory_policy ? undefined : policy.input.value.trim(),
-      port: number(own.input),
-      // A cluster may have fewer members than the present number.
-      replicas: [0, replicas].includes(number(copies.input)) ? undefined : number(copies.input),
-      tls: secure.input.checked,
-      allow_migrate: migrate.input.checked,
-      password: password.input.value || undefined,
-    }),
-  };
-}
-
-/** @param {Promise<Response>} response @param {string} otherwise its password, unless that is generated @returns {Promise<string>} */
-async function welcome(response, otherwise) {
-  const { tenant, password } = await (await response).json();
-  const login = `Clients log in as ${tenant.name}.default`;
-  return password ? `${login}. Its password is shown only this once: ${password}` : `${login}, with ${otherwise}.`;
-}
-
-/** @returns {Action} */
-export function createTenant() {
-  const [name, { rows, read }] = [field('Name'), options({})];
-  return {
-    question: 'Create a tenant?',
-    consequence: 'It is a complete Redis with its own data, users and channels. Unless you enter a password, it gets a generated one.',
-    verb: 'Create',
-    fields: [name.row, ...rows],
-    run: async () => {
-      const body = { name: name.input.value.trim(), ...read() };
-      return welcome(request('POST', 'v1/tenants', { body }), 'your password');
-    },
-  };
-}
-
-/** @returns {Action} */
-export function restoreTenant() {
-  const [name, file] = [field('Name'), field('Backup', { type: 'file' })];
-  const from = field('Name in the backup', { placeholder: 'the same' });
-  return {
-    question: 'Restore a tenant?',
-    consequence: 'A new tenant gets the data, users and settings of one tenant in a backup.',
-    verb: 'Restore',
-    fields: [name.row, file.row, from.row],
-    run: async () => {
-      const [body, target] = [file.input.files?.[0], encodeURIComponent(name.input.value.trim())];
-      if (!body || !target) throw new Refusal(400, 'Choose a name and a backup.');
-      const source = encodeURIComponent(from.input.value.trim()) || target;
-      return welcome(request('POST', `v1/tenants/${target}/restore?from=${source}`, { body }), 'the password of the backup');
-    },
-  };
-}
-
-/** @type {Record<string, (tenant: Tenant) => Action>} */
-export const TENANT_ACTIONS = {
-  set: (tenant) => {
-    const { rows, read } = options(tenant);
-    return {
-      question: `Change ${tenant.name}?`,
-      consequence: 'Above its quota, a tenant evicts keys or refuses writes, as its policy says.',
-      verb: 'Change',
-      fields: rows,
-      run: async () => request('PATCH', `v1/tenants/${tenant.name}`, { body: read() }).then(() => 'Changed.'),
-    };
-  },
-  delete: ({ name, keys }) => {
-    const typed = field('To confirm, type its name');
-    return {
-      question: `Delete ${name}?`,
-      consequence: `This destroys its ${keys.toLocaleString('en')} keys on all members, and disconnects its clients.`,
-      verb: 'Delete',
-      fields: [typed.row],
-      run: async () => {
-        if (typed.input.value.trim() !== name) throw new Refusal(400, 'The name does not match; nothing was changed.');
-        return request('DELETE', `v1/tenants/${name}?confirm=${name}`).then(() => `${name} was deleted.`);
-      },
-    };
-  },
-};

@@ -1,31 +1,90 @@
 // Turns an overview into the parts of the page.
 
-import { charts, series } from './charts.js';
-import { byId, bytes, cell, count, duration, element, time, update } from './dom.js';
-import { tenantRows } from './tenants.js';
+import { charts, commandsPerSecond, series } from './charts.js';
+import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
+import { backups, events, link, slowCommands } from './lists.js';
+import { latencyRows, shardRows, shardsOf, tenantLink, tenantOf, tenantTable } from './tenants.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Member} Member */
 /** @typedef {import('./dom.js').Child} Child */
 
-/** @param {Overview} overview */
-export function show(overview) {
-  const { id, group, reports } = overview;
-  const keys = reports.find(({ status }) => status.id === id)?.status.keys ?? 0;
-  const clients = reports.reduce((sum, { activity }) => sum + (activity?.clients ?? 0), 0);
-  const about = `group ${group.group.slice(0, 8)} · term ${group.term} · keys: ${keys.toLocaleString('en')}`;
-  const parts = {
-    about: [document.createTextNode(`${about} · clients: ${clients} · seen from member ${id}`)],
-    state: [state(overview), ...warnings(overview), ...(overview.placement?.resharding ?? []).map(resharding)],
+/** The number of tenants that a notice names, and the number of notices of one kind. */
+const NAMED = 5;
+
+/** @param {Overview} overview @param {?string} name the tenant whose page is open */
+export function show(overview, name) {
+  const { id, group } = overview;
+  const about = document.createTextNode(`cluster ${group.group.slice(0, 8)} · seen from member ${id}`);
+  const parts = { about: [about], events: events(overview), ...(name === null ? clusterPage(overview) : tenantPage(overview, name)) };
+  for (const [part, nodes] of Object.entries(parts)) update(byId(part), nodes);
+}
+
+/** @param {Overview} overview @returns {Record<string, Node[]>} */
+function clusterPage(overview) {
+  const { cluster, group } = overview;
+  byId('group').dataset.page = 'cluster';
+  const isIll = Boolean(cluster?.troubles.length);
+  const moving = cluster?.moving_shards ? [notice('info', 'Replicas are moving', ['The list of tenants shows which ones.'])] : [];
+  return {
+    state: [state(overview, isIll), ...warnings(overview), ...troubles(overview), ...reshardings(overview, null), ...moving],
+    figures: [
+      ...load(overview),
+      figure('Keys', cluster?.keys.toLocaleString('en')),
+      figure('Data', cluster && bytes(cluster.data_bytes)),
+      figure('Memory of all members', cluster && bytes(cluster.used_memory)),
+      figure('Tenants', cluster?.tenants.toLocaleString('en')),
+    ],
+    charts: charts(overview, false),
+    ...tenantTable(overview),
     members: group.members.map((member) => row(member, overview)),
-    tenants: tenantRows(overview.tenants ?? [], overview.placement?.shards ?? []),
-    charts: charts(overview),
-    events: events(overview),
-    slow: slowCommands(overview),
+    slow: slowCommands(overview, true),
     backups: backups(overview),
+  };
+}
+
+/** @param {Overview} overview @param {string} name @returns {Record<string, Node[]>} */
+function tenantPage(overview, name) {
+  const tenant = overview.tenants?.find((one) => one.name === name);
+  byId('group').dataset.page = tenant ? 'tenant' : 'missing';
+  byId('delete').hidden = name === 'default';
+  const title = [document.createTextNode(name)];
+  if (!tenant) return { title, state: [notice('warn', 'No such tenant', [`Member ${overview.id} knows no tenant of this name.`])] };
+  const { keys, used_memory, maxmemory, maxmemory_policy, port, tls } = tenant;
+  const problems = (overview.cluster?.troubles ?? [])
+    .filter((trouble) => trouble.tenant === name)
+    .map(({ shard, message }) => [shard === null ? `${name}: ${message}` : `Shard ${shard}: ${message}`]);
+  return {
+    title,
+    state: [
+      ...(overview.lost_majority || overview.group.removed ? [state(overview, false)] : []),
+      ...(problems.length ? [notice('warn', 'This tenant needs attention', ...capped(problems))] : []),
+      ...reshardings(overview, name),
+    ],
+    figures: [
+      ...load(overview),
+      figure('Keys', keys.toLocaleString('en')),
+      figure(maxmemory ? `Data, of ${bytes(maxmemory)} quota` : 'Data', bytes(used_memory)),
+      figure('Eviction policy', maxmemory_policy),
+      figure('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : 'shared'),
+    ],
+    charts: charts(overview, true),
+    shards: shardRows(shardsOf(overview).get(name) ?? []),
+    latencies: latencyRows(overview),
+    slow: slowCommands(overview, false),
     link: link(overview),
   };
-  for (const [name, nodes] of Object.entries(parts)) update(byId(name), nodes);
+}
+
+/** @param {string} label @param {?string} [value] @returns {Element} */
+function figure(label, value) {
+  return element('div', { class: 'card', 'data-label': label }, element('dt', {}, label), element('dd', {}, value ?? '–'));
+}
+
+/** @param {Overview} overview @returns {Element[]} */
+function load(overview) {
+  const clients = overview.reports.reduce((sum, { activity }) => sum + (activity?.clients ?? 0), 0);
+  return [figure('Commands per second', count(commandsPerSecond(overview))), figure('Clients', clients.toLocaleString('en'))];
 }
 
 /** @param {string} tone @param {string} title @param {Child[][]} paragraphs @returns {Element} */
@@ -34,15 +93,32 @@ function notice(tone, title, ...paragraphs) {
   return element('div', { class: `card notice ${tone}` }, element('strong', {}, title), ...texts);
 }
 
-/** @param {import('./api.js').Resharding} progress @returns {Element} */
-function resharding({ tenant, shards, buckets_left, state: step }) {
-  const title = `Resharding ${tenant} to ${shards} ${shards === 1 ? 'shard' : 'shards'}`;
-  return notice('warn', title, [`${buckets_left} of 128 buckets have yet to move; ${step}.`]);
+/** @param {Child[][]} paragraphs @returns {Child[][]} the first ones, and the number of the others */
+function capped(paragraphs) {
+  return paragraphs.length > NAMED ? [...paragraphs.slice(0, NAMED), [`and ${paragraphs.length - NAMED} more`]] : paragraphs;
 }
 
-/** @param {string} text @returns {Element} */
-function code(text) {
-  return element('code', {}, text);
+/** @param {Overview} overview @param {?string} name only this tenant @returns {Element[]} */
+function reshardings({ placement }, name) {
+  const all = (placement?.resharding ?? []).filter(({ tenant }) => name === null || tenant === name);
+  const lines = all.map(({ tenant, shards, buckets_left, state: step }) => [
+    name === null ? tenantLink(tenant) : tenant,
+    ` gets ${plural(shards, 'shard')}: ${buckets_left} of 128 buckets have yet to move${name === null ? '' : `; ${step}`}.`,
+  ]);
+  return lines.length ? [notice('info', 'Resharding', ...capped(lines))] : [];
+}
+
+/** One line for each problem, because the loss of one member can affect all tenants. @param {Overview} overview @returns {Element[]} */
+function troubles({ cluster }) {
+  const all = cluster?.troubles ?? [];
+  const lines = [...new Set(all.map(({ message }) => message))].map((message) => {
+    const names = [...new Set(all.filter((trouble) => trouble.message === message).map(({ tenant }) => tenant))];
+    const links = names.slice(0, NAMED).flatMap((name, at) => [at > 0 && ', ', tenantLink(name)]);
+    return [...links, names.length > NAMED && ` and ${names.length - NAMED} more`, `: ${message}`];
+  });
+  const ill = new Set(all.map(({ tenant }) => tenant)).size;
+  const tone = all.some((trouble) => trouble.code === 'no_leader') ? 'bad' : 'warn';
+  return ill ? [notice(tone, `${plural(ill, 'tenant')} ${ill === 1 ? 'needs' : 'need'} attention`, ...capped(lines))] : [];
 }
 
 /** @param {Member[]} voters @param {(voter: Member) => boolean} isLost @returns {boolean} whether a majority is left */
@@ -51,17 +127,17 @@ export function survives(voters, isLost) {
   return working.length > voters.length / 2;
 }
 
-/** @param {Overview} overview @returns {Element} */
-function state({ id, group, lost_majority }) {
+/** @param {Overview} overview @param {boolean} hasIllTenants @returns {Element} */
+function state({ id, group, lost_majority }, hasIllTenants) {
   if (group.removed) {
-    return notice('bad', `Member ${id} was removed from the group`, ['Stop it, and open the dashboard of another member.']);
+    return notice('bad', `Member ${id} was removed from the cluster`, ['Stop it, and open the dashboard of another member.']);
   }
   if (lost_majority) {
     return notice(
       'bad',
       `Member ${id} accepts no writes`,
       [`It has ${lost_majority}. If only member ${id} is cut off, the others work without it.`],
-      ['Restart the missing members, or repair the network to them. The group then continues, with all acknowledged writes.'],
+      ['Restart the missing members, or repair the network to them. The cluster then continues, with all acknowledged writes.'],
       ['Only if their disks are lost for good, see ', code('quorate recover --help'), '. It can lose writes.'],
     );
   }
@@ -75,10 +151,11 @@ function state({ id, group, lost_majority }) {
   const ill = group.members.filter(({ health }) => health !== 'ok').map((member) => `member ${member.id}: ${member.health}`);
   let ofZones = vital.length ? `It stops if zone ${vital.join(' or ')} fails.` : 'It survives the loss of any zone.';
   if (zones.length === 0) ofZones = 'No zones are set.';
-  const ofMembers = isSafe ? 'The group survives the loss of any member.' : 'The group stops if one more voter fails.';
+  const ofMembers = isSafe ? 'The cluster survives the loss of any member.' : 'The cluster stops if one more voter fails.';
+  const healthy = hasIllTenants ? 'All members are healthy' : 'Healthy';
   return notice(
     isSafe && ill.length + vital.length === 0 ? 'good' : 'warn',
-    ill.length ? `Working, but not healthy (${ill.join(', ')})` : 'Healthy',
+    ill.length ? `Working, but not healthy (${ill.join(', ')})` : healthy,
     [`Member ${group.leader} leads. ${ofMembers} ${ofZones}`, group.changing && ' A membership change is in progress.'],
   );
 }
@@ -92,7 +169,8 @@ function warnings({ reports }) {
 }
 
 /** @param {Member} member @param {Overview} overview @returns {Element} */
-function row(member, { group, reports, lost_majority, placement }) {
+function row(member, overview) {
+  const { group, reports, lost_majority, placement } = overview;
   const { id, health, progress, lag, clock_skew_ms } = member;
   /** @param {string} action @param {string} label @returns {Element} */
   const button = (action, label) =>
@@ -106,6 +184,9 @@ function row(member, { group, reports, lost_majority, placement }) {
     host && (isDrained ? button('refill', 'End drain') : button('drain', 'Drain')),
     button('remove', 'Remove'),
   ];
+  const held = placement?.shards.filter(({ replicas }) => replicas.some((replica) => replica.member === id));
+  // Every member holds 'default'.
+  const tenants = held ? new Set(['default', ...held.map(tenantOf)]).size : overview.cluster?.tenants === 1 ? 1 : null;
   const role = health === 'unreachable' && member.voter ? 'voter' : member.role;
   const snapshot = progress ? ` (snapshot: ${bytes(progress.bytes)} of ${bytes(progress.total)})` : '';
   return element(
@@ -115,70 +196,10 @@ function row(member, { group, reports, lost_majority, placement }) {
     cell('Role', role === 'leader' ? element('strong', {}, role) : role),
     cell('Health', health + snapshot, { ok: 'good', lagging: 'warn', unknown: 'quiet' }[health] ?? 'bad'),
     cell('Zone', member.zone),
-    cell('Tenants', host && `${host.replicas}, leads ${host.leaders}${isDrained ? ` (${host.state})` : ''}`),
+    cell('Tenants', tenants === null ? null : `${tenants}${isDrained ? ` (${host?.state})` : ''}`),
     cell('Lag', lag === null ? null : `${count(lag)} ${lag === 1 ? 'entry' : 'entries'}`),
     cell('Clock offset', clock_skew_ms === null ? null : duration(clock_skew_ms)),
     cell('Version', reports.find(({ status }) => status.id === id)?.status.version),
     element('td', {}, element('div', { class: 'buttons' }, ...(canChange ? buttons : []))),
   );
-}
-
-/** @param {string} label @param {Child[]} children @returns {Element} */
-function item(label, ...children) {
-  return element('li', {}, label && element('span', { class: 'quiet' }, label), element('span', {}, ...children));
-}
-
-/** @param {{at_ms: number, children: Child[]}[]} entries @param {string} none @returns {Element[]} */
-function newestFirst(entries, none) {
-  const items = entries.sort((a, b) => b.at_ms - a.at_ms).map(({ at_ms, children }) => item(time(at_ms), ...children));
-  return items.length ? items : [item('', none)];
-}
-
-/** @param {Overview} overview @returns {Element[]} */
-function events({ reports }) {
-  /** @type {{at_ms: number, text: string, ids: number[]}[]} What several members saw at the same time stands once. */
-  const merged = [];
-  for (const { status, activity } of reports) {
-    for (const { at_ms, text } of activity?.events ?? []) {
-      const same = merged.find((seen) => seen.text === text && Math.abs(seen.at_ms - at_ms) < 1000);
-      if (!same) merged.push({ at_ms, text, ids: [status.id] });
-      else if (!same.ids.includes(status.id)) same.ids.push(status.id);
-    }
-  }
-  const all = merged.map(({ at_ms, text, ids }) => ({ at_ms, children: [`Member${ids[1] ? 's' : ''} ${ids.join(', ')} ${text}`] }));
-  return newestFirst(all, 'None since the members started.');
-}
-
-/** @param {Overview} overview @returns {Element[]} */
-function slowCommands({ reports }) {
-  const all = reports.flatMap(({ status, activity }) =>
-    (activity?.slow ?? []).map(({ at_ms, took_us, command, client }) => {
-      const where = element('span', { class: 'quiet' }, ` from ${client} on member ${status.id}`);
-      return { at_ms, children: [`${duration(took_us / 1000)} `, code(command), where] };
-    }),
-  );
-  return newestFirst(all, 'No command has exceeded slowlog-log-slower-than.');
-}
-
-/** @param {Overview} overview @returns {Element[]} */
-function backups({ reports }) {
-  const items = reports.flatMap(({ status, activity }) => {
-    if (!activity?.backups) return [];
-    const { dir, last_ms, last_bytes, running, failed } = activity.backups;
-    const last = last_ms ? `${time(last_ms)}, ${bytes(last_bytes)}, in ` : 'none since its start, in ';
-    const failure = failed && element('span', { class: 'bad' }, ' The last attempt failed: see its log.');
-    return item(`Member ${status.id}`, running ? 'being written, in ' : last, code(dir), failure);
-  });
-  return items.length ? items : [item('', 'No member takes automatic backups. To change that, set ', code('backup-dir'), '.')];
-}
-
-/** @param {Overview} overview @returns {Element[]} */
-function link({ link, knows_link }) {
-  if (!link) return [item('', knows_link ? 'The group follows no other server.' : 'Unknown: no leader has answered.')];
-  return [
-    item('State', link.state, link.error && element('span', { class: 'bad' }, `: ${link.error}`)),
-    item('Source', code(link.sources.join(', '))),
-    item('Lag', `${bytes(link.lag_bytes)}; last change ${duration(link.age_ms)} ago`),
-    ...link.warnings.map((warning) => item('Advice', warning)),
-  ];
 }

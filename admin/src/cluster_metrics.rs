@@ -1,0 +1,104 @@
+//! The metrics of all tenants and their shards. `default` is a tenant like the others, and no shard counts as one.
+//!
+//! Invariant: the sum of a `quorate_shard_*` size over all members counts each key once, because only a shard's leader reports it.
+
+use quorate_common::metrics::text::{Page, Unit};
+use quorate_keyspace::View;
+use quorate_shard::executor::Executor;
+use quorate_shard::process::ProcessCx;
+
+use crate::api::{Request, ShardRequest, ShardsView};
+use crate::inventory::{OpenTenant, open_tenants};
+use crate::service::AdminService;
+
+type Labels = Vec<(&'static str, String)>;
+
+fn labels(tenant: &str, shard: Option<u64>) -> Labels {
+    [("tenant", tenant.to_owned())].into_iter().chain(shard.map(|id| ("shard", id.to_string()))).collect()
+}
+
+fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
+    type Value = fn(&Executor) -> Option<u64>;
+    let gauges: [(&str, &str, Value); 5] = [
+        ("quorate_shard_keys", "Number of keys in a shard. Only its leader reports it.", |shard| {
+            shard.group().is_leader().then(|| shard.engine().known(View::keys))
+        }),
+        ("quorate_shard_data_bytes", "Estimated size of a shard's data. Only its leader reports it.", |shard| {
+            shard.group().is_leader().then(|| shard.engine().known(View::footprint))
+        }),
+        ("quorate_shard_is_leader", "1 if this member leads a shard.", |shard| Some(shard.group().is_leader().into())),
+        ("quorate_shard_has_leader", "1 if a shard's leader is known and reachable.", |shard| {
+            Some((shard.group().leader().is_some() && shard.group().cut_off().is_none()).into())
+        }),
+        ("quorate_replica_data_bytes", "Estimated size of this member's replica of a shard.", |shard| {
+            shard.group().replica_number().map(|_| shard.engine().with(View::footprint))
+        }),
+    ];
+    for (name, help, value) in gauges {
+        let mut rows = Vec::new();
+        for tenant in tenants {
+            for shard in &tenant.shards {
+                rows.extend(value(shard).map(|value| (labels(&tenant.name, Some(shard.group().id())), value as f64)));
+            }
+        }
+        page.gauges(name, help, rows);
+    }
+}
+
+fn tenant_metrics(page: &mut Page, tenants: &[OpenTenant]) {
+    page.gauges(
+        "quorate_tenant_can_evict",
+        "1 if a tenant's policy lets it evict some of its keys.",
+        tenants.iter().map(|tenant| (labels(&tenant.name, None), f64::from(tenant.can_evict()))),
+    );
+    let writers = tenants.iter().filter(|tenant| tenant.metrics.propose.count() > 0);
+    page.histograms(
+        "quorate_tenant_write_seconds",
+        "Time from proposing the writes of a tenant's clients on this member to receiving their replies.",
+        Unit::Nanoseconds,
+        writers.map(|tenant| (labels(&tenant.name, None), &tenant.metrics.propose)),
+    );
+}
+
+fn certificate_metrics(page: &mut Page, member: &ProcessCx) {
+    let (begin, end) = member.tls.as_ref().and_then(|tls| tls.validity()).unwrap_or_default();
+    let help = "Unix time at which this member's TLS certificate became valid; 0 without a certificate.";
+    page.gauge("quorate_certificate_start_time_seconds", help, begin as f64);
+    let help = "Unix time at which this member's TLS certificate expires; 0 without a certificate.";
+    page.gauge("quorate_certificate_expiry_time_seconds", help, end as f64);
+}
+
+impl AdminService {
+    /// Adds nothing to the page of a single tenant.
+    pub(crate) async fn cluster_metrics(&self, page: &mut Page) {
+        let Some((member, meta)) = self.cluster().ok().filter(|(_, meta)| !meta.group().is_dependent()) else { return };
+        let tenants = open_tenants(member);
+        shard_metrics(page, &tenants);
+        tenant_metrics(page, &tenants);
+        certificate_metrics(page, member);
+
+        let (leads, mut shards) = (meta.group().is_leader(), Vec::new());
+        if leads
+            && !meta.group().catalog().records.is_empty()
+            && let Ok(answer) = self.here(Request::Shards(ShardRequest::List)).await
+            && let Ok(view) = serde_json::from_value::<ShardsView>(answer)
+        {
+            shards = view.shards;
+        }
+        page.gauges(
+            "quorate_shard_placement_pending",
+            "1 while a replica of a shard moves, or waits to move. Only the leader of `default` reports it.",
+            shards.iter().map(|shard| {
+                let is_pending = matches!(shard.state.as_str(), "moving" | "waiting");
+                (labels(shard.tenant_name(), Some(shard.group)), f64::from(is_pending))
+            }),
+        );
+        page.gauges(
+            "quorate_tenant_resharding_step_seconds",
+            "Time since a tenant's resharding took a step; 0 without one. Only the leader of `default` reports it.",
+            tenants.iter().filter(|_| leads).map(|tenant| {
+                (labels(&tenant.name, None), self.activity.tenant_events.since_last_step(&tenant.name).as_secs_f64())
+            }),
+        );
+    }
+}

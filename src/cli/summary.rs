@@ -1,0 +1,75 @@
+//! The part of `quorate status` that sums up the cluster, and names the tenants in trouble.
+
+use std::collections::BTreeMap;
+
+use quorate_admin::api::{MembersView, ShardsView};
+use quorate_admin::summary::{ClusterView, TroubleView};
+use serde::Deserialize;
+
+use super::Target;
+use super::shard::resharding_text;
+use super::table::bytes;
+
+/// The number of tenants that a line names. The loss of one member can affect hundreds.
+const NAMED: usize = 5;
+
+/// The fields of `GET /v1/overview` that the summary needs.
+#[derive(Deserialize)]
+pub(super) struct Summary {
+    pub(super) cluster: ClusterView,
+    group: MembersView,
+    placement: Option<ShardsView>,
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+impl Summary {
+    /// `None` if the member is still starting, or runs an older version. With `--tenant`, it has only that tenant's troubles.
+    pub(super) fn fetch(target: &Target) -> Option<Self> {
+        let mut of_cluster = target.clone();
+        let tenant = of_cluster.access.tenant.take();
+        let mut summary: Self = serde_json::from_value(of_cluster.client().ok()?.get("/v1/overview").ok()?).ok()?;
+        if let Some(name) = tenant.as_ref().and_then(|tenant| tenant.split(':').next()) {
+            summary.cluster.troubles.retain(|trouble| trouble.tenant == name);
+        }
+        Some(summary)
+    }
+
+    /// The totals and the moves, one per line.
+    pub(super) fn totals(&self) -> String {
+        let Self { cluster, group, placement } = self;
+        let healthy = group.members.iter().filter(|member| member.health == "ok").count();
+        let mut moves: Vec<String> = placement.iter().flat_map(|view| &view.resharding).map(resharding_text).collect();
+        if cluster.moving_shards > 0 {
+            moves.push(format!("replicas of {}: see 'quorate shard list'", counted(cluster.moving_shards, "shard")));
+        }
+        let lines = [
+            ("members", format!("{}, {healthy} healthy", group.members.len())),
+            ("tenants", format!("{}, with {}", cluster.tenants, counted(cluster.shards, "shard"))),
+            ("keys", cluster.keys.to_string()),
+            (
+                "memory",
+                format!("{} of data; the members use {}", bytes(cluster.data_bytes), bytes(cluster.used_memory)),
+            ),
+            ("moves", if moves.is_empty() { "none".to_owned() } else { moves.join("\n              ") }),
+        ];
+        lines.map(|(label, text)| format!("  {label:<12}{text}\n")).concat()
+    }
+
+    /// One line for each problem, with the tenants that have it.
+    pub(super) fn troubles(&self) -> String {
+        let mut by_message: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for TroubleView { tenant, shard, message, .. } in &self.cluster.troubles {
+            let name = shard.map_or_else(|| tenant.clone(), |shard| format!("{tenant} (shard {shard})"));
+            by_message.entry(message).or_default().push(name);
+        }
+        let line = |(message, names): (&str, Vec<String>)| {
+            let (named, others) = names.split_at(names.len().min(NAMED));
+            let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+            format!("  TROUBLE     {}{more}: {message}\n", named.join(", "))
+        };
+        by_message.into_iter().map(line).collect()
+    }
+}
