@@ -11,31 +11,42 @@
 //! hop: a member never forwards what it got from a peer.
 
 mod activity;
+#[path = "../../cluster/src/api.rs"]
 pub mod api;
 pub mod backend;
 mod cluster_metrics;
+#[path = "../../cluster/src/forming.rs"]
 pub mod forming;
 pub mod health;
 // The simulator has its own server, because axum does not run in it.
 #[cfg(not(madsim))]
 pub mod http;
 mod inventory;
+#[path = "../../cluster/src/join.rs"]
 pub mod join;
+#[path = "../../cluster/src/leave.rs"]
 pub mod leave;
 mod link;
 mod load;
 mod metrics;
+#[path = "../../cluster/src/moved.rs"]
 pub mod moved;
 mod overview;
+#[path = "../../cluster/src/placer.rs"]
 mod placer;
+#[path = "../../cluster/src/resharder.rs"]
 mod resharder;
+#[path = "../../cluster/src/resharding.rs"]
 mod resharding;
 pub mod service;
+#[path = "../../cluster/src/shards.rs"]
 mod shards;
 pub mod skip;
 pub mod summary;
 mod tenant_events;
+#[path = "../../cluster/src/tenants.rs"]
 mod tenants;
+#[path = "../../cluster/src/waiting.rs"]
 pub mod waiting;
 
 pub use api::{AddedView, ApiError, MemberView, MembersView, StatusView};

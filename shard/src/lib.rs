@@ -16,17 +16,29 @@
 //! [`Shard`] opens and closes all parts of a group.
 
 pub mod backup;
+#[path = "shard/changes.rs"]
 pub mod changes;
+#[path = "shard/engine.rs"]
 pub mod engine;
+#[path = "shard/executor/mod.rs"]
 pub mod executor;
+#[path = "tenant/export.rs"]
 pub mod export;
+#[path = "tenant/moves.rs"]
 mod parcels;
+#[path = "tenant/mod.rs"]
 pub mod process;
+#[path = "shard/roster.rs"]
 pub mod roster;
+#[path = "shard/mod.rs"]
 mod shard;
+#[path = "catalog/sharding.rs"]
 pub mod sharding;
+#[path = "shard/tasks/mod.rs"]
 pub mod tasks;
+#[path = "catalog/mod.rs"]
 pub mod tenants;
+#[path = "tenant/users.rs"]
 pub mod users;
 
 pub use shard::{Replica, Shard, ShardConfig};

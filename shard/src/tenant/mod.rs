@@ -2,6 +2,7 @@
 //!
 //! It has one state. It is *loading* until its groups are open and formed, and *ready* from then on.
 
+#[path = "../member/tenants.rs"]
 mod tenancy;
 
 use std::sync::atomic::{AtomicBool, Ordering};

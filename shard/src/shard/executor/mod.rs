@@ -8,29 +8,53 @@
 //! * No request times out while the group works through committed entries (`backlog.rs`).
 //! * A request from another member is executed here or rejected, never forwarded ([`wire`]).
 
+#[path = "../../tenant/cross_shard.rs"]
 mod across;
+#[path = "backlog.rs"]
 mod backlog;
+#[path = "../calls/proposals.rs"]
 mod calls;
+#[path = "error.rs"]
 mod error;
+#[path = "eviction.rs"]
 mod eviction;
+#[path = "../feed/follower.rs"]
 mod fed;
+#[path = "../feed/wire.rs"]
 mod feed_wire;
+#[path = "../feed/leader.rs"]
 mod feeding;
+#[path = "follower_reads.rs"]
 mod follower_reads;
+#[path = "lag.rs"]
 mod lag;
+#[path = "level.rs"]
 mod level;
+#[path = "lock_queue.rs"]
 mod lock_queue;
+#[path = "long_reads.rs"]
 mod long_reads;
+#[path = "conflicts.rs"]
 mod obstacles;
+#[path = "../calls/once.rs"]
 mod once;
+#[path = "../calls/outcomes.rs"]
 mod outcomes;
+#[path = "peers.rs"]
 mod peers;
+#[path = "portable.rs"]
 mod portable;
+#[path = "read_batches.rs"]
 mod read_batches;
+#[path = "reads.rs"]
 mod reads;
+#[path = "reply_memory.rs"]
 mod reply_memory;
+#[path = "../../tenant/router.rs"]
 mod router;
+#[path = "unit.rs"]
 mod unit;
+#[path = "wire.rs"]
 pub mod wire;
 
 use std::sync::Arc;

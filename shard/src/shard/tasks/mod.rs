@@ -1,11 +1,18 @@
 //! The periodic tasks of a group. To add one, write its loop and list it in `start`.
 
+#[path = "cached_values.rs"]
 mod cached_values;
+#[path = "earlier_leases.rs"]
 mod earlier_leases;
+#[path = "events.rs"]
 mod events;
+#[path = "profiles.rs"]
 mod profiles;
+#[path = "../../tenant/quota.rs"]
 mod quota;
+#[path = "../../tenant/subscribers.rs"]
 pub mod subscribers;
+#[path = "uses.rs"]
 mod uses;
 
 use std::sync::Arc;

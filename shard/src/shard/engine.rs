@@ -5,18 +5,29 @@
 //! The lock is held only briefly, except for a long entry. A separate thread applies such an entry, and reads see the
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
 
+#[path = "engine/apply.rs"]
 mod apply;
+#[path = "calls/mod.rs"]
 mod calls;
+#[path = "feed/source.rs"]
 mod feed;
+#[path = "engine/freeing.rs"]
 mod freeing;
+#[path = "feed/history.rs"]
 mod history;
 #[cfg(not(madsim))]
+#[path = "engine/loader.rs"]
 mod loader;
+#[path = "engine/moves.rs"]
 mod moves;
+#[path = "engine/scripts.rs"]
 mod scripts;
 #[cfg(test)]
+#[path = "engine/tests.rs"]
 mod tests;
+#[path = "engine/uses.rs"]
 mod uses;
+#[path = "engine/views.rs"]
 mod views;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};

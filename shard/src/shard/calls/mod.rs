@@ -9,7 +9,9 @@
 //!
 //! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements back.
 
+#[path = "reports.rs"]
 mod reports;
+#[path = "writes.rs"]
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};

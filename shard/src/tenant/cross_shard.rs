@@ -3,9 +3,13 @@
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
 //! runs them as a transaction. `recovery` ends the transactions of members that have died.
 
+#[path = "cross_shard/commit.rs"]
 mod commit;
+#[path = "cross_shard/plan.rs"]
 mod plan;
+#[path = "cross_shard/read.rs"]
 mod read;
+#[path = "cross_shard/recovery.rs"]
 mod recovery;
 
 use bytes::Bytes;
