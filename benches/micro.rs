@@ -2,10 +2,10 @@
 //! single-member group on the real disk. `cargo bench --bench micro`.
 
 use bytes::{Bytes, BytesMut};
-use quorate::engine::Engine;
 use quorate::env::SystemEnv;
 use quorate::metrics::Metrics;
 use quorate::resp::{Limits, Parser, encode_command};
+use quorate::shard::engine::Engine;
 use quorate_keyspace::entry::{Stamp, encode_entry};
 use quorate_keyspace::{Budget, Keyspace, Moment, Proto, UnitHead, UnitKind, encode_create_unit, encode_unit};
 use quorate_raft::{Group, Identity, Member, Node, NodeConfig, Start};

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use quorate_common::metrics::slowlog::SlowEntry;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::member::Member;
 use serde_json::{Value, json};
 
 use crate::inventory::{OpenTenant, open_tenants};
@@ -22,8 +22,8 @@ pub(crate) struct Activity {
 /// The newest slow commands of these tenants.
 fn slow_commands(tenants: &[OpenTenant]) -> Vec<Value> {
     let mut all: Vec<(&str, SlowEntry)> = Vec::new();
-    for OpenTenant { name, metrics, .. } in tenants {
-        all.extend(metrics.slowlog.newest(SLOW_COMMANDS).into_iter().map(|entry| (name.as_str(), entry)));
+    for tenant in tenants {
+        all.extend(tenant.metrics.slowlog.newest(SLOW_COMMANDS).into_iter().map(|entry| (tenant.name(), entry)));
     }
     all.sort_by_key(|(_, entry)| Reverse(entry.at_s));
     let view = |(tenant, SlowEntry { at_s, took_us, args, addr, .. }): (&str, SlowEntry)| {
@@ -35,7 +35,7 @@ fn slow_commands(tenants: &[OpenTenant]) -> Vec<Value> {
 
 impl Activity {
     /// The report about all tenants together.
-    pub(crate) fn of_member(&self, member: &ProcessCx) -> Value {
+    pub(crate) fn of_member(&self, member: &Member) -> Value {
         let (tenants, backups) = (open_tenants(member), &member.metrics.backups);
         json!({
             "samples": self.load.history.samples(),
@@ -56,14 +56,14 @@ impl Activity {
     }
 
     /// The report about one tenant; null unless it is open on this member.
-    pub(crate) fn of_tenant(&self, member: &ProcessCx, name: &str) -> Value {
-        let Some(tenant) = open_tenants(member).into_iter().find(|tenant| tenant.name == name) else {
+    pub(crate) fn of_tenant(&self, member: &Member, name: &str) -> Value {
+        let Some(tenant) = member.tenants.get(name).and_then(OpenTenant::of) else {
             return Value::Null;
         };
-        let (metrics, mut events) = (tenant.metrics.clone(), Vec::new());
-        for shard in &tenant.shards {
-            let id = Some(shard.group().id()).filter(|_| tenant.shards.len() > 1);
-            for event in shard.engine().memory().history.events() {
+        let (metrics, shards, mut events) = (tenant.metrics.clone(), tenant.shards(), Vec::new());
+        for shard in &shards {
+            let id = Some(shard.id()).filter(|_| shards.len() > 1);
+            for event in shard.metrics.history.events() {
                 events.push(json!({ "at_ms": event.at_ms, "text": event.text, "shard": id }));
             }
         }

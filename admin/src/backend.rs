@@ -12,9 +12,9 @@ use quorate_raft::{
     CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, ReadError, Restart, Skips,
 };
 use quorate_shard::backup::{Cut, Source};
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::roster::Listed;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::shard::roster::Listed;
+use quorate_shard::tenant::Tenant;
 
 use crate::skip::SkipService;
 
@@ -27,7 +27,7 @@ pub const PEER_SERVICE: u8 = quorate_raft::services::ADMIN;
 /// How long a backup waits until this member has applied the required entries.
 pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Facts about this process outside its group.
+/// Facts about a tenant or a shard on this member, besides those of its Raft group.
 pub trait Local: Send + Sync + 'static {
     /// The group's UUID.
     fn group(&self) -> String;
@@ -63,62 +63,13 @@ pub trait Local: Send + Sync + 'static {
     fn profiles(&self, _status: &GroupStatus) -> Vec<Listed> {
         Vec::new()
     }
-    /// The process, unless this is a substitute for it.
-    fn process(&self) -> Option<&ProcessCx> {
+    /// The tenant, unless these are the facts of one shard, or a substitute.
+    fn process(&self) -> Option<&Tenant> {
         None
     }
-    /// The group that represents the member, once it is open.
+    /// The shard that the service concerns, once it is open.
     fn main(&self) -> Option<&Executor> {
         None
-    }
-}
-
-impl Local for ProcessCx {
-    fn group(&self) -> String {
-        self.facts().group.clone()
-    }
-    fn addresses(&self) -> Member {
-        ProcessCx::addresses(self)
-    }
-    fn secret(&self) -> Arc<str> {
-        self.settings.secret()
-    }
-    fn now_ms(&self) -> u64 {
-        self.env.wall_ms()
-    }
-    fn started(&self) -> Instant {
-        self.facts().started
-    }
-    fn keys(&self) -> u64 {
-        self.main().map_or(0, |main| main.totals().keys())
-    }
-    fn level(&self) -> Level {
-        self.main().map_or(0, |main| main.engine().level())
-    }
-    fn disk_failure(&self) -> Option<String> {
-        (self.main()?.node().wal_stats().sync_failures > 0).then(|| "a sync of the log failed".to_owned())
-    }
-    fn memory_warning(&self) -> Option<String> {
-        self.metrics.memory_warning()
-    }
-    fn unapplied_settings(&self) -> Vec<String> {
-        ProcessCx::unapplied_settings(self)
-    }
-    fn eviction_policy(&self) -> Option<String> {
-        self.main()?.engine().known(|view| view.settings().policy()).and_then(|_| self.settings.get("maxmemory-policy"))
-    }
-    fn metrics(&self, page: &mut Page) {
-        crate::metrics::process_metrics(page, self);
-    }
-    fn profiles(&self, status: &GroupStatus) -> Vec<Listed> {
-        self.members(status)
-    }
-    fn process(&self) -> Option<&ProcessCx> {
-        Some(self)
-    }
-    fn main(&self) -> Option<&Executor> {
-        let is_open = |main: &&Executor| self.tenant.is_some() || main.group().replica_number().is_some();
-        self.router().map(|router| &**router.main()).filter(is_open)
     }
 }
 

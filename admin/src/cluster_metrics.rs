@@ -4,12 +4,12 @@
 
 use quorate_common::metrics::text::{Page, Unit};
 use quorate_keyspace::View;
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::member::Member;
+use quorate_shard::shard::executor::Executor;
 
-use crate::api::{Request, ShardRequest, ShardsView};
 use crate::inventory::{OpenTenant, open_tenants};
 use crate::service::AdminService;
+use quorate_cluster::api::{Request, ShardRequest, ShardsView};
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -37,8 +37,10 @@ fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
     for (name, help, value) in gauges {
         let mut rows = Vec::new();
         for tenant in tenants {
-            for shard in &tenant.shards {
-                rows.extend(value(shard).map(|value| (labels(&tenant.name, Some(shard.group().id())), value as f64)));
+            for shard in tenant.shards() {
+                rows.extend(
+                    value(shard.executor()).map(|value| (labels(tenant.name(), Some(shard.id())), value as f64)),
+                );
             }
         }
         page.gauges(name, help, rows);
@@ -49,18 +51,18 @@ fn tenant_metrics(page: &mut Page, tenants: &[OpenTenant]) {
     page.gauges(
         "quorate_tenant_can_evict",
         "1 if a tenant's policy lets it evict some of its keys.",
-        tenants.iter().map(|tenant| (labels(&tenant.name, None), f64::from(tenant.can_evict()))),
+        tenants.iter().map(|tenant| (labels(tenant.name(), None), f64::from(tenant.can_evict()))),
     );
     let writers = tenants.iter().filter(|tenant| tenant.metrics.propose.count() > 0);
     page.histograms(
         "quorate_tenant_write_seconds",
         "Time from proposing the writes of a tenant's clients on this member to receiving their replies.",
         Unit::Nanoseconds,
-        writers.map(|tenant| (labels(&tenant.name, None), &tenant.metrics.propose)),
+        writers.map(|tenant| (labels(tenant.name(), None), &tenant.metrics.propose)),
     );
 }
 
-fn certificate_metrics(page: &mut Page, member: &ProcessCx) {
+fn certificate_metrics(page: &mut Page, member: &Member) {
     let (begin, end) = member.tls.as_ref().and_then(|tls| tls.validity()).unwrap_or_default();
     let help = "Unix time at which this member's TLS certificate became valid; 0 without a certificate.";
     page.gauge("quorate_certificate_start_time_seconds", help, begin as f64);
@@ -71,7 +73,9 @@ fn certificate_metrics(page: &mut Page, member: &ProcessCx) {
 impl AdminService {
     /// Adds nothing to the page of a single tenant.
     pub(crate) async fn cluster_metrics(&self, page: &mut Page) {
-        let Some((member, meta)) = self.cluster().ok().filter(|(_, meta)| !meta.group().is_dependent()) else { return };
+        let Ok((member, meta)) = self.cluster().and_then(|cluster| Ok((&cluster.member, cluster.meta()?))) else {
+            return;
+        };
         let tenants = open_tenants(member);
         shard_metrics(page, &tenants);
         tenant_metrics(page, &tenants);
@@ -97,7 +101,7 @@ impl AdminService {
             "quorate_tenant_resharding_step_seconds",
             "Time since a tenant's resharding took a step; 0 without one. Only the leader of `default` reports it.",
             tenants.iter().filter(|_| leads).map(|tenant| {
-                (labels(&tenant.name, None), self.activity.tenant_events.since_last_step(&tenant.name).as_secs_f64())
+                (labels(tenant.name(), None), self.activity.tenant_events.since_last_step(tenant.name()).as_secs_f64())
             }),
         );
     }

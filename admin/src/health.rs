@@ -7,12 +7,11 @@ use futures_util::future::join_all;
 use quorate_common::metrics::text::Page;
 use quorate_raft::{GroupStatus, MemberId, Role};
 
-use crate::api::{MembersView, Request, StatusView, TenantView};
 use crate::backend::BoxFuture;
 use crate::metrics::group_metrics;
 pub use crate::metrics::power_histogram;
 use crate::service::{AdminService, disk_hangs};
-use crate::tenants::list_groups;
+use quorate_cluster::api::{MembersView, Request, StatusView, TenantView};
 
 /// Timeout for the leader to confirm its leadership.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,9 +103,8 @@ impl AdminService {
     /// To become ready, a member must be ready for each tenant, so that the next one can be restarted or replaced. Later, one
     /// tenant's trouble is only a warning, because the others still need the member.
     async fn check_tenants(&self, exclude: &[String]) -> Option<Check> {
-        let process = self.backend().local().process().filter(|process| process.tenant.is_none())?;
-        let tenants: Vec<_> =
-            list_groups(process).into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
+        let all = self.cluster().ok()?.tenants_and_shards();
+        let tenants: Vec<_> = all.into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
         let warning = self.had_all_tenants.load(Relaxed);
         let main = self.backend().local().main()?.group();
         let voters = main.voters();
@@ -121,7 +119,7 @@ impl AdminService {
             voting.iter().filter(|id| voters.contains(id)).count() < tenant.replicas.unwrap_or(0).min(hosts)
         };
         let check = async |tenant: &TenantView| {
-            let why = match self.tenants.get(&tenant.name).filter(|_| ["ok", "no password"].contains(&&*tenant.state)) {
+            let why = match self.find(&tenant.name).filter(|_| ["ok", "no password"].contains(&&*tenant.state)) {
                 None => tenant.state.clone(),
                 Some(service) if lacks_replicas(tenant, &service).await => "it has too few replicas".to_owned(),
                 Some(service) if warning || service.is_elsewhere() => return None,

@@ -26,7 +26,7 @@ use axum::routing::{MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
-use quorate_raft::{ChangeError, Throttle, Unauthenticated, blocking};
+use quorate_raft::{Throttle, Unauthenticated, blocking};
 use quorate_shard::backup::Cut;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -36,10 +36,10 @@ use tokio::task::JoinSet;
 
 use self::access::{check_origin, check_token, direct_host, foreign_origin, too_many_attempts};
 use self::connection::Connection;
-use crate::api::{AddMember, ApiError, LinkRequest, Request, ShardRequest, TenantRequest, TransferTo};
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
+use quorate_cluster::api::{AddMember, ApiError, LinkRequest, Request, ShardRequest, TenantRequest, TransferTo};
 
 /// Limits and the token.
 #[derive(Clone)]
@@ -392,7 +392,7 @@ fn drain(id: &str, drains: bool) -> Result<ShardRequest, ApiError> {
 }
 
 async fn ask_about_shards(app: Extension<App>, request: Result<ShardRequest, ApiError>) -> Response {
-    match request.and_then(|request| app.service.supports_tenants().map(|()| request)) {
+    match request.and_then(|request| app.service.cluster()?.supports_tenants().map(|()| request)) {
         Ok(request) => ask(app, Request::Shards(request)).await,
         Err(error) => refuse(error),
     }
@@ -454,28 +454,22 @@ async fn backup(
         None => None,
     };
     let take = async {
-        if let Some((process, main)) = app.service.cluster().ok().filter(|_| !app.is_one_tenant) {
+        let Some(router) = app.service.router()? else { return app.service.backend().backup(after).await };
+        let (group, mut cut) = (router.primary().group(), None);
+        if let Some(cluster) = app.service.cluster().ok().filter(|_| !app.is_one_tenant) {
             // This member must know all tenants that were created before the request.
-            main.group().capture(after, APPLY_TIMEOUT).await?;
-            if let Some(cut) = Cut::take(process).await? {
-                return Ok(cut.into_source(
-                    *main.group().cluster().as_bytes(),
-                    main.group().member_id(),
-                    process.env.wall_ms(),
-                ));
-            }
+            group.capture(after, APPLY_TIMEOUT).await?;
+            cut = Cut::of_member(&cluster.member).await?;
         }
-        if let Ok((process, home)) = app.service.cluster() {
-            if process.shard_of().is_some() {
-                return Err(ChangeError::Refused("a backup has all shards of a tenant: name the tenant".into()));
-            }
-            if let Some(cut) = Cut::of_tenant(home).await? {
-                return Ok(cut.into_source(
-                    *home.group().cluster().as_bytes(),
-                    home.group().member_id(),
-                    process.env.wall_ms(),
-                ));
-            }
+        if cut.is_none() {
+            cut = Cut::of_shards(router).await?;
+        }
+        if let Some(cut) = cut {
+            return Ok(cut.into_source(
+                *group.cluster().as_bytes(),
+                group.member_id(),
+                app.service.backend().local().now_ms(),
+            ));
         }
         app.service.backend().backup(after).await
     };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_link::{Error, Links, promote, verify};
 use serde_json::{Value, json};
 
-use crate::api::{ApiError, LinkRequest};
+use quorate_cluster::api::{ApiError, LinkRequest};
 
 /// Works only on the leader.
 pub(crate) async fn answer(links: &Arc<Links>, request: LinkRequest) -> Result<Value, ApiError> {

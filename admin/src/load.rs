@@ -8,7 +8,7 @@ use quorate_common::metrics::Metrics;
 use quorate_common::metrics::histogram::Histogram;
 use quorate_common::metrics::history::{History, INTERVAL_MS, Sample};
 use quorate_raft::GroupId;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::member::Member;
 
 use crate::inventory::open_tenants;
 
@@ -31,7 +31,7 @@ struct Counted {
 
 impl Load {
     /// Takes samples until it is dropped.
-    pub(crate) async fn sample(&self, member: &ProcessCx) {
+    pub(crate) async fn sample(&self, member: &Member) {
         let (mut total, mut counted) = (Sample::default(), BTreeMap::<GroupId, Counted>::new());
         loop {
             let at_ms = member.env.wall_ms();
@@ -54,7 +54,7 @@ impl Load {
                     }
                     sample.p99_us = p99_us(&recent);
                     let elapsed_ms = at_ms.saturating_sub(total.at_ms).max(1);
-                    rates.insert(tenant.name.clone(), (new_commands * 1000).div_ceil(elapsed_ms));
+                    rates.insert(tenant.name().to_owned(), (new_commands * 1000).div_ceil(elapsed_ms));
                 }
                 total.commands += new_commands;
                 total.writes += writes.saturating_sub(before.writes);

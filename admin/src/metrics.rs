@@ -1,25 +1,73 @@
 //! The metrics that are read from keyspace, log and group when `/metrics` is requested. Counters of events are in
 //! [`quorate_common::metrics`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_common::metrics::Metrics;
 use quorate_common::metrics::text::Page;
+use quorate_keyspace::View;
 use quorate_raft::{GroupStatus, HistogramSnapshot, Role};
-use quorate_shard::executor::{Executor, Router};
-use quorate_shard::process::ProcessCx;
+use quorate_shard::shard::Shard;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::Tenant;
 
-/// Adds the metrics of the process, its keys and its log.
-pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
-    process.metrics.write(page);
+/// A tenant, or a shard that the metrics `quorate_tenant_*` list like one.
+struct Row {
+    name: String,
+    metrics: Arc<Metrics>,
+    executor: Arc<Executor>,
+    totals: View,
+    quota: u64,
+}
+
+impl Row {
+    fn of_tenant(tenant: &Tenant) -> Option<Self> {
+        let (name, metrics, router) = (tenant.name().to_owned(), tenant.metrics.clone(), tenant.router()?);
+        Some(Self {
+            name,
+            metrics,
+            executor: router.primary().clone(),
+            totals: router.totals(),
+            quota: tenant.record().maxmemory,
+        })
+    }
+
+    fn of_shard(tenant: &Tenant, shard: &Shard) -> Self {
+        let (name, executor) = (format!("{}:{}", tenant.name(), shard.id()), shard.executor().clone());
+        Self { name, metrics: shard.metrics.clone(), totals: executor.engine().known(View::clone), executor, quota: 0 }
+    }
+}
+
+/// Adds the metrics of a tenant, its keys and the log. The page of `default` also lists all other tenants and shards.
+pub(crate) fn of_tenant(page: &mut Page, tenant: &Tenant) {
+    tenant.metrics.write(page);
+    let mut rows = Vec::from_iter(Row::of_tenant(tenant));
+    if tenant.controls_member() && !rows.is_empty() {
+        for one in tenant.member().tenants.all() {
+            rows.extend(Row::of_tenant(&one).filter(|row| row.name != tenant.name()));
+            rows.extend(one.shards().iter().skip(1).map(|shard| Row::of_shard(&one, shard)));
+        }
+    }
+    common_metrics(page, tenant, &rows);
+}
+
+/// The same for one shard.
+pub(crate) fn of_shard(page: &mut Page, tenant: &Tenant, shard: &Shard) {
+    shard.metrics.write(page);
+    common_metrics(page, tenant, &[Row::of_shard(tenant, shard)]);
+}
+
+/// The page is that of the first row.
+fn common_metrics(page: &mut Page, tenant: &Tenant, rows: &[Row]) {
     let kinds = ["channel", "pattern", "shard_channel"].map(|kind| vec![("kind", kind.to_owned())]);
     page.gauges(
         "quorate_subscribed",
         "Number of channels and patterns that clients of this member subscribe to.",
-        kinds.into_iter().zip(process.hub.totals().map(|count| count as f64)),
+        kinds.into_iter().zip(tenant.hub.totals().map(|count| count as f64)),
     );
-    let Some(main) = process.router().map(Router::main) else { return };
-    let (now, node) = (main.engine().now_ms(), main.node());
-    let totals = main.totals();
+    let Some(Row { executor, totals, .. }) = rows.first() else { return };
+    let (now, node) = (executor.engine().now_ms(), executor.node());
     let databases = (0..totals.databases()).map(|db| (db, totals.keyspace_info(db, now)));
     let databases: Vec<_> = databases.filter(|(_, info)| info.keys > 0).collect();
     let label = |db: &u16| vec![("db", db.to_string())];
@@ -27,8 +75,8 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     page.gauges("quorate_db_keys", "Number of keys in a database.", keys);
     let expiring = databases.iter().map(|(db, info)| (label(db), info.expires as f64));
     page.gauges("quorate_db_keys_expiring", "Number of keys in a database that have a TTL.", expiring);
-    let link = main.engine().known(|keyspace| keyspace.link().filter(|link| link.follows).cloned());
-    let stopped = f64::from(link.as_ref().is_some_and(|link| !link.error.is_empty()));
+    let link = totals.link().filter(|link| link.follows);
+    let stopped = f64::from(link.is_some_and(|link| !link.error.is_empty()));
     page.gauge("quorate_link_stopped", "1 if the group follows a source, and its link waits for an operator.", stopped);
     let age = link.map_or(0, |link| now.saturating_sub(link.changed_ms)) as f64 / 1e3;
     page.gauge(
@@ -36,7 +84,7 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
         "Time since the link has applied something of its source; 0 without one.",
         age,
     );
-    tenant_metrics(page, process);
+    tenant_metrics(page, rows);
     let wal = node.wal_stats();
     page.bounded_histogram("quorate_log_sync_seconds", "Duration of one log sync.", &wal.sync_us, 1e-6);
     page.bounded_histogram("quorate_log_batch_bytes", "Bytes written by one log sync.", &wal.batch_bytes, 1.0);
@@ -57,47 +105,37 @@ pub(crate) fn process_metrics(page: &mut Page, process: &ProcessCx) {
     page.counter("quorate_log_sync_failures_total", "Failed log syncs.", wal.sync_failures);
 }
 
-/// Adds the main figures of each tenant, `default` included.
-fn tenant_metrics(page: &mut Page, member: &ProcessCx) {
-    type Value = fn(&ProcessCx, &Executor) -> u64;
+fn tenant_metrics(page: &mut Page, rows: &[Row]) {
+    type Value = fn(&Row) -> u64;
     let gauges: [(&str, &str, Value); 7] = [
-        ("quorate_tenant_keys", "Number of keys of a tenant. For sums, use quorate_shard_keys.", |_, main| {
-            main.totals().keys()
+        ("quorate_tenant_keys", "Number of keys of a tenant. For sums, use quorate_shard_keys.", |row| {
+            row.totals.keys()
         }),
         (
             "quorate_tenant_data_bytes",
             "Estimated size of a tenant's data. For sums, use quorate_shard_data_bytes.",
-            |_, main| main.totals().footprint(),
+            |row| row.totals.footprint(),
         ),
-        ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |tenant, _| {
-            tenant.tenant.as_ref().filter(|_| tenant.shard_of().is_none()).map_or(0, |_| tenant.settings.maxmemory())
+        ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |row| row.quota),
+        ("quorate_tenant_clients", "Open connections of a tenant.", |row| row.metrics.clients.get()),
+        ("quorate_tenant_is_leader", "1 if this member leads a tenant.", |row| row.executor.group().is_leader().into()),
+        ("quorate_tenant_has_leader", "1 if a tenant's leader is known and reachable.", |row| {
+            (row.executor.group().leader().is_some() && row.executor.group().cut_off().is_none()).into()
         }),
-        ("quorate_tenant_clients", "Open connections of a tenant.", |tenant, _| tenant.metrics.clients.get()),
-        ("quorate_tenant_is_leader", "1 if this member leads a tenant.", |_, main| main.group().is_leader().into()),
-        ("quorate_tenant_has_leader", "1 if a tenant's leader is known and reachable.", |_, main| {
-            (main.group().leader().is_some() && main.group().cut_off().is_none()).into()
-        }),
-        ("quorate_tenant_term", "Current Raft term of a tenant.", |_, main| main.group().term()),
+        ("quorate_tenant_term", "Current Raft term of a tenant.", |row| row.executor.group().term()),
     ];
     let counters: [(&str, &str, Value); 3] = [
-        ("quorate_tenant_commands_total", "Executed commands of a tenant.", |tenant, _| {
-            tenant.metrics.commands.total_calls()
-        }),
-        ("quorate_tenant_error_replies_total", "Error replies to a tenant's clients.", |tenant, _| {
-            tenant.metrics.errors.get()
-        }),
-        ("quorate_tenant_evicted_keys_total", "Evicted keys of a tenant.", |tenant, _| {
-            tenant.metrics.evicted_keys.get()
-        }),
+        ("quorate_tenant_commands_total", "Executed commands of a tenant.", |row| row.metrics.commands.total_calls()),
+        ("quorate_tenant_error_replies_total", "Error replies to a tenant's clients.", |row| row.metrics.errors.get()),
+        ("quorate_tenant_evicted_keys_total", "Evicted keys of a tenant.", |row| row.metrics.evicted_keys.get()),
     ];
-    let others = member.tenants.open.all();
-    let rows = |value: Value| {
-        [member].into_iter().chain(others.iter().map(|tenant| &**tenant)).filter_map(move |tenant| {
-            Some((vec![("tenant", tenant.tenant_name().to_owned())], value(tenant, tenant.router()?.main()) as f64))
-        })
-    };
-    gauges.into_iter().for_each(|(name, help, value)| page.gauges(name, help, rows(value)));
-    counters.into_iter().for_each(|(name, help, value)| page.counters(name, help, rows(value)));
+    let values = |value: Value| rows.iter().map(move |row| (vec![("tenant", row.name.clone())], value(row) as f64));
+    for (name, help, value) in gauges {
+        page.gauges(name, help, values(value));
+    }
+    for (name, help, value) in counters {
+        page.counters(name, help, values(value));
+    }
 }
 
 /// Adds the group's metrics.

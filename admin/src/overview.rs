@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_shard::tenants::DEFAULT_TENANT;
+use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
-use crate::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, TenantRequest};
 use crate::service::AdminService;
-use crate::shards::REPORT_TIMEOUT;
+use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, TenantRequest};
+use quorate_cluster::{Cluster, REPORT_TIMEOUT};
 
 /// A member that hangs must not hold up the page.
 const TIMEOUT: Duration = Duration::from_millis(700);
@@ -16,9 +16,9 @@ const TIMEOUT: Duration = Duration::from_millis(700);
 impl AdminService {
     /// Records this member's load and the changes of tenants, until it is dropped.
     pub async fn record_activity(&self) {
-        let Some(member) = self.backend().local().process() else { return };
-        let Some(router) = member.router() else { return };
-        tokio::join!(self.activity.load.sample(member), self.activity.tenant_events.follow(member, router.main()));
+        let Ok(Cluster { member, .. }) = self.cluster() else { return };
+        let Some(meta) = member.meta() else { return };
+        tokio::join!(self.activity.load.sample(member), self.activity.tenant_events.follow(member, meta));
     }
 
     /// `GET /v1/overview`.
@@ -29,7 +29,7 @@ impl AdminService {
     /// With a tenant, the activity and the link are those of that tenant.
     pub(crate) async fn overview_of(&self, tenant: Option<&str>) -> Value {
         let (status, known) = (self.status().await, self.members_here(false).await);
-        let member = self.backend().local().process();
+        let member = self.cluster().ok().map(|cluster| &cluster.member);
         let ask = async |service: &Self, id: u64, request: Request, timeout| match id == status.id {
             true => service.here(request).await.ok(),
             false => service.ask(id, &request, timeout).await.ok(),
@@ -56,7 +56,7 @@ impl AdminService {
             let Some(name) = tenant.filter(|name| *name != DEFAULT_TENANT) else {
                 return ask(self, status.leader?, request, TIMEOUT).await;
             };
-            let service = self.tenants.get(name)?;
+            let service = self.find(name)?;
             let (leader, _) = service.backend().local().main()?.group().leader()?;
             ask(&service, leader, request, TIMEOUT).await
         };
@@ -64,7 +64,7 @@ impl AdminService {
         let reports: Vec<Value> = reports.into_iter().flatten().collect();
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
         let placement: Option<ShardsView> = placement.and_then(|placement| serde_json::from_value(placement).ok());
-        let tenants = member.map(crate::tenants::list);
+        let tenants = self.cluster().ok().map(Cluster::tenants);
         let used_memory = reports.iter().filter_map(|report| report["activity"]["memory"].as_u64()).sum();
         let cluster = member.zip(tenants.as_deref().filter(|tenants| !tenants.is_empty()));
         json!({

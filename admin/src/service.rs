@@ -9,23 +9,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_cluster::{Cluster, peers};
 use quorate_keyspace::level::required_version;
 use quorate_link::Links;
-use quorate_raft::{
-    ChangeError, GroupStatus, Member, MemberId, MemberStatus, Role, Service, SnapshotProgress, Trouble,
-};
-use quorate_shard::executor::ExecError;
-use quorate_shard::roster::Listed;
-use quorate_shard::tenants::Registry;
-use serde::{Deserialize, Serialize};
+use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Restart, Role, Service, Skips, Trouble};
+use quorate_shard::shard::Shard;
+use quorate_shard::shard::executor::ExecError;
+use quorate_shard::shard::roster::Listed;
+use quorate_shard::tenant::{Router, Tenant};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::activity::Activity;
-use crate::api::{
-    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, ProgressView, Request, StatusView,
-    WantedRole, address_view,
+use crate::backend::{Backend, BoxFuture, LiveBackend};
+use crate::local::ShardFacts;
+use quorate_cluster::api::{
+    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, Request, StatusView,
+    TenantRequest, WantedRole, address_view,
 };
-use crate::backend::{Backend, BoxFuture};
 
 /// How long a request waits for a known leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,10 +44,13 @@ const LAGGING_ENTRIES: u64 = 1000;
 /// Maximum number of leaders to try, if each has just lost its leadership.
 const ATTEMPTS: usize = 3;
 
-/// The admin service of one member, for one tenant.
+/// The admin service of one member, for one tenant or shard, to which it is attached. That of `default` also serves the cluster.
 pub struct AdminService {
-    /// For `default`: the services of the other tenants.
-    pub tenants: Registry<AdminService>,
+    #[doc(hidden)]
+    #[deprecated = "use `Member::tenants` and `Tenant::attachments`"]
+    #[allow(deprecated)]
+    pub tenants: quorate_shard::tenants::Registry<AdminService>,
+    cluster: Option<Cluster>,
     backend: Arc<dyn Backend>,
     stopping: AtomicBool,
     forming: AtomicBool,
@@ -58,23 +62,19 @@ pub struct AdminService {
     adding: tokio::sync::Mutex<()>,
     links: OnceLock<Arc<Links>>,
     pub(super) activity: Activity,
-    pub(super) sightings: parking_lot::Mutex<crate::placer::Sightings>,
-}
-
-/// A response between peers.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Answer {
-    Ok(Value),
-    Err(ApiError),
 }
 
 impl AdminService {
     /// Creates the service over a backend.
+    #[allow(deprecated, reason = "fills a field of earlier releases")]
     pub fn new(backend: Arc<dyn Backend>) -> Arc<Self> {
-        Arc::new(Self {
-            tenants: Registry::default(),
-            backend,
+        let tenant = backend.local().process();
+        let service = Arc::new(Self {
+            tenants: quorate_shard::tenants::Registry::beside(tenant),
+            cluster: tenant
+                .filter(|tenant| tenant.controls_member())
+                .map(|tenant| Cluster::new(tenant.member().clone())),
+            backend: backend.clone(),
             stopping: AtomicBool::new(false),
             forming: AtomicBool::new(false),
             keeps_up: AtomicBool::new(false),
@@ -82,8 +82,59 @@ impl AdminService {
             adding: tokio::sync::Mutex::new(()),
             links: OnceLock::new(),
             activity: Activity::default(),
-            sightings: Default::default(),
-        })
+        });
+        if let Some(tenant) = tenant {
+            tenant.attachments.insert(&service);
+        }
+        service
+    }
+
+    /// Creates the service of a tenant, which need not have a shard yet.
+    pub fn of_tenant(tenant: Arc<Tenant>, skips: Arc<Skips>, restart: Restart) -> Arc<Self> {
+        Self::new(Arc::new(LiveBackend::new(tenant.member().id(), tenant).with_skips(skips, restart)))
+    }
+
+    /// Creates the service of a shard that is not primary.
+    pub fn of_shard(tenant: Arc<Tenant>, shard: &Arc<Shard>, skips: Arc<Skips>, restart: Restart) -> Arc<Self> {
+        let backend = LiveBackend::new(tenant.member().id(), Arc::new(ShardFacts(tenant, shard.clone())));
+        let service = Self::new(Arc::new(backend.with_skips(skips, restart)));
+        shard.attachments.insert(&service);
+        service
+    }
+
+    /// Runs the placer whenever this member leads a cluster with tenants.
+    pub async fn place_shards(self: Arc<Self>) {
+        if let Some(cluster) = &self.cluster {
+            cluster.place_shards().await;
+        }
+    }
+
+    /// The cluster, if this is the service of `default`.
+    pub(super) fn cluster(&self) -> Result<&Cluster, ApiError> {
+        self.cluster.as_ref().ok_or_else(ApiError::loading)
+    }
+
+    /// Finds the service of a tenant by its name, or that of a shard by `TENANT:SHARD`.
+    pub(super) fn find(&self, name: &str) -> Option<Arc<Self>> {
+        let tenants = &self.cluster.as_ref()?.member.tenants;
+        match tenants.shard(name) {
+            Some((_, shard)) if !shard.executor().engine().is_primary() => shard.attachments.get(),
+            Some((tenant, _)) => tenant.attachments.get(),
+            None => tenants.get(name)?.attachments.get(),
+        }
+    }
+
+    /// The router of this service's tenant; `None` while it loads.
+    ///
+    /// # Errors
+    /// If this is the service of one shard.
+    pub(super) fn router(&self) -> Result<Option<&Router>, ChangeError> {
+        match (self.backend.local().process(), self.backend.local().main()) {
+            (None, Some(_)) => {
+                Err(ChangeError::Refused("this concerns all shards of a tenant: name the tenant".into()))
+            }
+            (tenant, primary) => Ok(primary.and(tenant).and_then(Tenant::router)),
+        }
     }
 
     /// Answers requests about links from now on.
@@ -92,12 +143,8 @@ impl AdminService {
     }
 
     pub(super) fn links(&self) -> Result<&Arc<Links>, ApiError> {
-        if self.backend.local().process().is_some_and(|process| process.shard_of().is_some()) {
-            return Err(ChangeError::Refused("this concerns all shards of a tenant: name the tenant".into()).into());
-        }
-        self.links
-            .get()
-            .ok_or_else(|| ApiError::new(503, "loading", "this member is still loading its data", "try again"))
+        self.router()?;
+        self.links.get().ok_or_else(ApiError::loading)
     }
 
     /// Marks this member as not ready because an orderly stop has begun.
@@ -212,12 +259,7 @@ impl AdminService {
 
     /// Sends a request to another member, which answers it itself.
     pub(super) async fn ask(&self, to: MemberId, request: &Request, timeout: Duration) -> Result<Value, ApiError> {
-        let body = Bytes::from(serde_json::to_vec(request).map_err(internal)?);
-        let answer = self.backend.call(to, body, timeout).await?;
-        match serde_json::from_slice(&answer).map_err(internal)? {
-            Answer::Ok(value) => Ok(value),
-            Answer::Err(error) => Err(error),
-        }
+        peers::decode_answer(&self.backend.call(to, peers::encode_request(request)?, timeout).await?)
     }
 
     /// Answers a request from a peer. Never forwards it.
@@ -229,11 +271,7 @@ impl AdminService {
                 "the members may run incompatible versions",
             )),
         };
-        let answer = match result {
-            Ok(value) => Answer::Ok(value),
-            Err(error) => Answer::Err(error),
-        };
-        Bytes::from(serde_json::to_vec(&answer).unwrap_or_default())
+        peers::encode_answer(result)
     }
 
     /// Answers a request on this member. The box lets handlers call it again, and keeps their state out of the callers' types,
@@ -245,10 +283,10 @@ impl AdminService {
     async fn dispatch(&self, request: Request) -> Result<Value, ApiError> {
         match request {
             Request::Tenant(request) => self.answer_tenants(request).await,
-            Request::Shards(request) => self.answer_shards(request).await,
+            Request::Shards(request) => self.cluster()?.answer_shards(request).await,
             Request::Status => Ok(to_value(self.status().await)),
             Request::Activity => {
-                Ok(self.backend.local().process().map_or(Value::Null, |member| self.activity.of_member(member)))
+                Ok(self.cluster().map_or(Value::Null, |cluster| self.activity.of_member(&cluster.member)))
             }
             Request::Backup => {
                 let process = self.backend.local().process().filter(|process| process.settings.backup_dir().is_some());
@@ -284,7 +322,7 @@ impl AdminService {
             Request::Check => Ok(to_value(CheckView::from(self.backend.check().await?))),
             Request::ResetDefaultUser => {
                 let loading = || ChangeError::Refused("this member is still loading its data: try again later".into());
-                let reset = self.backend.local().main().ok_or_else(loading)?.reset_default_user().await;
+                let reset = self.router()?.ok_or_else(loading)?.reset_default_user().await;
                 reset.map_err(|error| match error {
                     ExecError::NotDone(refusal) => ChangeError::Refused(refusal.to_string()).into(),
                     ExecError::Unknown(_) => ApiError::unknown_outcome("no majority confirmed the change in time"),
@@ -299,6 +337,27 @@ impl AdminService {
                 Ok(Value::Null)
             }
         }
+    }
+
+    /// Adds the dashboard's part to what the cluster answers.
+    async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
+        let cluster = self.cluster()?;
+        if let TenantRequest::Activity { name } = &request {
+            return Ok(self.activity.of_tenant(&cluster.member, name));
+        }
+        let answer = cluster.answer_tenants(request.clone()).await?;
+        if let TenantRequest::Set { name, options } = request {
+            // The catalog has neither of these, so the other members record no event.
+            let policy = options.maxmemory_policy.map(|policy| format!("eviction policy {policy}"));
+            for change in policy.into_iter().chain(options.password.map(|_| "new password".to_owned())) {
+                self.activity.tenant_events.record(
+                    cluster.member.env.wall_ms(),
+                    &name,
+                    format!("was changed: {change}"),
+                );
+            }
+        }
+        Ok(answer)
     }
 
     /// Whether this is the service of a tenant whose replicas are all on other members.
@@ -337,9 +396,8 @@ impl AdminService {
             keys: local.keys(),
             clock_skew_ms: status.members.iter().find(|m| m.id == status.id).and_then(|m| m.clock_skew_ms),
             time_ahead_ms: status.time_ahead.as_millis() as u64,
-            warnings: local
-                .unapplied_settings()
-                .into_iter()
+            warnings: (self.cluster.iter().flat_map(|cluster| cluster.member.tenants.problems()))
+                .chain(local.unapplied_settings())
                 .chain(self.links.get().and_then(|links| links.warning()))
                 .chain(status.disk_hangs.map(disk_hangs))
                 .chain(mixed_sync_policies(&local.profiles(&status)))
@@ -542,13 +600,8 @@ fn member_view(member: &MemberStatus, status: &GroupStatus, asked: Option<u64>) 
         encrypted: member.encrypted,
         zone: None,
         maxmemory: None,
-        progress: member.snapshot.map(progress_view),
+        progress: member.snapshot.map(Into::into),
     }
-}
-
-pub(super) fn progress_view(sent: SnapshotProgress) -> ProgressView {
-    let total = (sent.bytes_sent * sent.chunks_total).checked_div(sent.chunks_done).unwrap_or(0);
-    ProgressView { bytes: sent.bytes_sent, total: total.max(sent.bytes_sent) }
 }
 
 /// Rejects a removal that would leave the group without a reachable majority.
@@ -611,10 +664,6 @@ fn check_address(what: &str, address: &str) -> Result<(), ApiError> {
 
 fn to_value<T: Serialize>(view: T) -> Value {
     serde_json::to_value(view).unwrap_or(Value::Null)
-}
-
-fn internal(error: impl std::fmt::Display) -> ApiError {
-    ApiError::new(500, "internal", error.to_string(), "this is a bug, or the members run incompatible versions")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use quorate_keyspace::Keyspace;
 use quorate_raft::StateMachine;
 use quorate_raft::{CallError, Capture, ChangeError, CheckReport, Comparison, HistogramSnapshot, Joined, ReadError};
 use quorate_shard::backup::Source;
-use quorate_shard::engine::Engine;
+use quorate_shard::shard::engine::Engine;
 use uuid::Uuid;
 
 use super::super::backend::{BoxFuture, Local};
@@ -385,7 +385,7 @@ async fn without_a_majority_changes_name_the_missing_members_and_the_way_out() {
 #[tokio::test]
 async fn leadership_moves_on_request_and_the_next_request_finds_the_new_leader() {
     let (world, services) = group(3);
-    let to = services[2].handle(Request::Transfer(super::super::api::TransferTo { to: Some(2) })).await.unwrap();
+    let to = services[2].handle(Request::Transfer(quorate_cluster::api::TransferTo { to: Some(2) })).await.unwrap();
     assert_eq!(to, json!({"leader": 2}));
     services[2].handle(Request::Promote { id: 3 }).await.unwrap();
     assert_eq!(*world.changes.lock(), ["transfer Some(2)", "promote 3"]);
@@ -428,8 +428,8 @@ async fn a_follower_must_apply_to_become_ready_and_receive_to_stay_ready() {
 async fn garbage_from_a_peer_is_answered_not_obeyed() {
     let (world, services) = group(1);
     for garbage in [&b""[..], b"{}", b"{\"op\":\"explode\"}", &[0xff; 100]] {
-        let answer: Answer = serde_json::from_slice(&services[0].handle_peer(garbage).await).unwrap();
-        assert!(matches!(answer, Answer::Err(error) if error.code == "bad_request"));
+        let answer = peers::decode_answer(&services[0].handle_peer(garbage).await);
+        assert!(matches!(answer, Err(error) if error.code == "bad_request"));
     }
     assert!(world.changes.lock().is_empty());
 }

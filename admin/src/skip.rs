@@ -9,7 +9,7 @@ use quorate_raft::{Group, MemberId, Restart, SkipStatus, SkipStep, Skips, UnitId
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::api::{AddressView, ApiError, address_view};
+use quorate_cluster::api::{AddressView, ApiError, address_view};
 
 /// The time for the response to leave before the process restarts.
 const RESPONSE_TIME: Duration = Duration::from_millis(100);

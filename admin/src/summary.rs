@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_common::metrics::process::format_size;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::tenants::DEFAULT_TENANT;
+use quorate_shard::member::Member;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{ShardView, ShardsView, TenantView};
 use crate::inventory::open_tenants;
 use crate::service::AdminService;
+use quorate_cluster::api::{ShardView, ShardsView, TenantView};
 
 /// A tenant that cannot evict is in trouble above this percentage of its quota.
 const NEAR_QUOTA_PERCENT: u64 = 90;
@@ -51,13 +50,6 @@ pub struct TroubleView {
     pub message: String,
 }
 
-impl ShardView {
-    /// The name of its tenant, without the `:SHARD` that [`ShardView::tenant`] may have.
-    pub fn tenant_name(&self) -> &str {
-        self.tenant.split_once(':').map_or(&self.tenant, |(name, _)| name)
-    }
-}
-
 /// The problems of one shard, each with its code.
 fn shard_troubles(shard: &ShardView) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
@@ -78,7 +70,7 @@ impl AdminService {
     /// `placement` is `None` if the cluster has only `default`, or no leader.
     pub(crate) fn summary(
         &self,
-        member: &ProcessCx,
+        member: &Member,
         tenants: &[TenantView],
         placement: Option<&ShardsView>,
         used_memory: u64,
@@ -137,8 +129,7 @@ impl AdminService {
     }
 
     fn failing_link(&self, tenant: &str) -> Option<String> {
-        let other = self.tenants.get(tenant);
-        let link = other.as_deref().or((tenant == DEFAULT_TENANT).then_some(self))?.links().ok()?.view()?;
+        let link = self.find(tenant)?.links().ok()?.view()?;
         match link.state.as_str() {
             "stopped" => Some(format!("its link has stopped: {}", link.error.unwrap_or_default())),
             "importing" => None,

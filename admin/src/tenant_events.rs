@@ -8,9 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_common::metrics::process::format_size;
 use quorate_raft::{Catalog, GroupId};
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::tenants::Tenant;
+use quorate_shard::catalog::TenantRecord;
+use quorate_shard::member::Member;
+use quorate_shard::shard::executor::Executor;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -39,16 +39,16 @@ pub(crate) struct TenantEvents {
 /// What the catalog records about one tenant.
 #[derive(PartialEq)]
 struct Records {
-    tenant: Tenant,
-    shards: Vec<Tenant>,
+    tenant: TenantRecord,
+    shards: Vec<TenantRecord>,
 }
 
 impl Records {
     /// All tenants, by their primary groups.
     fn of(catalog: &Catalog, meta: GroupId) -> BTreeMap<GroupId, Self> {
-        let mut all = BTreeMap::from([(meta, Self { tenant: Tenant::of_default(catalog), shards: Vec::new() })]);
+        let mut all = BTreeMap::from([(meta, Self { tenant: TenantRecord::of_default(catalog), shards: Vec::new() })]);
         // A shard has a higher id than its tenant.
-        for (id, record) in Tenant::all(catalog) {
+        for (id, record) in TenantRecord::all(catalog) {
             match record.shard_of {
                 None => _ = all.insert(id, Self { tenant: record, shards: Vec::new() }),
                 Some(primary) => _ = all.entry(primary).and_modify(|records| records.shards.push(record)),
@@ -71,8 +71,8 @@ impl Records {
 }
 
 /// Describes the differences in what an operator sets.
-fn changed_options(before: &Tenant, now: &Tenant) -> Vec<String> {
-    let options = |tenant: &Tenant| {
+fn changed_options(before: &TenantRecord, now: &TenantRecord) -> Vec<String> {
+    let options = |tenant: &TenantRecord| {
         [
             if tenant.maxmemory == 0 { "no quota".into() } else { format!("quota {}", format_size(tenant.maxmemory)) },
             if tenant.port == 0 { "no port".into() } else { format!("port {}", tenant.port) },
@@ -129,7 +129,7 @@ impl TenantEvents {
     }
 
     /// Follows the catalog until it is dropped.
-    pub(crate) async fn follow(&self, member: &ProcessCx, meta: &Executor) {
+    pub(crate) async fn follow(&self, member: &Member, meta: &Executor) {
         // The changes that a member replays after its start are not news.
         let revision = loop {
             if !meta.engine().is_fed()

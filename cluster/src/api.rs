@@ -5,8 +5,8 @@ use quorate_keyspace::Level;
 use quorate_link::links::{Origin, Resume};
 use quorate_link::promote::Promote;
 use quorate_link::verify::Cursor;
-use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, Member, MemberId, ReadError};
-use quorate_shard::tenants::Tenant;
+use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, Member, MemberId, ReadError, SnapshotProgress};
+use quorate_shard::catalog::TenantRecord;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
@@ -30,6 +30,11 @@ fn is_zero(status: &u16) -> bool {
 }
 
 impl ApiError {
+    /// The error until a member has loaded its data.
+    pub fn loading() -> Self {
+        Self::new(503, "loading", "this member is still loading its data", "try again")
+    }
+
     /// The code of [`ApiError::no_leader`].
     pub const NO_LEADER: &str = "no_leader";
     /// The code of the error that a member of the group has the new member's peer address already.
@@ -203,6 +208,13 @@ pub struct ProgressView {
     pub bytes: u64,
     /// Estimated total, derived from the share of the chunks sent.
     pub total: u64,
+}
+
+impl From<SnapshotProgress> for ProgressView {
+    fn from(sent: SnapshotProgress) -> Self {
+        let total = (sent.bytes_sent * sent.chunks_total).checked_div(sent.chunks_done).unwrap_or(0);
+        Self { bytes: sent.bytes_sent, total: total.max(sent.bytes_sent) }
+    }
 }
 
 /// One member as the group sees it.
@@ -426,7 +438,8 @@ pub struct AddressView {
     pub admin: String,
 }
 
-pub(super) fn address_view(id: MemberId, member: &Member) -> AddressView {
+/// The addresses of a member.
+pub fn address_view(id: MemberId, member: &Member) -> AddressView {
     AddressView { id, peer: member.peer.clone(), client: member.client.clone(), admin: member.admin.clone() }
 }
 
@@ -615,6 +628,13 @@ pub struct ShardView {
     pub buckets: u32,
 }
 
+impl ShardView {
+    /// The name of its tenant, without the `:SHARD` that [`ShardView::tenant`] may have.
+    pub fn tenant_name(&self) -> &str {
+        self.tenant.split_once(':').map_or(&self.tenant, |(name, _)| name)
+    }
+}
+
 /// One replica of a shard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReplicaView {
@@ -702,7 +722,7 @@ pub enum TenantRequest {
     /// Let clients use a tenant that is restored.
     Activate { name: String, group: u64 },
     /// Check that this member can open a tenant's port, which it has not done yet if `is_new`.
-    Probe { tenant: Tenant, is_new: bool },
+    Probe { tenant: TenantRecord, is_new: bool },
     /// Wait until this member has followed this version of the catalog, and serves the named tenant if it exists.
     Follow { version: u64, name: String },
     /// Asks a member for the recent requests of a tenant that several shards would refuse.

@@ -23,13 +23,13 @@ pub type Identity = AddedView;
 /// Maximum size of a response; it has a few hundred bytes per member.
 const ANSWER_BYTES: u64 = 4 << 20;
 /// Maximum number of header lines in a request or a response, as in hyper.
-pub(super) const HEADERS: usize = 100;
+pub(crate) const HEADERS: usize = 100;
 /// Timeout of one attempt: a membership change may have to wait for an election.
-pub(super) const ATTEMPT: Duration = Duration::from_secs(30);
+pub(crate) const ATTEMPT: Duration = Duration::from_secs(30);
 const CONNECT: Duration = Duration::from_secs(3);
 /// Pauses between two rounds over all addresses, from the first to the longest.
-pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(300);
-pub(super) const LAST_PAUSE: Duration = Duration::from_secs(5);
+pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(300);
+pub(crate) const LAST_PAUSE: Duration = Duration::from_secs(5);
 
 const NOT_HTTP: &str = "the response is not HTTP: is this the port for clients or peers, and not the admin port?";
 
@@ -82,7 +82,7 @@ impl Access {
     }
 
     /// Checks the group of the member that has answered. Another address may still lead to the expected group.
-    pub(super) fn check_group(&self, found: &str) -> Result<(), String> {
+    pub(crate) fn check_group(&self, found: &str) -> Result<(), String> {
         match &self.group {
             Some(expected) if **expected != *found => {
                 Err(format!("it belongs to group {found}, but 'expected-group' is {expected}"))
@@ -143,7 +143,7 @@ pub async fn join(
 }
 
 /// Reasons why a group did not add a member.
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// A final rejection.
     Refused(ApiError),
     /// A temporary error, for which the request can be retried.
@@ -151,7 +151,7 @@ pub(super) enum Failure {
 }
 
 /// Asks one member to add this one.
-pub(super) async fn ask(target: &Target, access: &Access, wish: &AddMember) -> Result<AddedView, Failure> {
+pub(crate) async fn ask(target: &Target, access: &Access, wish: &AddMember) -> Result<AddedView, Failure> {
     if access.group.is_some() {
         // First, because another group would keep the member that it has added.
         let status: StatusView = request(target, "GET", "/v1/status", access, b"").await?;
@@ -175,7 +175,7 @@ async fn ask_once(target: &Target, access: &Access, wish: &AddMember) -> Result<
     Ok(added)
 }
 
-pub(super) async fn request<T: DeserializeOwned>(
+pub(crate) async fn request<T: DeserializeOwned>(
     target: &Target,
     method: &str,
     path: &str,
@@ -200,25 +200,25 @@ pub(super) async fn request<T: DeserializeOwned>(
     if again { Err(Failure::Later(error.message)) } else { Err(Failure::Refused(error)) }
 }
 
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("unexpected response: {error}"))
 }
 
 /// An address to ask.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Target {
-    pub(super) url: String,
+pub(crate) struct Target {
+    pub(crate) url: String,
     secure: bool,
     address: String,
     prefix: String,
 }
 
 impl Target {
-    pub(super) fn all(urls: &[String], access: &Access) -> Result<Vec<Self>, JoinError> {
+    pub(crate) fn all(urls: &[String], access: &Access) -> Result<Vec<Self>, JoinError> {
         urls.iter().map(|url| Self::parse(url, access)).collect()
     }
 
-    pub(super) fn parse(url: &str, access: &Access) -> Result<Self, JoinError> {
+    pub(crate) fn parse(url: &str, access: &Access) -> Result<Self, JoinError> {
         let bad = |why| Err(JoinError::Url { url: url.to_owned(), why });
         let (secure, rest) = match url.split_once("://") {
             Some(("http", rest)) => (false, rest),
@@ -238,7 +238,7 @@ impl Target {
     }
 
     /// The URL of another member of the same group, which has this admin address.
-    pub(super) fn url_of(&self, admin: &str) -> String {
+    pub(crate) fn url_of(&self, admin: &str) -> String {
         format!("{}://{admin}", if self.secure { "https" } else { "http" })
     }
 
@@ -255,7 +255,7 @@ impl Target {
     }
 
     /// Sends one request. Returns the status and the body.
-    pub(super) async fn request(
+    pub(crate) async fn request(
         &self,
         method: &str,
         path: &str,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_keyspace::Buckets;
 use quorate_raft::{GroupId, MemberId};
-use quorate_shard::sharding::{MAX_SHARDS, Moving, Sharding};
+use quorate_shard::catalog::{MAX_SHARDS, Moving, Sharding};
 use serde::{Deserialize, Serialize};
 
 use crate::placer::{Health, Host, Placer, Shard};
@@ -56,8 +56,8 @@ pub(crate) enum Step {
 
 /// One tenant in a survey.
 pub(crate) struct Resharder<'a> {
-    pub(crate) home: GroupId,
-    /// Every member has a replica of the home.
+    pub(crate) primary: GroupId,
+    /// Every member has a replica of the primary group.
     pub(crate) is_default: bool,
     pub(crate) sharding: &'a Sharding,
     /// Its other groups, in ascending order.
@@ -72,7 +72,7 @@ impl Resharder<'_> {
     /// The groups that stay, each with the number of buckets that it should have; `None` for a shard that does not exist yet.
     fn quotas(&self, owned: &BTreeMap<GroupId, Buckets>) -> Vec<(Option<GroupId>, u32)> {
         let wanted = self.sharding.wanted.clamp(1, MAX_SHARDS);
-        let mut kept = if wanted == 1 { vec![self.home] } else { self.others.clone() };
+        let mut kept = if wanted == 1 { vec![self.primary] } else { self.others.clone() };
         kept.sort_by_key(|group| !owned.contains_key(group));
         kept.truncate(wanted);
         kept.sort_unstable();
@@ -82,7 +82,7 @@ impl Resharder<'_> {
 
     /// The number of buckets that have yet to reach their shard.
     pub(crate) fn buckets_left(&self) -> u32 {
-        let owned = self.sharding.buckets(self.home);
+        let owned = self.sharding.buckets(self.primary);
         let has = |group: Option<GroupId>| group.and_then(|group| owned.get(&group)).map_or(0, |set| set.count_ones());
         self.quotas(&owned).into_iter().map(|(group, quota)| quota.saturating_sub(has(group))).sum()
     }
@@ -116,7 +116,7 @@ impl Resharder<'_> {
     }
 
     fn next_move(&self) -> Option<Result<Step, String>> {
-        let owned = self.sharding.buckets(self.home);
+        let owned = self.sharding.buckets(self.primary);
         let quotas = self.quotas(&owned);
         let has = |group: Option<GroupId>| group.and_then(|group| owned.get(&group)).map_or(0, |set| set.count_ones());
         let quota_of = |group| quotas.iter().find(|(kept, _)| *kept == Some(group)).map_or(0, |(_, quota)| *quota);
@@ -136,7 +136,7 @@ impl Resharder<'_> {
 
     /// The members with a replica of a group, if all are up and have it. `None` for the group that all members have.
     fn members_of(&self, group: GroupId) -> Result<Option<Vec<MemberId>>, String> {
-        let Some(shard) = self.shards.get(&group).filter(|_| !self.is_default || group != self.home) else {
+        let Some(shard) = self.shards.get(&group).filter(|_| !self.is_default || group != self.primary) else {
             return Ok(None);
         };
         self.all_up(&shard.placed)?;
@@ -227,16 +227,16 @@ mod tests {
             placed,
             ..Shard::default()
         };
-        let (mut moved, home) = (0, 1);
+        let (mut moved, primary) = (0, 1);
         sharding.wanted = wanted;
         loop {
             let report = Ownership { is_created: true, moves: sharding.moves, ..Ownership::default() };
-            let reports = shards.keys().chain([&home]).map(|group| (*group, report.clone())).collect();
+            let reports = shards.keys().chain([&primary]).map(|group| (*group, report.clone())).collect();
             let others = shards.keys().copied().collect();
             let resharder =
-                Resharder { home, is_default: true, sharding, others, hosts: &hosts, shards, reports: &reports };
+                Resharder { primary, is_default: true, sharding, others, hosts: &hosts, shards, reports: &reports };
             match resharder.next_step() {
-                None => return (sharding.buckets(home).values().map(|set| set.count_ones()).collect(), moved),
+                None => return (sharding.buckets(primary).values().map(|set| set.count_ones()).collect(), moved),
                 Some(Step::Create(members)) => {
                     let (id, first) = (sharding.moves + 1000, sharding.moves % 2 * 3);
                     shards.insert(id, settled(members.unwrap_or_else(|| (first + 1..first + 4).collect())));
@@ -250,7 +250,7 @@ mod tests {
                     moved += open.buckets.len();
                     (sharding.moves, sharding.moving) = (sharding.moves + 1, Some(open));
                 }
-                Some(Step::End) => sharding.end_move(home),
+                Some(Step::End) => sharding.end_move(primary),
                 Some(Step::Delete(group)) => _ = shards.remove(&group),
                 Some(step) => panic!("{step:?}"),
             }
@@ -270,8 +270,16 @@ mod tests {
                 [(2, on(vec![1, 2, 3], vec![1, 2, 3], 400 * MB)), (3, on(vec![1, 4], vec![1], incoming))].into();
             let reports = [1, 2].map(|group| (group, Ownership { is_created: true, ..Ownership::default() })).into();
             let (sharding, others) = (&Sharding { owners: vec![2; MAX_SHARDS], ..Sharding::default() }, vec![2]);
-            Resharder { home: 1, is_default: true, sharding, others, hosts: &hosts, shards: &shards, reports: &reports }
-                .next_step()
+            Resharder {
+                primary: 1,
+                is_default: true,
+                sharding,
+                others,
+                hosts: &hosts,
+                shards: &shards,
+                reports: &reports,
+            }
+            .next_step()
         };
         let using = |used| Host { used: used * MB, ..Host::default() };
         assert_eq!(step(using(300), 0), Some(Step::Place(2, vec![1, 2, 3, 4])));

@@ -1,4 +1,4 @@
-//! Takes the steps that the resharder decides on, on the leader of `default`.
+//! Takes the steps that the resharder decides on, on the leader of the meta group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use quorate_keyspace::{Move, View, steps};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
-use quorate_shard::executor::Executor;
-use quorate_shard::sharding::Moving;
-use quorate_shard::tenants::Tenant;
+use quorate_shard::catalog::{Moving, TenantRecord};
+use quorate_shard::shard::executor::Executor;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde_json::{Value, json};
 
 use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantRequest};
+use crate::cluster::Cluster;
 use crate::placer::Placer;
 use crate::resharder::{Resharder, Step};
-use crate::service::AdminService;
 use crate::shards::Survey;
 
 /// How long the leader of a target may take to ask its replicas.
@@ -27,28 +26,29 @@ fn failed(why: impl ToString) -> ApiError {
 }
 
 /// The record of a group, which may be that of `default`.
-fn record_of(catalog: &Catalog, main: GroupId, group: GroupId) -> Option<Tenant> {
-    if group == main {
-        Some(Tenant::of_default(catalog))
+fn record_of(catalog: &Catalog, meta: GroupId, group: GroupId) -> Option<TenantRecord> {
+    if group == meta {
+        Some(TenantRecord::of_default(catalog))
     } else {
-        catalog.records.get(&group).map(|record| Tenant::decode(record))
+        catalog.records.get(&group).map(|record| TenantRecord::decode(record))
     }
 }
 
 impl Survey {
     /// The tenants that do not have their number of shards, each with its next step.
-    pub(crate) fn resharding(&self) -> Vec<(GroupId, &Tenant, Step, u32)> {
+    pub(crate) fn resharding(&self) -> Vec<(GroupId, &TenantRecord, Step, u32)> {
         let mut others: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
         self.tenants.iter().for_each(|(id, record)| {
-            record.shard_of.into_iter().for_each(|home| others.entry(home).or_default().push(*id))
+            record.shard_of.into_iter().for_each(|primary| others.entry(primary).or_default().push(*id))
         });
-        let tenants = [(&self.main, &self.default)].into_iter().chain(&self.tenants);
+        let tenants = [(&self.meta, &self.default)].into_iter().chain(&self.tenants);
         let tenants = tenants.filter(|(_, tenant)| tenant.shard_of.is_none() && tenant.restoring_on.is_none());
-        let next = |(home, tenant): (&GroupId, &'_ Tenant)| {
-            let (others, Self { hosts, shards, reports, .. }) = (others.get(home).cloned().unwrap_or_default(), self);
+        let next = |(primary, tenant): (&GroupId, &'_ TenantRecord)| {
+            let (others, Self { hosts, shards, reports, .. }) =
+                (others.get(primary).cloned().unwrap_or_default(), self);
             let resharder = Resharder {
-                home: *home,
-                is_default: *home == self.main,
+                primary: *primary,
+                is_default: *primary == self.meta,
                 sharding: &tenant.sharding,
                 others,
                 hosts,
@@ -58,14 +58,15 @@ impl Survey {
             Some((resharder.next_step()?, resharder.buckets_left()))
         };
         tenants
-            .filter_map(|(home, tenant)| next((home, tenant)).map(|(step, left)| (*home, tenant, step, left)))
+            .filter_map(|(primary, tenant)| next((primary, tenant)).map(|(step, left)| (*primary, tenant, step, left)))
             .collect()
     }
 
     /// Names a member that holds a part of a tenant and has a full disk, or else one that is down.
-    fn troubled_member(&self, home: GroupId) -> Option<String> {
-        let own = self.tenants.iter().filter(|(id, record)| record.shard_of.unwrap_or(**id) == home);
-        let holds = |id: MemberId| home == self.main || own.clone().any(|(_, record)| record.number_on(id).is_some());
+    fn troubled_member(&self, primary: GroupId) -> Option<String> {
+        let own = self.tenants.iter().filter(|(id, record)| record.shard_of.unwrap_or(**id) == primary);
+        let holds =
+            |id: MemberId| primary == self.meta || own.clone().any(|(_, record)| record.number_on(id).is_some());
         let troubled = self.hosts.iter().filter(|(id, host)| host.is_disk_full || self.silent.contains(id));
         let (id, host) = troubled.filter(|(id, _)| holds(**id)).min_by_key(|(_, host)| !host.is_disk_full)?;
         Some(format!("member {id} {}", host.trouble()))
@@ -73,7 +74,7 @@ impl Survey {
 
     /// [`Survey::resharding`] for operators.
     pub(crate) fn resharding_views(&self) -> Vec<ReshardingView> {
-        let view = |(home, tenant, step, buckets_left): (GroupId, &Tenant, Step, u32)| {
+        let view = |(primary, tenant, step, buckets_left): (GroupId, &TenantRecord, Step, u32)| {
             let moving = |open: Moving| {
                 format!("moving {} buckets from group {} to group {}", open.buckets.len(), open.from, open.to)
             };
@@ -87,7 +88,7 @@ impl Survey {
                 Step::Wait(why) => format!("waiting: {why}"),
             };
             // Any step may fail or wait because of it.
-            let state = match self.troubled_member(home) {
+            let state = match self.troubled_member(primary) {
                 Some(trouble) if !state.contains(&trouble) => format!("{state}; {trouble}"),
                 _ => state,
             };
@@ -97,33 +98,39 @@ impl Survey {
     }
 }
 
-impl AdminService {
+impl Cluster {
     /// Takes one step for each tenant that needs one. Returns whether any does.
     pub(crate) async fn reshard(&self, survey: &Survey) -> Result<bool, ApiError> {
-        let is_orphan = |record: &Tenant| {
-            record.shard_of.is_some_and(|home| home != survey.main && !survey.tenants.contains_key(&home))
+        let is_orphan = |record: &TenantRecord| {
+            record.shard_of.is_some_and(|primary| primary != survey.meta && !survey.tenants.contains_key(&primary))
         };
         for (group, _) in survey.tenants.iter().filter(|(_, record)| is_orphan(record)) {
             self.change_catalog(|_, _| Ok(CatalogChange::Delete(*group))).await?;
         }
         let steps = survey.resharding();
-        for (home, tenant, step, _) in &steps {
+        for (primary, tenant, step, _) in &steps {
             // One tenant must not keep the others from their steps.
-            if let Err(error) = self.take_step(survey, *home, tenant, step.clone()).await {
+            if let Err(error) = self.take_step(survey, *primary, tenant, step.clone()).await {
                 tracing::debug!(tenant = tenant.name, %error, "cannot reshard now");
             }
         }
         Ok(!steps.is_empty())
     }
 
-    async fn take_step(&self, survey: &Survey, home: GroupId, tenant: &Tenant, step: Step) -> Result<(), ApiError> {
+    async fn take_step(
+        &self,
+        survey: &Survey,
+        primary: GroupId,
+        tenant: &TenantRecord,
+        step: Step,
+    ) -> Result<(), ApiError> {
         let (name, number, mut next) = (&tenant.name, tenant.sharding.moves, tenant.clone());
         // A survey of a former leader, or one that an operator has overtaken, must change nothing.
         let change = async |change: &(dyn Fn(&Catalog) -> CatalogChange + Sync)| {
             let is_current = |catalog: &Catalog| {
-                let is_own = |record: &Tenant| record.shard_of == Some(home);
-                let own = Tenant::all(catalog).into_iter().filter(|(_, record)| is_own(record));
-                record_of(catalog, survey.main, home).as_ref() == Some(tenant)
+                let is_own = |record: &TenantRecord| record.shard_of == Some(primary);
+                let own = TenantRecord::all(catalog).into_iter().filter(|(_, record)| is_own(record));
+                record_of(catalog, survey.meta, primary).as_ref() == Some(tenant)
                     && own.eq(survey.tenants.clone().into_iter().filter(|(_, record)| is_own(record)))
             };
             let changed = self.change_catalog(|catalog, _| {
@@ -140,15 +147,17 @@ impl AdminService {
                     Placer::new(&hosts, &survey.shards).place(members.map_or(tenant.replicas, |all| all.len()), None);
                 let placement: Vec<_> = founders.iter().map(|id| (*id, 0)).collect();
                 founders.first().ok_or(ChangeError::Busy)?;
-                let record = Tenant {
+                let record = TenantRecord {
                     founders,
                     placement,
                     replicas: tenant.replicas,
-                    shard_of: Some(home),
-                    ..Tenant::default()
+                    shard_of: Some(primary),
+                    ..TenantRecord::default()
                 };
-                let named =
-                    |catalog: &Catalog| Tenant { name: format!("{name}:{}", catalog.next_id()), ..record.clone() };
+                let named = |catalog: &Catalog| TenantRecord {
+                    name: format!("{name}:{}", catalog.next_id()),
+                    ..record.clone()
+                };
                 change(&|catalog| CatalogChange::Create(named(catalog).encode())).await
             }
             Step::Place(group, members) => {
@@ -157,19 +166,19 @@ impl AdminService {
                     let number = |id: &MemberId| record.number_on(*id).unwrap_or(catalog.version as u32 + 1);
                     let placement = members.iter().map(|id| (*id, number(id))).collect();
                     let moved_because = "a move of buckets needs both shards on the same members".to_owned();
-                    CatalogChange::Update(group, Tenant { placement, moved_because, ..record.clone() }.encode())
+                    CatalogChange::Update(group, TenantRecord { placement, moved_because, ..record.clone() }.encode())
                 })
                 .await
             }
             Step::Begin(open) => {
                 tracing::info!(tenant = name, open.from, open.to, buckets = open.buckets.len(), "moving buckets");
                 (next.sharding.moves, next.sharding.moving) = (number + 1, Some(open));
-                change(&|_| CatalogChange::Update(home, next.encode())).await
+                change(&|_| CatalogChange::Update(primary, next.encode())).await
             }
             Step::Release(open) => {
                 // Otherwise their clients would wait until they know the target.
                 self.until_members_follow("").await?;
-                let is_first = !tenant.sharding.buckets(home).contains_key(&open.to);
+                let is_first = !tenant.sharding.buckets(primary).contains_key(&open.to);
                 let release = steps::Step::Release(Move { number, to: open.to, buckets: open.set(), is_first });
                 self.executor_of(open.from)?.step(&release).await.map(drop).map_err(failed)
             }
@@ -177,15 +186,15 @@ impl AdminService {
                 let (leader, request) =
                     (survey.leader_of(open.to), Request::Shards(ShardRequest::Settle { group: open.to, number }));
                 let left = match leader.ok_or(ChangeError::Busy)? {
-                    leader if leader == self.cluster()?.1.group().member_id() => self.here(request).await?,
+                    leader if leader == self.meta()?.group().member_id() => self.settle(open.to, number).await?,
                     leader => self.ask(leader, &request, SETTLE_TIMEOUT).await?,
                 };
                 (left == json!([])).then_some(()).ok_or(ChangeError::Busy)?;
                 self.executor_of(open.from)?.step(&steps::Step::Drop(number)).await.map(drop).map_err(failed)
             }
             Step::End => {
-                next.sharding.end_move(home);
-                change(&|_| CatalogChange::Update(home, next.encode())).await
+                next.sharding.end_move(primary);
+                change(&|_| CatalogChange::Update(primary, next.encode())).await
             }
             Step::Delete(group) => {
                 // No member should still send requests to it.
@@ -197,11 +206,10 @@ impl AdminService {
     }
 
     fn executor_of(&self, group: GroupId) -> Result<Arc<Executor>, ApiError> {
-        let (process, main) = self.cluster()?;
-        let record = record_of(&main.group().catalog(), main.group().id(), group);
-        let open = record.and_then(|record| process.tenants.open.get(&record.name));
-        let executor = open.as_deref().unwrap_or(process).router().map(|router| router.main().clone());
-        Ok(executor.filter(|executor| executor.group().id() == group).ok_or(ChangeError::Busy)?)
+        let meta = self.meta()?.group();
+        let open =
+            record_of(&meta.catalog(), meta.id(), group).and_then(|record| self.member.tenants.shard(&record.name));
+        Ok(open.filter(|(_, shard)| shard.id() == group).ok_or(ChangeError::Busy)?.1.executor().clone())
     }
 
     /// Answers [`ShardRequest::Settle`].
@@ -216,8 +224,8 @@ impl AdminService {
     }
 
     /// Checks that a tenant with one shard can get more. `force`: whatever its clients have sent lately.
-    pub(crate) async fn check_split(&self, home: GroupId, name: &str, force: bool) -> Result<(), ApiError> {
-        let settings = self.executor_of(home)?.engine().known(|view| view.settings().clone());
+    pub(crate) async fn check_split(&self, primary: GroupId, name: &str, force: bool) -> Result<(), ApiError> {
+        let settings = self.executor_of(primary)?.engine().known(|view| view.settings().clone());
         if settings.get(quorate_keyspace::Setting::ChangeLog) != 0 {
             let message = format!(
                 "{name} has a change log, which several shards cannot continue: its replicas, its readers and its archive would stop"

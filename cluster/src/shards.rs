@@ -1,17 +1,16 @@
-//! Runs the placer on the leader of `default`, and answers requests about shards.
+//! Runs the placer on the leader of the meta group, and answers requests about shards.
 //!
 //! The leader surveys the members, and writes new placements into the catalog. Each shard's leader then changes its membership
 //! (`raft/src/group/dependents.rs`), and each member opens or deletes its replica (`src/node/replicas.rs`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_keyspace::View;
-use quorate_raft::{Catalog, CatalogChange, ChangeError, Group, GroupId, MemberId, Role, Trouble};
-use quorate_shard::process::ProcessCx;
-use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, Role, Trouble};
+use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
+use quorate_shard::shard::executor::Executor;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
@@ -19,15 +18,15 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{ApiError, HostView, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView};
+use crate::cluster::Cluster;
 use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting};
 use crate::resharder::Ownership;
-use crate::service::{AdminService, progress_view};
 
 /// The pause between two rounds while replicas move, and at other times.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
 const CALM_PAUSE: Duration = Duration::from_secs(2);
 /// How long a member may take to report.
-pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to transfer leaderships.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member gets no replica and no leadership until it has served for this time.
@@ -76,10 +75,10 @@ struct Listed {
 /// The cluster at one moment.
 pub(crate) struct Survey {
     catalog: Catalog,
-    /// The first group of `default`, and its record.
-    pub(crate) main: GroupId,
-    pub(crate) default: Tenant,
-    pub(crate) tenants: BTreeMap<GroupId, Tenant>,
+    /// The meta group, which is the primary group of `default`, and its record.
+    pub(crate) meta: GroupId,
+    pub(crate) default: TenantRecord,
+    pub(crate) tenants: BTreeMap<GroupId, TenantRecord>,
     pub(crate) reports: BTreeMap<GroupId, Ownership>,
     leads: BTreeMap<GroupId, (MemberId, Lead)>,
     /// The members that have not reported.
@@ -88,15 +87,14 @@ pub(crate) struct Survey {
     pub(crate) shards: BTreeMap<GroupId, Shard>,
 }
 
-async fn lead_of(tenant: &ProcessCx) -> Option<Lead> {
-    let executor = tenant.router()?.main();
+async fn lead_of(executor: &Executor) -> Option<Lead> {
     let status = executor.group().is_leader().then(|| executor.group().status())?.await;
     let listed = |member: &quorate_raft::MemberStatus| Listed {
         member: member.id,
         votes: member.voter,
-        is_wanted: member.member.wants_vote || tenant.tenant.is_none(),
+        is_wanted: member.member.wants_vote || !executor.group().is_dependent(),
         lacks_disk: !member.voter && member.trouble == Some(Trouble::NoRoom),
-        progress: member.snapshot.map(progress_view),
+        progress: member.snapshot.map(Into::into),
     };
     (status.role == Role::Leader).then(|| Lead {
         group: executor.group().id(),
@@ -108,14 +106,14 @@ async fn lead_of(tenant: &ProcessCx) -> Option<Lead> {
     })
 }
 
-impl AdminService {
+impl Cluster {
     /// Answers a request on this member.
-    pub(crate) async fn answer_shards(&self, request: ShardRequest) -> Result<Value, ApiError> {
+    pub async fn answer_shards(&self, request: ShardRequest) -> Result<Value, ApiError> {
         match request {
             ShardRequest::Report => Ok(json!(self.report_shards().await)),
             ShardRequest::Lead { moves } => {
-                let (_, main) = self.cluster()?;
-                let groups: Vec<_> = moves.iter().filter_map(|(id, to)| Some((main.node().group(*id)?, *to))).collect();
+                let meta = self.meta()?;
+                let groups: Vec<_> = moves.iter().filter_map(|(id, to)| Some((meta.node().group(*id)?, *to))).collect();
                 // The next survey shows what has failed.
                 join_all(groups.iter().map(|(group, to)| group.transfer(Some(*to))).collect::<Vec<_>>()).await;
                 Ok(Value::Null)
@@ -124,7 +122,7 @@ impl AdminService {
             ShardRequest::List => Ok(json!(self.survey().await?.view())),
             ShardRequest::Drain { id, drains } => {
                 self.supports_tenants()?;
-                let members = self.cluster()?.1.group().members();
+                let members = self.meta()?.group().members();
                 self.change_catalog(|catalog, voters| {
                     members.iter().find(|(member, ..)| *member == id).ok_or(ChangeError::NoSuchMember(id))?;
                     if drains {
@@ -140,34 +138,36 @@ impl AdminService {
     }
 
     async fn report_shards(&self) -> Report {
-        let local = self.backend().local();
-        let Some(process) = local.process() else { return Report::default() };
-        let (tenants, mut leads, mut unsaved) = (process.tenants.open.all(), Vec::new(), Vec::new());
-        for tenant in [process].into_iter().chain(tenants.iter().map(Arc::as_ref)).collect::<Vec<_>>() {
-            leads.extend(lead_of(tenant).await);
-            let group = tenant.router().map(|router| router.main().group());
-            unsaved.extend(group.filter(|group| group.lacks_room_for_checkpoint()).map(Group::id));
+        let (member, meta, mut leads, mut unsaved) = (&self.member, self.meta().ok(), Vec::new(), Vec::new());
+        for shard in member.tenants.all().iter().flat_map(|tenant| tenant.shards()).collect::<Vec<_>>() {
+            leads.extend(lead_of(shard.executor()).await);
+            if shard.group().lacks_room_for_checkpoint() {
+                unsaved.push(shard.id());
+            }
         }
-        let disk_hangs = self.backend().status().await.disk_hangs.is_some();
-        let with_policy = local.main().filter(|main| main.engine().has_policy());
-        let evictable = with_policy.map_or(0, |main| main.engine().with(View::footprint));
+        let is_fit = match meta {
+            Some(meta) => meta.node().has_room() && meta.group().status().await.disk_hangs.is_none(),
+            None => false,
+        };
+        let with_policy = meta.filter(|meta| meta.engine().has_policy());
+        let evictable = with_policy.map_or(0, |meta| meta.engine().with(View::footprint));
         Report {
-            zone: process.settings.zone().map(|zone| zone.to_string()),
-            is_fit: local.main().is_some_and(|main| main.node().has_room()) && !disk_hangs && !self.stopping(),
-            is_disk_full: local.main().is_some_and(|main| main.node().is_disk_full()),
+            zone: member.settings.zone().map(|zone| zone.to_string()),
+            is_fit: is_fit && !member.roster.is_stopping(),
+            is_disk_full: meta.is_some_and(|meta| meta.node().is_disk_full()),
             unsaved,
-            used: process.metrics.all_allocated_bytes().saturating_sub(evictable),
+            used: member.metrics.all_allocated_bytes().saturating_sub(evictable),
             evictable,
-            limit: process.settings.maxmemory(),
-            priority: process.settings.leader_priority(),
+            limit: member.settings.maxmemory(),
+            priority: member.settings.leader_priority(),
             leads,
         }
     }
 
     /// Asks all voters for their reports. Leader only.
     pub(crate) async fn survey(&self) -> Result<Survey, ApiError> {
-        let (process, main) = self.cluster()?;
-        let (group, request) = (main.group(), Request::Shards(ShardRequest::Report));
+        let (member, meta) = (&self.member, self.meta()?);
+        let (group, request) = (meta.group(), Request::Shards(ShardRequest::Report));
         let term = group.leading_term().ok_or_else(ApiError::not_leader)?;
         let (catalog, voters) = (group.catalog(), group.voters());
         let ask = async |id: &MemberId| match *id == group.member_id() {
@@ -176,7 +176,7 @@ impl AdminService {
         };
         let reports: Vec<Option<Report>> = join_all(voters.iter().map(ask).collect::<Vec<_>>()).await;
 
-        let (default, tenants) = (Tenant::of_default(&catalog), Tenant::all(&catalog));
+        let (default, tenants) = (TenantRecord::of_default(&catalog), TenantRecord::all(&catalog));
         let moves = tenants.values().chain([&default]).filter_map(|tenant| tenant.sharding.moving.as_ref());
         let targets: Vec<GroupId> = moves.map(|open| open.to).collect();
         let (now, mut sightings) = (Instant::now(), self.sightings.lock());
@@ -202,7 +202,7 @@ impl AdminService {
             // Only a move repeats a failed checkpoint at once. The failure of another one may be long ago.
             let is_disk_full = is_disk_full || unsaved.iter().any(|group| targets.contains(group));
             seen.unfit_at = if is_fit { seen.unfit_at } else { Some(now) };
-            let health = match process.settings.replace_after() {
+            let health = match member.settings.replace_after() {
                 Some(limit) if now - seen.answered_at >= limit => Health::Lost,
                 _ if seen.unfit_at.is_some_and(|at| now - at < PROBATION) => Health::Down,
                 _ => Health::Up,
@@ -222,8 +222,8 @@ impl AdminService {
         let replicas: BTreeMap<_, _> =
             tenants.iter().chain([(&group.id(), &default)]).map(|(id, one)| (*id, one.replicas)).collect();
         // The placer goes by the number of replicas of a shard's tenant.
-        let with_replicas = |one: &Tenant| Tenant {
-            replicas: one.shard_of.and_then(|home| replicas.get(&home).copied()).unwrap_or(one.replicas),
+        let with_replicas = |one: &TenantRecord| TenantRecord {
+            replicas: one.shard_of.and_then(|primary| replicas.get(&primary).copied()).unwrap_or(one.replicas),
             ..one.clone()
         };
         let shards = tenants
@@ -231,8 +231,8 @@ impl AdminService {
             .map(|(group, tenant)| (*group, shard_of(&with_replicas(tenant), leads.get(group))))
             .collect();
         let reports = leads.iter().map(|(group, (_, lead))| (*group, lead.ownership.clone())).collect();
-        let mut survey = Survey { catalog, main: group.id(), default, tenants, reports, leads, silent, hosts, shards };
-        let busy: Vec<GroupId> = survey.resharding().into_iter().map(|(home, ..)| home).collect();
+        let mut survey = Survey { catalog, meta: group.id(), default, tenants, reports, leads, silent, hosts, shards };
+        let busy: Vec<GroupId> = survey.resharding().into_iter().map(|(primary, ..)| primary).collect();
         for (group, shard) in &mut survey.shards {
             shard.is_pinned = busy.contains(&survey.tenants[group].shard_of.unwrap_or(*group));
             shard.wanted = shard.wanted.max(if shard.is_pinned { shard.placed.len() } else { 0 });
@@ -241,11 +241,8 @@ impl AdminService {
     }
 
     /// Runs the placer whenever this member leads a cluster with tenants.
-    pub async fn place_shards(self: Arc<Self>) {
-        let Some(group) = self.backend().local().process().and_then(ProcessCx::router).map(|all| all.main().group())
-        else {
-            return;
-        };
+    pub async fn place_shards(&self) {
+        let Some(group) = self.member.meta().map(|meta| meta.group()) else { return };
         loop {
             group
                 .catalog_changed()
@@ -288,10 +285,10 @@ impl AdminService {
         for (group, to) in leaders {
             by_leader.entry(survey.leads[&group].0).or_default().push((group, to));
         }
-        let me = self.cluster()?.1.group().member_id();
-        let transfer = async |(leader, moves)| match (leader == me, Request::Shards(ShardRequest::Lead { moves })) {
-            (true, request) => self.here(request).await,
-            (false, request) => self.ask(leader, &request, TRANSFER_TIMEOUT).await,
+        let me = self.meta()?.group().member_id();
+        let transfer = async |(leader, moves)| match (leader == me, ShardRequest::Lead { moves }) {
+            (true, request) => self.answer_shards(request).await,
+            (false, request) => self.ask(leader, &Request::Shards(request), TRANSFER_TIMEOUT).await,
         };
         join_all(by_leader.into_iter().map(transfer).collect::<Vec<_>>()).await;
         let is_resharding = self.reshard(&survey).await?;
@@ -303,7 +300,7 @@ impl AdminService {
 
 /// All tenants count, not only those on the member: a replica that leaves another drained member may need this one.
 fn check_drain(catalog: &Catalog, others: usize) -> Result<(), ApiError> {
-    let mut tenants = Tenant::all(catalog).into_values();
+    let mut tenants = TenantRecord::all(catalog).into_values();
     let why = match tenants.find(|tenant| tenant.placement.len().min(tenant.replicas) > others) {
         Some(tenant) => format!(
             "the tenant {} has {} replicas, but only {others} other members could hold them",
@@ -316,7 +313,7 @@ fn check_drain(catalog: &Catalog, others: usize) -> Result<(), ApiError> {
     Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add a member first"))
 }
 
-fn shard_of(tenant: &Tenant, lead: Option<&(MemberId, Lead)>) -> Shard {
+fn shard_of(tenant: &TenantRecord, lead: Option<&(MemberId, Lead)>) -> Shard {
     let placed: Vec<MemberId> = tenant.placement.iter().map(|(id, _)| *id).collect();
     let Some((leader, lead)) = lead.filter(|_| tenant.restoring_on.is_none()) else {
         return Shard { wanted: tenant.replicas, placed, ..Shard::default() };
@@ -342,8 +339,8 @@ impl Survey {
 
     fn view(&self) -> ShardsView {
         let stuck = Placer::new(&self.hosts, &self.shards).plan().stuck;
-        let main = self.leads.keys().next().filter(|group| !self.catalog.allocated().contains(group));
-        let all = main.map(|group| (group, &self.default)).into_iter().chain(&self.tenants);
+        let meta = self.leads.keys().next().filter(|group| !self.catalog.allocated().contains(group));
+        let all = meta.map(|group| (group, &self.default)).into_iter().chain(&self.tenants);
         let mut shards: Vec<ShardView> =
             all.map(|(group, tenant)| self.shard_view(*group, tenant, stuck.get(group))).collect();
         let name_of = |shard: &ShardView| shard.tenant.split(':').next().unwrap_or_default().to_owned();
@@ -370,7 +367,7 @@ impl Survey {
         ShardsView { members: self.hosts.iter().map(member).collect(), shards, resharding: self.resharding_views() }
     }
 
-    fn shard_view(&self, group: GroupId, tenant: &Tenant, stuck: Option<&String>) -> ShardView {
+    fn shard_view(&self, group: GroupId, tenant: &TenantRecord, stuck: Option<&String>) -> ShardView {
         let (lead, is_default) = (self.leads.get(&group), tenant.name == DEFAULT_TENANT);
         let listed = |id| lead.and_then(|(_, lead)| lead.replicas.iter().find(|listed| listed.member == id));
         let mut ids: Vec<MemberId> = tenant.placement.iter().map(|(id, _)| *id).collect();
@@ -398,8 +395,8 @@ impl Survey {
             None if replicas.iter().any(|replica| replica.state == "down") => ("degraded", None),
             None => ("ok", None),
         };
-        let home = tenant.shard_of.unwrap_or(group);
-        let owned = self.tenants.get(&home).unwrap_or(&self.default).sharding.buckets(home);
+        let primary = tenant.shard_of.unwrap_or(group);
+        let owned = self.tenants.get(&primary).unwrap_or(&self.default).sharding.buckets(primary);
         ShardView {
             buckets: owned.get(&group).map_or(0, |buckets| buckets.count_ones()),
             group,

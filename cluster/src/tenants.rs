@@ -1,26 +1,25 @@
-//! Creates, changes, lists and deletes tenants. The leader of `default` changes the catalog, and each member then opens or
+//! Creates, changes, lists and deletes tenants. The leader of the meta group changes the catalog, and each member then opens or
 //! closes them (`src/node/tenants.rs`).
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_common::acl::digest;
 use quorate_common::config::Settings;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{View, encode_setting_unit, level};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
-use quorate_shard::executor::{ExecError, Executor, Router, Unit};
-use quorate_shard::process::ProcessCx;
-use quorate_shard::sharding::{MAX_SHARDS, Sharding};
-use quorate_shard::tenants::{DEFAULT_TENANT, MAX_TENANTS, Tenant, check_name};
+use quorate_shard::catalog::{DEFAULT_TENANT, MAX_SHARDS, MAX_TENANTS, Sharding, TenantRecord, check_name};
+use quorate_shard::member::Member;
+use quorate_shard::shard::executor::ExecError;
+use quorate_shard::tenant::Router;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::api::{ApiError, Request, TenantOptions, TenantRequest, TenantView};
-use crate::inventory::open_tenants;
+use crate::cluster::Cluster;
 use crate::placer::Placer;
-use crate::service::AdminService;
 use crate::shards::Survey;
 
 /// How long the leader waits for a new tenant's first entries.
@@ -35,42 +34,42 @@ fn refused(status: u16, code: &str, message: String) -> ApiError {
 }
 
 /// The error for a name that no tenant has.
-pub(crate) fn no_such_tenant(name: &str) -> ApiError {
+pub fn no_such_tenant(name: &str) -> ApiError {
     let hint = "nothing was changed: 'quorate tenant list' shows the tenants";
     ApiError::new(404, "no_such_tenant", format!("there is no tenant {name:.80?}"), hint)
 }
 
-fn find(catalog: &Catalog, name: &str) -> Result<(GroupId, Tenant), ApiError> {
+fn find(catalog: &Catalog, name: &str) -> Result<(GroupId, TenantRecord), ApiError> {
     if name == DEFAULT_TENANT {
         let message = "the tenant 'default' cannot be deleted, and has no quota, port, TLS or MIGRATE option";
         let hint = "nothing was changed: it uses the members' settings, such as maxmemory and port";
         return Err(ApiError::new(409, "refused", message, hint));
     }
-    let is_named = |tenant: &Tenant| tenant.name == name && tenant.shard_of.is_none();
-    Tenant::all(catalog).into_iter().find(|(_, tenant)| is_named(tenant)).ok_or_else(|| no_such_tenant(name))
+    let is_named = |tenant: &TenantRecord| tenant.name == name && tenant.shard_of.is_none();
+    TenantRecord::all(catalog).into_iter().find(|(_, tenant)| is_named(tenant)).ok_or_else(|| no_such_tenant(name))
 }
 
 /// The same for a change with these options. `default` has a record only for its shards.
 fn find_for(
     catalog: &Catalog,
-    main: GroupId,
+    meta: GroupId,
     name: &str,
     options: &TenantOptions,
-) -> Result<(GroupId, Tenant), ApiError> {
+) -> Result<(GroupId, TenantRecord), ApiError> {
     let TenantOptions { maxmemory, port, tls, allow_migrate, .. } = *options;
     match name == DEFAULT_TENANT && (maxmemory, port, tls, allow_migrate) == (None, None, None, None) {
-        true => Ok((main, Tenant::of_default(catalog))),
+        true => Ok((meta, TenantRecord::of_default(catalog))),
         false => find(catalog, name),
     }
 }
 
 /// Checks the number of groups that the cluster would have with this new or changed tenant. Shards count before they exist.
-fn check_groups(catalog: &Catalog, tenant: &Tenant) -> Result<(), ApiError> {
-    let groups = |tenant: &Tenant| {
+fn check_groups(catalog: &Catalog, tenant: &TenantRecord) -> Result<(), ApiError> {
+    let groups = |tenant: &TenantRecord| {
         let shards = Some(tenant.sharding.wanted).filter(|shards| *shards > 1).unwrap_or(0);
         usize::from(tenant.name != DEFAULT_TENANT) + shards
     };
-    let all = Tenant::all(catalog).into_values().chain([Tenant::of_default(catalog)]);
+    let all = TenantRecord::all(catalog).into_values().chain([TenantRecord::of_default(catalog)]);
     let others: usize =
         all.filter(|one| one.shard_of.is_none() && one.name != tenant.name).map(|one| groups(&one)).sum();
     if others + groups(tenant) > MAX_TENANTS {
@@ -81,7 +80,7 @@ fn check_groups(catalog: &Catalog, tenant: &Tenant) -> Result<(), ApiError> {
 }
 
 /// Returns the record with the options, unless one of them is invalid.
-fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
+fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, ApiError> {
     let invalid = |why: String| Err(refused(400, "bad_request", why));
     if options.maxmemory_policy.as_ref().is_some_and(|policy| !POLICIES.contains(&policy.as_str())) {
         return invalid(format!("the eviction policy must be one of {}", POLICIES.join(", ")));
@@ -98,7 +97,7 @@ fn amend(tenant: Tenant, options: &TenantOptions) -> Result<Tenant, ApiError> {
     if options.shards.is_some_and(|shards| !(1..=MAX_SHARDS).contains(&shards)) {
         return invalid(format!("a tenant has 1 to {MAX_SHARDS} shards"));
     }
-    Ok(Tenant {
+    Ok(TenantRecord {
         sharding: Sharding { wanted: options.shards.unwrap_or(tenant.sharding.wanted), ..tenant.sharding },
         replicas: options.replicas.unwrap_or(tenant.replicas),
         maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
@@ -120,7 +119,7 @@ fn check_replicas(options: &TenantOptions, catalog: &Catalog, voters: &[MemberId
 }
 
 /// Checks that this member could open a tenant's port. `is_new`: the tenant does not have that port yet.
-async fn probe(settings: &Settings, tenant: &Tenant, is_new: bool) -> Result<(), String> {
+async fn probe(settings: &Settings, tenant: &TenantRecord, is_new: bool) -> Result<(), String> {
     if tenant.tls && settings.tls_cert_file().is_none() {
         return Err("it has no 'tls-cert-file'".to_owned());
     }
@@ -137,30 +136,22 @@ async fn probe(settings: &Settings, tenant: &Tenant, is_new: bool) -> Result<(),
     Ok(())
 }
 
-fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
-    let executor =
-        open.and_then(|open| open.router()).map(|router| router.main()).filter(|main| main.group().id() == id);
+/// The view of a tenant, or of a shard as if it were one.
+fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
+    let (open, shard) = member.tenants.shard(&tenant.name).filter(|(_, shard)| shard.id() == id).unzip();
+    let executor = shard.as_ref().map(|shard| shard.executor());
     let leader = executor.and_then(|executor| executor.group().leader()).map(|(id, _)| id);
-    let router = open.and_then(ProcessCx::router).filter(|_| executor.is_some());
-    let groups = if tenant.shard_of.is_some() {
-        executor.into_iter().cloned().collect()
-    } else {
-        router.map_or_else(Vec::new, Router::groups)
-    };
+    let whole = open.as_ref().filter(|_| tenant.shard_of.is_none());
+    let router = whole.and_then(|whole| whole.router());
+    let groups = router.map_or_else(|| executor.into_iter().cloned().collect(), Router::groups);
     let total = |of: fn(&View) -> u64| groups.iter().map(|group| group.engine().known(of)).sum();
-    let routes = router.and_then(Router::routes).filter(|_| tenant.shard_of.is_none());
-    let has_shard_without_leader = routes.is_some_and(|routes| !routes.have_leaders());
+    let has_shard_without_leader = router.and_then(Router::routes).is_some_and(|routes| !routes.have_leaders());
+    let lacks_users = whole.is_some_and(|whole| tenant.name != DEFAULT_TENANT && whole.users.version() == 0);
     let state = match () {
         () if tenant.restoring_on.is_some() => "restoring",
         // Its creation was interrupted, unless it is still running.
-        () if leader.is_some()
-            && open.is_some_and(|open| {
-                open.tenant.is_some() && open.shard_of().is_none() && open.users.version() == 0
-            }) =>
-        {
-            "no password"
-        }
-        () if executor.is_none() || open.is_none_or(|open| open.ready().is_none()) => "loading",
+        () if leader.is_some() && lacks_users => "no password",
+        () if executor.is_none() || whole.is_some_and(|whole| whole.ready().is_none()) => "loading",
         () if leader.is_none() || has_shard_without_leader => "no leader",
         () => "ok",
     };
@@ -182,80 +173,70 @@ fn view(id: GroupId, tenant: Tenant, open: Option<&ProcessCx>) -> TenantView {
     }
 }
 
-/// All tenants as a member sees them, `default` first.
-pub(crate) fn list(process: &ProcessCx) -> Vec<TenantView> {
-    list_where(process, |tenant| tenant.shard_of.is_none())
-}
+impl Cluster {
+    /// All tenants as this member sees them, `default` first.
+    pub fn tenants(&self) -> Vec<TenantView> {
+        self.list_where(|record, _| record.shard_of.is_none())
+    }
 
-/// The same with each further shard, as if it were a tenant.
-pub(crate) fn list_groups(process: &ProcessCx) -> Vec<TenantView> {
-    list_where(process, |_| true)
-}
+    /// The same with each shard that is not primary, as if it were a tenant. Leaves out those of deleted tenants.
+    pub fn tenants_and_shards(&self) -> Vec<TenantView> {
+        self.list_where(|record, all| record.shard_of.is_none_or(|primary| all.contains_key(&primary)))
+    }
 
-fn list_where(process: &ProcessCx, is_listed: fn(&Tenant) -> bool) -> Vec<TenantView> {
-    let Some(main) = process.router().map(|router| router.main().group()) else { return Vec::new() };
-    let mut tenants: Vec<_> =
-        Tenant::all(&main.catalog()).into_iter().filter(|(_, tenant)| is_listed(tenant)).collect();
-    tenants.sort_by(|a, b| a.1.name.cmp(&b.1.name));
-    let default = Tenant::of_default(&main.catalog());
-    let others = tenants.into_iter().map(|(id, tenant)| {
-        let open = process.tenants.open.get(&tenant.name);
-        view(id, tenant, open.as_deref())
-    });
-    [view(main.id(), default, Some(process))].into_iter().chain(others).collect()
-}
-
-impl AdminService {
-    pub(crate) fn cluster(&self) -> Result<(&ProcessCx, &Executor), ApiError> {
-        let local = self.backend().local();
-        let loading = || ApiError::new(503, "loading", "this member is still loading its data", "try again");
-        local.process().zip(local.main()).ok_or_else(loading)
+    fn list_where(&self, is_listed: fn(&TenantRecord, &BTreeMap<GroupId, TenantRecord>) -> bool) -> Vec<TenantView> {
+        let Some(meta) = self.member.meta().map(|meta| meta.group()) else { return Vec::new() };
+        let catalog = meta.catalog();
+        let mut all = TenantRecord::all(&catalog);
+        all.insert(meta.id(), TenantRecord::of_default(&catalog));
+        let mut listed: Vec<_> = all.iter().filter(|(_, record)| is_listed(record, &all)).collect();
+        listed.sort_by_key(|(id, record)| (**id != meta.id(), &record.name));
+        listed.into_iter().map(|(id, record)| view(&self.member, *id, record.clone())).collect()
     }
 
     /// Call this before a request goes to the leader too, because an older one would not understand it.
-    pub(crate) fn supports_tenants(&self) -> Result<(), ApiError> {
+    pub fn supports_tenants(&self) -> Result<(), ApiError> {
         let hint = "nothing was changed: upgrade all members, and check that all of them run";
         let too_old = || ApiError::new(409, "too_old", "not all members run a version that supports tenants", hint);
-        (self.cluster()?.1.engine().level() >= level::TENANTS).then_some(()).ok_or_else(too_old)
+        (self.meta()?.engine().level() >= level::TENANTS).then_some(()).ok_or_else(too_old)
     }
 
     /// Answers a request on this member.
-    pub(crate) async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
-        let (process, main) = self.cluster()?;
+    pub async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
+        let (member, meta) = (&self.member, self.meta()?);
         match request {
-            TenantRequest::List => Ok(json!({ "tenants": list(process) })),
+            TenantRequest::List => Ok(json!({ "tenants": self.tenants() })),
             TenantRequest::Probe { tenant, is_new } => {
-                let failed = |why| format!("member {} cannot open the tenant's port: {why}", main.group().member_id());
+                let failed = |why| format!("member {} cannot open the tenant's port: {why}", meta.group().member_id());
                 let hint = "nothing was changed: choose another port; members on one machine need different values of \
                             'tenant-port-offset'";
-                let probed = probe(&process.settings, &tenant, is_new).await;
+                let probed = probe(&member.settings, &tenant, is_new).await;
                 probed.map(|()| Value::Null).map_err(|why| ApiError::new(409, "bad_port", failed(why), hint))
             }
             TenantRequest::Follow { version, name } => {
-                let _ = timeout(FOLLOW_TIMEOUT, process.tenants.until_followed(version, &name)).await;
+                let _ = timeout(FOLLOW_TIMEOUT, member.tenants.until_followed(version, &name)).await;
                 Ok(Value::Null)
             }
             TenantRequest::CrossSlot { name } => {
-                let tenant = process.tenants.open.get(&name);
-                let metrics =
-                    tenant.as_deref().or((name == DEFAULT_TENANT).then_some(process)).map(|tenant| &tenant.metrics);
-                Ok(json!(metrics.map(|metrics| metrics.cross_slot.recent(process.env.wall_ms()))))
+                let tenant = member.tenants.get(&name);
+                Ok(json!(tenant.map(|tenant| tenant.metrics.cross_slot.recent(member.env.wall_ms()))))
             }
-            TenantRequest::Activity { name } => Ok(self.activity.of_tenant(process, &name)),
+            // The admin service answers this.
+            TenantRequest::Activity { name } => Err(no_such_tenant(&name)),
             TenantRequest::Create { name, options } => {
                 self.add_tenant(&name, &options, None).await?;
-                let generated = options.password.is_none().then(|| generate_password(process));
+                let generated = options.password.is_none().then(|| generate_password(member));
                 let options = TenantOptions { password: options.password.or(generated.clone()), ..options };
                 self.configure(&name, &options).await?;
                 self.report(&name, generated).await
             }
-            TenantRequest::Reserve { name, options, member } => {
-                Ok(json!({ "group": self.add_tenant(&name, &options, Some(member)).await? }))
+            TenantRequest::Reserve { name, options, member: id } => {
+                Ok(json!({ "group": self.add_tenant(&name, &options, Some(id)).await? }))
             }
             TenantRequest::Activate { group, name } => {
                 self.change_catalog(|catalog, _| match find(catalog, &name)? {
                     (id, tenant) if id == group => {
-                        Ok(CatalogChange::Update(id, Tenant { restoring_on: None, ..tenant }.encode()))
+                        Ok(CatalogChange::Update(id, TenantRecord { restoring_on: None, ..tenant }.encode()))
                     }
                     _ => Err(no_such_tenant(&name)),
                 })
@@ -263,29 +244,24 @@ impl AdminService {
                 self.report(&name, None).await
             }
             TenantRequest::Set { name, options } => {
-                main.group().read_index().await?;
-                let (home, before) = find_for(&main.group().catalog(), main.group().id(), &name, &options)?;
+                meta.group().read_index().await?;
+                let (primary, before) = find_for(&meta.group().catalog(), meta.group().id(), &name, &options)?;
                 let wanted = amend(before.clone(), &options)?;
                 if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
-                    self.check_split(home, &name, options.force == Some(true)).await?;
+                    self.check_split(primary, &name, options.force == Some(true)).await?;
                 }
                 if (wanted.port, wanted.tls) != (before.port, before.tls) {
                     self.check_port(&wanted, wanted.port != before.port).await?;
                 }
                 self.change_catalog(|catalog, voters| {
                     check_replicas(&options, catalog, &voters)?;
-                    let (id, tenant) = find_for(catalog, main.group().id(), &name, &options)?;
+                    let (id, tenant) = find_for(catalog, meta.group().id(), &name, &options)?;
                     let tenant = amend(tenant, &options)?;
                     check_groups(catalog, &tenant)?;
                     check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
                 })
                 .await?;
                 self.configure(&name, &options).await?;
-                // The catalog has neither of these, so the other members record no event.
-                let policy = options.maxmemory_policy.map(|policy| format!("eviction policy {policy}"));
-                for change in policy.into_iter().chain(options.password.map(|_| "new password".to_owned())) {
-                    self.activity.tenant_events.record(process.env.wall_ms(), &name, format!("was changed: {change}"));
-                }
                 self.report(&name, None).await
             }
             TenantRequest::Delete { name, group } => {
@@ -301,24 +277,6 @@ impl AdminService {
         }
     }
 
-    /// Computes a change from the latest catalog and the voters, and commits it. Returns the catalog before it. No member is
-    /// added or removed meanwhile.
-    pub(crate) async fn change_catalog(
-        &self,
-        change: impl FnOnce(&Catalog, Vec<MemberId>) -> Result<CatalogChange, ApiError>,
-    ) -> Result<Catalog, ApiError> {
-        let group = self.cluster()?.1.group();
-        group.read_index().await?;
-        let _kept = group.keep_members().await?;
-        let catalog = group.catalog();
-        match group.change_catalog(catalog.version, change(&catalog, group.voters())?).await {
-            Err(ChangeError::Unknown(why)) => {
-                Err(ApiError::new(504, "unknown_outcome", why, "the change may have taken effect: list the tenants"))
-            }
-            changed => Ok(changed.map(|()| catalog)?),
-        }
-    }
-
     /// Adds a tenant to the catalog, and returns its group.
     async fn add_tenant(
         &self,
@@ -326,9 +284,9 @@ impl AdminService {
         options: &TenantOptions,
         restoring_on: Option<MemberId>,
     ) -> Result<GroupId, ApiError> {
-        let (process, main) = self.cluster()?;
-        let check = |catalog: &Catalog, tenant: &Tenant| {
-            let is_reserved = name == DEFAULT_TENANT || *process.settings.sentinel_master_name() == *name;
+        let (member, meta) = (&self.member, self.meta()?);
+        let check = |catalog: &Catalog, tenant: &TenantRecord| {
+            let is_reserved = name == DEFAULT_TENANT || *member.settings.sentinel_master_name() == *name;
             if is_reserved || find(catalog, name).is_ok() {
                 return Err(refused(409, "tenant_exists", format!("the name {name} is in use")));
             }
@@ -336,10 +294,10 @@ impl AdminService {
             check_unique_port(catalog, tenant)
         };
         check_name(name).map_err(|why| refused(400, "bad_request", why))?;
-        let tenant = amend(Tenant { name: name.to_owned(), restoring_on, ..Tenant::default() }, options)?;
-        main.group().read_index().await?;
+        let tenant = amend(TenantRecord { name: name.to_owned(), restoring_on, ..TenantRecord::default() }, options)?;
+        meta.group().read_index().await?;
         self.supports_tenants()?;
-        check(&main.group().catalog(), &tenant)?;
+        check(&meta.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
         let Survey { mut hosts, shards, .. } = self.survey().await?;
         let before = self.change_catalog(|catalog, voters| {
@@ -356,32 +314,37 @@ impl AdminService {
                 return Err(ChangeError::Busy.into());
             }
             founders.retain(|_| restoring_on.is_none());
-            Ok(CatalogChange::Create(Tenant { founders, placement, ..tenant.clone() }.encode()))
+            Ok(CatalogChange::Create(TenantRecord { founders, placement, ..tenant.clone() }.encode()))
         });
         let group = before.await?.next_id();
         tracing::info!(tenant = name, group, "tenant created on request");
         Ok(group)
     }
 
+    /// The box lets a handler call this again.
+    fn answer_tenants_here(&self, request: TenantRequest) -> BoxFuture<'_, Result<Value, ApiError>> {
+        Box::pin(self.answer_tenants(request))
+    }
+
     /// Asks each member that responds.
     pub(crate) async fn ask_members(&self, request: TenantRequest) -> Result<Vec<Result<Value, ApiError>>, ApiError> {
-        let (group, request) = (self.cluster()?.1.group(), Request::Tenant(request));
+        let (group, sent) = (self.meta()?.group(), Request::Tenant(request.clone()));
         let ids = group.members().into_iter().map(|(id, ..)| id);
         let ids: Vec<_> = ids.filter(|id| *id == group.member_id() || group.connected_run(*id).is_some()).collect();
-        let ask = |id: MemberId| -> crate::backend::BoxFuture<'_, Result<Value, ApiError>> {
+        let ask = |id: MemberId| -> BoxFuture<'_, Result<Value, ApiError>> {
             match id == group.member_id() {
-                true => self.here(request.clone()),
-                false => Box::pin(self.ask(id, &request, FOLLOW_TIMEOUT * 2)),
+                true => self.answer_tenants_here(request.clone()),
+                false => Box::pin(self.ask(id, &sent, FOLLOW_TIMEOUT * 2)),
             }
         };
         Ok(join_all(ids.into_iter().map(ask).collect::<Vec<_>>()).await)
     }
 
-    async fn check_port(&self, tenant: &Tenant, is_new: bool) -> Result<(), ApiError> {
+    async fn check_port(&self, tenant: &TenantRecord, is_new: bool) -> Result<(), ApiError> {
         if tenant.port == 0 {
             return Ok(());
         }
-        let group = self.cluster()?.1.group();
+        let group = self.meta()?.group();
         check_unique_port(&group.catalog(), tenant)?;
         let answers = self.ask_members(TenantRequest::Probe { tenant: tenant.clone(), is_new }).await?;
         answers.into_iter().filter_map(Result::err).find(|error| error.code == "bad_port").map_or(Ok(()), Err)
@@ -389,16 +352,16 @@ impl AdminService {
 
     /// Waits until clients of all members see the catalog's latest change.
     pub(crate) async fn until_members_follow(&self, name: &str) -> Result<(), ApiError> {
-        let version = self.cluster()?.1.group().catalog().version;
+        let version = self.meta()?.group().catalog().version;
         self.ask_members(TenantRequest::Follow { version, name: name.to_owned() }).await.map(drop)
     }
 
     /// Writes the options that belong to the tenant's own log.
-    pub(crate) async fn configure(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
+    pub async fn configure(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
         if options.password.is_none() && options.maxmemory_policy.is_none() {
             return Ok(());
         }
-        let (process, main) = self.cluster()?;
+        let (member, meta) = (&self.member, self.meta()?);
         let failed = |why: String| {
             let message =
                 format!("the catalog has the tenant {name}, but its password or policy may not be set: {why}");
@@ -407,22 +370,22 @@ impl AdminService {
             ApiError::new(504, "unknown_outcome", message, hint)
         };
         let started = async {
-            process.tenants.until_followed(main.group().catalog().version, "").await;
-            let tenant = open_tenants(process).into_iter().find(|tenant| tenant.name == name)?;
-            let executor: Arc<Executor> = tenant.primary.clone();
-            executor.engine().progress().until(|| executor.engine().level() >= level::TENANTS).await;
-            Some((tenant, executor))
+            member.tenants.until_followed(meta.group().catalog().version, "").await;
+            let tenant = member.tenants.get(name)?;
+            let router = tenant.router()?.clone();
+            router.primary().engine().progress().until(|| router.level() >= level::TENANTS).await;
+            Some((tenant, router))
         };
         let started = timeout(START_TIMEOUT, started).await.ok().flatten();
-        let (tenant, executor) = started.ok_or_else(|| failed("its group has not started".to_owned()))?;
+        let (tenant, router) = started.ok_or_else(|| failed("its group has not started".to_owned()))?;
         let write = async {
             if let Some(policy) = &options.maxmemory_policy {
                 let value = tenant.settings.replicated_number("maxmemory-policy", policy).unwrap_or_default();
-                executor.write(Unit::of_member(encode_setting_unit("maxmemory-policy", value))).await?;
-                executor.until_applied(executor.acknowledged()).await;
+                router.change_metadata(encode_setting_unit("maxmemory-policy", value)).await?;
+                router.primary().until_applied(router.primary().acknowledged()).await;
             }
             if let Some(password) = &options.password {
-                executor.reset_default_user_to(digest(password.as_bytes())).await?;
+                router.reset_default_user_to(digest(password.as_bytes())).await?;
             }
             Ok::<(), ExecError>(())
         };
@@ -431,21 +394,20 @@ impl AdminService {
 
     async fn report(&self, name: &str, password: Option<String>) -> Result<Value, ApiError> {
         self.until_members_follow(name).await?;
-        let (process, main) = self.cluster()?;
-        let (id, tenant) = find_for(&main.group().catalog(), main.group().id(), name, &TenantOptions::default())?;
-        let open = process.tenants.open.get(name);
-        Ok(json!({ "tenant": view(id, tenant, open.as_deref().or(Some(process))), "password": password }))
+        let (member, meta) = (&self.member, self.meta()?);
+        let (id, tenant) = find_for(&meta.group().catalog(), meta.group().id(), name, &TenantOptions::default())?;
+        Ok(json!({ "tenant": view(member, id, tenant), "password": password }))
     }
 }
 
 /// 192 random bits.
-pub(crate) fn generate_password(process: &ProcessCx) -> String {
-    (0..3).map(|_| format!("{:016x}", process.env.random())).collect()
+pub fn generate_password(member: &Member) -> String {
+    (0..3).map(|_| format!("{:016x}", member.env.random())).collect()
 }
 
-fn check_unique_port(catalog: &Catalog, tenant: &Tenant) -> Result<(), ApiError> {
-    let has_port = |other: &Tenant| tenant.port != 0 && other.port == tenant.port && other.name != tenant.name;
-    match Tenant::all(catalog).into_values().find(has_port) {
+fn check_unique_port(catalog: &Catalog, tenant: &TenantRecord) -> Result<(), ApiError> {
+    let has_port = |other: &TenantRecord| tenant.port != 0 && other.port == tenant.port && other.name != tenant.name;
+    match TenantRecord::all(catalog).into_values().find(has_port) {
         Some(other) => {
             Err(refused(409, "bad_port", format!("the tenant {} has port {} already", other.name, tenant.port)))
         }

@@ -6,40 +6,42 @@ use std::time::Duration;
 
 use quorate_common::hub::Notice;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_shard::process::{ProcessCx, node_id};
-use quorate_shard::roster::{Listed, Presence};
+use quorate_shard::shard::roster::{Listed, Presence};
+use quorate_shard::tenant::{Tenant, node_id};
+use tokio::time::timeout;
 
 use crate::connection::registry::{Client, Maintenance};
 use crate::context::Shared;
 use crate::sentinel::Topology;
 
+/// The pause before a tenant is asked again whose leader has not confirmed its leadership.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The time for which FAILING_OVER asks clients to relax their timeouts, unless FAILED_OVER comes first.
 const TRANSFER_SECONDS: i64 = 10;
 
 /// Publishes the events of the Sentinel port. Call it once the group is open.
 pub async fn sentinel_events(sentinel: Arc<Shared>) {
-    if let Some(process) = sentinel.watched.clone() {
-        service_events(sentinel, process).await;
-    }
+    let default = sentinel.accounts().clone();
+    service_events(sentinel, default).await;
 }
 
 /// The same for one tenant.
-pub async fn service_events(sentinel: Arc<Shared>, process: Arc<ProcessCx>) {
-    let process = &process;
-    let Some(group) = process.router().map(|router| router.main().group()) else { return };
+pub async fn service_events(sentinel: Arc<Shared>, tenant: Arc<Tenant>) {
+    let tenant = &tenant;
+    let Some(group) = tenant.router().map(|router| router.primary().group()) else { return };
     let mut known: Option<Topology> = None;
     loop {
-        let changed = process.roster.next_change(group);
-        let mut now = Topology::of(process, group.status().await);
+        let changed = tenant.roster.next_change(group);
+        let mut now = Topology::of(tenant, group.status().await);
         let is_same = |(now, known): (&Topology, &Topology)| {
             now.master.status.id == known.master.status.id && now.master.presence != Presence::Down
         };
         let mut events = Vec::new();
         // The first look announces nothing, and need not wake a tenant.
-        let is_first = known.is_none() && process.tenant.is_some();
+        let is_first = known.is_none() && tenant.may_sleep();
         if !is_first && !now.as_ref().zip(known.as_ref()).is_some_and(is_same) {
             // Clients must not hear of a leader before it can serve them.
-            now = Topology::confirmed(process).await.ok();
+            now = Topology::confirmed(tenant).await.ok();
         }
         match (&mut known, now) {
             (Some(known), Some(mut now)) => {
@@ -48,7 +50,7 @@ pub async fn service_events(sentinel: Arc<Shared>, process: Arc<ProcessCx>) {
                 if known.master.presence == Presence::Down && known.master.status.id == now.master.status.id {
                     events.push(now.master_is_back());
                 }
-                events.extend(now.events_since(known, |id| node_id(&process.facts().group, id)));
+                events.extend(now.events_since(known, |id| node_id(&tenant.facts().group, id)));
                 *known = now;
             }
             (Some(known), None) if known.master.presence != Presence::Down => {
@@ -59,13 +61,17 @@ pub async fn service_events(sentinel: Arc<Shared>, process: Arc<ProcessCx>) {
             (None, now) => known = now,
         }
         sentinel.hub.deliver(&events).await;
-        changed.await;
+        if known.as_ref().is_some_and(|known| known.master.presence != Presence::Down) {
+            changed.await;
+        } else {
+            let _ = timeout(RETRY_PAUSE, changed).await;
+        }
     }
 }
 
 /// Pushes FAILING_OVER and FAILED_OVER around each transfer of leadership. Call it once the group is open.
 pub async fn transfers(shared: Arc<Shared>) {
-    let Some(group) = shared.router().map(|router| router.main().group()) else { return };
+    let Some(group) = shared.router().map(|router| router.primary().group()) else { return };
     // For each member, the number of transfers that it has begun.
     let (mut begun, mut open) = (BTreeMap::new(), None);
     loop {

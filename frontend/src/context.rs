@@ -1,15 +1,13 @@
-//! What the sessions of a process share, in addition to the context of the process.
+//! What the sessions of a tenant share, in addition to the tenant itself.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_common::acl::{Login, Proof, User, Users};
+use quorate_common::acl::{Login, Proof, User};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
-use quorate_shard::executor::Router;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::tenants::Registry;
+use quorate_shard::tenant::{Router, Tenant};
 
 use crate::connection::registry::{Client, Clients};
 use crate::pubsub::PubSub;
@@ -17,48 +15,76 @@ use crate::pubsub::PubSub;
 /// Redis' error for commands that need data while it is loading.
 pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
 
-/// State shared by all sessions of a tenant, or of the Sentinel port. Dereferences to the context of the process.
+/// What the ports of some sessions lead to.
+pub(crate) enum Port {
+    /// Those of the member lead to `default`, and AUTH can select any other tenant.
+    Member,
+    /// That of a tenant leads to no other one.
+    Tenant,
+    /// The Sentinel port leads to no data. It also accepts the users of this tenant, which is `default`.
+    Sentinel(Arc<Tenant>),
+}
+
+/// State shared by all sessions of a tenant. Dereferences to the tenant, and is attached to it.
 pub struct Shared {
-    process: Arc<ProcessCx>,
+    tenant: Arc<Tenant>,
     /// All connections.
     pub clients: Clients,
     /// Publishes messages.
     pub pubsub: PubSub,
     /// Scripts that need the log.
     pub writing_scripts: WritingScripts,
-    /// On the Sentinel port: the context of the member that it describes.
-    pub watched: Option<Arc<ProcessCx>>,
-    /// For `default`: the same for the other tenants.
-    pub other_tenants: Registry<Shared>,
+    pub(crate) port: Port,
     /// The commands that `rename-command` disables. It does not apply to the Sentinel port.
     disabled: Vec<String>,
+    #[doc(hidden)]
+    #[deprecated = "use `Tenant::member`"]
+    pub watched: Option<Arc<Tenant>>,
+    #[doc(hidden)]
+    #[deprecated = "use `Member::tenants` and `Shared::of`"]
+    #[allow(deprecated)]
+    pub other_tenants: quorate_shard::tenants::Registry<Shared>,
 }
 
 impl std::ops::Deref for Shared {
-    type Target = ProcessCx;
+    type Target = Tenant;
 
-    fn deref(&self) -> &ProcessCx {
-        &self.process
+    fn deref(&self) -> &Tenant {
+        &self.tenant
     }
 }
 
 impl Shared {
     /// The state before the first connection.
-    pub fn new(process: Arc<ProcessCx>) -> Arc<Self> {
-        Self::watching(process, None)
+    pub fn new(tenant: Arc<Tenant>) -> Arc<Self> {
+        let port = if tenant.controls_member() { Port::Member } else { Port::Tenant };
+        Self::on_port(tenant.settings.disabled_commands(), tenant, port)
     }
 
-    pub(crate) fn watching(process: Arc<ProcessCx>, watched: Option<Arc<ProcessCx>>) -> Arc<Self> {
-        let pubsub = PubSub::of_process(process.clone());
-        Arc::new(Self {
-            disabled: if watched.is_some() { Vec::new() } else { process.settings.disabled_commands() },
-            process,
+    #[allow(deprecated, reason = "fills the fields of earlier releases")]
+    pub(crate) fn on_port(disabled: Vec<String>, tenant: Arc<Tenant>, port: Port) -> Arc<Self> {
+        let shared = Arc::new(Self {
             clients: Clients::default(),
-            pubsub,
+            pubsub: PubSub::of_process(tenant.clone()),
             writing_scripts: WritingScripts::default(),
-            watched,
-            other_tenants: Registry::default(),
-        })
+            watched: if let Port::Sentinel(default) = &port { Some(default.clone()) } else { None },
+            other_tenants: quorate_shard::tenants::Registry::beside(Some(&tenant)),
+            tenant,
+            port,
+            disabled,
+        });
+        shared.attachments.insert(&shared);
+        shared
+    }
+
+    /// The sessions of a tenant.
+    pub fn of(tenant: &Tenant) -> Option<Arc<Self>> {
+        tenant.attachments.get()
+    }
+
+    /// Their tenant.
+    pub fn tenant(&self) -> &Arc<Tenant> {
+        &self.tenant
     }
 
     /// Whether clients must find no command of this name.
@@ -67,14 +93,20 @@ impl Shared {
         self.disabled.iter().any(|name| command.eq_ignore_ascii_case(name.as_bytes()))
     }
 
-    /// The users that can change while their clients are connected. On the Sentinel port, these are the member's.
-    pub(crate) fn accounts(&self) -> &Users {
-        self.watched.as_ref().map_or(&self.users, |member| &member.users)
+    /// Whether these are the sessions of the Sentinel port.
+    #[inline]
+    pub(crate) fn is_on_sentinel_port(&self) -> bool {
+        matches!(self.port, Port::Sentinel(_))
+    }
+
+    /// The tenant whose users can change while their clients are connected.
+    pub(crate) fn accounts(&self) -> &Arc<Tenant> {
+        if let Port::Sentinel(default) = &self.port { default } else { &self.tenant }
     }
 
     /// Whether this is the Sentinel port, and the client got in without a password.
     pub(crate) fn is_anonymous(&self, client: &Client) -> bool {
-        self.watched.is_some()
+        self.is_on_sentinel_port()
             && !self.users.has_password()
             && client.login().is_none_or(|login| Arc::ptr_eq(&login.user, self.users.default_user()))
     }
@@ -116,7 +148,8 @@ impl Shared {
 
     /// The number of databases. A new member learns it from the group.
     pub(crate) fn databases(&self) -> u16 {
-        self.ready().map_or_else(|| self.settings.databases(), |router| router.main().engine().known(View::databases))
+        self.ready()
+            .map_or_else(|| self.settings.databases(), |router| router.primary().engine().known(View::databases))
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn is_revoked(shared: &Shared, client: &Client) -> bool {
         names.iter().any(|name| !user.definition.may_subscribe(name, kind == Kind::Pattern))
     };
     let may_have_forbidden = client.mailbox.in_use() && !login.user.is_unrestricted();
-    shared.accounts().is_revoked(&login)
+    shared.accounts().users.is_revoked(&login)
         || may_have_forbidden && [Kind::Channel, Kind::Pattern, Kind::ShardChannel].into_iter().any(has_forbidden)
 }
 
@@ -29,13 +29,14 @@ pub(crate) fn close_revoked(shared: &Shared) {
 /// Closes the revoked connections after each change. While this member may miss changes, it sends nobody messages or key
 /// names. Sentinel's events go on, because clients need them most when the leader is lost.
 pub async fn follow_users(shared: Arc<Shared>) {
-    let (users, mut seen) = (shared.accounts(), 0);
+    let (users, mut seen) = (&shared.accounts().users, 0);
     loop {
-        let changed = users.changed.next();
+        let (changed, listens) = (users.changed.next(), shared.hub.listeners_changed().next());
+        let is_guarded = users.needs_confirmations() && shared.hub.has_listeners() && !shared.is_on_sentinel_port();
         if std::mem::replace(&mut seen, users.version()) != seen {
             close_revoked(&shared);
         }
-        if users.is_outdated() && shared.watched.is_none() {
+        if is_guarded && users.is_outdated() {
             shared.clients.list().iter().filter(|client| client.listens()).for_each(|client| client.kill());
         }
         let now = Instant::now();
@@ -44,7 +45,8 @@ pub async fn follow_users(shared: Arc<Shared>) {
         tokio::select! {
             biased;
             () = changed => {}
-            () = sleep_until(next), if users.needs_confirmations() => {}
+            () = listens, if !is_guarded => {}
+            () = sleep_until(next), if is_guarded => {}
         }
     }
 }

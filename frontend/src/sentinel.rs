@@ -3,9 +3,9 @@
 use quorate_common::hub::Message;
 use quorate_keyspace::error::CmdError;
 use quorate_raft::GroupStatus;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::roster::{Listed, Presence};
-use tokio::time::Instant;
+use quorate_shard::shard::roster::{Listed, Presence};
+use quorate_shard::tenant::Tenant;
+use tokio::time::{Instant, timeout};
 
 use crate::context::LOADING;
 use crate::dispatch::facts::host_port;
@@ -25,25 +25,25 @@ impl Topology {
     ///
     /// # Errors
     /// If this member is loading or cut off, or no leader is elected within `write-timeout`.
-    pub(crate) async fn confirmed(process: &ProcessCx) -> Result<Self, CmdError> {
-        let executor = process.ready().ok_or(LOADING)?.main();
-        let deadline = Instant::now() + process.settings.write_timeout();
+    pub(crate) async fn confirmed(tenant: &Tenant) -> Result<Self, CmdError> {
+        let executor = tenant.ready().ok_or(LOADING)?.primary();
+        let deadline = Instant::now() + tenant.settings.write_timeout();
         while Instant::now() < deadline {
-            let changed = process.roster.next_change(executor.group());
+            let changed = tenant.roster.next_change(executor.group());
             executor.latest_revision().await?;
-            if let Some(topology) = Self::of(process, executor.group().status().await) {
+            if let Some(topology) = Self::of(tenant, executor.group().status().await) {
                 return Ok(topology);
             }
-            changed.await;
+            let _ = timeout(deadline.saturating_duration_since(Instant::now()), changed).await;
         }
         Err(CmdError::fixed("CLUSTERDOWN This member does not know the leader yet; ask another one"))
     }
 
     /// `None` if no leader is known.
-    pub(crate) fn of(process: &ProcessCx, status: GroupStatus) -> Option<Self> {
-        let members = process.members(&status);
+    pub(crate) fn of(tenant: &Tenant, status: GroupStatus) -> Option<Self> {
+        let members = tenant.members(&status);
         let master = members.iter().find(|member| Some(member.status.id) == status.leader)?.clone();
-        Some(Self { name: process.settings.sentinel_master_name().to_string(), master, members, status })
+        Some(Self { name: tenant.settings.sentinel_master_name().to_string(), master, members, status })
     }
 
     /// All members but the leader and those that stop.

@@ -2,7 +2,7 @@
 
 use quorate_common::config::FollowerMode;
 use quorate_raft::MemberId;
-use quorate_shard::executor::Executor;
+use quorate_shard::shard::executor::Executor;
 
 use crate::connection::registry::Client;
 use crate::context::Shared;
@@ -29,11 +29,10 @@ impl Shared {
 
     /// The address at which a client reaches a member, given the member's client address.
     pub(crate) fn address_for(&self, client: Option<&Client>, id: MemberId, address: &str) -> String {
-        let member = self.tenant.as_ref().map_or(&**self, |tenant| &tenant.member);
         let port = if id == self.facts().member {
             self.settings.cluster_client_port()
         } else {
-            member.roster.cluster_port(id)
+            self.member().roster.cluster_port(id)
         };
         let moved =
             address.rsplit_once(':').zip(port).filter(|_| client.is_some_and(|client| self.is_on_cluster_port(client)));

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
+use quorate_shard::catalog::DEFAULT_TENANT;
 
-use crate::context::Shared;
+use crate::context::{Port, Shared};
 use crate::dispatch::{Entry, SessionOp};
 
 /// What a user name refers to.
@@ -21,19 +22,31 @@ pub(crate) enum Named<'a> {
 pub(crate) fn resolve<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Named<'a> {
     let here = Named::User(port.clone(), name);
     let Some((tenant, user)) = split(name).filter(|_| port.users.get(name).is_none()) else { return here };
-    match (&port.tenant, port.other_tenants.get(tenant)) {
-        (Some(own), _) if own.name == tenant => Named::User(port.clone(), user),
-        (None, Some(other)) if other.is_loaded() => Named::User(other, user),
-        (None, _) if port.watched.is_none() && port.may_have_tenant(tenant) => Named::Loading,
+    match port.port {
+        Port::Tenant if tenant == port.name() => Named::User(port.clone(), user),
+        Port::Member if tenant != port.name() => {
+            match port.member().tenants.get(tenant).and_then(|other| Shared::of(&other)) {
+                Some(other) if other.is_loaded() => Named::User(other, user),
+                _ if port.member().may_have_tenant(tenant) => Named::Loading,
+                _ => here,
+            }
+        }
         _ => here,
     }
 }
 
 /// The same for a name in a certificate. All tenants trust the same authority, so it must always include the tenant.
 pub(crate) fn resolve_certificate<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Option<Named<'a>> {
-    let Some(own) = &port.tenant else { return Some(resolve(port, name)) };
-    let (_, user) = split(name).filter(|(tenant, _)| *tenant == own.name && own.member.users.get(name).is_none())?;
-    Some(Named::User(port.clone(), user))
+    match port.port {
+        Port::Member => Some(resolve(port, name)),
+        Port::Tenant => {
+            let is_taken = port.member().tenants.get(DEFAULT_TENANT)?.users.get(name).is_some();
+            let (_, user) = split(name).filter(|(tenant, _)| *tenant == port.name() && !is_taken)?;
+            Some(Named::User(port.clone(), user))
+        }
+        // It has a password of its own.
+        Port::Sentinel(_) => None,
+    }
 }
 
 fn split(name: &[u8]) -> Option<(&str, &[u8])> {
@@ -43,14 +56,13 @@ fn split(name: &[u8]) -> Option<(&str, &[u8])> {
 
 /// Why no user of this tenant may run a command.
 pub(crate) fn refusal(shared: &Shared, entry: &Entry) -> Option<CmdError> {
-    let (tenant, name) = (shared.tenant.as_ref()?, entry.full_name.as_str());
-    if entry.session_op() == Some(SessionOp::Migrate) && !tenant.record().allow_migrate {
+    let name = entry.full_name.as_str();
+    if entry.session_op() == Some(SessionOp::Migrate) && !shared.record().allow_migrate {
         return Some(CmdError::new(format!(
             "NOPERM This tenant may not use MIGRATE; an operator can allow it with 'quorate tenant set {} --allow-migrate yes'",
-            tenant.name
+            shared.name()
         )));
     }
-    entry
-        .has(flag::OPERATOR_ONLY)
+    (entry.has(flag::OPERATOR_ONLY) && !shared.controls_member())
         .then(|| CmdError::new(format!("NOPERM Only users of the tenant 'default' may run the '{name}' command")))
 }

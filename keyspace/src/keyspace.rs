@@ -212,7 +212,14 @@ impl Keyspace {
         self.due_in(if self.follows() { 0 } else { self.databases() }, now_ms, limit)
     }
 
-    /// The same for this number of databases, even if only a source should remove their keys.
+    /// The earliest time at which [`Keyspace::due`] finds a key, unless the keyspace changes.
+    pub fn next_due_ms(&self) -> Option<u64> {
+        let databases = self.state.dbs.iter().zip(&self.state.due).filter(|_| !self.follows());
+        let all = databases.chain([(&self.state.records, &self.state.record_index.due)]);
+        all.filter_map(|(slots, due)| due.starting(slots, 0, 0, |_| ())).min()
+    }
+
+    /// The same as [`Keyspace::due`] for this number of databases, even if only a source should remove their keys.
     pub fn due_in(&self, databases: u16, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         let now_ms = now_ms.max(self.state.now_ms);
         let mut found = Vec::new();

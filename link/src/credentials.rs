@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate_common::config::write_whole;
 use quorate_raft::services::CREDENTIALS;
 use quorate_raft::{BoxFuture, MemberId, Pieces, Service, blocking};
-use quorate_shard::executor::Executor;
+use quorate_shard::shard::executor::Executor;
 
 use crate::address::Credentials;
 use crate::error::{Error, Result};

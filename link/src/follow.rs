@@ -83,7 +83,7 @@ async fn attend(links: &Links, leads: bool) {
                 if leads && !link.follows && links.executor.engine().now_ms() > link.changed_ms + ABANDONED_MS =>
             {
                 tracing::warn!("discarding an import whose client has gone");
-                let _ = Writer::of(&links.executor, &link).attempt(&LinkStep::End).await;
+                let _ = Writer::of(&links.router, &link).attempt(&LinkStep::End).await;
             }
             link => {
                 if let Some(link) = link {
@@ -111,7 +111,7 @@ async fn report(links: &Links, error: Error) {
     }
     if let (Some(error), Some(link)) = (stop, link) {
         let next = Link { error, failed_shard: 0, ..link.clone() };
-        let _ = Writer::of(&links.executor, &link).step(&LinkStep::Set(next)).await;
+        let _ = Writer::of(&links.router, &link).step(&LinkStep::Set(next)).await;
     }
 }
 
@@ -127,7 +127,7 @@ async fn replicate(links: &Links) -> Result<Infallible> {
     let mut link = links.following().await?;
     let (credentials, mut description) = (links.credentials_of(&link).await?, Description::of(&link));
     let topology = discover(&description, &credentials).await?;
-    let (mut shards, mut writer) = (topology.shards.clone(), Writer::of(&links.executor, &link));
+    let (mut shards, mut writer) = (topology.shards.clone(), Writer::of(&links.router, &link));
     let is_same = continues(&topology, &description.shards, &credentials).await;
     if is_same {
         shards
@@ -231,7 +231,7 @@ async fn psync(
             )));
         }
     };
-    let settings = &links.process.settings;
+    let settings = &links.tenant.settings;
     let limit = if cfg!(madsim) { 0 } else { settings.link_spool_bytes() };
     let input = Spool::start(connection, settings.dir().join(format!("link-spool-{nth}")), limit);
     Ok(Sync { input, history: history.to_owned(), full_from })

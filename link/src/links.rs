@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use quorate_raft::services::CREDENTIALS;
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::{Router, Tenant};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -104,7 +104,9 @@ pub(crate) struct Progress {
 
 /// See the module's documentation.
 pub struct Links {
-    pub(crate) process: Arc<ProcessCx>,
+    pub(crate) tenant: Arc<Tenant>,
+    pub(crate) router: Router,
+    /// The primary shard.
     pub(crate) executor: Arc<Executor>,
     pub(crate) credentials: Arc<CredentialStore>,
     pub(crate) progress: Mutex<Progress>,
@@ -113,11 +115,20 @@ pub struct Links {
 }
 
 impl Links {
-    /// Also starts to answer other members. [`crate::follow::run`] does the rest.
-    pub fn new(process: Arc<ProcessCx>, executor: Arc<Executor>) -> Arc<Self> {
-        let credentials = CredentialStore::open(process.settings.dir().join("link-credentials"));
+    /// Also starts to answer other members. [`crate::follow::run`] does the rest. `executor` is the primary shard of the tenant,
+    /// which must be open.
+    pub fn new(tenant: Arc<Tenant>, executor: Arc<Executor>) -> Arc<Self> {
+        let credentials = CredentialStore::open(tenant.settings.dir().join("link-credentials"));
         executor.node().serve(executor.group().service(CREDENTIALS), credentials.clone());
-        Arc::new(Self { process, executor, credentials, progress: Mutex::default(), changing: Default::default() })
+        let router = tenant.router().expect("the primary shard is open").clone();
+        Arc::new(Self {
+            tenant,
+            router,
+            executor,
+            credentials,
+            progress: Mutex::default(),
+            changing: Default::default(),
+        })
     }
 
     /// The link as this member has applied it. A load that has met a moving key does not count as stopped.
@@ -176,7 +187,7 @@ impl Links {
         if info.is_quorate() && info.get("change_log_id").is_empty() {
             return Err(Error::Fatal(format!("the change log of {node} is off: run CONFIG SET change-log yes there")));
         } else if info.is_quorate()
-            && info.get("change_log_id").starts_with(&self.process.facts().group.replace('-', "")[..24])
+            && info.get("change_log_id").starts_with(&self.tenant.facts().group.replace('-', "")[..24])
         {
             return Err(Error::Fatal("a group cannot follow itself".into()));
         } else if !info.is_quorate()
@@ -194,7 +205,7 @@ impl Links {
         description.sources = sources;
         description.skips_unsupported |= skip_unsupported;
         description.has_credentials = credentials != Credentials::default();
-        let id = crate::state::link_id(self.process.env.random());
+        let id = crate::state::link_id(self.tenant.env.random());
         if description.has_credentials {
             self.credentials.set(Some((id, credentials))).await?;
         }
@@ -221,7 +232,7 @@ impl Links {
             description: description.encode(),
             ..Link::default()
         };
-        let created = Writer::of(&self.executor, &link).step(&LinkStep::Set(link.clone())).await;
+        let created = Writer::of(&self.router, &link).step(&LinkStep::Set(link.clone())).await;
         if matches!(created, Err(Error::Fatal(_))) && description.has_credentials {
             self.credentials.set(None).await?;
         }
@@ -249,7 +260,7 @@ impl Links {
             let link = self.following().await?;
             description.shards = Description::of(&link).shards;
             // Shards stop at different commands.
-            let reloads = self.executor.routes().is_some() && !link.error.is_empty();
+            let reloads = self.router.routes().is_some() && !link.error.is_empty();
             if link.is_loading && !link.error.is_empty() || reloads {
                 // Accept any history.
                 description.shards.clear();
@@ -262,7 +273,7 @@ impl Links {
                 description: description.encode(),
                 ..link.clone()
             };
-            if Writer::of(&self.executor, &link).attempt(&LinkStep::Set(next)).await? >= 0 {
+            if Writer::of(&self.router, &link).attempt(&LinkStep::Set(next)).await? >= 0 {
                 return Ok(self.view().unwrap_or_default());
             }
         }
@@ -274,7 +285,7 @@ impl Links {
     /// If there is no link.
     pub async fn cancel(&self) -> Result<LinkView> {
         let (link, view) = self.link().zip(self.view()).ok_or_else(|| Error::Fatal("the group has no link".into()))?;
-        Writer::of(&self.executor, &link).attempt(&LinkStep::End).await?;
+        Writer::of(&self.router, &link).attempt(&LinkStep::End).await?;
         tracing::info!(sources = ?view.sources, "removed the link");
         Ok(view)
     }
@@ -296,7 +307,7 @@ impl Links {
             ImportStep::Commit => LinkStep::Commit(Link { id, has_loaded: true, ..Link::default() }),
             ImportStep::End => LinkStep::End,
         };
-        match (Writer { executor: &self.executor, id, version, shard: 0 }).attempt(&unit).await?.unsigned_abs() {
+        match (Writer { router: &self.router, id, version, shard: 0 }).attempt(&unit).await?.unsigned_abs() {
             now if step == ImportStep::End || now.checked_sub(1) == Some(version) => Ok(()),
             0 if version == 0 => Err(has_link()),
             _ => Err(Error::Fatal("the import was cancelled, or was idle for a minute".into())),
@@ -329,7 +340,7 @@ impl Links {
             sources: if nodes.is_empty() { description.sources } else { nodes },
             error: Some(link.error).filter(|error| !error.is_empty()).or_else(|| progress.error.clone()),
             has_copy: link.has_loaded,
-            loaded_keys: self.executor.totals().staged_keys(),
+            loaded_keys: self.router.totals().staged_keys(),
             skipped_keys: description.skipped_keys,
             offsets: link.positions.iter().filter(|_| !link.is_loading).map(|at| at.offset).collect(),
             lag_bytes: progress.spools.iter().map(|spool| spool.waiting.load(Relaxed)).sum(),

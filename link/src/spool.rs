@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::resp::put_command;
 use quorate_raft::{Spawner, Stream, blocking};
-use quorate_shard::tasks::Task;
+use quorate_shard::Task;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};

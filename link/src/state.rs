@@ -4,7 +4,8 @@ use quorate_keyspace::entry::encode_link_unit;
 use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::{Link, LinkStep};
-use quorate_shard::executor::{ExecError, Executor, Refusal, Unit};
+use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
+use quorate_shard::tenant::Router;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
@@ -86,7 +87,7 @@ impl From<ExecError> for Error {
 
 /// Writes the units of a link, one after the other.
 pub(crate) struct Writer<'a> {
-    pub(crate) executor: &'a Executor,
+    pub(crate) router: &'a Router,
     pub(crate) id: u64,
     pub(crate) version: u64,
     /// The position that commands advance.
@@ -94,21 +95,21 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub(crate) fn of(executor: &'a Executor, link: &Link) -> Self {
-        Self { executor, id: link.id, version: link.version, shard: 0 }
+    pub(crate) fn of(router: &'a Router, link: &Link) -> Self {
+        Self { router, id: link.id, version: link.version, shard: 0 }
     }
 
     /// Writes a unit, and returns its reply ([`encode_link_unit`]).
     pub(crate) async fn attempt(&self, step: &LinkStep<'_>) -> Result<i64> {
         let is_full = |group: &Executor| !group.engine().has_memory();
         let has_full_shard =
-            self.executor.routes().is_some_and(|routes| routes.shards().iter().any(|(shard, _)| is_full(shard)));
-        if matches!(step, LinkStep::Commands { .. }) && (is_full(self.executor) || has_full_shard) {
-            let has_quota = self.executor.engine().memory().is_of_tenant();
+            self.router.routes().is_some_and(|routes| routes.shards().iter().any(|(shard, _)| is_full(shard)));
+        if matches!(step, LinkStep::Commands { .. }) && (is_full(self.router.primary()) || has_full_shard) {
+            let has_quota = self.router.primary().engine().memory().shard_sizes().is_some();
             let or_quota = if has_quota { ", or the tenant's with 'quorate tenant set'" } else { "" };
             return Err(Error::Fatal(format!("the group has reached maxmemory: raise it on all members{or_quota}")));
         }
-        let reply = self.executor.write(Unit::of_member(encode_link_unit(self.id, self.version, step))).await?.concat();
+        let reply = self.router.change_metadata(encode_link_unit(self.id, self.version, step)).await?.concat();
         let text = String::from_utf8_lossy(reply.trim_ascii_end());
         match CmdError::of_reply(&reply).as_ref().map(CmdError::code) {
             Some(ErrorCode::TryAgain(why)) => Err(Error::Temporary(why.to_owned())),

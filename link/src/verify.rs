@@ -67,7 +67,7 @@ pub struct Page {
 /// If the source does not answer, or the link does not follow it.
 pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
     let link = links.following().await?;
-    if links.executor.routes().is_some() {
+    if links.router.routes().is_some() {
         return Err(Error::Fatal("only a tenant with one shard can be compared with its source".into()));
     }
     let outdated = || Error::Fatal("the link has no current copy of the source: see 'quorate follow status'".into());

@@ -1,8 +1,8 @@
 //! `quorate leader`, `quorate snapshot`, `quorate check` and `quorate reset-default-user`.
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{ApiError, CheckView, MembersView, ShardsView, TransferTo};
-use quorate_shard::tenants::DEFAULT_TENANT;
+use quorate_cluster::api::{ApiError, CheckView, MembersView, ShardsView, TransferTo};
+use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
 use super::http::{self, Problem};

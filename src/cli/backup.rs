@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read, StdoutLock, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::MembersView;
+use quorate_cluster::api::MembersView;
 use quorate_shard::backup::{self, Existing, Facts, FileError, Saved};
 use quorate_storage::backup::{BackupError, Reader};
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_admin::api::MembersView;
+use quorate_cluster::api::MembersView;
 use quorate_keyspace::rdb::crc64_after;
 use serde_json::json;
 

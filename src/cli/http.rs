@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_admin::api::ApiError;
+use quorate_cluster::api::ApiError;
 use quorate_common::config::{FileError, read_secret};
 use quorate_common::tls::Authorities;
-use quorate_shard::tenants::check_name;
+use quorate_shard::catalog::check_name;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use clap::Args;
 use flate2::bufread::MultiGzDecoder;
-use quorate_admin::api::MembersView;
+use quorate_cluster::api::MembersView;
 use quorate_common::env::{Env, SystemEnv};
 use quorate_link::Error;
 use quorate_link::import::{files_of_manifest, read_file};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{AddMember, AddedView, MembersView, WantedRole};
+use quorate_cluster::api::{AddMember, AddedView, MembersView, WantedRole};
 use quorate_keyspace::LEVEL;
 
 use super::http::{self, Client, Problem};

@@ -35,7 +35,7 @@ use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_common::errors::with_causes;
-use quorate_shard::tenants::DEFAULT_TENANT;
+use quorate_shard::catalog::DEFAULT_TENANT;
 
 /// A Raft-replicated, strongly consistent, Redis-compatible store.
 #[derive(Debug, Parser)]

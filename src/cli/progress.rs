@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use quorate_admin::api::{ApiError, MemberView, MembersView};
+use quorate_cluster::api::{ApiError, MemberView, MembersView};
 
 use super::http::{self, Client, Problem};
 use super::table::bytes;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_admin::api::{MembersView, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
-use quorate_shard::tenants::DEFAULT_TENANT;
+use quorate_cluster::api::{MembersView, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
+use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::Value;
 
 use super::Target;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_admin::api::ApiError;
 use quorate_admin::skip::{SkipView, TakeStep};
+use quorate_cluster::api::ApiError;
 use quorate_raft::{MemberId, SkipStep, UnitId};
 use serde_json::json;
 

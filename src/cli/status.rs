@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use quorate_admin::api::{ApiError, MemberView, MembersView, StatusView};
+use quorate_cluster::api::{ApiError, MemberView, MembersView, StatusView};
 
 use super::http::{self, Problem};
 use super::summary::Summary;

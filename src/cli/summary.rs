@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_admin::api::{MembersView, ShardsView};
 use quorate_admin::summary::{ClusterView, TroubleView};
+use quorate_cluster::api::{MembersView, ShardsView};
 use serde::Deserialize;
 
 use super::Target;

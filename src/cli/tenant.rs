@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
-use quorate_admin::api::{TenantOptions, TenantView};
+use quorate_cluster::api::{TenantOptions, TenantView};
 use quorate_common::config::{parse_size, read_secret};
 use serde_json::{Value, json};
 

@@ -14,9 +14,9 @@ use quorate_common::metrics::Metrics;
 use quorate_common::tls::Tls;
 use quorate_keyspace::{LEVEL, Level};
 use quorate_raft::{BoxFuture, Group, Node, NodeConfig, NodeError, Restart, Skips, Spawner, StateMachine, blocking};
-use quorate_shard::engine::Engine;
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::shard::engine::Engine;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::Tenant;
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore};
 use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
@@ -100,21 +100,21 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     /// Takes backups according to the settings.
     fn start_backups(&self, _group: Group, _settings: Settings, _env: Arc<dyn Env>, _metrics: Arc<Metrics>) {}
     /// The same for all tenants, with the change log of `default`.
-    fn start_cluster_backups(&self, executor: &Executor, process: &Arc<ProcessCx>) {
+    fn start_cluster_backups(&self, executor: &Executor, default: &Arc<Tenant>) {
         self.start_backups(
             executor.group().clone(),
-            process.settings.clone(),
-            process.env.clone(),
-            process.metrics.clone(),
+            default.settings.clone(),
+            default.env.clone(),
+            default.metrics.clone(),
         );
     }
     /// Called when the member is up.
     fn up(&self, _node: &Node, _group: &Group) {}
     /// Called when another tenant than `default` is open.
-    fn tenant_up(&self, _tenant: &Arc<ProcessCx>) {}
+    fn tenant_up(&self, _tenant: &Arc<Tenant>) {}
 }
 
-/// A real process.
+/// A real default.
 #[cfg(not(madsim))]
 pub struct Process {
     consensus: Spawner,
@@ -158,8 +158,8 @@ impl MemberEnvironment for Process {
         super::watchdog::start(skips, timeout)
     }
 
-    fn start_cluster_backups(&self, _executor: &Executor, process: &Arc<ProcessCx>) {
-        quorate_shard::backup::schedule::start_for_cluster(process);
+    fn start_cluster_backups(&self, _executor: &Executor, default: &Arc<Tenant>) {
+        quorate_shard::backup::schedule::start_for_cluster(default);
     }
 
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {

@@ -8,10 +8,10 @@
 use std::io;
 
 use anyhow::{Context, bail};
-use quorate_admin::api::{AddMember, WantedRole};
-use quorate_admin::forming::{self, Formed};
-use quorate_admin::waiting::Waiting;
 use quorate_admin::{AddedView, join};
+use quorate_cluster::api::{AddMember, WantedRole};
+use quorate_cluster::forming::{self, Formed};
+use quorate_cluster::waiting::Waiting;
 use quorate_common::config::Settings;
 use quorate_common::env::Env;
 use quorate_raft::{Identity, Member, NodeError, Start as GroupStart};

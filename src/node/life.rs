@@ -5,23 +5,26 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future::join_all;
-use quorate_admin::join::Access;
-use quorate_admin::waiting::{self, Waiting};
-use quorate_admin::{AdminService, LiveBackend, forming, moved};
+use quorate_admin::AdminService;
+use quorate_cluster::join::Access;
+use quorate_cluster::waiting::{self, Waiting};
+use quorate_cluster::{forming, moved};
 use quorate_common::config::{Appendfsync, Id, Settings, TlsMode};
 use quorate_common::errors::with_causes;
 use quorate_common::stop::{Stop, StopRequest};
-use quorate_frontend::server::{Forwarded, catalog};
+use quorate_frontend::server::catalog;
 use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
 use quorate_frontend::{announce, revocation};
 use quorate_keyspace::View;
-use quorate_raft::{Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips, Spawner, spawn};
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::roster::Listed;
-use quorate_shard::tasks::Task;
-use quorate_shard::{Replica, Shard, ShardConfig};
+use quorate_raft::{Catalog, Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips, spawn};
+use quorate_shard::Task;
+use quorate_shard::catalog::TenantRecord;
+use quorate_shard::member::Member;
+use quorate_shard::shard::Replica;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::shard::roster::Listed;
+use quorate_shard::tenant::{OpenShard, Tenant};
 use quorate_storage::changes::Store;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::Disk;
@@ -33,13 +36,15 @@ use super::environment::MemberEnvironment;
 use super::identity::{self, CHANGES, MemberIdentity};
 use super::ports::Ports;
 use super::replicas::Replicas;
+use super::services::{OpeningTenant, ServedShard};
 use super::tenants::{Failure, OpenTenant, Tenants};
-use super::{FIRST_GROUP, Start, services, users};
+use super::{META_GROUP, Start, services, users};
 
 /// A member from the moment its ports are bound.
-struct Member {
-    process: Arc<ProcessCx>,
-    sessions: Arc<Shared>,
+struct Bound {
+    member: Arc<Member>,
+    /// The sessions of `default`, which the member's ports serve.
+    default: Arc<Shared>,
     ports: Ports,
     /// Locked while the member runs: a second process would corrupt it.
     dir: DataDir,
@@ -47,14 +52,13 @@ struct Member {
 
 /// A member that has loaded its data.
 pub(super) struct Running<'a> {
-    member: Member,
+    bound: Bound,
     loaded: Loaded<'a>,
 }
 
-/// The groups of a member, and what serves them.
+/// The tenants of a member, and its own tasks.
 struct Loaded<'a> {
-    shard: Shard,
-    admin: Arc<AdminService>,
+    meta: Arc<ServedShard>,
     tenants: Tenants<'a>,
     _tasks: Vec<Task<()>>,
 }
@@ -68,28 +72,27 @@ pub(super) async fn bring_up<'a>(
 ) -> anyhow::Result<Option<Running<'a>>> {
     settings.check().map_err(anyhow::Error::new)?;
     let dir = DataDir::open(environment.disk(), &settings.dir())?;
-    let process =
-        ProcessCx::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
-    users::prepare(&process, &dir)?;
-    let sessions = Shared::new(process.clone());
+    let member = Member::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
+    let default = Shared::new(member.add_tenant(META_GROUP, TenantRecord::of_default(&Catalog::default())));
+    users::prepare(&default, &dir)?;
     // Before the member joins or creates a group.
-    let ports = Ports::bind(&process, sessions.clone()).await?;
-    let mut member = Member { process, sessions, ports, dir };
+    let ports = Ports::bind(default.clone()).await?;
+    let mut bound = Bound { member, default, ports, dir };
     let started = tokio::select! {
         biased;
         () = stop.requested() => return Ok(None),
-        started = member.start(start, environment) => started,
+        started = bound.start(start, environment) => started,
     };
     match started {
-        Ok(loaded) => Ok(Some(Running { member, loaded })),
+        Ok(loaded) => Ok(Some(Running { bound, loaded })),
         Err(error) => {
-            member.ports.release().await;
+            bound.ports.release().await;
             Err(error)
         }
     }
 }
 
-impl Member {
+impl Bound {
     async fn start<'a>(&mut self, start: Start, environment: &'a dyn MemberEnvironment) -> anyhow::Result<Loaded<'a>> {
         // A member that creates the group is ready within moments, so let its first clients wait. All others may take
         // long, and reply with -LOADING until they have found a leader.
@@ -101,9 +104,8 @@ impl Member {
             Start::Bootstrap | Start::Resume => Vec::new(),
         };
         let (found, initial_members) = self.find_identity(start, environment).await?;
-        let skips = Arc::new(Skips::read(environment.disk(), self.dir.path(), FIRST_GROUP, Arc::default())?);
-        let backend = LiveBackend::new(found.member, self.process.clone());
-        let admin = AdminService::new(Arc::new(backend.with_skips(skips.clone(), environment.restart())));
+        let opening = OpeningTenant::begin(environment, self.default.clone(), META_GROUP)?;
+        let admin = opening.admin.clone();
         let is_forming = found.begins_group() && initial_members > 1;
         admin.set_forming(is_forming);
         if found.has_run_before() {
@@ -111,48 +113,41 @@ impl Member {
             self.ports.open(&admin, environment);
         }
         if found.begins_group() {
-            users::mark_seeding(&self.process, &self.dir)?;
+            users::mark_seeding(&self.default, &self.dir)?;
         }
-        let shard = self.open(&found, skips, environment).await?;
-        let (main, process) = (shard.executor(), self.process.clone());
-        let (node, group) = (main.node(), main.group());
-        let mut tasks = services::start(&process, &self.sessions, &admin, main);
-        let here = Spawner::current();
-        tasks.extend(self.ports.sentinel.clone().map(|sentinel| Task::on(&here, announce::sentinel_events(sentinel))));
-        tasks.extend(self.ports.sentinel.clone().map(|sentinel| Task::on(&here, revocation::follow_users(sentinel))));
-        tasks.push(Task::on(&here, users::mark_later(process.clone(), &self.dir)));
-        tasks.push(Task::on(&here, services::sample_metrics(self.sessions.clone())));
-        // Only the dashboard needs it, and the simulator has none.
-        if !cfg!(madsim) {
-            let admin = admin.clone();
-            tasks.push(Task::on(&here, async move { admin.record_activity().await }));
+        let node = self.open_node(&found, opening.skips.clone(), environment).await?;
+        let group = node.main_group(META_GROUP);
+        if found.has_run_before() {
+            node.preview(&group).await;
         }
-        let replicas = Replicas::new(environment, process.clone(), main.clone());
-        let mut tenants = Tenants::new(replicas, self.sessions.clone(), admin.clone(), self.ports.sentinel.clone());
+        let (meta, services) = opening.finish(environment, &node, group.clone());
+        let (meta, default) = (Arc::new(meta), self.default.tenant().clone());
+        let (shard, engine) = (&meta.shard, meta.shard.executor().engine());
+        let mut tasks = self.start_tasks(&admin);
+        let replicas = Replicas::new(environment, self.member.clone(), shard.executor().clone());
+        let mut tenants =
+            Tenants::new(replicas, self.default.clone(), (meta.clone(), services), self.ports.sentinel.clone());
         let loaded = async {
             let serve_meanwhile = async {
-                main.engine().progress().until(|| main.engine().is_informed() && found.has_run_before()).await;
-                process.set_ready();
+                engine.progress().until(|| engine.is_informed() && found.has_run_before()).await;
+                default.set_ready();
                 tenants.run().await
             };
             tokio::select! {
                 biased;
-                loaded = self.load(&shard, &found, environment) => loaded?,
+                loaded = self.load(shard, &found, environment) => loaded?,
                 failure = serve_meanwhile => return Err(failure.into()),
                 // A founder's load includes its first writes, which it repeats until they succeed.
-                reason = main.group().failed(), if found.begins_group() => return Err(Failure::Stopped(reason).into()),
+                reason = group.failed(), if found.begins_group() => return Err(Failure::Stopped(reason).into()),
             }
-            if !found.begins_group() && (!found.has_run_before() || !main.engine().known(View::is_created)) {
-                process.users.doubt();
+            if !found.begins_group() && (!found.has_run_before() || !engine.known(View::is_created)) {
+                default.users.doubt();
             }
-            tasks.push(Task::on(&here, admin.clone().place_shards()));
+            tasks.push(Task::start(admin.clone().place_shards()));
             if is_forming {
-                tasks.push(Task::on(
-                    &here,
-                    until_formed(process.clone(), admin.clone(), group.clone(), initial_members),
-                ));
+                tasks.push(Task::start(until_formed(default.clone(), admin.clone(), group.clone(), initial_members)));
             } else {
-                process.set_ready();
+                default.set_ready();
             }
             tenants.load().await.map_err(anyhow::Error::from)
         };
@@ -161,24 +156,24 @@ impl Member {
             node.kill().await;
             return Err(error);
         }
-        self.serve(main, environment);
+        self.serve(shard.executor(), environment);
         if found.has_run_before() {
-            let access = Access::new(&self.process.settings, environment.tls());
-            let (uuid, peer) = (found.cluster.to_string(), self.process.addresses().peer);
+            let access = Access::new(&self.member.settings, environment.tls());
+            let (uuid, peer) = (found.cluster.to_string(), self.default.addresses().peer);
             spawn(moved::find_members(group.clone(), uuid, peer, urls, access));
         }
         self.ports.open(&admin, environment);
-        environment.up(node, group);
+        environment.up(&node, &group);
         tracing::info!(
             member = found.member,
             group = %found.cluster,
-            clients = %self.process.settings.advertise_client(),
+            clients = %self.member.settings.advertise_client(),
             peers = %node.peer_addr(),
-            admin = %self.process.settings.admin(),
+            admin = %self.member.settings.admin(),
             dir = %self.dir.path().display(),
             "ready"
         );
-        Ok(Loaded { shard, admin, tenants, _tasks: tasks })
+        Ok(Loaded { meta, tenants, _tasks: tasks })
     }
 
     /// Reads the member's identity, or gets one. Also returns the number of initial members.
@@ -187,47 +182,58 @@ impl Member {
         start: Start,
         environment: &dyn MemberEnvironment,
     ) -> anyhow::Result<(MemberIdentity, usize)> {
-        let (process, me) = (&self.process, self.process.addresses());
+        let (member, me) = (&self.member, self.default.addresses());
         let initial_members = match &start {
-            Start::Form { members, .. } => forming::sorted(members, process.settings.requires_https()),
+            Start::Form { members, .. } => forming::sorted(members, member.settings.requires_https()),
             _ => Vec::new(),
         };
         let listed = initial_members.len();
-        let state = Arc::new(Waiting::new(process.env.random(), initial_members));
+        let state = Arc::new(Waiting::new(member.env.random(), initial_members));
         let admin_port = self.ports.admin_port.as_ref().context("the admin port is served already")?;
         let found = tokio::select! {
             biased;
-            found = identity::find_or_create(&self.dir, &process.settings, start, &me, environment, &state) => found?,
-            never = waiting::answer(admin_port, process.tls.clone(), &state) => match never {},
+            found = identity::find_or_create(&self.dir, &member.settings, start, &me, environment, &state) => found?,
+            never = waiting::answer(admin_port, member.tls.clone(), &state) => match never {},
         };
-        process.identify(found.cluster.to_string(), found.member);
+        member.identify(found.cluster.to_string(), found.member);
         Ok((found, listed))
     }
 
-    /// Opens log, checkpoints and the peer port, and `default` without its data.
-    async fn open(
+    /// Opens the log, the checkpoints of the meta group and the peer port.
+    async fn open_node(
         &self,
         found: &MemberIdentity,
         skips: Arc<Skips>,
         environment: &dyn MemberEnvironment,
-    ) -> anyhow::Result<Shard> {
-        let hang_timeout = services::hang_timeout(&self.process.settings);
-        environment.watch(&skips, hang_timeout).context("cannot start a thread")?;
-        let (consensus, applying) = (environment.consensus(), skips.applying().clone());
-        let node = NodeConfig { skips: Some((skips, hang_timeout)), ..node_config(&self.process, found, environment) };
-        let node: Node = Task::on(&consensus, environment.open(node)).opened().await??;
-        let (group, runner) = (node.main_group(FIRST_GROUP), Arc::new(Forwarded(self.sessions.clone())));
-        if found.has_run_before() {
-            node.preview(&group).await;
+    ) -> anyhow::Result<Node> {
+        let skips = Some((skips, services::hang_timeout(&self.member.settings)));
+        let progress = self.default.progress.clone();
+        let config = NodeConfig { skips, progress, ..node_config(&self.member, found, environment) };
+        Ok(Task::on(&environment.consensus(), environment.open(config)).opened().await??)
+    }
+
+    /// Starts the tasks that the process has once.
+    fn start_tasks(&self, admin: &Arc<AdminService>) -> Vec<Task<()>> {
+        let mut tasks = vec![
+            Task::start(users::mark_later(self.default.tenant().clone(), &self.dir)),
+            Task::start(services::sample_metrics(self.member.clone())),
+        ];
+        if let Some(sentinel) = &self.ports.sentinel {
+            tasks.push(Task::start(announce::sentinel_events(sentinel.clone())));
+            tasks.push(Task::start(revocation::follow_users(sentinel.clone())));
         }
-        let config = ShardConfig { group, known_level: environment.known_level(), applying, consensus, runner };
-        Ok(Shard::open(&self.process, &node, config))
+        // Only the dashboard needs it, and the simulator has none.
+        if !cfg!(madsim) {
+            let admin = admin.clone();
+            tasks.push(Task::start(async move { admin.record_activity().await }));
+        }
+        tasks
     }
 
     /// Loads the data of `default`, and takes part in its group.
     async fn load(
         &self,
-        shard: &Shard,
+        shard: &OpenShard,
         found: &MemberIdentity,
         environment: &dyn MemberEnvironment,
     ) -> anyhow::Result<()> {
@@ -236,10 +242,10 @@ impl Member {
         if found.has_run_before() {
             environment.before_load().await;
         }
-        let (start, node) = (found.start(self.process.addresses()), shard.executor().node().clone());
+        let (start, node) = (found.start(self.default.addresses()), shard.executor().node().clone());
         shard.load(Replica::Main(start), environment.machine(shard.executor().engine().clone()), Some(changes)).await?;
         identity::settle(&self.dir, found, node.log_salt())?;
-        self.process.settings.follow(&[Id::Appendfsync], move |settings| node.set_sync_policy(sync_policy(settings)));
+        self.member.settings.follow(&[Id::Appendfsync], move |settings| node.set_sync_policy(sync_policy(settings)));
         Ok(())
     }
 
@@ -257,17 +263,18 @@ impl Member {
         }
     }
 
-    /// Starts the tasks that the process has once.
-    fn serve(&self, main: &Arc<Executor>, environment: &dyn MemberEnvironment) {
-        let process = &self.process;
-        environment.start_cluster_backups(main, process);
-        if main.engine().with(View::keys) == 0 && main.group().catalog().records.is_empty() {
+    /// Starts the backups, and logs what an operator may have overlooked.
+    fn serve(&self, meta: &Arc<Executor>, environment: &dyn MemberEnvironment) {
+        environment.start_cluster_backups(meta, self.default.tenant());
+        if meta.engine().with(View::keys) == 0 && meta.group().catalog().records.is_empty() {
             self.mention_redis_files(&*environment.disk());
             // More accurate than the value from before the log and the checkpoint were opened.
-            process.metrics.note_start();
+            self.member.metrics.note_start();
         }
-        if main.engine().with(View::revision) > 1 {
-            process.unapplied_settings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        if meta.engine().with(View::revision) > 1 {
+            for warning in [self.member.tenants.problems(), self.default.warnings()].concat() {
+                tracing::warn!("{warning}");
+            }
         }
     }
 }
@@ -277,7 +284,7 @@ impl Running<'_> {
     pub(super) async fn until_stopped(&mut self) -> Result<(), String> {
         tokio::select! {
             biased;
-            () = self.member.process.stop.requested() => Ok(()),
+            () = self.bound.member.stop.requested() => Ok(()),
             failure = self.loaded.tenants.run() => Err(match failure {
                 Failure::Damage(error) => with_causes(&error),
                 Failure::Stopped(reason) => reason,
@@ -291,32 +298,32 @@ impl Running<'_> {
     /// Clients have `shutdown-timeout` to move. The later steps share the same time again, and their limits add up to less,
     /// so that some is left for the checkpoint.
     pub(super) async fn bring_down(self, request: StopRequest) {
-        let Self { member, loaded: Loaded { shard, admin, mut tenants, _tasks, .. } } = self;
-        let (limit, began) = (member.process.settings.shutdown_timeout(), Instant::now());
+        let Self { bound, loaded: Loaded { meta, mut tenants, _tasks, .. } } = self;
+        let (limit, began) = (bound.member.settings.shutdown_timeout(), Instant::now());
         let left = || (limit * 2).saturating_sub(began.elapsed());
-        let (node, group) = (shard.executor().node().clone(), shard.executor().group());
-        let others =
-            tenants.open.values().map(|tenant| (tenant.sessions.clone(), tenant.home.shard.executor().clone()));
-        let all: Vec<_> = [(member.sessions.clone(), shard.executor().clone())].into_iter().chain(others).collect();
-        let all_closed = || join_all(all.iter().map(|(sessions, _)| sessions.clients.all_closed()));
-        admin.set_stopping();
-        all.iter().for_each(|(sessions, _)| sessions.roster.set_stopping());
+        let (node, group) = (meta.shard.executor().node().clone(), meta.shard.group().clone());
+        let shards: Vec<_> = tenants.shards.values().map(|listed| listed.served.clone()).collect();
+        let all: Vec<_> = tenants.tenants.values().map(|tenant| tenant.sessions.clone()).collect();
+        let all_closed = || join_all(all.iter().map(|sessions| sessions.clients.all_closed()));
+        meta.admin.set_stopping();
+        shards.iter().for_each(|served| served.shard.roster.set_stopping());
         if !request.now {
-            join_all(all.iter().map(|(sessions, executor)| hand_over(sessions, executor))).await;
-            let moved: Vec<_> = all.iter().filter(|(_, executor)| !executor.group().is_leader()).collect();
+            join_all(shards.iter().map(|served| hand_over(&served.shard))).await;
+            let moved: Vec<_> = shards.iter().filter(|served| !served.shard.group().is_leader()).collect();
             let time = limit.saturating_sub(began.elapsed());
-            for (sessions, executor) in &all {
-                announce::moving(sessions, &sessions.members(&executor.group().status().await), time);
+            for sessions in &all {
+                if let Some(router) = sessions.router() {
+                    announce::moving(sessions, &sessions.members(&router.primary().group().status().await), time);
+                }
             }
-            member.let_clients_move(group, all_closed(), time).await;
+            bound.let_clients_move(&group, all_closed(), time).await;
             // It may have been elected meanwhile.
-            let again = moved.into_iter().map(|(sessions, executor)| hand_over(sessions, executor));
+            let again = moved.into_iter().map(|served| hand_over(&served.shard));
             let _ = timeout(limit / 8, join_all(again)).await;
         }
-        member.ports.close_to_clients();
-        tenants.open.values_mut().for_each(OpenTenant::close_port);
-        let clients =
-            || all.iter().map(|(sessions, _)| sessions).chain(&member.ports.sentinel).map(|sessions| &sessions.clients);
+        bound.ports.close_to_clients();
+        tenants.tenants.values_mut().for_each(OpenTenant::close_port);
+        let clients = || all.iter().chain(&bound.ports.sentinel).map(|sessions| &sessions.clients);
         clients().for_each(Clients::dismiss);
         if !request.now {
             let _ = timeout(limit / 4, all_closed()).await;
@@ -324,41 +331,41 @@ impl Running<'_> {
         clients().flat_map(Clients::list).for_each(|client| client.kill());
         let _ = timeout(limit / 16, all_closed()).await;
         let time = left().min(limit / 4);
-        let others = tenants.open.values().map(|tenant| tenant.home.shard.until_calls_end(time));
-        tokio::join!(shard.until_calls_end(time), join_all(others));
-        drop((shard, tenants));
-        member.ports.close_admin();
+        join_all(shards.iter().map(|served| served.shard.until_calls_end(time))).await;
+        drop((shards, meta, tenants));
+        bound.ports.close_admin();
         node.shutdown(left()).await;
         tracing::info!("stopped");
     }
 }
 
-/// Transfers the leadership of a tenant, if this member leads it and has a successor.
-async fn hand_over(process: &ProcessCx, executor: &Executor) {
-    let (group, tenant) = (executor.group(), process.tenant.as_ref().map(|tenant| &tenant.name));
+/// Transfers the leadership of a shard, if this member leads it and has a successor.
+async fn hand_over(open: &OpenShard) {
+    let (executor, group) = (open.executor(), open.group());
+    let (tenant, shard) = Some((open.tenant().name(), group.id())).filter(|_| group.is_dependent()).unzip();
     if !group.is_leader() || group.voters().len() < 2 {
         return;
     }
-    let preferred = process.roster.successor(executor, &group.status().await).map(|member| member.status.id);
+    let preferred = open.roster.successor(executor, &group.status().await).map(|member| member.status.id);
     let transferred = match group.transfer_preferring(preferred).await {
         Err(_) if preferred.is_some() && group.is_leader() => group.transfer(None).await,
         transferred => transferred,
     };
     match transferred {
-        Ok(to) => tracing::info!(to, tenant, "leadership transferred"),
-        Err(error) => tracing::warn!(%error, tenant, "cannot transfer leadership"),
+        Ok(to) => tracing::info!(to, tenant, shard, "leadership transferred"),
+        Err(error) => tracing::warn!(%error, tenant, shard, "cannot transfer leadership"),
     }
 }
 
-impl Member {
+impl Bound {
     /// Serves clients until they have left, at most for `time`, and only while another member could serve them. New
     /// connections are still accepted, because a load balancer needs time to notice that `/readyz` fails.
     async fn let_clients_move(&self, group: &Group, all_closed: impl Future, time: Duration) {
-        let process = &self.process;
+        let member = &self.member;
         let nowhere_to_go = async {
             loop {
-                let changed = process.roster.next_change(group);
-                if group.is_removed() || !process.members(&group.status().await).iter().any(Listed::serves) {
+                let changed = member.roster.next_change(group);
+                if group.is_removed() || !self.default.members(&group.status().await).iter().any(Listed::serves) {
                     return;
                 }
                 changed.await;
@@ -367,7 +374,7 @@ impl Member {
         tokio::select! {
             biased;
             _ = all_closed => {}
-            () = process.stop.hurried() => {}
+            () = member.stop.hurried() => {}
             () = nowhere_to_go => {}
             () = sleep(time) => {}
         }
@@ -375,27 +382,26 @@ impl Member {
 }
 
 /// Makes the member that has created the group ready, once a majority of the initial members votes.
-async fn until_formed(process: Arc<ProcessCx>, admin: Arc<AdminService>, group: Group, listed: usize) {
+async fn until_formed(default: Arc<Tenant>, admin: Arc<AdminService>, group: Group, listed: usize) {
     let mut events = group.events();
     while !forming::majority_votes(&group.members(), listed) {
         if events.next().await.is_none() {
             return;
         }
     }
-    process.set_ready();
+    default.set_ready();
     admin.set_forming(false);
 }
 
-fn node_config(process: &ProcessCx, found: &MemberIdentity, environment: &dyn MemberEnvironment) -> NodeConfig {
-    let settings = &process.settings;
+fn node_config(member: &Member, found: &MemberIdentity, environment: &dyn MemberEnvironment) -> NodeConfig {
+    let settings = &member.settings;
     let (election_min, election_max) = settings.election_timeout();
     let mut config = NodeConfig::new(found.identity(), settings.dir(), settings.peer());
     config.disk = environment.disk();
-    config.clock = process.clock.clone();
-    config.progress = process.progress.clone();
+    config.clock = member.clock.clone();
     config.restart = Some(environment.restart());
     if settings.tls_replication() != TlsMode::No {
-        config.tls = process.tls.clone().map(|tls| -> Arc<dyn PeerTls> { tls });
+        config.tls = member.tls.clone().map(|tls| -> Arc<dyn PeerTls> { tls });
     }
     config.secret = settings.secret().to_string();
     config.timings = RaftTimings { heartbeat: settings.heartbeat(), election_min, election_max };

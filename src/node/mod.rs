@@ -2,7 +2,7 @@
 //!
 //! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces a
 //! damaged one, and `offline` works on a directory without a running member. `tenants` opens and deletes the tenants in the
-//! catalog, `replicas` this member's copies of their data, and `services` has the tasks of each.
+//! catalog, `replicas` this member's copies of their data, and `services` starts what serves a tenant or a shard.
 
 #[cfg(not(madsim))]
 pub mod check;
@@ -46,8 +46,8 @@ use threads::Threads;
 
 /// Maximum rebuild attempts per start. A second one helps if the first member that was asked had outdated information.
 const REBUILDS: u32 = 3;
-/// The id of the main group, which holds the tenant `default` and the catalog.
-pub(crate) const FIRST_GROUP: GroupId = 1;
+/// The id of the meta group, which holds the catalog, and is the primary shard of `default`.
+pub(crate) const META_GROUP: GroupId = 1;
 
 /// How a member starts.
 #[derive(Clone, Debug, PartialEq, Eq)]

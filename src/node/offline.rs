@@ -22,8 +22,8 @@ use quorate_raft::{
     Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId, Survey, Surveyor,
 };
 use quorate_shard::backup::{self, Facts};
-use quorate_shard::engine::{self, Engine, keyspace_of, state_of};
-use quorate_shard::tenants::{DEFAULT_TENANT, Tenant};
+use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
+use quorate_shard::shard::engine::{self, Engine, keyspace_of, state_of};
 use quorate_storage::backup::Reader;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::{Disk as _, OsDisk};
@@ -34,7 +34,7 @@ use serde::Serialize;
 use super::environment::numbered;
 use super::identity::{self, CHANGES, LOG_DIR, MemberIdentity, NEW_GROUP};
 use super::rebuild::is_damage;
-use super::{FIRST_GROUP, TENANTS, replica_dir, tenant_dir, users};
+use super::{META_GROUP, TENANTS, replica_dir, tenant_dir, users};
 
 const IDENTITY: &str = "IDENTITY";
 const CHECKPOINT: &str = "checkpoint";
@@ -101,7 +101,7 @@ pub struct TenantReport {
 /// The data of all tenants in a directory.
 struct Found {
     main: Survey,
-    tenants: Vec<(GroupId, Tenant, Option<Survey>)>,
+    tenants: Vec<(GroupId, TenantRecord, Option<Survey>)>,
 }
 
 fn place(dir: &Path) -> NodeDir {
@@ -167,7 +167,7 @@ pub fn restore_with(
                 Ok::<(), anyhow::Error>(())
             })?;
         }
-        Ok(node.add(part, FIRST_GROUP, &new, catalog, &*state_of(view))?)
+        Ok(node.add(part, META_GROUP, &new, catalog, &*state_of(view))?)
     })?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
@@ -223,7 +223,7 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
             node.add(&first_replica_dir(part, *id), *id, &new, Catalog::default(), &*survey.view)?;
             catalog.apply(&CatalogChange::Update(*id, only_on(old.member, tenant)));
         }
-        Ok(node.add(part, FIRST_GROUP, &new, catalog, &*survey.view)?)
+        Ok(node.add(part, META_GROUP, &new, catalog, &*survey.view)?)
     })?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
@@ -232,9 +232,9 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
 
 /// Fails if the directory has only a part of a tenant. Each shard has its own log, so they may also end on both sides of a move.
 fn check_shards(all: &Found) -> anyhow::Result<()> {
-    let default = Tenant::of_default(all.main.catalog());
+    let default = TenantRecord::of_default(all.main.catalog());
     let others = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant, data.as_ref()));
-    let groups: Vec<_> = others.chain([(FIRST_GROUP, &default, Some(&all.main))]).collect();
+    let groups: Vec<_> = others.chain([(META_GROUP, &default, Some(&all.main))]).collect();
     for (home, tenant, _) in groups.iter().filter(|(_, tenant, _)| tenant.shard_of.is_none()) {
         let buckets_of = |id: GroupId, data: &Survey| {
             let view = keyspace_of(&*data.view).filter(|view| id == *home || view.is_created());
@@ -253,7 +253,7 @@ fn is_whole(shards: &[Option<Buckets>]) -> bool {
     shards.iter().try_fold(0, add) == Some(ALL_BUCKETS)
 }
 
-fn incomplete(tenant: &Tenant) -> String {
+fn incomplete(tenant: &TenantRecord) -> String {
     format!(
         "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
          use a member that holds all of them, or restore a backup",
@@ -262,8 +262,8 @@ fn incomplete(tenant: &Tenant) -> String {
 }
 
 /// The record of a tenant whose group begins with a state on one member.
-fn only_on(member: MemberId, tenant: &Tenant) -> Bytes {
-    Tenant { founders: Vec::new(), placement: vec![(member, 0)], ..tenant.clone() }.encode()
+fn only_on(member: MemberId, tenant: &TenantRecord) -> Bytes {
+    TenantRecord { founders: Vec::new(), placement: vec![(member, 0)], ..tenant.clone() }.encode()
 }
 
 fn first_replica_dir(dir: &Path, group: GroupId) -> PathBuf {
@@ -352,9 +352,9 @@ fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
         found
     };
     let empty = || format!("{} belongs to a member that never received data from its group", path.display());
-    let main = survey(path, FIRST_GROUP)?.with_context(empty)?;
+    let main = survey(path, META_GROUP)?.with_context(empty)?;
     let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
-    let (records, default) = (Tenant::all(main.catalog()), Tenant::of_default(main.catalog()));
+    let (records, default) = (TenantRecord::all(main.catalog()), TenantRecord::of_default(main.catalog()));
     // The log of a move's target cannot be replayed without its source.
     ensure!(default.sharding.moving.is_none(), incomplete(&default));
     let tenants = records.clone().into_iter().map(|(id, tenant)| {
@@ -389,7 +389,7 @@ fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
 
 fn report(dir: &Path, found: &MemberIdentity, all: &Found) -> Report {
     let (survey, keys) = (&all.main, |survey: &Survey| engine::keys_by_database(&*survey.view).iter().sum());
-    let of_tenant = |tenant: &Tenant, data: &Option<Survey>| {
+    let of_tenant = |tenant: &TenantRecord, data: &Option<Survey>| {
         let data = data.as_ref()?;
         let votes = data.members.iter().any(|(id, _, votes)| *id == found.member && *votes);
         let (is_current, (last_term, _, last_index)) = (votes && tenant.number_on(found.member).is_some(), data.last);

@@ -8,7 +8,6 @@ use quorate_admin::AdminService;
 use quorate_common::config::Settings;
 use quorate_frontend::server::sentinel_of;
 use quorate_frontend::session::{self, Listener, Shared};
-use quorate_shard::process::ProcessCx;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
@@ -45,10 +44,10 @@ enum Kind {
 }
 
 impl Ports {
-    pub(super) async fn bind(process: &Arc<ProcessCx>, shared: Arc<Shared>) -> anyhow::Result<Self> {
+    pub(super) async fn bind(shared: Arc<Shared>) -> anyhow::Result<Self> {
         let client_ports = bind_clients(&shared.settings).await?;
         let admin_port = Some(bind_admin(&shared.settings).await?);
-        let sentinel = (shared.settings.sentinel_port() != 0).then(|| sentinel_of(process));
+        let sentinel = (shared.settings.sentinel_port() != 0).then(|| sentinel_of(shared.tenant()));
         Ok(Self {
             #[cfg(not(madsim))]
             unix: unix_socket::bind(&shared.settings)?.map(|(listener, file)| (Some(listener), file)),
@@ -72,7 +71,7 @@ impl Ports {
                 (Kind::Sentinel, Some(sentinel)) => (sentinel, sentinel.settings.tls_sentinel()),
                 (kind, _) => (&self.shared, matches!(kind, Kind::Tls)),
             };
-            self.listeners.push(session::listen(shared.clone(), port, shared.tls.clone().filter(|_| secure)));
+            self.listeners.push(session::listen(shared.clone(), port, shared.member().tls.clone().filter(|_| secure)));
         }
     }
 

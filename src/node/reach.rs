@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
-use quorate_admin::join::check_urls;
+use quorate_cluster::join::check_urls;
 use quorate_common::config::{Id, Settings};
 use quorate_storage::identity::IDENTITY_FILE;
 

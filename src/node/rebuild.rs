@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use quorate_admin::ApiError;
-use quorate_admin::join::{Access, JoinError};
-use quorate_admin::leave::{self, FormerSelf};
-use quorate_admin::waiting::{self, Waiting};
+use quorate_cluster::api::ApiError;
+use quorate_cluster::join::{Access, JoinError};
+use quorate_cluster::leave::{self, FormerSelf};
+use quorate_cluster::waiting::{self, Waiting};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
 use quorate_raft::NodeError;

@@ -1,21 +1,30 @@
-//! The services and tasks that each tenant has above its group, `default` included.
+//! Opens a tenant or a shard with all that serves it: sessions, the admin service, the link and their tasks. `default` takes the
+//! same way as the other tenants.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use quorate_admin::AdminService;
-use quorate_admin::api::Request;
 use quorate_admin::backend::PEER_SERVICE;
 use quorate_admin::service::PeerService;
+use quorate_cluster::api::Request;
 use quorate_common::config::Settings;
+use quorate_frontend::server::{Forwarded, ForwardedToShard};
 use quorate_frontend::session::Shared;
 use quorate_frontend::{announce, revocation};
 use quorate_link::{Links, follow};
-use quorate_raft::Spawner;
-use quorate_shard::executor::Executor;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::tasks::Task;
+use quorate_raft::{Group, GroupId, Node, Skips};
+use quorate_shard::Task;
+use quorate_shard::catalog::DEFAULT_TENANT;
+use quorate_shard::member::Member;
+use quorate_shard::shard::ShardConfig;
+use quorate_shard::shard::executor::{Executor, Rounds, ServerCommandRunner};
+use quorate_shard::tenant::{OpenShard, Tenant};
 use tokio::time::sleep;
+
+use super::environment::MemberEnvironment;
 
 /// A unit that runs for this many times `write-timeout` counts as hanging.
 const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
@@ -30,46 +39,126 @@ pub(super) fn hang_timeout(settings: &Settings) -> Duration {
     settings.write_timeout() * HANG_AFTER_WRITE_TIMEOUTS
 }
 
-/// Call this once the tenant's group is open. The tasks end when they are dropped.
-pub(super) fn start(
-    process: &Arc<ProcessCx>,
-    sessions: &Arc<Shared>,
-    admin: &Arc<AdminService>,
-    executor: &Arc<Executor>,
-) -> Vec<Task<()>> {
-    executor.node().serve(executor.group().service(PEER_SERVICE), Arc::new(PeerService(admin.clone())));
-    let runtime = Spawner::current();
-    let compare =
-        Task::on(&runtime, compare_after_panics(process.shard_of().unwrap_or(process).clone(), admin.clone()));
-    if process.shard_of().is_some() {
-        return vec![compare];
+/// A shard that is open on this member.
+pub(super) struct ServedShard {
+    pub(super) shard: OpenShard,
+    pub(super) skips: Arc<Skips>,
+    pub(super) admin: Arc<AdminService>,
+}
+
+/// A tenant whose admin service answers already, and whose primary shard is not open yet. Between these two steps, a member that
+/// starts opens its log.
+pub(super) struct OpeningTenant {
+    sessions: Arc<Shared>,
+    pub(super) skips: Arc<Skips>,
+    pub(super) admin: Arc<AdminService>,
+}
+
+impl OpeningTenant {
+    /// `id` is that of its primary group.
+    pub(super) fn begin(
+        environment: &dyn MemberEnvironment,
+        sessions: Arc<Shared>,
+        id: GroupId,
+    ) -> anyhow::Result<Self> {
+        let skips = watch_units(environment, &sessions, id, sessions.name(), &sessions.settings.dir())?;
+        let admin = AdminService::of_tenant(sessions.tenant().clone(), skips.clone(), environment.restart());
+        Ok(Self { sessions, skips, admin })
     }
-    sessions.pubsub.serve_peers();
-    let links = Links::new(process.clone(), executor.clone());
-    admin.serve_links(links.clone());
-    vec![
-        Task::on(&runtime, follow::run(links)),
-        Task::on(&runtime, process.hub.clone().run()),
-        Task::on(&runtime, announce::transfers(sessions.clone())),
-        Task::on(&runtime, revocation::follow_users(sessions.clone())),
-        compare,
-    ]
+
+    /// Opens the primary shard, still without a replica. Returns it, and the tasks that serve the tenant.
+    pub(super) fn finish(
+        self,
+        environment: &dyn MemberEnvironment,
+        node: &Node,
+        group: Group,
+    ) -> (ServedShard, Vec<Task<()>>) {
+        let Self { sessions, skips, admin } = self;
+        let (tenant, runner) = (sessions.tenant(), Arc::new(Forwarded(sessions.clone())));
+        let shard = tenant.open_primary(node, shard_config(environment, group, &skips, runner));
+        sessions.pubsub.serve_peers();
+        let links = Links::new(tenant.clone(), shard.executor().clone());
+        admin.serve_links(links.clone());
+        let served = ServedShard { shard, skips, admin };
+        let tasks = vec![
+            serve_admin(&served),
+            Task::start(follow::run(links)),
+            Task::start(tenant.hub.clone().run()),
+            Task::start(announce::transfers(sessions.clone())),
+            Task::start(revocation::follow_users(sessions.clone())),
+        ];
+        (served, tasks)
+    }
+}
+
+/// Opens another shard of a tenant, still without a replica. `name` is that of its record, and `dir` its directory. `group` registers
+/// its Raft group.
+pub(super) fn open_shard(
+    environment: &dyn MemberEnvironment,
+    sessions: &Arc<Shared>,
+    node: &Node,
+    group: impl FnOnce() -> Group,
+    (id, name, dir): (GroupId, &str, &Path),
+) -> anyhow::Result<(ServedShard, Vec<Task<()>>)> {
+    let (tenant, runner) = (sessions.tenant(), Arc::new(ForwardedToShard(sessions.clone(), id)));
+    let skips = watch_units(environment, tenant, id, name, dir)?;
+    let shard = tenant
+        .open_shard(node, shard_config(environment, group(), &skips, runner))
+        .context("its tenant is not open")?;
+    let admin = AdminService::of_shard(tenant.clone(), &shard, skips.clone(), environment.restart());
+    let served = ServedShard { shard, skips, admin };
+    let tasks = vec![serve_admin(&served)];
+    Ok((served, tasks))
+}
+
+/// Reads which units a group skips, and records those in which it crashes or hangs.
+fn watch_units(
+    environment: &dyn MemberEnvironment,
+    tenant: &Tenant,
+    id: GroupId,
+    name: &str,
+    dir: &Path,
+) -> anyhow::Result<Arc<Skips>> {
+    let skips = Skips::read(environment.disk(), dir, id, Arc::default())?;
+    // Its messages advise `--tenant`, which `default` does not need.
+    let skips = Arc::new(if name == DEFAULT_TENANT { skips } else { skips.of_tenant(name) });
+    environment.watch(&skips, hang_timeout(&tenant.settings)).context("cannot start a thread")?;
+    Ok(skips)
+}
+
+fn shard_config(
+    environment: &dyn MemberEnvironment,
+    group: Group,
+    skips: &Skips,
+    runner: Arc<dyn ServerCommandRunner>,
+) -> ShardConfig {
+    let (known_level, consensus) = (environment.known_level(), environment.consensus());
+    ShardConfig { group, known_level, applying: skips.applying().clone(), consensus, runner }
+}
+
+fn serve_admin(ServedShard { shard, admin, .. }: &ServedShard) -> Task<()> {
+    shard.executor().node().serve(shard.group().service(PEER_SERVICE), Arc::new(PeerService(admin.clone())));
+    Task::start(compare_after_panics(shard.tenant().clone(), shard.executor().clone(), admin.clone()))
 }
 
 /// Samples the metrics of all tenants, and passes changes of the member's settings on to them.
-pub(super) async fn sample_metrics(member: Arc<Shared>) {
+pub(super) async fn sample_metrics(member: Arc<Member>) {
     let mut inherited = member.settings.generation();
     for tick in 0_u64.. {
-        let generation = member.settings.generation();
-        let has_changed = std::mem::replace(&mut inherited, generation) != generation;
-        for sessions in [member.clone()].into_iter().chain(member.other_tenants.all()) {
-            if has_changed && sessions.tenant.is_some() {
-                sessions.settings.inherit(&member.settings);
-            }
-            if sessions.tenant.is_none() || sessions.metrics.clients.get() > 0 || tick % IDLE_TICKS == 0 {
-                let _span = sessions.tenant.as_ref().map(|tenant| tenant.span.enter());
-                sessions.metrics.tick(sessions.env.wall_ms());
-                sessions.evict_clients();
+        if std::mem::replace(&mut inherited, member.settings.generation()) != inherited {
+            member.share_settings();
+        }
+        for tenant in member.tenants.all() {
+            // The memory of the whole process also changes without clients.
+            if tenant.metrics.clients.get() > 0
+                || tick % IDLE_TICKS == 0
+                || Arc::ptr_eq(&tenant.metrics, &member.metrics)
+            {
+                let _span = tenant.span.enter();
+                tenant.metrics.tick(member.env.wall_ms());
+                if let Some(sessions) = Shared::of(&tenant) {
+                    sessions.evict_clients();
+                }
             }
         }
         sleep(TICK).await;
@@ -77,11 +166,11 @@ pub(super) async fn sample_metrics(member: Arc<Shared>) {
 }
 
 /// Compares the members soon after a command has panicked: a member with a different result must stop.
-async fn compare_after_panics(process: Arc<ProcessCx>, admin: Arc<AdminService>) {
-    let mut seen = 0;
+async fn compare_after_panics(tenant: Arc<Tenant>, shard: Arc<Executor>, admin: Arc<AdminService>) {
+    let (mut rounds, mut seen) = (Rounds::new(&shard, COMPARE_EVERY), 0);
     loop {
-        sleep(COMPARE_EVERY).await;
-        let panics = process.metrics.panics.get();
+        rounds.next(tenant.metrics.panics.get() > seen).await;
+        let panics = tenant.metrics.panics.get();
         if panics > seen {
             match admin.handle(Request::Check).await {
                 Ok(_) => seen = panics,

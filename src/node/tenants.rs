@@ -1,6 +1,4 @@
-//! Makes this member's tenants match the catalog. It serves the clients of each, and has replicas of some.
-//!
-//! A further shard of a tenant is opened like a tenant without clients.
+//! Makes this member's tenants and shards match the catalog. It serves the clients of each tenant, and has replicas of some shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,45 +8,66 @@ use anyhow::Context;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use quorate_admin::{AdminService, LiveBackend};
 use quorate_common::config::Id;
 use quorate_common::errors::with_causes;
 use quorate_frontend::announce;
-use quorate_frontend::server::Forwarded;
 use quorate_frontend::session::{self, Listener, Shared};
-use quorate_raft::{Catalog, ClientAddress, GroupId, ReplicaId, Skips, Spawner, Throttle};
-use quorate_shard::executor::Router;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::tasks::Task;
-use quorate_shard::tenants::Tenant;
-use quorate_shard::{Shard, ShardConfig};
+use quorate_raft::{Catalog, ClientAddress, GroupId, ReplicaId, Throttle};
+use quorate_shard::Task;
+use quorate_shard::catalog::TenantRecord;
+use quorate_shard::tenant::Tenant;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tracing::Instrument;
 
-use super::replicas::{Home, Job, Replicas};
-use super::{ports, rebuild, services, tenant_dir};
+use super::replicas::{Job, Replicas};
+use super::services::{self, OpeningTenant, ServedShard};
+use super::{META_GROUP, ports, rebuild, tenant_dir};
 
 /// The pause before this member tries again what has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// A tenant that is open on this member.
+/// The clients of a tenant on this member. Dropping this disconnects them.
 pub(super) struct OpenTenant {
     pub(super) sessions: Arc<Shared>,
-    pub(super) home: Arc<Home>,
-    record: Tenant,
-    _admin: Arc<AdminService>,
     /// The port that `listeners` serve, and whether they use TLS.
     port: Option<(u16, bool)>,
     listeners: Vec<Listener>,
-    _tasks: Vec<Task<()>>,
     sentinel_events: Option<Task<()>>,
 }
 
 impl OpenTenant {
+    fn new(sessions: Arc<Shared>) -> Self {
+        Self { sessions, port: None, listeners: Vec::new(), sentinel_events: None }
+    }
+
     pub(super) fn close_port(&mut self) {
         self.listeners.drain(..).for_each(|listener| listener.stop());
         (self.port, self.sentinel_events) = (None, None);
+    }
+
+    /// Opens, changes or closes the tenant's own port.
+    async fn follow_port(&mut self, record: &TenantRecord, sentinel: Option<&Arc<Shared>>) -> anyhow::Result<()> {
+        let member = self.sessions.member().clone();
+        // A member that serves only TLS does so for its tenants too.
+        let tls = record.tls || member.settings.port() == 0;
+        let port = record.port_with(member.settings.tenant_port_offset()).map(|port| (port, tls));
+        if self.port == port {
+            return Ok(());
+        }
+        self.close_port();
+        let Some((port, tls)) = port else { return Ok(()) };
+        // The port may be the same, with another kind of encryption.
+        tokio::task::yield_now().await;
+        let bound = ports::bind_each(&member.settings, port).await;
+        let bound = bound.with_context(|| format!("cannot open the port of the tenant {}", record.name))?;
+        let (sessions, secure) = (&self.sessions, member.tls.clone().filter(|_| tls));
+        self.listeners =
+            bound.into_iter().map(|bound| session::listen(sessions.clone(), bound, secure.clone())).collect();
+        self.port = Some((port, tls));
+        self.sentinel_events =
+            sentinel.map(|sentinel| Task::start(announce::service_events(sentinel.clone(), sessions.tenant().clone())));
+        Ok(())
     }
 }
 
@@ -58,6 +77,13 @@ impl Drop for OpenTenant {
         self.sessions.clients.dismiss();
         self.sessions.clients.list().iter().for_each(|client| client.kill());
     }
+}
+
+/// A shard in the catalog.
+pub(super) struct ListedShard {
+    pub(super) served: Arc<ServedShard>,
+    record: TenantRecord,
+    _tasks: Vec<Task<()>>,
 }
 
 /// Why the tenants cannot go on.
@@ -77,30 +103,29 @@ impl From<Failure> for anyhow::Error {
     }
 }
 
-/// A job that has ended. `None` stands for the deletion of the tenant.
+/// A job that has ended. `None` stands for the deletion of the shard.
 type Ended = (GroupId, Option<Job>, anyhow::Result<()>);
 
-/// The tenants of a member, other than `default`.
+/// The tenants and shards of a member.
 pub(super) struct Tenants<'a> {
     replicas: Arc<Replicas<'a>>,
-    /// The parts of `default`.
-    sessions: Arc<Shared>,
-    admin: Arc<AdminService>,
     sentinel: Option<Arc<Shared>>,
-    pub(super) open: BTreeMap<GroupId, OpenTenant>,
+    /// By their primary groups.
+    pub(super) tenants: BTreeMap<GroupId, OpenTenant>,
+    pub(super) shards: BTreeMap<GroupId, ListedShard>,
     /// The version of the catalog that they match.
     version: Option<u64>,
     /// The groups below this id are open, or are being deleted, or their files are gone.
     checked_below: GroupId,
-    /// The deleted tenants that may still have files, each with its parts if it was open.
-    deleted: BTreeMap<GroupId, Option<Arc<Home>>>,
+    /// The deleted shards that may still have files, each with its parts if it was open.
+    deleted: BTreeMap<GroupId, Option<Arc<ServedShard>>>,
     /// The replicas that may have a log or files.
     stored: BTreeSet<ReplicaId>,
     /// Each group has one job at a time.
     jobs: FuturesUnordered<BoxFuture<'a, Ended>>,
     busy: BTreeMap<GroupId, Option<Job>>,
-    /// Replicas are opened only after that of `default`.
-    has_main: bool,
+    /// Replicas are opened only after that of the meta group.
+    has_meta: bool,
     /// What has failed, by group and by whether it concerns the replica, and when to try again.
     problems: BTreeMap<(GroupId, bool), String>,
     retry_at: Option<Instant>,
@@ -109,25 +134,25 @@ pub(super) struct Tenants<'a> {
 }
 
 impl<'a> Tenants<'a> {
+    /// Begins with `default`, which has these sessions, and the meta group with its tasks.
     pub(super) fn new(
         replicas: Replicas<'a>,
         sessions: Arc<Shared>,
-        admin: Arc<AdminService>,
+        (served, tasks): (Arc<ServedShard>, Vec<Task<()>>),
         sentinel: Option<Arc<Shared>>,
     ) -> Self {
         Self {
             stored: replicas.node().replicas().into_iter().collect(),
             replicas: Arc::new(replicas),
-            sessions,
-            admin,
             sentinel,
-            open: BTreeMap::new(),
+            shards: BTreeMap::from([(META_GROUP, ListedShard { served, record: sessions.record(), _tasks: tasks })]),
+            tenants: BTreeMap::from([(META_GROUP, OpenTenant::new(sessions))]),
             version: None,
             checked_below: 0,
             deleted: BTreeMap::new(),
             jobs: FuturesUnordered::new(),
             busy: BTreeMap::new(),
-            has_main: false,
+            has_meta: false,
             problems: BTreeMap::new(),
             retry_at: None,
             logged: Throttle::default(),
@@ -137,7 +162,7 @@ impl<'a> Tenants<'a> {
 
     /// Call this once `default` is loaded. Returns when this member's replicas are, too.
     pub(super) async fn load(&mut self) -> Result<(), Failure> {
-        (self.has_main, self.version) = (true, None);
+        (self.has_meta, self.version) = (true, None);
         while self.version.is_none() || self.busy.values().any(|job| !matches!(job, Some(Job::Retire(_)))) {
             self.step().await?;
         }
@@ -155,19 +180,19 @@ impl<'a> Tenants<'a> {
 
     async fn step(&mut self) -> Result<(), Failure> {
         let (replicas, version, retry_at) = (self.replicas.clone(), self.version, self.retry_at);
-        let main = replicas.main.group();
+        let meta = replicas.meta.group();
         tokio::select! {
             biased;
-            reason = main.failed() => return Err(Failure::Stopped(reason)),
+            reason = meta.failed() => return Err(Failure::Stopped(reason)),
             Some(reason) = self.failures.1.recv() => return Err(Failure::Stopped(reason)),
             Some(ended) = self.jobs.next() => self.end_job(ended)?,
-            () = main.catalog_changed().until(|| Some(main.catalog().version) != version) => self.follow_catalog().await,
+            () = meta.catalog_changed().until(|| Some(meta.catalog().version) != version) => self.follow_catalog().await,
             () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
                 (self.version, self.retry_at) = (None, None);
             }
         }
         if let Some(version) = self.version {
-            self.sessions.tenants.set_followed(version, self.problems.values().cloned().collect());
+            replicas.member.tenants.set_followed(version, self.problems.values().cloned().collect());
         }
         Ok(())
     }
@@ -181,14 +206,16 @@ impl<'a> Tenants<'a> {
         self.retry_at.get_or_insert_with(|| Instant::now() + RETRY_PAUSE);
     }
 
-    /// Invariant: this member deletes a tenant only if its catalog has allocated the id, and no longer lists it.
+    /// Invariant: this member deletes a shard only if its catalog has allocated the id, and no longer lists it.
     async fn follow_catalog(&mut self) {
-        let catalog = self.replicas.main.group().catalog();
-        let is_new = |id: &GroupId| *id >= self.checked_below || self.open.contains_key(id);
+        let catalog = self.replicas.meta.group().catalog();
+        let is_new = |id: &GroupId| *id >= self.checked_below || self.shards.contains_key(id);
         let is_due = |id: &GroupId| {
             !catalog.records.contains_key(id) && (is_new(id) || self.problems.contains_key(&(*id, false)))
         };
-        let (due, records): (Vec<GroupId>, _) = (catalog.allocated().filter(is_due).collect(), Tenant::all(&catalog));
+        let (due, mut records): (Vec<GroupId>, _) =
+            (catalog.allocated().filter(is_due).collect(), TenantRecord::all(&catalog));
+        records.insert(META_GROUP, TenantRecord::of_default(&catalog));
         // First, so that requests to a shard that closes go to another.
         self.follow_routes(&catalog, &records);
         for id in due {
@@ -202,43 +229,43 @@ impl<'a> Tenants<'a> {
             }
         }
         self.follow_routes(&catalog, &records);
-        let groups: Vec<GroupId> = self.open.keys().chain(self.deleted.keys()).copied().collect();
+        let groups: Vec<GroupId> = self.shards.keys().chain(self.deleted.keys()).copied().collect();
         groups.into_iter().for_each(|id| self.begin_job(id));
         self.version = Some(catalog.version);
     }
 
-    /// Tells each tenant which of the open groups own its buckets.
-    fn follow_routes(&self, catalog: &Catalog, records: &BTreeMap<GroupId, Tenant>) {
-        let (main, default) = (&self.replicas.main, Tenant::of_default(catalog));
-        let executor = |id: &GroupId| Some(self.open.get(id)?.home.shard.executor().clone());
-        let mut shards: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
-        records.iter().for_each(|(id, record)| {
-            record.shard_of.into_iter().for_each(|home| shards.entry(home).or_default().push(*id))
-        });
-        let tenants = records.iter().filter(|(_, record)| record.shard_of.is_none());
-        for (home, record) in
-            tenants.filter_map(|(id, record)| Some((executor(id)?, record))).chain([(main.clone(), &default)])
-        {
-            let shards = shards.remove(&home.group().id()).unwrap_or_default();
-            let unknown = shards.iter().copied().find(|id| !self.open.contains_key(id)).unwrap_or(catalog.next_id());
-            Router::new(home).follow(&record.sharding, shards.iter().filter_map(executor).collect(), unknown);
+    /// Tells each tenant which of its open shards own its buckets.
+    fn follow_routes(&self, catalog: &Catalog, records: &BTreeMap<GroupId, TenantRecord>) {
+        let mut listed: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
+        for (id, record) in records {
+            if let Some(primary) = record.shard_of {
+                listed.entry(primary).or_default().push(*id);
+            }
+        }
+        for (id, tenant) in &self.tenants {
+            if let Some(record) = records.get(id) {
+                tenant.sessions.follow_routes(
+                    &record.sharding,
+                    &listed.remove(id).unwrap_or_default(),
+                    catalog.next_id(),
+                );
+            }
         }
     }
 
-    /// Ends a tenant that was deleted, or one of its shards.
+    /// Ends a shard that was deleted, and its tenant if it is the primary one.
     fn close(&mut self, id: GroupId) {
-        let home = self.open.remove(&id).map(|tenant| {
-            let name = &tenant.record.name;
-            tracing::info!(tenant = name, "deleting the tenant's data");
-            self.sessions.tenants.open.remove(name);
-            self.sessions.other_tenants.remove(name);
-            self.admin.tenants.remove(name);
-            tenant.home.process.stop.request(Default::default());
-            tenant.home.clone()
+        if let Some(tenant) = self.tenants.remove(&id) {
+            self.replicas.member.tenants.remove(tenant.sessions.name());
+        }
+        let served = self.shards.remove(&id).map(|ListedShard { served, record, .. }| {
+            tracing::info!(tenant = record.name, "deleting the tenant's data");
+            served.shard.set_deleted();
+            served
         });
         self.replicas.node().end_group(id);
         self.problems.remove(&(id, false));
-        self.deleted.entry(id).or_insert(home);
+        self.deleted.entry(id).or_insert(served);
     }
 
     fn stored_of(&self, group: GroupId) -> impl Iterator<Item = u32> {
@@ -246,19 +273,20 @@ impl<'a> Tenants<'a> {
     }
 
     fn begin_job(&mut self, id: GroupId) {
-        if !self.has_main || self.busy.contains_key(&id) {
+        // The member itself loads the meta group, and never deletes it.
+        if !self.has_meta || id == META_GROUP || self.busy.contains_key(&id) {
             return;
         }
         let replicas = self.replicas.clone();
-        let (job, work): (_, BoxFuture<'a, anyhow::Result<()>>) = if let Some(home) = self.deleted.get(&id).cloned() {
+        let (job, work): (_, BoxFuture<'a, anyhow::Result<()>>) = if let Some(served) = self.deleted.get(&id).cloned() {
             let numbers: BTreeSet<u32> = self.stored_of(id).chain(replicas.with_files(id)).collect();
-            (None, Box::pin(delete_tenant(replicas, home, id, numbers)))
+            (None, Box::pin(delete_shard(replicas, served, id, numbers)))
         } else {
-            let Some(OpenTenant { home, record, .. }) = self.open.get(&id) else { return };
-            let Some(job) = replicas.next_job(home, self.stored_of(id)) else { return };
-            let (home, record) = (home.clone(), record.clone());
+            let Some(ListedShard { served, record, .. }) = self.shards.get(&id) else { return };
+            let Some(job) = replicas.next_job(served, self.stored_of(id)) else { return };
+            let (served, record) = (served.clone(), record.clone());
             let span = tracing::info_span!("tenant", name = record.name);
-            (Some(job), Box::pin(async move { replicas.run(&home, &record, job).await }.instrument(span)))
+            (Some(job), Box::pin(async move { replicas.run(&served, &record, job).await }.instrument(span)))
         };
         if let Some(Job::Open(number)) = job {
             self.stored.insert(ReplicaId { group: id, number });
@@ -293,109 +321,82 @@ impl<'a> Tenants<'a> {
         Ok(())
     }
 
-    async fn follow(&mut self, id: GroupId, record: Tenant, version: u64) -> anyhow::Result<()> {
-        if !self.open.contains_key(&id) {
+    async fn follow(&mut self, id: GroupId, record: TenantRecord, version: u64) -> anyhow::Result<()> {
+        if !self.shards.contains_key(&id) {
             let _span = tracing::info_span!("tenant", name = record.name).entered();
-            let opened = self.open_tenant(id, record.clone());
-            self.open.insert(id, opened.with_context(|| format!("cannot open the tenant {}", record.name))?);
+            self.open(id, &record).with_context(|| format!("cannot open the tenant {}", record.name))?;
             self.stored.extend(self.replicas.with_files(id).map(|number| ReplicaId { group: id, number }));
         }
-        let Some(tenant) = self.open.get_mut(&id) else { return Ok(()) };
-        let (settings, process) = (&self.sessions.settings, tenant.home.process.clone());
-        tenant.home.shard.executor().group().set_placement(record.placement(version));
-        if tenant.record != record {
-            process.set_record(record.clone());
-            tenant.record = record;
+        let Some(listed) = self.shards.get_mut(&id) else { return Ok(()) };
+        let group = listed.served.shard.group();
+        if group.is_dependent() {
+            group.set_placement(record.placement(version));
         }
-        // A member that serves only TLS does so for its tenants too.
-        let tls = tenant.record.tls || settings.port() == 0;
-        let port = tenant.record.port_with(settings.tenant_port_offset()).map(|port| (port, tls));
-        if tenant.port != port {
-            tenant.close_port();
-            let Some((port, tls)) = port else { return Ok(()) };
-            // The port may be the same, with another kind of encryption.
-            tokio::task::yield_now().await;
-            let bound = ports::bind_each(settings, port).await;
-            let bound = bound.with_context(|| format!("cannot open the port of the tenant {}", tenant.record.name))?;
-            let (sessions, secure) = (&tenant.sessions, self.sessions.tls.clone().filter(|_| tls));
-            tenant.listeners =
-                bound.into_iter().map(|bound| session::listen(sessions.clone(), bound, secure.clone())).collect();
-            tenant.port = Some((port, tls));
-            let events = |sentinel: Arc<Shared>| announce::service_events(sentinel, process);
-            tenant.sentinel_events =
-                self.sentinel.clone().map(|sentinel| Task::on(&Spawner::current(), events(sentinel)));
+        let has_changed = std::mem::replace(&mut listed.record, record.clone()) != record;
+        let Some(tenant) = self.tenants.get_mut(&id) else { return Ok(()) };
+        if has_changed {
+            self.replicas.member.apply_record(&tenant.sessions, record.clone());
         }
-        Ok(())
+        tenant.follow_port(&record, self.sentinel.as_ref()).await
     }
 
-    fn open_tenant(&self, id: GroupId, record: Tenant) -> anyhow::Result<OpenTenant> {
-        let Replicas { environment, process: member, main, .. } = &*self.replicas;
-        let dir = tenant_dir(&member.settings.dir(), id);
+    /// Opens a shard, and its tenant if it is the primary one.
+    fn open(&mut self, id: GroupId, record: &TenantRecord) -> anyhow::Result<()> {
+        let Replicas { environment, member, meta, .. } = &*self.replicas;
+        let (node, dir) = (meta.node(), tenant_dir(&member.settings.dir(), id));
         #[cfg(not(madsim))]
         super::process::allow_tenants();
         environment.disk().create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let process = match record.shard_of {
-            None => {
-                let process = member.for_tenant(id, record.clone());
-                process.settings.assign(Id::Dir, &dir.to_string_lossy());
-                process
-            }
-            Some(home) if home == main.group().id() => member.for_shard(record.clone()),
-            Some(home) => {
-                self.open.get(&home).context("its tenant is not open")?.home.process.for_shard(record.clone())
-            }
+        let group_of = |tenant: &Arc<Tenant>| node.dependent_group(id, meta.group(), client_address(tenant));
+        let (served, mut tasks) = if let Some(primary) = record.shard_of {
+            let sessions = &self.tenants.get(&primary).context("its tenant is not open")?.sessions;
+            services::open_shard(
+                *environment,
+                sessions,
+                node,
+                || group_of(sessions.tenant()),
+                (id, &record.name, &dir),
+            )?
+        } else {
+            let tenant = member.add_tenant(id, record.clone());
+            tenant.settings.assign(Id::Dir, &dir.to_string_lossy());
+            let sessions = Shared::new(tenant.clone());
+            let opening = OpeningTenant::begin(*environment, sessions.clone(), id)?;
+            let (served, mut tasks) = opening.finish(*environment, node, group_of(&tenant));
+            self.tenants.insert(id, OpenTenant::new(sessions));
+            environment.tenant_up(&tenant);
+            tasks.push(Task::start(async move { tenant.member().tenants.until_usable(&tenant).await }));
+            (served, tasks)
         };
-        let sessions = Shared::new(process.clone());
-        let skips = Arc::new(Skips::read(environment.disk(), &dir, id, Arc::default())?.of_tenant(&record.name));
-        environment.watch(&skips, services::hang_timeout(&process.settings)).context("cannot start a thread")?;
-        let backend = LiveBackend::new(main.group().member_id(), process.clone());
-        let admin = AdminService::new(Arc::new(backend.with_skips(skips.clone(), environment.restart())));
-
-        let group = main.node().dependent_group(id, main.group(), client_address(&process));
-        let config = ShardConfig {
-            group: group.clone(),
-            known_level: environment.known_level(),
-            applying: skips.applying().clone(),
-            consensus: environment.consensus(),
-            runner: Arc::new(Forwarded(sessions.clone())),
-        };
-        let shard = Shard::open(&process, main.node(), config);
-        let mut tasks = services::start(&process, &sessions, &admin, shard.executor());
-        let (failures, name) = (self.failures.0.clone(), record.name.clone());
-        let report_failure = async move { _ = failures.try_send(format!("tenant {name}: {}", group.failed().await)) };
-        tasks.push(Task::on(&Spawner::current(), report_failure));
-        tasks.push(Task::on(&Spawner::current(), process.clone().until_usable()));
-        member.tenants.open.insert(&record.name, &process);
-        if record.shard_of.is_none() {
-            self.sessions.other_tenants.insert(&record.name, &sessions);
-        }
-        self.admin.tenants.insert(&record.name, &admin);
-        environment.tenant_up(&process);
-        let (home, port, listeners) = (Arc::new(Home { process, shard, skips }), None, Vec::new());
-        Ok(OpenTenant { sessions, home, record, _admin: admin, port, listeners, _tasks: tasks, sentinel_events: None })
+        let (failures, name, group) = (self.failures.0.clone(), record.name.clone(), served.shard.group().clone());
+        tasks.push(Task::start(
+            async move { _ = failures.try_send(format!("tenant {name}: {}", group.failed().await)) },
+        ));
+        self.shards.insert(id, ListedShard { served: Arc::new(served), record: record.clone(), _tasks: tasks });
+        Ok(())
     }
 }
 
-async fn delete_tenant(
+async fn delete_shard(
     replicas: Arc<Replicas<'_>>,
-    home: Option<Arc<Home>>,
+    served: Option<Arc<ServedShard>>,
     group: GroupId,
     numbers: BTreeSet<u32>,
 ) -> anyhow::Result<()> {
     for number in numbers {
-        let home = home.as_deref().filter(|home| home.shard.executor().group().replica_number() == Some(number));
-        replicas.delete(home, ReplicaId { group, number }).await?;
+        let served = served.as_deref().filter(|served| served.shard.group().replica_number() == Some(number));
+        replicas.delete(served, ReplicaId { group, number }).await?;
     }
     replicas.node().forget_group(group);
-    let dir = tenant_dir(&replicas.process.settings.dir(), group);
+    let dir = tenant_dir(&replicas.member.settings.dir(), group);
     replicas.environment.remove_dir(dir).await.context("cannot delete the files of a deleted tenant")
 }
 
 /// A member serves a tenant on the host of its client address: on the tenant's port, or else on the shared one.
-fn client_address(process: &Arc<ProcessCx>) -> ClientAddress {
-    let process = Arc::downgrade(process);
+fn client_address(tenant: &Arc<Tenant>) -> ClientAddress {
+    let tenant = Arc::downgrade(tenant);
     Arc::new(move |member, shared| {
-        let port = process.upgrade().and_then(|process| process.tenant.as_ref()?.port_on(member));
+        let port = tenant.upgrade().and_then(|tenant| tenant.member().port_of(&tenant, member));
         port.zip(shared.rsplit_once(':'))
             .map_or_else(|| shared.to_owned(), |(port, (host, _))| format!("{host}:{port}"))
     })

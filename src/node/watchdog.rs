@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quorate_raft::{Applying, Skips, UnitId};
 use rustix::fs::{CWD, Mode, OFlags};
 
-use super::{FIRST_GROUP, TENANTS};
+use super::{META_GROUP, TENANTS};
 
 /// The signals of faults. A stack overflow ends with SIGABRT. SIGBUS has local causes.
 const SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGABRT, libc::SIGILL, libc::SIGFPE, libc::SIGTRAP];
@@ -91,7 +91,7 @@ extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void
         if let Some((group, unit)) = Applying::take_from_thread().filter(|_| is_own) {
             let (mut line, mut name) = (io::Cursor::new([0; 64]), io::Cursor::new([0; 80]));
             let _ = writeln!(line, "{unit}");
-            if group != FIRST_GROUP {
+            if group != META_GROUP {
                 let _ = write!(name, "{TENANTS}/{group}/");
             }
             let _ = write!(name, "group-{group}.stuck");

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use axum::http::{HeaderMap, header};
 
-use crate::api::ApiError;
+use quorate_cluster::api::ApiError;
 
 pub(super) fn too_many_attempts() -> ApiError {
     ApiError::new(

@@ -15,7 +15,7 @@ use quorate_raft::Pending;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::api::ApiError;
+use quorate_cluster::api::ApiError;
 
 /// A connection past its maximum duration is closed once it has taken no data of a backup for this time.
 const STALLED: Duration = Duration::from_secs(60);

@@ -10,14 +10,14 @@ use axum::http::{HeaderMap, header};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use quorate_link::links::ImportStep;
-use quorate_shard::export::{Export, Target, series_id};
+use quorate_shard::tenant::export::{Export, Target, series_id};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{App, Connection, answer, read_body, refuse};
-use crate::api::{ApiError, LinkRequest, Request};
 use crate::link::api_error;
+use quorate_cluster::api::{ApiError, LinkRequest, Request};
 
 /// Room for a system's bundle of certificate authorities.
 const LINK_BODY_BYTES: usize = 1 << 20;
@@ -82,8 +82,9 @@ pub(super) async fn export(
             Some("valkey") => Target::Valkey,
             Some(_) => return Err(ApiError::bad_request("unknown value of 'for'", "use redis, redis-6 or valkey")),
         };
-        let executor = app.service.links().map(|_| local.main())?.ok_or_else(ApiError::no_leader)?;
-        let export = Export::take(executor, target, true).await.map_err(|error| api_error(error.into()))?;
+        app.service.links()?;
+        let router = app.service.router()?.ok_or_else(ApiError::no_leader)?;
+        let export = Export::of(router, target, true).await.map_err(|error| api_error(error.into()))?;
         let losses = if query.lossy || target != Target::Redis6 { Vec::new() } else { export.losses().await };
         if !losses.is_empty() {
             let message = format!("Redis 6 cannot hold the group's {}", losses.join(" and "));

@@ -16,17 +16,17 @@ use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
 use quorate_shard::backup::{changes::without_link, load_each};
-use quorate_shard::executor::Executor;
-use quorate_shard::tenants::{DEFAULT_TENANT, check_name};
+use quorate_shard::catalog::{DEFAULT_TENANT, check_name};
+use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::data::read_query;
 use super::{App, Connection, answer, read_body, refuse};
-use crate::api::{ApiError, Request, TenantOptions, TenantRequest};
-use crate::inventory::open_tenants;
 use crate::service::AdminService;
-use crate::tenants::{generate_password, no_such_tenant};
+use quorate_cluster::Cluster;
+use quorate_cluster::api::{ApiError, Request, TenantOptions, TenantRequest};
+use quorate_cluster::tenants::{generate_password, no_such_tenant};
 
 /// How long a restore waits for the next bytes of the backup.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,36 +42,26 @@ pub(super) async fn select(
     mut request: HttpRequest,
     next: Next,
 ) -> Response {
-    let name = match resolve_shard(&app.service, name) {
-        Ok(name) => name,
-        Err(error) => return refuse(error),
-    };
-    let service = match app.service.tenants.get(&name) {
+    let service = match app.service.find(&name) {
         Some(service) => service,
         None if name == DEFAULT_TENANT => app.service.clone(),
-        None if app.service.backend().local().process().is_some_and(|process| process.may_have_tenant(&name)) => {
-            return refuse(ApiError::new(503, "loading", "this member has not loaded the tenant yet", "try again"));
-        }
-        None => return refuse(no_such_tenant(&name)),
+        None => return refuse(not_found(&app.service, &name)),
     };
     request.extensions_mut().insert(App { service, is_one_tenant: true, ..app });
     next.run(request).await
 }
 
-/// Checks the shard in `TENANT:SHARD`. The primary group goes by the name of its tenant.
-fn resolve_shard(service: &AdminService, name: String) -> Result<String, ApiError> {
-    let (Some((tenant, shard)), Ok((member, _))) = (name.split_once(':'), service.cluster()) else { return Ok(name) };
-    let Some(open) = open_tenants(member).into_iter().find(|open| open.name == tenant) else {
-        return Ok(name);
+/// Why this member has no service for a tenant, or for `TENANT:SHARD`.
+fn not_found(service: &AdminService, name: &str) -> ApiError {
+    let Ok(Cluster { member, .. }) = service.cluster() else { return no_such_tenant(name) };
+    if member.may_have_tenant(name) {
+        return ApiError::new(503, "loading", "this member has not loaded the tenant yet", "try again");
+    }
+    let Some((tenant, shard)) = name.split_once(':').filter(|(tenant, _)| member.tenants.get(tenant).is_some()) else {
+        return no_such_tenant(name);
     };
-    if shard.parse() == Ok(open.id()) {
-        return Ok(open.name);
-    }
-    if member.may_have_tenant(&name) {
-        return Ok(name);
-    }
     let hint = "nothing was changed: 'quorate shard list' shows the shards";
-    Err(ApiError::new(404, "no_such_tenant", format!("the tenant {tenant} has no shard {shard:.20}"), hint))
+    ApiError::new(404, "no_such_tenant", format!("the tenant {tenant} has no shard {shard:.20}"), hint)
 }
 
 pub(super) async fn create(
@@ -125,7 +115,7 @@ pub(super) async fn delete(
 
 /// In a task of its own: a change must not end half done when its client disconnects.
 async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
-    app.service.supports_tenants()?;
+    app.service.cluster()?.supports_tenants()?;
     let service = app.service.clone();
     detached(async move { service.handle(Request::Tenant(request)).await }).await
 }
@@ -182,9 +172,9 @@ pub(super) async fn restore(
 ) -> Response {
     let restore = async {
         let RestoreQuery { from, maxmemory, port, tls, allow_migrate, replicas, shards } = read_query(query)?;
-        app.service.supports_tenants()?;
+        app.service.cluster()?.supports_tenants()?;
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
-        let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.0.metrics.clone());
+        let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.member.metrics.clone());
         let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };
         let wanted = from.unwrap_or_else(|| name.clone());
         let loaded =
@@ -226,24 +216,25 @@ fn load(upload: Upload, wanted: &str) -> Result<(View, Option<u64>), String> {
 
 impl AdminService {
     async fn restore_tenant(&self, name: String, options: TenantOptions, view: View) -> Result<Value, ApiError> {
-        let (process, main) = self.cluster()?;
+        let cluster = self.cluster()?;
+        let (member, meta) = (&cluster.member, cluster.meta()?);
         let default = view.users().by_name.get(DEFAULT.as_bytes());
         let needs_password = default.is_none_or(|user| user.definition.passwords == Passwords::Configured);
         let busy = || ApiError::new(409, "busy", format!("{name} is being restored already"), "nothing was changed");
-        let mut seed = process.tenants.offer_seed(&name, view).ok_or_else(busy)?;
-        let reserve = TenantRequest::Reserve { name: name.clone(), options, member: main.group().member_id() };
+        let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
+        let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };
         let group = self.handle(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
-        let password = needs_password.then(|| generate_password(process));
+        let password = needs_password.then(|| generate_password(member));
         let filled = async {
             let failed = |why: String| ApiError::new(500, "not_restored", why, "the new tenant was deleted again");
             let executor = seed.planted().await.map_err(failed)?;
-            while !has_all_voters(main, &executor) {
+            while !has_all_voters(meta, &executor) {
                 if executor.group().is_removed() {
                     return Err(no_such_tenant(&name));
                 }
                 tokio::time::sleep(COPIED_EVERY).await;
             }
-            self.configure(&name, &TenantOptions { password: password.clone(), ..TenantOptions::default() }).await
+            cluster.configure(&name, &TenantOptions { password: password.clone(), ..TenantOptions::default() }).await
         };
         if let Err(error) = filled.await {
             let _ = self.handle(Request::Tenant(TenantRequest::Delete { name, group: Some(group) })).await;
@@ -264,8 +255,8 @@ impl AdminService {
 }
 
 /// Whether a majority of a tenant's replicas votes, and so does each one whose member runs.
-fn has_all_voters(main: &Executor, tenant: &Executor) -> bool {
+fn has_all_voters(meta: &Executor, tenant: &Executor) -> bool {
     let (wanted, found) = (tenant.group().placement().replicas, tenant.group().settled_voters());
     found.len() > wanted.len() / 2
-        && wanted.keys().all(|id| found.contains(id) || main.group().connected_run(*id).is_none())
+        && wanted.keys().all(|id| found.contains(id) || meta.group().connected_run(*id).is_none())
 }

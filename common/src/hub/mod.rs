@@ -29,10 +29,12 @@ use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
 use quorate_keyspace::{Effect, Interests, View, glob};
+use quorate_raft::Signal;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use unreported::Unreported;
 
 pub use mailbox::{Mailbox, Notice, Take};
@@ -352,6 +354,9 @@ pub struct Hub {
     subscribed: Notify,
     /// Signals that the group has got a report of the subscriptions.
     reported: Notify,
+    listeners_changed: Signal,
+    /// When the first of the present clients began to use tracking.
+    tracking_began: Mutex<Instant>,
 }
 
 impl Hub {
@@ -368,6 +373,8 @@ impl Hub {
             deliveries: Deliveries::default(),
             subscribed: Notify::new(),
             reported: Notify::new(),
+            listeners_changed: Signal::default(),
+            tracking_began: Mutex::new(Instant::now()),
         };
         hub.read_settings();
         hub
@@ -403,6 +410,7 @@ impl Hub {
         let result = change(&mut table);
         self.update_interests(&table, &self.caches.lock());
         self.subscribed.notify_one();
+        self.listeners_changed.notify();
         result
     }
 
@@ -424,6 +432,7 @@ impl Hub {
     /// MONITOR. Call [`Hub::leave`] when the client disconnects.
     pub fn monitor(&self, client: u64, mailbox: &Arc<Mailbox>) {
         self.monitors.add(client, mailbox);
+        self.listeners_changed.notify();
     }
 
     /// Whether any client uses MONITOR.
@@ -439,7 +448,13 @@ impl Hub {
     /// CLIENT TRACKING ON. Call [`Hub::untrack`] when the client disconnects.
     pub fn track(&self, client: u64, mailbox: &Arc<Mailbox>, options: Arc<Tracking>) {
         mailbox.open();
-        self.with_caches(|caches, _| caches.track(client, mailbox, options));
+        self.with_caches(|caches, _| {
+            if caches.is_empty() {
+                *self.tracking_began.lock() = Instant::now();
+            }
+            caches.track(client, mailbox, options);
+        });
+        self.listeners_changed.notify();
     }
 
     /// Removes some of the keys that a client has cached. Returns whether none are left; otherwise call it again.
@@ -482,6 +497,16 @@ impl Hub {
     /// Whether a client subscribes, monitors or caches.
     pub fn has_listeners(&self) -> bool {
         self.totals() != [0; 3] || self.is_monitored() || self.has_caches()
+    }
+
+    /// Signals that [`Hub::has_listeners`] may have become true.
+    pub fn listeners_changed(&self) -> &Signal {
+        &self.listeners_changed
+    }
+
+    /// Since when clients have used CLIENT TRACKING without a break; `None` if none does.
+    pub fn tracking_since(&self) -> Option<Instant> {
+        self.has_caches().then(|| *self.tracking_began.lock())
     }
 
     /// Whether any client uses CLIENT TRACKING.

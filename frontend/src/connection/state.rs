@@ -11,7 +11,7 @@ use quorate_common::resp::Command;
 use quorate_keyspace::Admission;
 use quorate_keyspace::entry::Watch;
 use quorate_keyspace::reply::Proto;
-use quorate_shard::executor::Executor;
+use quorate_shard::shard::executor::Executor;
 
 use super::registry::Client;
 

@@ -12,7 +12,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{self, Handler, flag};
 use quorate_keyspace::{Level, StoredUser};
-use quorate_shard::executor::{ClientCommand, Permitted};
+use quorate_shard::shard::executor::{ClientCommand, Permitted};
 use smallvec::SmallVec;
 
 use super::catalog::{Catalog, Class, Code, Entry};

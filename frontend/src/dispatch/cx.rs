@@ -14,7 +14,8 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Command, Handler, Meta, ReadFn, flag};
 use quorate_keyspace::{Keyspace, View};
 use quorate_raft::GroupStatus;
-use quorate_shard::executor::{ClientCommand, Executor};
+use quorate_shard::shard::executor::{ClientCommand, Executor};
+use quorate_shard::tenant::{Router, Routes};
 
 use super::facts::{ClientFacts, LoadingFacts, StorageFacts};
 use crate::connection::registry::Client;
@@ -111,8 +112,10 @@ pub struct ServerCx<'a> {
     pub caller: Option<&'a Client>,
     /// The selected database.
     pub db: u16,
-    /// The group that the command concerns; `None` while the data is loading.
-    executor: Option<&'a Arc<Executor>>,
+    /// `None` while the data is loading.
+    router: Option<&'a Router>,
+    /// Set if the command concerns one shard, and not the whole tenant.
+    shard: Option<&'a Arc<Executor>>,
     /// Lets a test show a larger group than the one that it runs.
     #[cfg(test)]
     pub(crate) shown: Option<GroupStatus>,
@@ -134,35 +137,47 @@ impl<'a> ServerCx<'a> {
             shared,
             caller,
             db,
-            executor: router.map(|router| router.main()),
+            router,
+            shard: None,
             #[cfg(test)]
             shown: None,
         }
     }
 
-    /// Makes the command concern the shard of its key, instead of the tenant's first group.
+    /// Makes the command concern the shard of its key, instead of the whole tenant.
     #[must_use]
     pub(crate) fn in_shard(self, shard: Option<&'a Arc<Executor>>) -> Self {
-        Self { executor: shard.or(self.executor), ..self }
+        Self { shard, ..self }
     }
 
     /// The groups that hold the tenant's keys. A command that another member has forwarded concerns only its own.
     pub(crate) fn shards(&self) -> Result<Vec<Arc<Executor>>, CmdError> {
         let own = self.executor()?;
-        let routes = own.routes().filter(|_| self.caller.is_some());
-        Ok(routes.map_or_else(
+        Ok(self.routes().filter(|_| self.caller.is_some()).map_or_else(
             || vec![own.clone()],
             |routes| routes.shards().into_iter().map(|(shard, _)| shard.clone()).collect(),
         ))
     }
 
+    /// The shards besides the primary one, if the command concerns the whole tenant.
+    pub(crate) fn other_shards(&self) -> Vec<Arc<Executor>> {
+        let routes = self.routes().filter(|_| self.shard.is_none());
+        routes.iter().flat_map(|routes| routes.with_metadata().into_iter().skip(1).cloned()).collect()
+    }
+
+    /// The routes of the tenant, if it has several shards.
+    pub(crate) fn routes(&self) -> Option<Arc<Routes>> {
+        self.router?.routes()
+    }
+
+    /// The router, or the error for a member that is loading.
+    pub(crate) fn loaded_router(&self) -> Result<&'a Router, CmdError> {
+        self.router.ok_or(LOADING)
+    }
+
     /// Whether the caller sees this member as a master. In a cluster with several shards, all are.
     pub(crate) fn is_master(&self, leads: bool) -> bool {
-        if self.redirects() {
-            leads || self.executor.is_some_and(|group| group.routes().is_some())
-        } else {
-            self.settings.is_master(leads)
-        }
+        if self.redirects() { leads || self.routes().is_some() } else { self.settings.is_master(leads) }
     }
 
     /// Whether the caller may use CLUSTER.
@@ -172,7 +187,7 @@ impl<'a> ServerCx<'a> {
 
     /// The group that the command concerns, or the error for a member that is loading.
     pub fn executor(&self) -> Result<&'a Arc<Executor>, CmdError> {
-        self.executor.ok_or(LOADING)
+        self.shard.or(self.router.map(Router::primary)).ok_or(LOADING)
     }
 
     /// The connection that sent the command.
@@ -189,21 +204,24 @@ impl<'a> ServerCx<'a> {
         if let Some(status) = &self.shown {
             return status.clone();
         }
-        match self.executor {
-            Some(executor) => executor.group().status().await,
-            None => GroupStatus::loading(self.facts().member),
+        match self.executor() {
+            Ok(executor) => executor.group().status().await,
+            Err(_) => GroupStatus::loading(self.facts().member),
         }
     }
 
     /// The keyspace as this member knows it, for statistics. It may lack the keys. Reading it blocks nothing.
     pub fn keyspace(&self) -> View {
-        let empty = || Keyspace::new(self.settings.databases(), [0, 0]).view();
-        self.executor.map_or_else(empty, |executor| executor.totals())
+        match (self.shard, self.router) {
+            (Some(shard), _) => shard.engine().known(View::clone),
+            (None, Some(router)) => router.totals(),
+            (None, None) => Keyspace::new(self.settings.databases(), [0, 0]).view(),
+        }
     }
 
     /// Facts about the log and the checkpoint.
     pub fn storage(&self) -> StorageFacts {
-        let Some(executor) = self.executor else {
+        let Ok(executor) = self.executor() else {
             let loading = Some(LoadingFacts::of(self));
             return StorageFacts { loading, has_room: true, ..StorageFacts::default() };
         };

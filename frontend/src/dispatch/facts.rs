@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_common::metrics::Metrics;
 use quorate_raft::Node;
-use quorate_shard::process::ProcessCx;
-pub use quorate_shard::process::{ServerFacts, node_id};
+use quorate_shard::tenant::Tenant;
+pub use quorate_shard::tenant::{ServerFacts, node_id};
 
 pub use crate::connection::registry::{ClientFacts, ClientTotals};
 
@@ -22,9 +22,9 @@ pub struct LoadingFacts {
 }
 
 impl LoadingFacts {
-    pub(super) fn of(process: &ProcessCx) -> Self {
-        let (total, loaded) = (process.progress.total.load(Relaxed), process.progress.loaded.load(Relaxed));
-        let since_s = (process.env.wall_ms() / 1000).saturating_sub(process.facts().started.elapsed().as_secs());
+    pub(super) fn of(tenant: &Tenant) -> Self {
+        let (total, loaded) = (tenant.progress.total.load(Relaxed), tenant.progress.loaded.load(Relaxed));
+        let since_s = (tenant.env.wall_ms() / 1000).saturating_sub(tenant.facts().started.elapsed().as_secs());
         Self { since_s, total, loaded }
     }
 }

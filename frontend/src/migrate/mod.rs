@@ -25,8 +25,8 @@ use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Stream;
-use quorate_shard::executor::{ExecError, Executor, Unit};
-use quorate_shard::export::OutgoingKey;
+use quorate_shard::shard::executor::{ExecError, Executor, Unit};
+use quorate_shard::tenant::export::OutgoingKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -197,7 +197,7 @@ impl<'a> Migration<'a> {
             if self.taken.is_empty() {
                 return Ok(());
             }
-            let replies = self.executor.write(self.removal()).await.map_err(|error| self.kept(&error))?;
+            let replies = self.executor.commit(self.removal()).await.map_err(|error| self.kept(&error))?;
             if !replies.first().is_some_and(|replies| replies.starts_with(b"*-1")) {
                 return Ok(());
             }

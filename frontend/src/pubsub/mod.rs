@@ -25,9 +25,9 @@ use quorate_common::hub::{Hub, Kind, Message};
 use quorate_common::wire::{Malformed, get_all};
 use quorate_raft::MemberId;
 use quorate_raft::services::PUBSUB;
-use quorate_shard::engine::Engine;
-use quorate_shard::executor::{Executor, Router};
-use quorate_shard::process::ProcessCx;
+use quorate_shard::shard::engine::Engine;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::{Router, Tenant};
 
 use batches::Batches;
 use outbox::{ANSWER_TIMEOUT, Outbox};
@@ -51,21 +51,21 @@ pub struct TooLarge {
 
 /// Publishes messages to the members of a group. See the module's documentation.
 pub struct PubSub {
-    process: Arc<ProcessCx>,
+    tenant: Arc<Tenant>,
     outboxes: Mutex<BTreeMap<MemberId, Arc<Outbox>>>,
     batches: Batches<Result<usize, TooLarge>>,
 }
 
 impl PubSub {
-    /// The publisher of a process. Until that is ready, it knows only this member's subscribers.
-    pub fn of_process(process: Arc<ProcessCx>) -> Self {
-        Self { process, outboxes: Mutex::default(), batches: Batches::default() }
+    /// The publisher of a tenant. Until that is ready, it knows only this member's subscribers.
+    pub fn of_process(tenant: Arc<Tenant>) -> Self {
+        Self { tenant, outboxes: Mutex::default(), batches: Batches::default() }
     }
 
     /// Starts to deliver the messages of other members, once the group is open.
     pub fn serve_peers(&self) {
-        if let Some(main) = self.process.router().map(Router::main) {
-            let (hub, engine) = (self.process.hub.clone(), main.engine().clone());
+        if let Some(main) = self.tenant.router().map(Router::primary) {
+            let (hub, engine) = (self.tenant.hub.clone(), main.engine().clone());
             let for_peers = ForPeers { hub, engine, delivering: Mutex::default() };
             main.group().serve(Arc::new(for_peers), ForPeers::answer);
         }
@@ -73,13 +73,13 @@ impl PubSub {
 
     /// The group whose members get the messages.
     fn main(&self) -> Option<&Executor> {
-        self.process.ready().map(|router| &**router.main())
+        self.tenant.ready().map(|router| &**router.primary())
     }
 
     /// The outboxes of all other members.
     fn others(&self) -> Vec<(MemberId, Arc<Outbox>)> {
         let Some(main) = self.main() else { return Vec::new() };
-        let (group, metrics) = (main.group(), &self.process.metrics);
+        let (group, metrics) = (main.group(), &self.tenant.metrics);
         let members = group.members();
         let ids = members.iter().map(|(id, _, _)| *id).filter(|id| *id != group.member_id());
         let mut outboxes = self.outboxes.lock();
@@ -149,7 +149,7 @@ impl PubSub {
         if let Some(main) = self.main() {
             main.engine().reported(after, LAG).await;
         }
-        let mut receivers = self.process.hub.deliver(messages).await;
+        let mut receivers = self.tenant.hub.deliver(messages).await;
         for answer in waiting {
             add(&mut receivers, answer.await.unwrap_or_default());
         }
@@ -169,19 +169,19 @@ impl PubSub {
     pub async fn names(&self, kind: Kind) -> BTreeSet<Bytes> {
         let others = self.ask(Request::Names(kind)).await;
         let others = others.into_iter().flat_map(|answer| get_all(answer).unwrap_or_default());
-        self.process.hub.names(kind).into_iter().chain(others).collect()
+        self.tenant.hub.names(kind).into_iter().chain(others).collect()
     }
 
     /// Returns the number of different patterns that clients of any member subscribe to.
     pub async fn patterns(&self) -> usize {
         let others = self.ask(Request::Patterns).await;
         let others = others.iter().flat_map(|answer| answer.as_chunks::<8>().0).copied();
-        self.process.hub.names(Kind::Pattern).iter().map(digest).chain(others).collect::<BTreeSet<_>>().len()
+        self.tenant.hub.names(Kind::Pattern).iter().map(digest).chain(others).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the number of subscribers of each name in the whole group.
     pub async fn subscribers(&self, kind: Kind, names: Vec<Bytes>) -> Vec<usize> {
-        let mut total: Vec<_> = names.iter().map(|name| self.process.hub.subscribers(kind, name)).collect();
+        let mut total: Vec<_> = names.iter().map(|name| self.tenant.hub.subscribers(kind, name)).collect();
         for answer in self.ask(Request::Subscribers(kind, names)).await {
             add(&mut total, decode_counts(&answer));
         }

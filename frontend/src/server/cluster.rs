@@ -14,7 +14,7 @@ use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, Shar
 use quorate_keyspace::trie::Keyed;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
 use quorate_raft::GroupStatus;
-use quorate_shard::roster::{Listed, Presence};
+use quorate_shard::shard::roster::{Listed, Presence};
 
 use crate::context::LOADING;
 use crate::dispatch::facts::{host_port, node_id, shard_id};
@@ -35,7 +35,7 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
     Box::pin(async move {
         enabled(cx)?;
         let status = cx.group().await;
-        let routes = cx.executor().ok().and_then(|home| home.routes());
+        let routes = cx.routes();
         let has_leaders = routes.map_or(status.leader.is_some(), |routes| routes.have_leaders());
         let nodes = Nodes::list(cx).await;
         let size = nodes.buckets.iter().filter(|buckets| **buckets != 0).count().max(1);
@@ -89,11 +89,11 @@ impl Nodes {
         let (status, group) = (cx.group().await, cx.facts().group.clone());
         let mut members = cx.members(&status);
         // Other clients may send each command to any member.
-        let routes = cx.executor().ok().and_then(|home| home.routes()).filter(|_| cx.redirects());
+        let routes = cx.routes().filter(|_| cx.redirects());
         let mut masters = Vec::new();
         for (shard, buckets) in routes.iter().flat_map(|routes| routes.shards()) {
             masters.push((master_of(shard), buckets));
-            // A tenant's first group is not on all members that have its shards.
+            // A tenant's primary group is not on all members that have its shards.
             members.extend(cx.members(&shard.group().status().await));
         }
         members.sort_by_key(|member| member.status.id);

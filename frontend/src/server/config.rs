@@ -9,7 +9,6 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, encode_setting_unit};
-use quorate_shard::executor::Unit;
 
 use super::acl::set_default_password;
 use crate::dispatch::facts::host_port;
@@ -46,8 +45,8 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     for (name, value) in
         pairs.iter().map(|(name, value)| (String::from_utf8_lossy(name), String::from_utf8_lossy(value)))
     {
-        if let Some(problem) =
-            cx.tenant.as_ref().and_then(|tenant| tenant.member.settings.refusal_for_tenant(&name, &value))
+        if !cx.controls_member()
+            && let Some(problem) = cx.member().settings.refusal_for_tenant(&name, &value)
         {
             return Err(failed(SetError::Failed { name: name.into_owned(), problem }));
         }
@@ -73,7 +72,7 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
         }
         let (executor, value) =
             (cx.executor()?, cx.settings.replicated_number(name, text).ok_or(CmdError::NOT_INTEGER)?);
-        executor.write(Unit::of_member(encode_setting_unit(name, value))).await?;
+        cx.loaded_router()?.change_metadata(encode_setting_unit(name, value)).await?;
         // The client must see its new setting here. Leaders of the first release report no revision to wait for. The
         // wait has a timeout, because another client may have changed the setting again.
         let is_applied = || executor.engine().known(|view| view.get_setting(name)) == Some(value);
@@ -95,7 +94,7 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
 
 fn get(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let mut found = cx.settings.matching(args.rest());
-    found.retain(|(name, _)| cx.tenant.is_none() || cx.settings.tenant_may_read(name));
+    found.retain(|(name, _)| cx.controls_member() || cx.settings.tenant_may_read(name));
     out.map(found.len());
     for (name, value) in found {
         out.bulk(name.as_bytes());

@@ -16,7 +16,7 @@ use quorate_keyspace::number::parse_double;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
-use quorate_shard::executor::Unit;
+use quorate_shard::shard::executor::Unit;
 
 use super::durability::checkpoint;
 use crate::connection::registry::PauseKind;
@@ -89,7 +89,7 @@ async fn fail_in_apply(cx: &ServerCx<'_>, bug: Bug, key: &[u8]) -> Result<(), Cm
     if executor.engine().level() < bug.level() {
         return Err(CmdError::fixed("ERR not all members run a version that can recover from this; nothing was done"));
     }
-    executor.write(Unit::of_member(encode_bug_unit(bug, key))).await?;
+    executor.commit(Unit::of_member(encode_bug_unit(bug, key))).await?;
     Ok(())
 }
 

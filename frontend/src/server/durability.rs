@@ -13,7 +13,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
-use quorate_shard::executor::Executor;
+use quorate_shard::shard::executor::Executor;
 use tokio::time::Instant;
 
 use super::group::refused;
@@ -30,9 +30,9 @@ pub(super) async fn checkpoint(cx: &ServerCx<'_>) -> Result<(), CmdError> {
     Ok(())
 }
 
-/// The tenant's first group, and its other shards of which this member has a replica.
+/// The tenant's primary shard, and its other shards of which this member has a replica.
 fn replicas(cx: &ServerCx<'_>) -> Result<Vec<quorate_raft::Group>, CmdError> {
-    let others = cx.shards()?.into_iter().filter(|shard| !shard.engine().is_home() && !shard.engine().is_fed());
+    let others = cx.other_shards().into_iter().filter(|shard| !shard.engine().is_fed());
     Ok([cx.executor()?.clone()].into_iter().chain(others).map(|shard| shard.group().clone()).collect())
 }
 
@@ -137,7 +137,7 @@ fn waitaof<'a>(
         let timeout = timeout(args[3])?;
         let synced_first = cx.settings.appendfsync() == Appendfsync::Always;
         // Any voter that has acknowledged the writes may be one that has not synced them.
-        let roster = cx.tenant.as_ref().map_or(&cx.roster, |tenant| &tenant.member.roster);
+        let roster = &cx.member().roster;
         let (mut lazy, mut others) = (0, u64::MAX);
         for voters in cx.shards()?.iter().map(|shard| shard.group().voters()) {
             lazy = lazy.max(voters.iter().filter(|id| synced_first && roster.syncs_later(**id)).count() as u64);

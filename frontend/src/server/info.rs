@@ -13,8 +13,8 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 use quorate_raft::{GroupStatus, Role};
-use quorate_shard::executor::Executor;
-use quorate_shard::export::series_id;
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::export::series_id;
 
 use super::REDIS_VERSION;
 use super::group::replicas;
@@ -132,7 +132,7 @@ fn server(facts: &Facts<'_>, out: &mut String) {
         "availability_zone" => facts.cx.settings.zone().unwrap_or_default(),
     );
     let bind: String = setting(facts, "bind").split_whitespace().map(|host| format!("bind={host},")).collect();
-    let bind = if facts.cx.tenant.is_none() { &bind } else { "" };
+    let bind = if facts.cx.controls_member() { &bind } else { "" };
     let _ = write!(out, "listener0:name=tcp,{bind}port={}\r\n", server.port);
 }
 
@@ -441,7 +441,7 @@ fn raft(facts: &Facts<'_>, out: &mut String) {
     let level = facts.cx.keyspace().level();
     fields!(out,
         "raft_group" => facts.cx.facts().group,
-        "raft_tenant" => facts.cx.tenant_name(),
+        "raft_tenant" => facts.cx.name(),
         "raft_feature_level" => level,
         "raft_member" => group.id,
         "raft_role" => group.role.as_str(),

@@ -35,12 +35,14 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use quorate_common::resp::Command as Request;
 use quorate_keyspace::LEVEL;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, flag};
-use quorate_shard::executor::ServerCommandRunner;
-use quorate_shard::process::ProcessCx;
+use quorate_raft::GroupId;
+use quorate_shard::shard::executor::ServerCommandRunner;
+use quorate_shard::tenant::Tenant;
 
-use crate::context::Shared;
+use crate::context::{Port, Shared};
 use crate::dispatch::{Catalog, ServerCx, ServerHandler, admit};
 pub use acl::{check_disabled_commands, configured_users};
 pub(crate) use client::{check_name, idempotency_key};
@@ -93,16 +95,20 @@ fn sentinel_catalog() -> &'static Catalog {
 
 /// The commands of a port.
 pub(crate) fn catalog_of(shared: &Shared) -> &'static Catalog {
-    if shared.watched.is_some() { sentinel_catalog() } else { catalog() }
+    if shared.is_on_sentinel_port() { sentinel_catalog() } else { catalog() }
 }
 
 /// The state that the sessions of a member's Sentinel port share.
-pub fn sentinel_of(member: &Arc<ProcessCx>) -> Arc<Shared> {
-    Shared::watching(member.without_data(sentinel_catalog().names()), Some(member.clone()))
+pub fn sentinel_of(default: &Arc<Tenant>) -> Arc<Shared> {
+    let tenant = default.member().sentinel_tenant(sentinel_catalog().names());
+    Shared::on_port(Vec::new(), tenant, Port::Sentinel(default.clone()))
 }
 
-/// Runs the server commands that other members forward to the leader.
+/// Runs the server commands that other members forward to the leader of a tenant's primary shard.
 pub struct Forwarded(pub Arc<Shared>);
+
+/// The same for another shard.
+pub struct ForwardedToShard(pub Arc<Shared>, pub GroupId);
 
 impl ServerCommandRunner for Forwarded {
     fn evict_clients(&self) -> bool {
@@ -110,20 +116,33 @@ impl ServerCommandRunner for Forwarded {
     }
 
     fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> quorate_raft::BoxFuture<Bytes> {
-        let shared = self.0.clone();
-        Box::pin(async move {
-            let (request, mut out) = (Request::from_args(args), ReplyBuf::new(proto));
-            let call = [catalog().call(&request, LEVEL)];
-            let done = match admit(Some(shared.users.member()), &call).map(|call| call.first()) {
-                Ok(permit) => permit.run(&ServerCx::new(&shared, None, db, &permit), &mut out).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = done {
-                out.fail(&error);
-            }
-            out.take()
-        })
+        Box::pin(run_forwarded(self.0.clone(), None, proto, db, args))
     }
+}
+
+impl ServerCommandRunner for ForwardedToShard {
+    fn evict_clients(&self) -> bool {
+        self.0.evict_clients()
+    }
+
+    fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> quorate_raft::BoxFuture<Bytes> {
+        Box::pin(run_forwarded(self.0.clone(), Some(self.1), proto, db, args))
+    }
+}
+
+async fn run_forwarded(shared: Arc<Shared>, shard: Option<GroupId>, proto: Proto, db: u16, args: Vec<Bytes>) -> Bytes {
+    let (request, mut out) = (Request::from_args(args), ReplyBuf::new(proto));
+    let call = [catalog().call(&request, LEVEL)];
+    let run = async {
+        let shard = shard.map(|id| shared.shard(id).ok_or(CmdError::KEYS_MOVING)).transpose()?;
+        let permit = admit(Some(shared.users.member()), &call)?.first();
+        let cx = ServerCx::new(&shared, None, db, &permit).in_shard(shard.as_ref().map(|shard| shard.executor()));
+        permit.run(&cx, &mut out).await
+    };
+    if let Err(error) = run.await {
+        out.fail(&error);
+    }
+    out.take()
 }
 
 #[cfg(test)]

@@ -45,8 +45,8 @@ fn shutdown<'a>(
                 checkpoint(cx).await?;
             }
             // The caller keeps its connection open until the stop.
-            cx.stop.hurry();
-            cx.stop.request(StopRequest { now: options.now });
+            cx.member().stop.hurry();
+            cx.member().stop.request(StopRequest { now: options.now });
             return Ok(());
         }
         if failover || options != ShutdownOptions::default() {

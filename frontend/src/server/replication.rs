@@ -8,8 +8,8 @@ use quorate_keyspace::base::resp::read_command;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
-use quorate_shard::changes::Cursor;
-use quorate_shard::export::series_id;
+use quorate_shard::shard::changes::Cursor;
+use quorate_shard::tenant::export::series_id;
 
 use crate::dispatch::{BoxFuture, ClientCx, ServerCx, ServerHandler, SessionOp};
 

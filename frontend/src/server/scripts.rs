@@ -9,15 +9,13 @@ use quorate_keyspace::spec::{Command, Group, Meta, acl, flag};
 
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 
-/// Stops the scripts of this group. The home also asks the leaders of the other shards.
+/// Stops the scripts of this shard. The primary one also asks the leaders of the other shards.
 fn kill<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let own = cx.executor()?;
         let mut outcomes = vec![own.engine().scripts().kill()];
         let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
-        let routes = own.routes().filter(|_| own.engine().is_home());
-        let shards = routes.iter().flat_map(|routes| routes.shards()).map(|(shard, _)| shard.clone());
-        for shard in shards.filter(|shard| !shard.engine().is_home()).collect::<Vec<_>>() {
+        for shard in cx.other_shards() {
             let reply =
                 if shard.group().is_leader() { None } else { shard.run_on_leader(Proto::Resp2, 0, &args).await? };
             outcomes.push(match reply {

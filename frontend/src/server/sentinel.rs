@@ -9,8 +9,8 @@ use quorate_keyspace::args::{Args, is};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, acl, flag};
-use quorate_shard::process::{ProcessCx, node_id};
-use quorate_shard::roster::Listed;
+use quorate_shard::shard::roster::Listed;
+use quorate_shard::tenant::{Tenant, node_id};
 
 use super::group::refused;
 use super::{REDIS_VERSION, catalog_of};
@@ -70,32 +70,27 @@ pub(crate) fn may_run_sentinel(user: &Definition) -> bool {
 
 type Fields = Vec<(&'static str, String)>;
 
-fn member<'a>(cx: &'a ServerCx<'_>) -> Result<&'a ProcessCx, CmdError> {
-    cx.watched.as_deref().ok_or(LOADING)
-}
-
 /// The services: `default`, and each other tenant that has a port.
-fn services(cx: &ServerCx<'_>) -> impl Iterator<Item = Arc<ProcessCx>> {
-    let others = cx.watched.iter().flat_map(|member| member.tenants.open.all());
-    cx.watched.clone().into_iter().chain(others.filter(has_port))
+fn services(cx: &ServerCx<'_>) -> impl Iterator<Item = Arc<Tenant>> {
+    [cx.accounts().clone()].into_iter().chain(cx.member().tenants.all().into_iter().filter(has_port))
 }
 
-fn has_port(process: &Arc<ProcessCx>) -> bool {
-    process.tenant.as_ref().is_some_and(|tenant| tenant.record().port != 0)
+fn has_port(tenant: &Arc<Tenant>) -> bool {
+    tenant.port_with(0).is_some()
 }
 
 /// Clients ask for all services when they connect, so the leader of a tenant that has one is not woken to confirm it.
-async fn listed(process: Arc<ProcessCx>) -> Result<Fields, CmdError> {
-    let known = match process.ready().filter(|_| process.tenant.is_some()) {
-        Some(router) => Topology::of(&process, router.main().group().status().await),
+async fn listed(tenant: Arc<Tenant>) -> Result<Fields, CmdError> {
+    let known = match tenant.ready().filter(|_| tenant.may_sleep()) {
+        Some(router) => Topology::of(&tenant, router.primary().group().status().await),
         None => None,
     };
     let topology = match known.filter(|known| known.master.serves() && known.status.cut_off.is_none()) {
         Some(known) => known,
-        None if process.tenant.is_some() => return Err(NO_MASTER),
-        None => Topology::confirmed(&process).await?,
+        None if tenant.may_sleep() => return Err(NO_MASTER),
+        None => Topology::confirmed(&tenant).await?,
     };
-    Ok(master(&process, &topology))
+    Ok(master(&tenant, &topology))
 }
 
 fn sentinel<'a>(
@@ -105,13 +100,12 @@ fn sentinel<'a>(
 ) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         let name = args.get(2).and_then(|name| std::str::from_utf8(name).ok());
-        let tenant =
-            name.zip(cx.watched.as_ref()).and_then(|(name, member)| member.tenants.open.get(name)).filter(has_port);
-        let process = tenant.as_deref().map_or_else(|| member(cx), Ok)?;
-        let own_name = process.settings.sentinel_master_name();
+        let named = name.and_then(|name| cx.member().tenants.get(name)).filter(has_port);
+        let tenant = named.as_ref().unwrap_or(cx.accounts());
+        let own_name = tenant.settings.sentinel_master_name();
         let sub = String::from_utf8_lossy(args[1]).to_ascii_lowercase();
         let named = async |name: &[u8]| match name == own_name.as_bytes() {
-            true => Topology::confirmed(process).await,
+            true => Topology::confirmed(tenant).await,
             false => Err(NO_MASTER),
         };
         match (sub.as_str(), &args[2..]) {
@@ -132,15 +126,15 @@ fn sentinel<'a>(
                 }
                 write_all(all.into_iter().flatten().collect(), out);
             }
-            ("master" | "primary", [name]) => write(&master(process, &named(name).await?), out),
+            ("master" | "primary", [name]) => write(&master(tenant, &named(name).await?), out),
             ("replicas" | "slaves", [name]) => {
                 let topology = named(name).await?;
-                write_all(topology.replicas().map(|member| replica(process, &topology, member)).collect(), out);
+                write_all(topology.replicas().map(|member| replica(tenant, &topology, member)).collect(), out);
             }
             ("sentinels", [name]) => {
                 let describe = |(member, address): (&Listed, &str)| {
-                    let id = node_id(&process.facts().group, member.status.id);
-                    instance(process, &id, address, "sentinel", member)
+                    let id = node_id(&tenant.facts().group, member.status.id);
+                    instance(tenant, &id, address, "sentinel", member)
                 };
                 write_all(named(name).await?.sentinels().map(describe).collect(), out);
             }
@@ -152,9 +146,9 @@ fn sentinel<'a>(
                 let usable = topology.members.iter().filter(|member| member.serves() && member.status.voter).count();
                 out.simple(&format!("OK {usable} usable Sentinels. Quorum and failover authorization can be reached"));
             }
-            ("myid", []) => out.bulk(process.facts().node_id.as_bytes()),
+            ("myid", []) => out.bulk(tenant.facts().node_id.as_bytes()),
             ("failover", [_]) if cx.caller.is_none_or(|client| cx.is_anonymous(client)) => return Err(NEEDS_PASSWORD),
-            ("failover", [name]) => failover(process, &named(name).await?, out).await?,
+            ("failover", [name]) => failover(tenant, &named(name).await?, out).await?,
             ("pending-scripts", []) => out.array(0),
             ("help", []) => out.help("SENTINEL", HELP),
             ("config" | "debug" | "flushconfig" | "monitor" | "remove" | "reset" | "set" | "simulate-failure", _)
@@ -166,9 +160,9 @@ fn sentinel<'a>(
 }
 
 /// Names the successor, because a request that is forwarded again must not cause a second transfer.
-async fn failover(process: &ProcessCx, topology: &Topology, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let executor = process.ready().ok_or(LOADING)?.main();
-    let successor = process.roster.successor(executor, &topology.status);
+async fn failover(tenant: &Tenant, topology: &Topology, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let executor = tenant.ready().ok_or(LOADING)?.primary();
+    let successor = tenant.roster.successor(executor, &topology.status);
     let successor = &successor.ok_or(CmdError::fixed("NOGOODSLAVE No suitable replica to promote"))?.status;
     let (host, port) = host_port(&successor.member.client);
     let command = ["FAILOVER", "TO", host, &port.to_string()].map(|word| Bytes::from(word.to_owned()));
@@ -197,7 +191,7 @@ const HELP: &[&str] = &[
 ];
 
 /// The fields that all kinds of instances have.
-fn instance(process: &ProcessCx, name: &str, address: &str, kind: &str, member: &Listed) -> Fields {
+fn instance(tenant: &Tenant, name: &str, address: &str, kind: &str, member: &Listed) -> Fields {
     let (host, port) = host_port(address);
     // The master has just answered.
     let trouble = if kind == "master" || member.serves() { "" } else { ",s_down,disconnected" };
@@ -205,15 +199,15 @@ fn instance(process: &ProcessCx, name: &str, address: &str, kind: &str, member: 
         ("name", name.to_owned()),
         ("ip", host.to_owned()),
         ("port", port.to_string()),
-        ("runid", node_id(&process.facts().group, member.status.id)),
+        ("runid", node_id(&tenant.facts().group, member.status.id)),
         ("flags", format!("{kind}{trouble}")),
-        ("down-after-milliseconds", process.settings.election_timeout().0.as_millis().to_string()),
+        ("down-after-milliseconds", tenant.settings.election_timeout().0.as_millis().to_string()),
     ]
 }
 
-fn master(process: &ProcessCx, topology: &Topology) -> Fields {
+fn master(tenant: &Tenant, topology: &Topology) -> Fields {
     let mut fields =
-        instance(process, &topology.name, &topology.master.status.member.client, "master", &topology.master);
+        instance(tenant, &topology.name, &topology.master.status.member.client, "master", &topology.master);
     fields.extend([
         ("role-reported", "master".to_owned()),
         ("config-epoch", topology.status.term.to_string()),
@@ -224,9 +218,9 @@ fn master(process: &ProcessCx, topology: &Topology) -> Fields {
     fields
 }
 
-fn replica(process: &ProcessCx, topology: &Topology, member: &Listed) -> Fields {
+fn replica(tenant: &Tenant, topology: &Topology, member: &Listed) -> Fields {
     let (address, (host, port)) = (&member.status.member.client, host_port(&topology.master.status.member.client));
-    let mut fields = instance(process, address, address, "slave", member);
+    let mut fields = instance(tenant, address, address, "slave", member);
     fields.extend([
         ("role-reported", "slave".to_owned()),
         ("master-link-status", if member.serves() { "ok" } else { "err" }.to_owned()),
@@ -254,10 +248,10 @@ fn write_all(instances: Vec<Fields>, out: &mut ReplyBuf) {
 /// Never waits for a leader, because monitors use it.
 fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        let (process, mut masters, mut count) = (member(cx)?, String::new(), 0);
+        let (tenant, mut masters, mut count) = (cx.accounts(), String::new(), 0);
         for service in services(cx).collect::<Vec<_>>() {
             let topology = match service.ready() {
-                Some(router) => Topology::of(&service, router.main().group().status().await),
+                Some(router) => Topology::of(&service, router.primary().group().status().await),
                 None => None,
             };
             let master = topology.filter(|topology| topology.status.cut_off.is_none()).map_or_else(
@@ -271,7 +265,7 @@ fn info<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
             masters += &format!("master{count}:name={},{master}\r\n", service.settings.sentinel_master_name());
             count += 1;
         }
-        let facts = process.facts();
+        let facts = tenant.facts();
         let server = format!(
             "redis_version:{REDIS_VERSION}\r\nquorate_version:{}\r\nredis_mode:sentinel\r\nprocess_id:{}\r\nrun_id:{}\r\n\
              tcp_port:{}\r\nuptime_in_seconds:{}\r\n",
@@ -327,7 +321,7 @@ fn client_help(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> R
     Ok(())
 }
 
-/// The context of this port is always loading, so each command needs that flag.
+/// The tenant of this port is always loading, so each command needs that flag.
 const fn row(
     name: &'static str,
     arity: i32,

@@ -10,9 +10,10 @@ use quorate_common::resp::{Command as Request, Reply, parse_reply};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::{LEVEL, UnitHead, UnitKind, encode_unit};
 use quorate_raft::{GroupStatus, Identity, Member, MemberStatus, Node, NodeConfig, Role, Spawner, Start};
-use quorate_shard::executor::Unit;
-use quorate_shard::process::ProcessCx;
-use quorate_shard::{Replica, Shard, ShardConfig};
+use quorate_shard::catalog::TenantRecord;
+use quorate_shard::shard::executor::Unit;
+use quorate_shard::shard::{Replica, ShardConfig};
+use quorate_shard::tenant::OpenShard;
 
 use super::{Forwarded, catalog};
 use crate::context::Shared;
@@ -33,7 +34,7 @@ pub(super) struct TestMember {
     pub(super) shared: Arc<Shared>,
     /// What commands see instead of the real status: this member leads two others.
     pub(super) group: GroupStatus,
-    pub(super) shard: Shard,
+    pub(super) shard: OpenShard,
     _dir: tempfile::TempDir,
 }
 
@@ -62,11 +63,13 @@ impl TestMember {
 
     pub(super) async fn with(settings: &[(&str, &str)]) -> Self {
         let (settings, dir) = (Settings::of(settings).unwrap(), tempfile::tempdir().unwrap());
-        let process = ProcessCx::new(settings, Arc::new(FixedEnv), None, Arc::default(), catalog().names());
-        let (shared, cluster) = (Shared::new(process.clone()), "00000000-0000-0000-0000-000000000007".parse().unwrap());
+        let host =
+            quorate_shard::member::Member::new(settings, Arc::new(FixedEnv), None, Arc::default(), catalog().names());
+        let tenant = host.add_tenant(1, TenantRecord::of_default(&Default::default()));
+        let (shared, cluster) = (Shared::new(tenant.clone()), "00000000-0000-0000-0000-000000000007".parse().unwrap());
         let identity = Identity { cluster, member: 1, incarnation: cluster };
         let mut config = NodeConfig::new(identity, dir.path(), "127.0.0.1:0");
-        (config.wal.segment_bytes, config.clock) = (1 << 20, process.clock.clone());
+        (config.wal.segment_bytes, config.clock) = (1 << 20, tenant.clock.clone());
         let node = Node::open(config).await.unwrap();
         let config = ShardConfig {
             group: node.main_group(1),
@@ -75,11 +78,11 @@ impl TestMember {
             consensus: Spawner::current(),
             runner: Arc::new(Forwarded(shared.clone())),
         };
-        let shard = Shard::open(&process, &node, config);
+        let shard = tenant.open_primary(&node, config);
         let start = Start::Bootstrap(Member { incarnation: cluster, ..member(1, true).member });
         shard.load(Replica::Main(start), shard.executor().engine().clone(), None).await.unwrap();
-        process.identify(cluster.to_string(), 1);
-        process.set_ready();
+        host.identify(cluster.to_string(), 1);
+        tenant.set_ready();
         let group = GroupStatus {
             members: vec![member(1, true), member(2, true), member(3, false)],
             role: Role::Leader,
@@ -94,7 +97,7 @@ impl TestMember {
     pub(super) async fn write(&self, line: &[&str]) {
         let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
         let unit = encode_unit(head, [(0, line)].into_iter());
-        self.shard.executor().write(Unit::of_member(unit)).await.unwrap();
+        self.shard.executor().commit(Unit::of_member(unit)).await.unwrap();
     }
 
     /// Runs a line like a session.

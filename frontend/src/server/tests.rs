@@ -339,9 +339,9 @@ async fn shutdown_understands_its_words_and_says_nothing_when_it_works() {
         assert_eq!(member.text(line).await, "ERR syntax error", "{line}");
     }
     assert_eq!(member.text("shutdown abort").await, "ERR No shutdown in progress.");
-    assert!(futures_util::FutureExt::now_or_never(member.shared.stop.requested()).is_none());
+    assert!(futures_util::FutureExt::now_or_never(member.shared.member().stop.requested()).is_none());
     assert!(member.bytes(Proto::Resp2, &["SHUTDOWN", "NOSAVE", "NOW", "FORCE"]).await.is_empty());
-    assert!(member.shared.stop.take().now);
+    assert!(member.shared.member().stop.take().now);
 }
 
 #[tokio::test]

@@ -15,8 +15,9 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::{Admission, CallId};
 use quorate_raft::Pieces;
-use quorate_shard::engine::{CallOutcome, Ticket};
-use quorate_shard::executor::{CallStart, ExecError, Executor, Retries, Unit};
+use quorate_shard::shard::calls::{CallOutcome, CallStart, Ticket};
+use quorate_shard::shard::executor::{ExecError, Executor, Unit};
+use quorate_shard::tenant::Retries;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 

@@ -28,7 +28,7 @@ pub(super) const MONITORS: CmdError = CmdError::fixed("ERR Replica can't interac
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Why a command is not allowed between MULTI and EXEC. Nothing may be queued while memory is exhausted, because
     /// the queue itself needs memory.
-    pub(super) fn unfit_for_multi(&self, entry: &Entry, request: &Command) -> Option<CmdError> {
+    pub(super) fn refusal_for_multi(&self, entry: &Entry, request: &Command) -> Option<CmdError> {
         if entry.has(flag::NO_MULTI) {
             return Some(CmdError::fixed("ERR Command not allowed inside a transaction"));
         }
@@ -43,14 +43,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Why a command is not allowed while the data is loading. As in Redis.
-    pub(super) fn unfit_while_loading(&self, entry: &Entry) -> Option<CmdError> {
+    pub(super) fn refusal_while_loading(&self, entry: &Entry) -> Option<CmdError> {
         let may = entry.has(flag::LOADING) && entry.class == Class::Server;
         (!may && !self.shared.is_loaded()).then_some(LOADING)
     }
 
     /// Whether a command is unknown only because this member has just joined, and does not have the group's feature level yet.
     pub(super) fn may_know_later(&self, request: &Command) -> bool {
-        self.shared.ready().is_some_and(|groups| !groups.main().engine().known(View::is_created))
+        self.shared.ready().is_some_and(|groups| !groups.primary().engine().known(View::is_created))
             && catalog_of(&self.shared).call(request, LEVEL).is_ok()
             && !self.shared.disables(&request[0])
     }
@@ -98,7 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !permit.entry.runs_script || !self.shared.is_loaded() {
             return permit.entry.flags;
         }
-        let view = self.shared.groups().main().engine().known(View::clone);
+        let view = self.shared.groups().primary().engine().known(View::clone);
         view.flags_of_call(permit.keyspace(), &slices(permit.request))
     }
 

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use crate::connection::registry::Client;
-use crate::context::Shared;
+use crate::context::{Port, Shared};
 use crate::tenants::{Named, resolve_certificate};
 
 /// Redis' error for a connection over `maxclients`.
@@ -122,21 +122,19 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
                 },
             },
         };
-        if shared.users.is_unknown() || shared.tenant.is_some() && !shared.is_loaded() {
+        if shared.users.is_unknown() || matches!(shared.port, Port::Tenant) && !shared.is_loaded() {
             refuse(&mut stream, NO_USERS_YET).await;
             return linger(&mut stream).await;
         }
         // Sentinel clients often have the password of the data only, and the Sentinel port shows just addresses.
-        let is_open = shared.users.initial().is_some()
-            && shared.watched.as_ref().is_none_or(|member| member.users.initial().is_some());
+        let is_open = shared.users.initial().is_some() && shared.accounts().users.initial().is_some();
         if shared.settings.protected_mode() && is_open && !peer.ip().to_canonical().is_loopback() {
             count_rejected(&shared);
             refuse(&mut stream, PROTECTED).await;
             return;
         }
-        // Certificates name no user of the Sentinel port, which has a password of its own.
         let mut login = None;
-        for name in names.iter().filter(|_| shared.watched.is_none()) {
+        for name in &names {
             match resolve_certificate(&shared, name) {
                 Some(Named::User(tenant, user)) => {
                     login = tenant

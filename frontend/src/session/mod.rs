@@ -46,7 +46,7 @@ use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, Prefetch, ReadRun};
-use quorate_shard::executor::{ANSWER_BYTES, ExecError, Unit};
+use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError, Unit};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -54,6 +54,7 @@ use tokio::time::Instant;
 pub use crate::connection::registry;
 use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
+use crate::context::Port;
 pub use crate::context::{LOADING, Shared, WritingScripts};
 use crate::dispatch::{
     Admitted, Class, ClientCx, Entry, Permit, Place, Resolved, ServerCx, SessionOp, admit_in, slices,
@@ -227,11 +228,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Parses complete commands up to the size of a batch. Returns a protocol error as its reply.
     fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
         let mut bytes = 0;
-        let commands = if self.shared.watched.is_some() { SENTINEL_ITEMS } else { BATCH_COMMANDS };
+        let commands = if self.shared.is_on_sentinel_port() { SENTINEL_ITEMS } else { BATCH_COMMANDS };
         while batch.len() < commands && bytes < BATCH_BYTES {
-            let (max_bulk_bytes, max_args) = match self.shared.watched {
-                Some(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
-                None => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
+            let (max_bulk_bytes, max_args) = match self.shared.port {
+                Port::Sentinel(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
+                Port::Member | Port::Tenant => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
             };
             let limits = Limits { max_bulk_bytes, max_args, authenticated: self.state.user.is_some() };
             match parser.next(&mut self.socket.stream.input, &limits) {
@@ -256,7 +257,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.client.update(|view| view.input_bytes = self.unread[1] as u64);
             if let Some(groups) = self.shared.ready().filter(|_| self.shared.metrics.is_eviction_behind()) {
                 // The incomplete request takes memory, too.
-                groups.main().want_room();
+                groups.primary().want_room();
             }
             return Ok(());
         }
@@ -282,7 +283,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 // subscription come before its end.
                 self.flush().await?;
             }
-            self.steer(&calls[at]);
+            self.find_route(&calls[at]);
             if self.memory().is_eviction_behind() {
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.await_eviction(&calls[at])).await;
@@ -323,7 +324,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
             // Notices may be sent while the next command waits, and must not overtake replies.
             let listens = self.client.mailbox.in_use() && self.state.reply == ReplyMode::On;
-            if self.out.bytes().len() >= FLUSH_BYTES || listens || self.shared.watched.is_some() {
+            if self.out.bytes().len() >= FLUSH_BYTES || listens || self.shared.is_on_sentinel_port() {
                 self.flush().await?;
             }
         }
@@ -416,7 +417,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 return self.refuse(request, &error, Some(entry));
             }
         };
-        if let Some(error) = self.unfit_for_subscriber(entry).or_else(|| self.unfit_for_key(resolved)) {
+        if let Some(error) = self.refusal_for_subscriber(entry).or_else(|| self.refusal_for_key(resolved)) {
             return self.refuse(request, &error, Some(entry));
         }
         if let Some(error) = tenants::refusal(&self.shared, entry) {
@@ -425,11 +426,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if self.state.monitor && entry.class != Class::Server {
             return self.refuse(request, &gate::MONITORS, Some(entry));
         }
-        if let Some(error) = self.unfit_while_loading(entry) {
+        if let Some(error) = self.refusal_while_loading(entry) {
             return self.refuse(request, &error, Some(entry));
         }
         if self.state.multi.is_some()
-            && let Some(error) = self.unfit_for_multi(entry, request)
+            && let Some(error) = self.refusal_for_multi(entry, request)
         {
             return self.refuse(request, &error, Some(entry));
         }
@@ -450,7 +451,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Class::Server if self.sends_away(admitted) => {}
             Class::Server => {
                 if entry.session_op() == Some(SessionOp::Migrate) {
-                    self.note_unfit(admitted);
+                    self.note_cross_slot(admitted);
                 }
                 self.local(admitted).await;
             }
@@ -481,10 +482,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(run.iter())).await;
         } else {
-            self.note_unfit(run);
+            self.note_cross_slot(run);
         }
-        if self.route.target == Target::Across {
-            Box::pin(self.across(run)).await;
+        if self.route.target == Target::CrossShard {
+            Box::pin(self.cross_shard(run)).await;
         } else if has_key {
             self.writes(run).await;
         } else if run.len() == 1 && self.may_only_read(&run.first()) && self.script_as_read(run).await {
@@ -521,7 +522,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             .sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
-        let mut replies = self.socket.meanwhile(notices, group.write(unit)).await;
+        let mut replies = self.socket.meanwhile(notices, group.commit(unit)).await;
         let left = replies.as_deref_mut().map_or(0, deferred::take);
         self.state.written = group.acknowledged();
         if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
@@ -675,7 +676,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     ))
                     .await
                 }
-                None => groups.main().await_interests().await,
+                None => groups.primary().await_interests().await,
             }
         }
         let start = start.min(self.out.bytes().len());

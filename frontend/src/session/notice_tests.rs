@@ -9,7 +9,8 @@ use quorate_common::config::Settings;
 use quorate_common::env::SystemEnv;
 use quorate_common::hub::{Message, Topic};
 use quorate_keyspace::Interests;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::catalog::TenantRecord;
+use quorate_shard::member::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -26,8 +27,10 @@ impl Server {
         let pairs: Vec<_> = settings.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
         let settings = Settings::default();
         settings.apply(&settings.plan(&pairs).unwrap()).unwrap();
-        let shared =
-            Shared::new(ProcessCx::new(settings, Arc::new(SystemEnv), None, Arc::default(), catalog().names()));
+        let shared = Shared::new(
+            Member::new(settings, Arc::new(SystemEnv), None, Arc::default(), catalog().names())
+                .add_tenant(1, TenantRecord::of_default(&Default::default())),
+        );
         let listener = listen(shared.clone(), TcpListener::bind("127.0.0.1:0").await.unwrap(), None);
         Self { shared, listener }
     }

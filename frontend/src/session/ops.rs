@@ -116,11 +116,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let Admission { user, version, .. } = self.state.admission();
         let user = user.map(<[u8]>::to_vec);
         let group = self.route.group(&shared).clone();
-        let mut migration = Migration::new(&group, shared.tls.as_ref(), self.state.db, &plan).admitted(Admission {
-            user: user.as_deref(),
-            version,
-            ..Admission::DEFAULT
-        });
+        let mut migration = Migration::new(&group, shared.member().tls.as_ref(), self.state.db, &plan)
+            .admitted(Admission { user: user.as_deref(), version, ..Admission::DEFAULT });
         let is_sent = {
             let mut sent = std::pin::pin!(async {
                 tokio::select! {
@@ -236,11 +233,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     fn hello_reply(&mut self) {
         let settings = &self.shared.settings;
-        let leads = self.shared.is_loaded() && self.shared.groups().main().group().is_leader();
+        let leads = self.shared.is_loaded() && self.shared.groups().primary().group().is_leader();
         let redirects = self.redirects();
         let is_master = if redirects { leads || self.route.routes.is_some() } else { settings.is_master(leads) };
         let out = &mut self.out;
-        let (is_sentinel, zone) = (self.shared.watched.is_some(), settings.zone());
+        let (is_sentinel, zone) = (self.shared.is_on_sentinel_port(), settings.zone());
         out.map(7 - usize::from(is_sentinel) + usize::from(zone.is_some()));
         out.bulk(b"server");
         out.bulk(b"redis");

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_shard::changes::Cursor;
-use quorate_shard::executor::{Executor, Unit};
-use quorate_shard::export::{Export, Target, series_id};
+use quorate_shard::shard::changes::Cursor;
+use quorate_shard::shard::executor::{Executor, Unit};
+use quorate_shard::tenant::export::{Export, Target, series_id};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
@@ -33,7 +33,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) async fn serve_replica(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
         self.state.replica.user_revision = self.user_revision();
         let (shared, wants) = (self.shared.clone(), self.state.replica);
-        let (executor, group) = (shared.groups().main(), shared.facts().group.clone());
+        let (executor, group) = (shared.groups().primary(), shared.facts().group.clone());
         executor.check_replica()?;
         let log = executor.engine().changes();
         executor.until_applied(executor.latest_revision().await?).await;
@@ -55,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return self.end_replica(ended);
         }
         let target = if wants.is_valkey { Target::Valkey } else { Target::Redis };
-        let export = Export::take(executor, target, !wants.only_functions).await?;
+        let export = Export::of(shared.groups(), target, !wants.only_functions).await?;
         let at = export.position;
         if !args.is_empty() {
             self.out.simple(&format!("FULLRESYNC {} {}", series_id(&group, at.id), at.offset));
@@ -157,7 +157,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             let changed = async {
                 if timeout(PING_AFTER, log.until_after(series, Cursor::Offset(offset))).await.is_err() {
                     // Without a majority, the replica should look for another member.
-                    executor.write(Unit::of_member(encode_ping_unit())).await.map_err(io::Error::other)?;
+                    executor.commit(Unit::of_member(encode_ping_unit())).await.map_err(io::Error::other)?;
                 }
                 io::Result::Ok(())
             };

@@ -17,7 +17,8 @@ use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{self, Join, Sharding, flag};
 use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
 use quorate_raft::GroupId;
-use quorate_shard::executor::{Across, ExecError, Executor, Refusal, Retries, Routes};
+use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
+use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
@@ -33,20 +34,20 @@ const DEBUG_OF_KEY: [&str; 5] = ["object", "digest-value", "damage-memory", "lis
 const DIGEST: CmdError = CmdError::fixed("ERR With several shards, use DEBUG DIGEST-VALUE for one key at a time");
 
 /// Why a request cannot run in a tenant with several shards: its kind for the operator, and the error.
-type Unfit = (&'static str, CmdError);
+type CrossSlot = (&'static str, CmdError);
 
-const BLOCKING: Unfit = (
+const BLOCKING: CrossSlot = (
     "a blocking command with keys of several slots",
     CmdError::fixed(
         "CROSSSLOT With several shards, the keys of a blocking command need one hash tag, as in {queue}high and {queue}low",
     ),
 );
-const SORT: Unfit = ("SORT with patterns that lack the hash tag of its key", SORT_SPANS_SLOTS);
-const MIGRATE: Unfit = (
+const SORT: CrossSlot = ("SORT with patterns that lack the hash tag of its key", SORT_SPANS_SLOTS);
+const MIGRATE: CrossSlot = (
     "MIGRATE with keys of several slots",
     CmdError::fixed("CROSSSLOT With several shards, MIGRATE takes the keys of one slot at a time"),
 );
-const IDEMPOTENT: Unfit = (
+const IDEMPOTENT: CrossSlot = (
     "a write with an idempotency key and keys of several slots",
     CmdError::fixed(
         "CROSSSLOT With several shards, the keys of a write with an idempotency key need one hash tag; nothing was done",
@@ -56,11 +57,11 @@ const IDEMPOTENT: Unfit = (
 /// Where a command runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Target {
-    /// In the tenant's first group.
+    /// In the tenant's primary shard.
     #[default]
-    Home,
+    Primary,
     Shard(GroupId),
-    Across,
+    CrossShard,
     Nowhere(CmdError),
 }
 
@@ -74,10 +75,10 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// The group of the command; the home unless it has one.
+    /// The group of the command; the primary shard unless it has one.
     #[inline]
     pub(super) fn group<'a>(&'a self, shared: &'a Shared) -> &'a Arc<Executor> {
-        self.shard().unwrap_or_else(|| shared.groups().main())
+        self.shard().unwrap_or_else(|| shared.groups().primary())
     }
 
     #[inline]
@@ -122,14 +123,14 @@ pub(super) fn reach_of(call: &Call<'_>) -> (Reach, Vec<u16>) {
 
 /// The shard that owns all of these slots, if one does.
 fn target_of(routes: &Routes, mut slots: impl Iterator<Item = u16>) -> Target {
-    let Some(first) = slots.next().map(|slot| routes.owner(slot)) else { return Target::Home };
-    if slots.all(|slot| routes.owner(slot) == first) { Target::Shard(first) } else { Target::Across }
+    let Some(first) = slots.next().map(|slot| routes.owner(slot)) else { return Target::Primary };
+    if slots.all(|slot| routes.owner(slot) == first) { Target::Shard(first) } else { Target::CrossShard }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Finds the route of the next command.
     #[inline]
-    pub(super) fn steer(&mut self, call: &Resolved<'_>) {
+    pub(super) fn find_route(&mut self, call: &Resolved<'_>) {
         self.route.routes = self.shared.ready().and_then(|router| router.routes());
         let target = self.route.routes.as_ref().zip(call.as_ref().ok()).map(|(routes, call)| self.target(routes, call));
         self.aim(target.unwrap_or_default());
@@ -143,7 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
     }
 
-    fn unfit_for_shards(&self, call: &Call<'_>, reach: Reach) -> Option<Unfit> {
+    fn cross_slot_refusal(&self, call: &Call<'_>, reach: Reach) -> Option<CrossSlot> {
         let is_once = self.state.idempotency_key.is_some() && call.entry.class == Class::Write;
         match reach {
             Reach::Unknown => Some(SORT),
@@ -156,7 +157,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     fn target(&self, routes: &Routes, call: &Call<'_>) -> Target {
         let (reach, slots) = reach_of(call);
-        if let Some((_, error)) = self.unfit_for_shards(call, reach) {
+        if let Some((_, error)) = self.cross_slot_refusal(call, reach) {
             return Target::Nowhere(error);
         }
         let is_digest = |sub: &[u8], keys: usize| is(sub, "digest") || is(sub, "digest-value") && keys > 1;
@@ -170,23 +171,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Reach::Nothing if self.state.idempotency_key.is_some() && call.entry.class != Class::Server => {
                 Target::Shard(routes.owner(0))
             }
-            Reach::Nothing => Target::Home,
-            Reach::Around(_) if call.entry.meta.sharding == Sharding::Cursor && self.redirects() => Target::Across,
+            Reach::Nothing => Target::Primary,
+            Reach::Around(_) if call.entry.meta.sharding == Sharding::Cursor && self.redirects() => Target::CrossShard,
             Reach::Slot(slot) | Reach::Around(slot) => Target::Shard(routes.owner(slot)),
             Reach::Slots => target_of(routes, slots.into_iter()),
-            Reach::Database | Reach::Everything | Reach::Unknown => Target::Across,
+            Reach::Database | Reach::Everything | Reach::Unknown => Target::CrossShard,
         }
     }
 
     /// Finds the route of a transaction.
-    pub(super) fn steer_transaction<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>, watches: &[Watch]) {
+    pub(super) fn route_transaction<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>, watches: &[Watch]) {
         self.route.routes = self.shared.groups().routes();
         let is_once = self.state.idempotency_key.is_some();
-        let (mut slots, mut is_whole, mut unfit) = (Vec::new(), false, None);
+        let (mut slots, mut is_whole, mut refusal) = (Vec::new(), false, None);
         for permit in calls.filter(|permit| self.route.routes.is_some() || is_once || is_sort(permit)) {
             match reach_of(&permit) {
                 (Reach::Slot(slot) | Reach::Around(slot), _) => slots.push(slot),
-                (Reach::Unknown, _) => unfit = Some(SORT),
+                (Reach::Unknown, _) => refusal = Some(SORT),
                 (Reach::Database | Reach::Everything, _) => is_whole = true,
                 (_, several) => slots.extend(several),
             }
@@ -194,15 +195,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         slots.extend((is_once && slots.is_empty()).then_some(0));
         slots
             .extend(watches.iter().filter(|_| self.route.routes.is_some() || is_once).map(|watch| slot_of(&watch.key)));
-        let unfit =
-            unfit.or((is_once && (is_whole || slots.iter().any(|slot| *slot != slots[0]))).then_some(IDEMPOTENT));
-        let target = match (&self.route.routes, unfit) {
-            (None, unfit) => {
-                unfit.inspect(|(kind, _)| self.count_unfit(kind));
-                Target::Home
+        let refusal =
+            refusal.or((is_once && (is_whole || slots.iter().any(|slot| *slot != slots[0]))).then_some(IDEMPOTENT));
+        let target = match (&self.route.routes, refusal) {
+            (None, refusal) => {
+                refusal.inspect(|(kind, _)| self.count_cross_slot(kind));
+                Target::Primary
             }
             (Some(_), Some((_, error))) => Target::Nowhere(error),
-            (Some(_), None) if is_whole => Target::Across,
+            (Some(_), None) if is_whole => Target::CrossShard,
             (Some(routes), None) => target_of(routes, slots.into_iter()),
         };
         self.aim(target);
@@ -212,7 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn within_shard<'c, 'r>(&self, calls: &'c [Resolved<'r>]) -> &'c [Resolved<'r>] {
         let Some(routes) = &self.route.routes else { return calls };
         let is_alike = |call: &&Resolved<'_>| {
-            matches!(self.route.target, Target::Home | Target::Shard(_))
+            matches!(self.route.target, Target::Primary | Target::Shard(_))
                 && call.as_ref().is_ok_and(|call| self.target(routes, call) == self.route.target)
         };
         &calls[..1 + calls[1..].iter().take(AHEAD).take_while(is_alike).count()]
@@ -220,19 +221,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// In a tenant with one shard, counts the commands that one with several would refuse.
     #[inline]
-    pub(super) fn note_unfit(&self, run: Admitted<'_>) {
-        let may_be_unfit = |permit: &Permit<'_>| {
+    pub(super) fn note_cross_slot(&self, run: Admitted<'_>) {
+        let may_be_cross_slot = |permit: &Permit<'_>| {
             permit.entry.has(flag::BLOCKING)
                 || is_sort(permit)
                 || permit.entry.class == Class::Server
                 || self.state.idempotency_key.is_some()
         };
-        for permit in run.iter().filter(may_be_unfit) {
-            self.unfit_for_shards(&permit, reach_of(&permit).0).inspect(|(kind, _)| self.count_unfit(kind));
+        for permit in run.iter().filter(may_be_cross_slot) {
+            self.cross_slot_refusal(&permit, reach_of(&permit).0).inspect(|(kind, _)| self.count_cross_slot(kind));
         }
     }
 
-    fn count_unfit(&self, kind: &str) {
+    fn count_cross_slot(&self, kind: &str) {
         self.shared.metrics.cross_slot.count(kind, self.shared.env.wall_ms());
     }
 
@@ -244,17 +245,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Runs one command that needs several shards.
-    pub(super) async fn across(&mut self, call: Admitted<'_>) {
+    pub(super) async fn cross_shard(&mut self, call: Admitted<'_>) {
         let (permit, Some(routes)) = (call.first(), self.route.routes.clone()) else { return };
         let is_whole = matches!(reach_of(&permit).0, Reach::Database | Reach::Around(_));
         if is_whole && self.own_buckets(&routes) == 0 || permit.entry.meta.sharding == Sharding::Cursor {
             return self.read_own_buckets(&routes, call).await;
         }
         let (commands, notices) = (vec![(self.state.db, permit)], self.may_notify(Take::Nothing));
-        match self.run_across(commands, &[], self.state.proto, notices).await {
+        match self.run_cross_shard(commands, &[], self.state.proto, notices).await {
             Ok(reply) => {
                 let reply = reply.strip_prefix(b"*1\r\n").map_or_else(|| reply.clone(), |one| reply.slice_ref(one));
-                let repeated = self.redirects().then(|| repeated_definition(routes.home(), &permit, &reply)).flatten();
+                let repeated =
+                    self.redirects().then(|| repeated_function_change(routes.primary(), &permit, &reply)).flatten();
                 self.answer(vec![repeated.unwrap_or(reply)]).await;
             }
             Err(error) => self.fail(error, 1).await,
@@ -285,7 +287,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Runs commands as one transaction on their shards, and returns its reply.
-    pub(super) async fn run_across(
+    pub(super) async fn run_cross_shard(
         &mut self,
         commands: Vec<(u16, Permit<'_>)>,
         watches: &[Watch],
@@ -298,9 +300,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.report_own_subscriptions().await;
         }
         let only_reads = permits().all(|permit| permit.entry.class == Class::Read);
-        let cached = self.begin_reads_across(&routes, &commands);
+        let cached = self.begin_cross_shard_reads(&routes, &commands);
         let (admission, buckets) = (self.state.admission(), self.own_buckets(&routes));
-        let request = Across {
+        let request = CrossShardRequest {
             head: UnitHead { kind: UnitKind::Transaction, proto, watches },
             admission,
             read_mode: only_reads.then(|| self.read_mode()),
@@ -310,14 +312,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             commands: commands.clone(),
         };
         let joined = self.socket.meanwhile(notices, routes.run(request)).await;
-        self.end_reads_across(cached, joined.as_ref().ok());
+        self.end_cross_shard_reads(cached, joined.as_ref().ok());
         if permits().any(|permit| super::scripts::manages_scripts(&permit)) {
-            routes.home().until_applied(routes.home().acknowledged()).await;
+            routes.primary().until_applied(routes.primary().acknowledged()).await;
         }
         joined.map(|joined| joined.reply)
     }
 
-    /// The error if a transaction cannot run where it was steered.
+    /// The error if a transaction cannot run where it was routed.
     pub(super) fn refusal_of_shard<'c>(&self, mut calls: impl Iterator<Item = Permit<'c>>) -> Option<ExecError> {
         let is_full = self.route.shard().is_some() && self.state.idempotency_key.is_none() && self.memory_is_used_up();
         let error = match &self.route.target {
@@ -336,13 +338,13 @@ fn is_sort(call: &Call<'_>) -> bool {
 
 /// Cluster clients send FUNCTION LOAD and DELETE to every master, but the first has changed all shards. Returns the reply to such a
 /// repetition.
-fn repeated_definition(home: &Executor, call: &Call<'_>, reply: &[u8]) -> Option<Bytes> {
+fn repeated_function_change(primary: &Executor, call: &Call<'_>, reply: &[u8]) -> Option<Bytes> {
     let error = CmdError::of_reply(reply)?;
     if call.entry.full_name == "function|delete" {
         return (error == CmdError::NO_LIBRARY).then(|| Bytes::from_static(b"+OK\r\n"));
     }
     let name = error.existing_library()?.as_bytes();
     let is_same =
-        home.engine().known(|view| view.library(name).as_deref() == call.request.last().map(|source| &source[..]));
+        primary.engine().known(|view| view.library(name).as_deref() == call.request.last().map(|source| &source[..]));
     is_same.then(|| [format!("${}\r\n", name.len()).as_bytes(), name, b"\r\n"].concat().into())
 }

@@ -5,7 +5,7 @@
 
 use quorate_keyspace::level::MEASURED_WORK;
 use quorate_keyspace::spec::{self, flag};
-use quorate_shard::executor::ANSWER_BYTES;
+use quorate_shard::shard::executor::ANSWER_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::routing::may_block;

@@ -9,7 +9,7 @@ use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::Group;
 use quorate_keyspace::{NEEDS_LOG, WRITES, encode_script_unit};
-use quorate_shard::executor::Unit;
+use quorate_shard::shard::executor::Unit;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
@@ -56,19 +56,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) async fn spread_scripts<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>) {
         for call in calls.filter(|call| call.entry.runs_script).collect::<Vec<_>>() {
             let (Some(routes), args) = (self.route.routes.clone(), slices(call.request)) else { return };
-            let (home, groups) = (routes.home(), routes.defined());
-            let source = home.engine().known(|view| view.uncached_script(call.keyspace(), &args));
+            let (primary, groups) = (routes.primary(), routes.with_metadata());
+            let source = primary.engine().known(|view| view.uncached_script(call.keyspace(), &args));
             let Some(unit) = source.filter(|_| self.read_mode() != ReadMode::Local).map(encode_script_unit) else {
                 continue;
             };
-            // If one fails, EVALSHA returns NOSCRIPT there. The home comes last, because it says that the others have the script.
+            // If one fails, EVALSHA returns NOSCRIPT there. The primary shard comes last, because it says that the others have the script.
             let spread = async {
                 join_all(
-                    groups[1..].iter().map(|group| group.write(Unit::of_member(unit.clone()))).collect::<Vec<_>>(),
+                    groups[1..].iter().map(|group| group.commit(Unit::of_member(unit.clone()))).collect::<Vec<_>>(),
                 )
                 .await;
-                let _ = home.write(Unit::of_member(unit.clone())).await;
-                home.until_applied(home.acknowledged()).await;
+                let _ = primary.commit(Unit::of_member(unit.clone())).await;
+                primary.until_applied(primary.acknowledged()).await;
             };
             let notices = self.may_notify(Take::Nothing);
             self.socket.meanwhile(notices, spread).await;
@@ -87,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if let Some(source) = source {
             // If it fails, EVALSHA returns NOSCRIPT, and clients then send EVAL again.
             let (notices, unit) = (self.may_notify(Take::Nothing), Unit::of_member(encode_script_unit(source)));
-            let _ = self.socket.meanwhile(notices, group.write(unit)).await;
+            let _ = self.socket.meanwhile(notices, group.commit(unit)).await;
             self.state.written = group.acknowledged();
             self.state.see_writes(group).await;
         }

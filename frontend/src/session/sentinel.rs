@@ -4,7 +4,7 @@ use quorate_common::acl::{Login, Proof, digest};
 use quorate_keyspace::acl::Passwords;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::tenant::Tenant;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
@@ -17,11 +17,11 @@ const UNCONFIRMED: CmdError = CmdError::fixed(
 );
 
 /// Logs in as a user of the tenant `default` that has a password and may run SENTINEL.
-async fn member_login(member: &ProcessCx, name: &[u8], proof: Proof) -> Result<Login, CmdError> {
-    let (users, limit) = (&member.users, member.settings.election_timeout().0);
+async fn login_to(default: &Tenant, name: &[u8], proof: Proof) -> Result<Login, CmdError> {
+    let (users, limit) = (&default.users, default.settings.election_timeout().0);
     // A change that another member has acknowledged must apply here.
-    let is_confirmed = match member.ready().filter(|router| router.level() >= level::USERS) {
-        Some(router) => timeout(limit, member.catch_up_with_users(router.main())).await == Ok(Ok(())),
+    let is_confirmed = match default.ready().filter(|router| router.level() >= level::USERS) {
+        Some(router) => timeout(limit, default.catch_up_with_users(router.primary())).await == Ok(Ok(())),
         None => false,
     };
     if users.is_outdated() {
@@ -31,31 +31,27 @@ async fn member_login(member: &ProcessCx, name: &[u8], proof: Proof) -> Result<L
         let definition = &user.stored().definition;
         users.passwords(definition) != Passwords::Any && may_run_sentinel(definition)
     });
-    let mut login = user.and_then(|user| users.login(user, proof, member.clock.now_ms())).ok_or(WRONG_PASSWORD)?;
+    let mut login = user.and_then(|user| users.login(user, proof, default.clock.now_ms())).ok_or(WRONG_PASSWORD)?;
     login.unconfirmed_at_ms.take_if(|_| is_confirmed);
     Ok(login)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
-    /// Checks a password against `sentinel-requirepass`, and then against the member's users.
-    pub(super) async fn sentinel_login(
-        &mut self,
-        member: &ProcessCx,
-        name: &[u8],
-        password: &[u8],
-    ) -> Result<Login, CmdError> {
+    /// Checks a password against `sentinel-requirepass`, and then against the users of `default`.
+    pub(super) async fn sentinel_login(&mut self, name: &[u8], password: &[u8]) -> Result<Login, CmdError> {
         let (shared, client) = (self.shared.clone(), self.client.clone());
+        let default = shared.accounts();
         let (guess, proof) = ([name, b" ", password].concat(), Proof::Password(digest(password)));
         // Both ports accept the same passwords, so they share the limit on guesses.
         let attempt = tokio::select! {
             biased;
-            attempt = member.users.attempts.begin(client.addr.ip(), &guess) => attempt.map_err(|_| TOO_MANY_ATTEMPTS)?,
+            attempt = default.users.attempts.begin(client.addr.ip(), &guess) => attempt.map_err(|_| TOO_MANY_ATTEMPTS)?,
             () = client.killed() => return Err(TOO_MANY_ATTEMPTS),
         };
         let own = shared.users.get(name).filter(|_| shared.users.has_password());
         let login = match own.and_then(|user| shared.login(user, proof)) {
             Some(login) => Ok(login),
-            None => member_login(member, name, proof).await,
+            None => login_to(default, name, proof).await,
         };
         if login.is_ok() {
             attempt.succeeded()

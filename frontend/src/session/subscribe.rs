@@ -33,7 +33,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Why a subscriber may not run a command.
-    pub(super) fn unfit_for_subscriber(&self, entry: &Entry) -> Option<CmdError> {
+    pub(super) fn refusal_for_subscriber(&self, entry: &Entry) -> Option<CmdError> {
         use SessionOp::{Ping, Quit, Reset, Subscribe, Unsubscribe};
         let may = matches!(entry.session_op(), Some(Ping | Quit | Reset | Subscribe(_) | Unsubscribe(_)));
         (self.is_restricted() && !may).then(|| {
@@ -63,10 +63,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn subscribe(&mut self, kind: Kind, names: &[Bytes]) -> Result<(), CmdError> {
         let (hub, id) = (self.shared.hub.clone(), self.client.id);
         let (before, mut added) = (self.state.subscriptions[kind as usize], Vec::new());
-        if self.shared.watched.is_some() && before + names.len() > SENTINEL_ITEMS {
+        if self.shared.is_on_sentinel_port() && before + names.len() > SENTINEL_ITEMS {
             return Err(CmdError::new(TooManyTopics.to_string()));
         }
-        if self.shared.watched.is_some() && names.iter().any(|name| name.len() > SENTINEL_NAME_BYTES) {
+        if self.shared.is_on_sentinel_port() && names.iter().any(|name| name.len() > SENTINEL_NAME_BYTES) {
             return Err(CmdError::fixed(
                 "ERR no event of the Sentinel port has so long a name; nothing was subscribed",
             ));
@@ -154,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let mut after = 0;
         if std::mem::take(&mut self.state.has_published) {
             // Without a leader, deliver the messages anyway, even if their order may change.
-            let latest = timeout(REVISION_TIMEOUT, self.shared.groups().main().latest_revision()).await;
+            let latest = timeout(REVISION_TIMEOUT, self.shared.groups().primary().latest_revision()).await;
             after = latest.ok().and_then(Result::ok).unwrap_or(0);
         }
         for published in self.shared.pubsub.publish(&messages, after).await {

@@ -10,7 +10,8 @@ use quorate_keyspace::commands::named_keys;
 use quorate_keyspace::spec::keys_of;
 use quorate_keyspace::{View, slot_of};
 use quorate_raft::GroupId;
-use quorate_shard::executor::{Executor, Joined, Routes};
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::{CrossShardReply, Routes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
@@ -70,7 +71,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Like [`Session::begin_read`], for commands on several shards.
-    pub(super) fn begin_reads_across(&self, routes: &Routes, calls: &[(u16, Permit<'_>)]) -> Vec<(GroupId, Reading)> {
+    pub(super) fn begin_cross_shard_reads(
+        &self,
+        routes: &Routes,
+        calls: &[(u16, Permit<'_>)],
+    ) -> Vec<(GroupId, Reading)> {
         let mut keys: BTreeMap<GroupId, BTreeSet<(u16, Bytes)>> = BTreeMap::new();
         for (db, permit) in calls.iter().filter(|(_, permit)| self.caching().is_some() && may_read(permit)) {
             for key in named_keys(permit.keyspace(), &slices(permit.request)) {
@@ -84,9 +89,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Like [`Session::end_read`]. Reads that have run in the log are tracked there, unless one shard has read for others.
-    pub(super) fn end_reads_across(&self, readings: Vec<(GroupId, Reading)>, joined: Option<&Joined>) {
+    pub(super) fn end_cross_shard_reads(&self, readings: Vec<(GroupId, Reading)>, joined: Option<&CrossShardReply>) {
         for (id, reading) in readings {
-            let shown = |joined: &Joined| {
+            let shown = |joined: &CrossShardReply| {
                 joined.revisions.iter().find(|(group, _)| *group == id).map(|(_, revision)| *revision)
             };
             // Revision 0 invalidates the values at once.

@@ -18,7 +18,8 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::slot_of;
 use quorate_keyspace::spec::flag;
 use quorate_raft::Pieces;
-use quorate_shard::executor::{ExecError, Router, Unit};
+use quorate_shard::shard::executor::{ExecError, Unit};
+use quorate_shard::tenant::Router;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
@@ -53,7 +54,7 @@ fn denied_since(denial: Option<Denial>) -> CmdError {
 
 /// The revisions of keys, each from its shard.
 async fn revisions(router: &Router, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
-    let Some(routes) = router.routes() else { return router.main().revisions(keys).await };
+    let Some(routes) = router.routes() else { return router.primary().revisions(keys).await };
     let (owners, mut found): (Vec<_>, _) =
         (keys.iter().map(|(_, key)| routes.owner(slot_of(key))).collect(), vec![0; keys.len()]);
     for group in BTreeSet::from_iter(&owners).into_iter().filter_map(|id| routes.group(*id)) {
@@ -225,14 +226,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let proto = out.proto();
         let head = UnitHead { kind: UnitKind::Transaction, proto, watches: plan.watches };
         let permits = || plan.keyspace().map(|(_, permit)| permit);
-        self.steer_transaction(permits(), plan.watches);
+        self.route_transaction(permits(), plan.watches);
         if self.route.routes.is_some() {
             self.refusal_of_shard(permits()).map_or(Ok(()), Err)?;
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(permits())).await;
         }
-        if self.route.target == Target::Across {
-            let reply = Box::pin(self.run_across(plan.keyspace().collect(), plan.watches, proto, plan.notices)).await?;
+        if self.route.target == Target::CrossShard {
+            let reply =
+                Box::pin(self.run_cross_shard(plan.keyspace().collect(), plan.watches, proto, plan.notices)).await?;
             return Ok(vec![reply]);
         }
         let group = &self.route.group(&self.shared).clone();
@@ -246,7 +248,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
             let unit =
                 Unit::admitted(head, &self.write_admission(permits()), plan.keyspace()).sent_by(self.sender(permits()));
-            let replies = self.socket.meanwhile(plan.notices, group.write(unit)).await;
+            let replies = self.socket.meanwhile(plan.notices, group.commit(unit)).await;
             self.state.written = group.acknowledged();
             return replies;
         }
@@ -321,7 +323,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if !self.follow_users() || self.client.is_killed() {
                 return self.out.error("ERR the connection is being closed, so this command has not run");
             }
-            self.steer(call);
+            self.find_route(call);
             match self.admit_queued(self.state.db, call) {
                 Ok(admitted) => self.local(admitted).await,
                 Err(denied) => self.out.fail(&denied),

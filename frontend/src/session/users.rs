@@ -10,7 +10,7 @@ use quorate_keyspace::args::is;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::spec::flag;
-use quorate_shard::executor::ExecError;
+use quorate_shard::shard::executor::ExecError;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
@@ -42,7 +42,7 @@ fn has_users(shared: &Shared) -> bool {
 }
 
 async fn catch_up(shared: &Shared) -> Result<(), CmdError> {
-    Ok(shared.catch_up_with_users(shared.router().ok_or(LOADING)?.main()).await?)
+    Ok(shared.catch_up_with_users(shared.router().ok_or(LOADING)?.primary()).await?)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -97,10 +97,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let reads_keys = entry.session_op() == Some(SessionOp::Migrate) || entry.runs_on_leader() && self.asks_leader();
         let shows_users = entry.meta.needs_users
             || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass"));
-        // A tenant confirms its users regularly only while it has listeners, and the last confirmation may be about to expire.
-        let listens = self.shared.tenant.is_some()
-            && (matches!(entry.session_op(), Some(SessionOp::Subscribe(_) | SessionOp::Monitor))
-                || entry.full_name == "client|tracking");
+        // A tenant that sleeps confirms its users regularly only while it has listeners, and the last confirmation may be about to expire.
+        let listens = (matches!(entry.session_op(), Some(SessionOp::Subscribe(_) | SessionOp::Monitor))
+            || entry.full_name == "client|tracking")
+            && self.shared.may_sleep();
         if !(is_outdated || (reads_keys || shows_users || listens) && self.state.user.is_some() && self.has_users()) {
             return Ok(());
         }
@@ -186,11 +186,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         name: &[u8],
         password: &[u8],
     ) -> Result<(), CmdError> {
-        if let Some(member) = self.shared.watched.clone() {
+        if self.shared.is_on_sentinel_port() {
             // Without `sentinel-requirepass`, the port's own user accepts any password.
             let open = self.shared.default_login().filter(|_| name == DEFAULT.as_bytes());
-            let login =
-                Box::pin(self.sentinel_login(&member, name, password)).await.or_else(|error| open.ok_or(error))?;
+            let login = Box::pin(self.sentinel_login(name, password)).await.or_else(|error| open.ok_or(error))?;
             self.log_in(Some(login));
             return Ok(());
         }
@@ -258,12 +257,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) async fn auth(&mut self, call: &Call<'_>, args: &[Bytes]) -> Result<(), CmdError> {
         match args {
             [password] if !Arc::ptr_eq(&self.port, &self.shared) => {
-                let name = format!("{}.{DEFAULT}", self.shared.tenant_name());
+                let name = format!("{}.{DEFAULT}", self.shared.name());
                 self.check_password(call, name.as_bytes(), password).await?;
             }
-            [password] if self.shared.watched.is_some() && !self.shared.users.has_password() => {
-                let member = self.shared.watched.clone().ok_or(LOADING)?;
-                let login = Box::pin(self.sentinel_login(&member, DEFAULT.as_bytes(), password)).await;
+            [password] if self.shared.is_on_sentinel_port() && !self.shared.users.has_password() => {
+                let login = Box::pin(self.sentinel_login(DEFAULT.as_bytes(), password)).await;
                 // Clients that send their password to every Sentinel tolerate only this error.
                 self.log_in(Some(login.map_err(|_| NO_PASSWORD)?));
             }

@@ -265,7 +265,8 @@ impl Group {
     }
 
     /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`], [`Group::is_removed`], the placement or
-    /// this member's replica may have changed.
+    /// this member's replica may have changed. A dependent group also signals changes of its members, their health and their
+    /// connections.
     pub fn leadership(&self) -> &Signal {
         &self.handle.leader_changed
     }

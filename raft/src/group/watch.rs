@@ -40,6 +40,8 @@ struct Watch {
     members: BTreeMap<MemberId, Member>,
     voters: BTreeSet<MemberId>,
     was_member: bool,
+    /// Whether the disk is full, whether it hangs, and whether a snapshot is arriving.
+    troubles: [bool; 3],
 }
 
 /// The metrics whose change needs a look at once. The rest of [`RaftServerMetrics`] changes with each message of the leader.
@@ -66,6 +68,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
         members: BTreeMap::new(),
         voters: BTreeSet::new(),
         was_member: false,
+        troubles: [false; 3],
         replica: replica.clone(),
     };
     let mut server = replica.consensus.raft.server_metrics();
@@ -132,9 +135,20 @@ impl Watch {
         }
         self.follow_leader(metrics);
         self.follow_members(metrics);
+        self.follow_troubles();
         self.maintenance.run_if_due(metrics, &self.leader);
         let is_awake = !replica.is_dependent() || self.sleep.check(&replica, metrics, &facts);
         if is_awake { MAX_POLL_INTERVAL } else { ASLEEP_POLL_INTERVAL }
+    }
+
+    /// Signals a change of this member's health, so that nothing above has to poll the status of an idle group.
+    fn follow_troubles(&mut self) {
+        let consensus = &self.replica.consensus;
+        let no_room = !consensus.log.has_room() || consensus.counters.is_short_of_room();
+        let now = [no_room, consensus.disk.hangs(), consensus.requests.snapshots.is_receiving()];
+        if std::mem::replace(&mut self.troubles, now) != now {
+            self.replica.leader_changed.notify();
+        }
     }
 
     /// Reports a new leader or term. The process logs the events itself; the log lines here are for debugging.

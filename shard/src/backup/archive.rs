@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_raft::{Throttle, blocking};
 use quorate_storage::disk::OsDisk;
 
-use crate::changes::{ChangeLog, Cursor, Store, Trimmed};
+use crate::shard::changes::{ChangeLog, Cursor, Store, Trimmed};
 
 const COPY_EVERY: Duration = Duration::from_secs(10);
 

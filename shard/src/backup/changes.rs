@@ -10,7 +10,7 @@ use quorate_keyspace::{Keyspace, Link, LinkPosition, LinkStep, Stamp, View, enco
 use quorate_storage::disk::OsDisk;
 
 use super::utc;
-use crate::changes::{Cursor, Store};
+use crate::shard::changes::{Cursor, Store};
 
 /// The last change that a recovery applies.
 #[derive(Clone, Copy, Debug)]

@@ -17,10 +17,10 @@ use super::remote::{APPLY_TIMEOUT, HeldState};
 use super::shards::{self, Frozen, record_of};
 use super::source::{Label, Part, Source};
 use super::state::State;
-use crate::executor::{ExecError, Executor};
-use crate::process::ProcessCx;
-use crate::sharding::Sharding;
-use crate::tenants::Tenant;
+use crate::catalog::{Sharding, TenantRecord};
+use crate::member::Member;
+use crate::shard::executor::{ExecError, Executor};
+use crate::tenant::Router;
 
 /// Maximum number of pauses for one backup.
 const ATTEMPTS: u32 = 5;
@@ -31,8 +31,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(300);
 pub struct Cut {
     /// That of `default`.
     pub main: Capture,
-    /// Those of the others. The further shards of a tenant follow it.
-    pub tenants: Vec<(Tenant, State)>,
+    /// Those of the others. The other shards of a tenant follow its primary one.
+    pub tenants: Vec<(TenantRecord, State)>,
 }
 
 impl Cut {
@@ -40,11 +40,11 @@ impl Cut {
     ///
     /// # Errors
     /// If a tenant has no leader, or this member lags in it.
-    pub async fn take(process: &ProcessCx) -> Result<Option<Self>, ChangeError> {
-        let Some(main) = process.router().map(|router| router.main()) else { return Ok(None) };
+    pub async fn of_member(member: &Member) -> Result<Option<Self>, ChangeError> {
+        let Some(meta) = member.meta() else { return Ok(None) };
         let mut attempts = 0;
-        while !main.group().catalog().records.is_empty() {
-            let taken = Self::attempt(process, main).await;
+        while !meta.group().catalog().records.is_empty() {
+            let taken = Self::attempt(member, meta).await;
             attempts += 1;
             match taken {
                 Ok(cut) => return Ok(Some(cut)),
@@ -57,60 +57,63 @@ impl Cut {
         Ok(None)
     }
 
-    /// The state of a group that had no further shards when the backup began.
+    /// The state of a tenant that had one shard when the backup began.
     ///
     /// # Errors
     /// If it has some now.
     pub fn alone(main: Capture) -> Result<Self, ChangeError> {
-        if crate::engine::keyspace_of(&*main.view).is_some_and(|view| view.layout().is_sharded()) {
+        if crate::shard::engine::keyspace_of(&*main.view).is_some_and(|view| view.layout().is_sharded()) {
             return Err(ChangeError::Refused("the tenant has just been split into shards; try again".into()));
         }
         Ok(Self { main, tenants: Vec::new() })
     }
 
-    /// The same as [`Self::take`] for one tenant. Returns `None` if it has one shard.
+    /// The same as [`Self::of_member`] for one tenant. Returns `None` if it has one shard.
     ///
     /// # Errors
-    /// If a shard does not respond, or this member has no replica of the tenant's first group.
-    pub async fn of_tenant(home: &Executor) -> Result<Option<Self>, ChangeError> {
+    /// If a shard does not respond, or this member has no replica of the tenant's primary group.
+    pub async fn of_shards(router: &Router) -> Result<Option<Self>, ChangeError> {
         let refused = |error: ExecError| ChangeError::Refused(error.to_string());
-        let Some(states) = shards::states(home).await.map_err(refused)? else { return Ok(None) };
+        let Some(states) = shards::states(router).await.map_err(refused)? else { return Ok(None) };
         let mut states = states.into_iter();
         let Some((_, State::Here(main))) = states.next() else {
             return Err(ChangeError::Refused("this member has no replica of the tenant's first group".into()));
         };
-        Ok(Some(Self { main, tenants: states.map(|(shard, state)| (record_of(&shard, home), state)).collect() }))
+        Ok(Some(Self { main, tenants: states.map(|(shard, state)| (record_of(&shard, router), state)).collect() }))
     }
 
-    async fn attempt(process: &ProcessCx, main: &Arc<Executor>) -> Result<Self, String> {
-        let catalog = main.group().catalog();
-        let mut homes = vec![(Tenant::of_default(&catalog), main.clone())];
-        let is_complete = |tenant: &Tenant| tenant.restoring_on.is_none() && tenant.shard_of.is_none();
-        for (id, tenant) in Tenant::all(&catalog).into_iter().filter(|(_, tenant)| is_complete(tenant)) {
-            let executor = process.tenants.open.get(&tenant.name).and_then(|open| Some(open.router()?.main().clone()));
-            let is_usable =
-                |executor: &Arc<Executor>| executor.group().id() == id && executor.engine().known(View::is_created);
-            let executor =
-                executor.filter(is_usable).ok_or_else(|| format!("this member has not loaded {}", tenant.name))?;
-            homes.push((tenant, executor));
+    async fn attempt(member: &Member, meta: &Executor) -> Result<Self, String> {
+        let (catalog, mut routers) = (meta.group().catalog(), Vec::new());
+        let all =
+            [(meta.group().id(), TenantRecord::of_default(&catalog))].into_iter().chain(TenantRecord::all(&catalog));
+        for (id, tenant) in all.filter(|(_, tenant)| tenant.restoring_on.is_none() && tenant.shard_of.is_none()) {
+            let router = member.tenants.get(&tenant.name).and_then(|open| open.router().cloned());
+            let is_usable = |shard: &Executor| shard.group().id() == id && shard.engine().known(View::is_created);
+            let router = router.filter(|router| is_usable(router.primary()));
+            let router = router.ok_or_else(|| format!("this member has not loaded {}", tenant.name))?;
+            routers.push((tenant, router));
         }
-        let locks = join_all(homes.iter().map(|(_, home)| Frozen::take(home)).collect::<Vec<_>>()).await;
+        let locks = join_all(routers.iter().map(|(_, router)| Frozen::take(router)).collect::<Vec<_>>()).await;
         let (mut listed, mut frozen, mut is_frozen) = (Vec::new(), Vec::new(), Vec::new());
-        for ((tenant, home), locks) in homes.into_iter().zip(locks) {
+        for ((tenant, router), locks) in routers.into_iter().zip(locks) {
             let locks = locks.map_err(|error| format!("{}: {error}", tenant.name))?;
             let shards = locks.iter().flat_map(|locks| &locks.groups()[1..]);
-            let shards: Vec<_> = shards.map(|(shard, _)| (record_of(shard, &home), shard.clone())).collect();
-            listed.extend([(Tenant { sharding: Sharding::default(), ..tenant }, home)].into_iter().chain(shards));
+            let shards: Vec<_> = shards.map(|(shard, _)| (record_of(shard, &router), shard.clone())).collect();
+            listed.extend(
+                [(TenantRecord { sharding: Sharding::default(), ..tenant }, router.primary().clone())]
+                    .into_iter()
+                    .chain(shards),
+            );
             is_frozen.resize(listed.len(), locks.is_some());
             frozen.extend(locks);
         }
-        let indexes = main.group().pause_all_writes().await;
+        let indexes = meta.group().pause_all_writes().await;
         let taken = Self::capture(&listed, &indexes).await;
-        main.group().resume_all_writes().await;
+        meta.group().resume_all_writes().await;
         let states = taken?;
         let is_partial = states.iter().zip(is_frozen).any(|(state, is_frozen)| state.is_sharded() && !is_frozen);
         let thawed = join_all(frozen.into_iter().map(Frozen::thaw).collect::<Vec<_>>()).await;
-        let has_all = main.group().catalog().next_id() == catalog.next_id();
+        let has_all = meta.group().catalog().next_id() == catalog.next_id();
         let mut states = listed.into_iter().map(|(tenant, _)| tenant).zip(states);
         match states.next() {
             Some((_, State::Here(main))) if has_all && !is_partial && !thawed.contains(&false) => {
@@ -122,7 +125,7 @@ impl Cut {
 
     /// The states of groups whose writes pause.
     async fn capture(
-        listed: &[(Tenant, Arc<Executor>)],
+        listed: &[(TenantRecord, Arc<Executor>)],
         indexes: &BTreeMap<GroupId, u64>,
     ) -> Result<Vec<State>, String> {
         let index = |name: &str, executor: &Executor| {

@@ -14,7 +14,7 @@ use quorate_storage::backup::{BackupError, Head, Reader};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::tenants::{DEFAULT_TENANT, Tenant};
+use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 
 /// The metadata of a verified backup. With several tenants, all but `bytes` and `tenants` describes `default`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,7 +125,7 @@ pub fn load_each<E: From<FileError>>(
     path: &Path,
     input: impl Read,
     mut is_wanted: impl FnMut(Option<&str>) -> bool,
-    mut take: impl FnMut(Option<&Tenant>, &Head, quorate_keyspace::View) -> Result<(), E>,
+    mut take: impl FnMut(Option<&TenantRecord>, &Head, quorate_keyspace::View) -> Result<(), E>,
 ) -> Result<Facts, E> {
     let broken = |source| FileError::Backup { path: path.to_owned(), source };
     let unloadable = |why: String| FileError::Unloadable { path: path.to_owned(), why };
@@ -166,7 +166,7 @@ pub fn load_each<E: From<FileError>>(
 /// A backup within a file.
 struct Listed<'a> {
     /// `None` for the first.
-    tenant: Option<&'a Tenant>,
+    tenant: Option<&'a TenantRecord>,
     /// The file has only one tenant.
     is_alone: bool,
     /// No further shard of the same tenant follows.
@@ -180,7 +180,8 @@ fn read_files<R: Read, E>(
     mut read: impl FnMut(&mut Reader<R>, Listed<'_>) -> Result<(), E>,
 ) -> Result<Facts, E> {
     let wrong_index = |at| broken(BackupError::Damaged { at, what: "the list of tenants does not match".to_owned() });
-    let tenants: Vec<Tenant> = serde_json::from_slice(reader.index().unwrap_or(b"[]")).map_err(|_| wrong_index(0))?;
+    let tenants: Vec<TenantRecord> =
+        serde_json::from_slice(reader.index().unwrap_or(b"[]")).map_err(|_| wrong_index(0))?;
     let is_alone = tenants.iter().all(|tenant| tenant.shard_of.is_some());
     let listed = |tenant, next: usize| Listed {
         tenant,
@@ -433,7 +434,7 @@ mod tests {
 
     use super::super::Source;
     use super::*;
-    use crate::engine::state_of;
+    use crate::shard::engine::state_of;
 
     fn source(keys: usize) -> Source {
         let mut keyspace = Keyspace::new(1, [0, 0]);

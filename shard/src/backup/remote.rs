@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::source::{Label, Puller, Source};
-use crate::engine::{keyspace_of, state_of};
-use crate::executor::Executor;
+use crate::shard::engine::{keyspace_of, state_of};
+use crate::shard::executor::Executor;
 
 /// How long a member may take to apply what a leader has.
 pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(2);

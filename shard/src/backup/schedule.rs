@@ -20,8 +20,9 @@ use quorate_raft::{Group, spawn};
 
 use super::archive::archive;
 use super::{Cut, Existing, Facts, Source, save, utc};
-use crate::changes::ChangeLog;
-use crate::process::ProcessCx;
+use crate::member::Member;
+use crate::shard::changes::ChangeLog;
+use crate::tenant::Tenant;
 
 /// Polling interval for a due backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,16 +40,17 @@ pub fn start(group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<M
 }
 
 /// The same for all tenants of a member. Keeps the changes of `default` since the oldest backup beside them.
-pub fn start_for_cluster(process: &Arc<ProcessCx>) {
-    let Some(main) = process.router().map(|router| router.main()) else { return };
-    let (settings, env, metrics) = (process.settings.clone(), process.env.clone(), process.metrics.clone());
-    run(main.group().clone(), main.engine().changes().clone(), Some(process.clone()), settings, env, metrics);
+pub fn start_for_cluster(default: &Arc<Tenant>) {
+    let member = default.member();
+    let Some(meta) = member.meta() else { return };
+    let (settings, env, metrics) = (member.settings.clone(), member.env.clone(), member.metrics.clone());
+    run(meta.group().clone(), meta.engine().changes().clone(), Some(member.clone()), settings, env, metrics);
 }
 
 fn run(
     group: Group,
     changes: Arc<ChangeLog>,
-    process: Option<Arc<ProcessCx>>,
+    member: Option<Arc<Member>>,
     settings: Settings,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
@@ -72,7 +74,7 @@ fn run(
             }
             rhythm.begin(begun, interval);
             metrics.backups.begun();
-            match take(&group, process.as_deref(), &names, &settings, &*env).await {
+            match take(&group, member.as_deref(), &names, &settings, &*env).await {
                 Ok((path, facts)) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
                     tracing::info!(file = %path.display(), facts.keys, facts.bytes, facts.index, took_ms,
@@ -195,13 +197,13 @@ fn remove(path: &Path) {
 
 async fn take(
     group: &Group,
-    process: Option<&ProcessCx>,
+    member: Option<&Member>,
     names: &BackupFiles,
     settings: &Settings,
     env: &dyn Env,
 ) -> anyhow::Result<(PathBuf, Facts)> {
-    let cut = match process {
-        Some(process) => Cut::take(process).await?,
+    let cut = match member {
+        Some(member) => Cut::of_member(member).await?,
         None => None,
     };
     let cut = match cut {

@@ -11,27 +11,29 @@ use quorate_raft::blocking;
 
 use super::remote::{APPLY_TIMEOUT, HeldState};
 use super::state::State;
-use crate::engine::keyspace_of;
-use crate::executor::{ExecError, Executor, Locked, Refusal, Retries, Routes};
-use crate::tenants::Tenant;
+use crate::catalog::TenantRecord;
+use crate::shard::engine::keyspace_of;
+use crate::shard::executor::{ExecError, Executor, Refusal};
+use crate::tenant::cross_shard::Locked;
+use crate::tenant::router::{Retries, Router};
 
 /// The shards of a tenant, while none changes.
 pub(super) struct Frozen(Locked);
 
 impl Frozen {
     /// `None` if the tenant has one shard.
-    pub(super) async fn take(home: &Executor) -> Result<Option<Self>, ExecError> {
+    pub(super) async fn take(router: &Router) -> Result<Option<Self>, ExecError> {
         let mut retries = Retries::default();
         loop {
-            let Some(routes): Option<Arc<Routes>> = home.routes() else { return Ok(None) };
+            let Some(routes) = router.routes() else { return Ok(None) };
             match routes.freeze().await {
-                Err(error) if error == ExecError::MOVED && retries.pause(home.write_timeout()).await => {}
+                Err(error) if error == ExecError::MOVED && retries.pause(router.primary().write_timeout()).await => {}
                 locked => return locked.map(|locked| Some(Self(locked))),
             }
         }
     }
 
-    /// The groups, the home first, each with a revision that its state must have.
+    /// The groups, the primary one first, each with a revision that its state must have.
     pub(super) fn groups(&self) -> &[(Arc<Executor>, u64)] {
         &self.0.shards
     }
@@ -42,14 +44,18 @@ impl Frozen {
     }
 }
 
-/// What a backup says about a further shard. It follows the backup of its tenant's home.
-pub(super) fn record_of(shard: &Executor, home: &Executor) -> Tenant {
-    Tenant { name: format!("shard:{}", shard.group().id()), shard_of: Some(home.group().id()), ..Tenant::default() }
+/// What a backup says about a shard that is not primary. It follows the backup of the primary one.
+pub(super) fn record_of(shard: &Executor, router: &Router) -> TenantRecord {
+    TenantRecord {
+        name: format!("shard:{}", shard.group().id()),
+        shard_of: Some(router.primary().group().id()),
+        ..TenantRecord::default()
+    }
 }
 
-/// The states of all groups of a tenant at one instant, the home first. `None` if it has one shard.
-pub(super) async fn states(home: &Executor) -> Result<Option<Vec<(Arc<Executor>, State)>>, ExecError> {
-    let Some(frozen) = Frozen::take(home).await? else { return Ok(None) };
+/// The states of all groups of a tenant at one instant, the primary one first. `None` if it has one shard.
+pub(super) async fn states(router: &Router) -> Result<Option<Vec<(Arc<Executor>, State)>>, ExecError> {
+    let Some(frozen) = Frozen::take(router).await? else { return Ok(None) };
     let state_of = async |(shard, revision): &(Arc<Executor>, u64)| {
         let state = if shard.engine().is_fed() {
             State::Elsewhere(HeldState::take(shard.clone(), 0).await?)
@@ -75,10 +81,15 @@ fn unavailable(why: &str) -> ExecError {
 ///
 /// # Errors
 /// If a shard does not respond, or the copies would exceed `maxmemory`.
-pub async fn joined(home: &Executor) -> Result<Option<View>, ExecError> {
-    let Some(states) = states(home).await? else { return Ok(None) };
+pub async fn joined(router: &Router) -> Result<Option<View>, ExecError> {
+    let Some(states) = states(router).await? else { return Ok(None) };
     let copied = states.iter().filter(|(_, state)| matches!(state, State::Elsewhere(_)));
-    if !home.engine().memory().has_room_for(copied.map(|(shard, _)| shard.engine().known(View::footprint)).sum()) {
+    if !router
+        .primary()
+        .engine()
+        .memory()
+        .has_room_for(copied.map(|(shard, _)| shard.engine().known(View::footprint)).sum())
+    {
         let why = "this member has no room below maxmemory for a copy of the other shards: use one with more memory, or take a backup";
         return Err(ExecError::NotDone(Refusal::Invalid(why.to_owned())));
     }

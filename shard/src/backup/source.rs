@@ -10,8 +10,8 @@ use quorate_storage::backup::{Encoder, Head, PIECE_BYTES, begin_bundle};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::engine;
-use crate::tenants::Tenant;
+use crate::catalog::TenantRecord;
+use crate::shard::engine;
 
 /// Who takes a backup, and when.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -76,11 +76,11 @@ impl Source {
     }
 
     /// Bundles this backup of `default` with those of the other tenants.
-    pub(super) fn followed_by(self, others: Vec<(Tenant, Part)>) -> Self {
+    pub(super) fn followed_by(self, others: Vec<(TenantRecord, Part)>) -> Self {
         if others.is_empty() {
             return self;
         }
-        let (tenants, others): (Vec<Tenant>, VecDeque<Part>) = others.into_iter().unzip();
+        let (tenants, others): (Vec<TenantRecord>, VecDeque<Part>) = others.into_iter().unzip();
         let bundle = begin_bundle(1 + others.len() as u32, &serde_json::to_vec(&tenants).unwrap_or_default());
         Self { bundle: Some(bundle.into()), others, ..self }
     }

@@ -3,7 +3,7 @@
 use quorate_raft::Capture;
 
 use super::remote::HeldState;
-use crate::engine::{keys_by_database, keyspace_of};
+use crate::shard::engine::{keys_by_database, keyspace_of};
 
 /// The state of one group.
 pub enum State {

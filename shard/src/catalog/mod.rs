@@ -1,14 +1,14 @@
-//! Tenants: named databases, each with a Raft group of its own. The catalog of the tenant `default` lists the others.
+//! The records of the catalog, in which the meta group lists all tenants and shards.
+
+mod sharding;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
 use quorate_raft::{Catalog, GroupId, MemberId, Placement};
 use serde::{Deserialize, Serialize};
 
-use crate::sharding::Sharding;
+pub use self::sharding::{MAX_SHARDS, Moving, Sharding};
 
 /// The name of the tenant that every cluster has.
 pub const DEFAULT_TENANT: &str = "default";
@@ -20,7 +20,7 @@ const NAME_BYTES: usize = 63;
 /// A tenant's record in the catalog and in backups. JSON; unknown fields are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tenant {
+pub struct TenantRecord {
     /// Its name.
     pub name: String,
     /// Its quota in bytes; 0: none.
@@ -44,13 +44,13 @@ pub struct Tenant {
     /// Its shards.
     #[serde(skip_serializing_if = "Sharding::is_default")]
     pub sharding: Sharding,
-    /// Set if the record is not a tenant's, but that of a further shard of the tenant with this first group. Its name is that of
+    /// Set if the record is not a tenant's, but that of a shard of the tenant with this primary group. Its name is that of
     /// the tenant, a colon and its own group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard_of: Option<GroupId>,
 }
 
-impl Default for Tenant {
+impl Default for TenantRecord {
     fn default() -> Self {
         Self {
             name: String::new(),
@@ -69,7 +69,7 @@ impl Default for Tenant {
     }
 }
 
-impl Tenant {
+impl TenantRecord {
     /// Its placement, according to this version of the catalog.
     pub fn placement(&self, version: u64) -> Placement {
         Placement { version, replicas: self.placement.iter().copied().collect() }
@@ -95,7 +95,7 @@ impl Tenant {
         Self { name: DEFAULT_TENANT.to_owned(), allow_migrate: true, ..Self::decode(&catalog.main) }
     }
 
-    /// All other tenants of a catalog, and all further shards, by their groups.
+    /// All other tenants of a catalog, and all shards that are not primary, by their groups.
     pub fn all(catalog: &Catalog) -> BTreeMap<GroupId, Self> {
         catalog.records.iter().map(|(id, record)| (*id, Self::decode(record))).collect()
     }
@@ -123,37 +123,6 @@ pub fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// One layer's part of each tenant that is open on this member. The node owns the parts.
-pub struct Registry<T>(RwLock<BTreeMap<String, Weak<T>>>);
-
-impl<T> Default for Registry<T> {
-    fn default() -> Self {
-        Self(RwLock::default())
-    }
-}
-
-impl<T> Registry<T> {
-    /// Adds a tenant.
-    pub fn insert(&self, name: &str, part: &Arc<T>) {
-        self.0.write().insert(name.to_owned(), Arc::downgrade(part));
-    }
-
-    /// Removes a tenant.
-    pub fn remove(&self, name: &str) {
-        self.0.write().remove(name);
-    }
-
-    /// Finds a tenant.
-    pub fn get(&self, name: &str) -> Option<Arc<T>> {
-        self.0.read().get(name)?.upgrade()
-    }
-
-    /// All tenants, in the order of their names.
-    pub fn all(&self) -> Vec<Arc<T>> {
-        self.0.read().values().filter_map(Weak::upgrade).collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,7 +130,7 @@ mod tests {
     /// A renamed field would silently get its default.
     #[test]
     fn a_stored_record_is_read_and_written_unchanged() {
-        let stored = include_str!("../../tests/formats/tenant-v1.json").trim_end();
-        assert_eq!(Tenant::decode(stored.as_bytes()).encode(), stored);
+        let stored = include_str!("../../../tests/formats/tenant-v1.json").trim_end();
+        assert_eq!(TenantRecord::decode(stored.as_bytes()).encode(), stored);
     }
 }

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of shards of a tenant: one for each bucket.
 pub const MAX_SHARDS: usize = Buckets::BITS as usize;
 
-/// Part of a tenant's record. With several shards, the tenant's first group, its *home*, keeps only the definitions.
+/// Part of a tenant's record. With several shards, the tenant's primary group keeps only the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sharding {
     /// How many shards the tenant should have.
     pub wanted: usize,
-    /// The owner of each bucket before the open move. Empty while the home has all.
+    /// The owner of each bucket before the open move. Empty while the primary group has all.
     pub owners: Vec<GroupId>,
     /// The number of the last move that has begun.
     pub moves: u64,
@@ -49,18 +49,18 @@ impl Moving {
 
 impl Sharding {
     /// The buckets of each group that has some, before the open move.
-    pub fn buckets(&self, home: GroupId) -> BTreeMap<GroupId, Buckets> {
-        let mut all = BTreeMap::from_iter(self.owners.is_empty().then_some((home, ALL_BUCKETS)));
+    pub fn buckets(&self, primary: GroupId) -> BTreeMap<GroupId, Buckets> {
+        let mut all = BTreeMap::from_iter(self.owners.is_empty().then_some((primary, ALL_BUCKETS)));
         (0..MAX_SHARDS).zip(&self.owners).for_each(|(bucket, owner)| *all.entry(*owner).or_default() |= 1 << bucket);
         all
     }
 
     /// Records that the open move has ended.
-    pub fn end_move(&mut self, home: GroupId) {
+    pub fn end_move(&mut self, primary: GroupId) {
         let Some(Moving { to, buckets, .. }) = self.moving.take() else { return };
-        self.owners.resize(MAX_SHARDS, home);
+        self.owners.resize(MAX_SHARDS, primary);
         buckets.into_iter().for_each(|bucket| self.owners[usize::from(bucket) % MAX_SHARDS] = to);
-        if self.owners.iter().all(|owner| *owner == home) {
+        if self.owners.iter().all(|owner| *owner == primary) {
             self.owners.clear();
         }
     }

@@ -5,29 +5,15 @@
 //! The lock is held only briefly, except for a long entry. A separate thread applies such an entry, and reads see the
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
 
-#[path = "engine/apply.rs"]
 mod apply;
-#[path = "calls/mod.rs"]
-mod calls;
-#[path = "feed/source.rs"]
-mod feed;
-#[path = "engine/freeing.rs"]
 mod freeing;
-#[path = "feed/history.rs"]
-mod history;
 #[cfg(not(madsim))]
-#[path = "engine/loader.rs"]
 mod loader;
-#[path = "engine/moves.rs"]
 mod moves;
-#[path = "engine/scripts.rs"]
 mod scripts;
 #[cfg(test)]
-#[path = "engine/tests.rs"]
 mod tests;
-#[path = "engine/uses.rs"]
 mod uses;
-#[path = "engine/views.rs"]
 mod views;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -47,14 +33,12 @@ use quorate_raft::{Applying, GroupClock, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
-pub use self::calls::{CallOutcome, Calls, Fate, SentWrite, Step, Ticket, UndeliveredReply};
-use self::feed::Feed;
-pub(crate) use self::feed::{Summary, Update, is_urgent, share_of};
-pub(crate) use self::history::{KEPT_FOR, Position};
 pub use self::scripts::RunningScripts;
 pub use self::uses::Uses;
 pub use self::views::{keys_by_database, keyspace_of, state_of};
-use crate::changes::ChangeLog;
+use super::calls::Calls;
+use super::changes::ChangeLog;
+use super::feed::{Feed, Position};
 
 /// A read estimated to take longer does not run under the lock.
 const LONG_READ: Duration = Duration::from_micros(250);
@@ -72,33 +56,33 @@ pub struct Engine {
     show: ShowView,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
-    /// Accounts for the data. A further shard has its own, and shares the other metrics with its tenant.
-    memory: Arc<Metrics>,
-    is_home: bool,
+    /// Accounts for the data. Each shard has its own, and shares the other metrics.
+    pub(super) memory: Arc<Metrics>,
+    is_primary: bool,
     moves: moves::Moves,
-    clock: Arc<GroupClock>,
+    pub(super) clock: Arc<GroupClock>,
     /// The group's feature level, readable without the lock.
-    level: AtomicU8,
+    pub(super) level: AtomicU8,
     /// See [`Engine::applied`].
-    applied: AtomicU64,
-    progress: Signal,
+    pub(super) applied: AtomicU64,
+    pub(super) progress: Signal,
     /// The highest level that this member supports.
     known_level: Level,
     /// The listeners on this member, once the log is replayed.
-    hub: OnceLock<Arc<Hub>>,
+    pub(super) hub: OnceLock<Arc<Hub>>,
     users: Option<Arc<Users>>,
     has_policy: AtomicBool,
     uses: Uses,
-    calls: Arc<Calls>,
+    pub(super) calls: Arc<Calls>,
     scripts: RunningScripts,
     applying: Arc<Applying>,
     changes: Arc<ChangeLog>,
     /// See [`Engine::lacks_data`].
-    lacks_data: AtomicBool,
+    pub(super) lacks_data: AtomicBool,
     /// Changes when a link begins, stops, resumes or ends.
     link_state: AtomicU64,
-    reconfigured: Signal,
-    feed: Feed,
+    pub(super) reconfigured: Signal,
+    pub(super) feed: Feed,
 }
 
 impl Engine {
@@ -119,7 +103,7 @@ impl Engine {
             env,
             memory: metrics.clone(),
             metrics,
-            is_home: true,
+            is_primary: true,
             moves: moves::Moves::default(),
             clock,
             level,
@@ -147,10 +131,10 @@ impl Engine {
         Self { clock, applying, ..self }
     }
 
-    /// Makes this the engine of a further shard, which owns nothing at first. The tenant's definitions come from its home.
+    /// Makes this the engine of a shard that owns nothing at first, and publishes no users or settings. The primary shard does.
     #[must_use]
-    pub(crate) fn of_further_shard(self, memory: Arc<Metrics>) -> Self {
-        Self { keyspace: RwLock::new(self.keyspace.into_inner().without_buckets()), memory, is_home: false, ..self }
+    pub(crate) fn without_buckets(self, memory: Arc<Metrics>) -> Self {
+        Self { keyspace: RwLock::new(self.keyspace.into_inner().without_buckets()), memory, is_primary: false, ..self }
     }
 
     /// The metrics that account for the group's data.
@@ -158,20 +142,20 @@ impl Engine {
         &self.memory
     }
 
-    /// Whether this is the tenant's first group.
-    pub fn is_home(&self) -> bool {
-        self.is_home
+    /// Whether this is a primary shard: one that began with all buckets, and publishes its users and settings to the process.
+    pub fn is_primary(&self) -> bool {
+        self.is_primary
     }
 
     /// Adapts a keyspace that this engine is about to use.
     fn adapt(&self, keyspace: Keyspace) -> Keyspace {
         let keyspace = keyspace.with_known_level(self.known_level);
-        if self.is_home || keyspace.is_created() { keyspace } else { keyspace.without_buckets() }
+        if self.is_primary || keyspace.is_created() { keyspace } else { keyspace.without_buckets() }
     }
 
-    /// Tells the hub that it has all effects up to a revision. It counts only those of the home.
-    fn skip_to(&self, revision: u64) {
-        self.hub.get().filter(|_| self.is_home).inspect(|hub| hub.skip(revision));
+    /// Tells the hub that it has all effects up to a revision. It counts only those of the primary shard.
+    pub(super) fn skip_to(&self, revision: u64) {
+        self.hub.get().filter(|_| self.is_primary).inspect(|hub| hub.skip(revision));
     }
 
     pub(crate) fn random(&self) -> u64 {
@@ -204,8 +188,8 @@ impl Engine {
 
     /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace is
     /// created, the process keeps its own settings, because they may become those of the group.
-    fn share_settings(&self, is_snapshot: bool) {
-        let Some(hub) = self.hub.get().filter(|_| self.is_home && self.is_informed()) else { return };
+    pub(super) fn share_settings(&self, is_snapshot: bool) {
+        let Some(hub) = self.hub.get().filter(|_| self.is_primary && self.is_informed()) else { return };
         self.known(|keyspace| {
             if keyspace.is_created() {
                 hub.adopt_settings(keyspace);
@@ -228,7 +212,7 @@ impl Engine {
     }
 
     /// Records the shard's part of the tenant's data, for the quota.
-    fn note_size(&self, view: &keyspace_view::View) {
+    pub(super) fn note_size(&self, view: &keyspace_view::View) {
         if let Some(sizes) = self.memory.shard_sizes() {
             sizes.note(view.footprint(), view.layout());
         }
@@ -256,7 +240,7 @@ impl Engine {
     }
 
     /// Returns whether to signal [`Engine::reconfigured`] once readers see the view.
-    fn note_link(&self, view: &keyspace_view::View) -> bool {
+    pub(super) fn note_link(&self, view: &keyspace_view::View) -> bool {
         if !self.is_fed() {
             self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
         }
@@ -359,6 +343,12 @@ impl Engine {
             return self.unless_busy(|keyspace| keyspace.due_in(keyspace.databases(), now_ms, limit));
         }
         self.unless_busy(|keyspace| keyspace.due(now_ms, limit))
+    }
+
+    /// The time until the next key or element expires, if one has a TTL. Zero while a long entry is applied.
+    pub(super) fn time_until_due(&self) -> Option<Duration> {
+        let due_ms = self.unless_busy(Keyspace::next_due_ms).unwrap_or(Some(0))?;
+        Some(Duration::from_millis(due_ms.saturating_sub(self.now_ms())))
     }
 
     /// Whether `maxmemory` lets this member's clients call commands that need memory.

@@ -1,18 +1,44 @@
-//! Opens and closes a group with everything that belongs to it.
+//! One Raft group on this member. A shard knows no other shard and no tenant.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`engine`] | the keyspace as the group's state machine |
+//! | [`executor`] | runs reads and writes here or on the leader |
+//! | [`calls`] | blocking commands, and writes that run exactly once |
+//! | `feed` | the effects of entries, for a member without a replica |
+//! | [`changes`] | this member's copy of the change log |
+//! | [`roster`] | zones, priorities and planned stops of the members |
+//! | `tasks` | the background tasks |
+
+pub mod calls;
+pub mod changes;
+pub mod engine;
+pub mod executor;
+mod feed;
+pub mod roster;
+pub(crate) mod tasks;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quorate_common::config::Id;
+use quorate_common::acl::Users;
+use quorate_common::config::{Id, Settings};
+use quorate_common::env::Env;
+use quorate_common::hub::Hub;
+use quorate_common::metrics::Metrics;
 use quorate_keyspace::{Keyspace, Level};
-use quorate_raft::{Applying, Dependent, Group, Node, NodeError, ReplicaId, Spawner, Start, StateMachine};
+use quorate_raft::{
+    Applying, Dependent, Group, GroupClock, GroupId, LoadProgress, Node, NodeError, ReplicaId, Spawner, Start,
+    StateMachine,
+};
 use quorate_storage::changes::Store;
 
-use crate::engine::Engine;
-use crate::executor::{Executor, Router, ServerCommandRunner};
-use crate::process::ProcessCx;
-use crate::tasks::{self, Task};
-use crate::{backup, parcels};
+use self::engine::Engine;
+use self::executor::{Executor, LongReads, ServerCommandRunner};
+use self::roster::Roster;
+use crate::attachments::Attachments;
+use crate::task::Task;
 
 /// How a shard opens.
 pub struct ShardConfig {
@@ -28,80 +54,88 @@ pub struct ShardConfig {
     pub runner: Arc<dyn ServerCommandRunner>,
 }
 
+/// What a shard gets from its owner.
+pub(crate) struct Resources {
+    pub(crate) settings: Settings,
+    pub(crate) env: Arc<dyn Env>,
+    pub(crate) clock: Arc<GroupClock>,
+    /// Gets the effects of its entries.
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) long_reads: Arc<LongReads>,
+    pub(crate) active_expire: Arc<AtomicBool>,
+    /// Counts its commands, together with those of the owner's other shards.
+    pub(crate) statistics: Arc<Metrics>,
+    /// Only for the primary shard, which publishes its users and settings to the process.
+    pub(crate) users: Option<Arc<Users>>,
+    /// These three become fields of [`Shard`].
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) progress: Arc<LoadProgress>,
+}
+
 /// Which replica a shard loads.
 pub enum Replica {
-    /// That of `default`. Says whether this member creates the group, and its addresses.
+    /// That of the meta group. Says whether this member creates the group, and its addresses.
     Main(Start),
-    /// One of another tenant, with the main group.
+    /// One of any other group, with the meta group.
     Dependent(Group, Dependent),
 }
 
-/// A Raft group on this member. Owns its engine, its executor and its periodic tasks, which end when it is dropped.
+/// See the module's documentation.
 pub struct Shard {
-    process: Arc<ProcessCx>,
+    /// The size of its data, its events and its last checkpoint.
+    pub metrics: Arc<Metrics>,
+    /// What the members say about themselves in this group.
+    pub roster: Arc<Roster>,
+    /// How much of this member's replica is loaded.
+    pub progress: Arc<LoadProgress>,
+    /// What higher crates keep for this shard: its admin service.
+    pub attachments: Attachments,
     executor: Arc<Executor>,
+    settings: Settings,
     consensus: Spawner,
-    _tasks: Vec<Task<()>>,
 }
 
 impl Shard {
-    /// Registers a group in the process. It serves clients through other members until it has [loaded](Shard::load) a replica.
-    pub fn open(process: &Arc<ProcessCx>, node: &Node, config: ShardConfig) -> Self {
+    /// Creates a shard, and starts its tasks. It serves clients through other members until it has loaded a replica.
+    pub(crate) fn start(node: &Node, config: ShardConfig, resources: Resources) -> (Arc<Self>, Vec<Task<()>>) {
         let ShardConfig { group, known_level, applying, consensus, runner } = config;
-        let keyspace = Keyspace::new(process.settings.databases(), [0, 0]).with_known_level(known_level);
-        let (tenant, home) =
-            (process.shard_of().unwrap_or(process), process.shard_of().and_then(|tenant| tenant.router()));
-        let engine = Engine::new(keyspace, process.env.clone(), tenant.metrics.clone());
-        let engine = engine.sharing(process.clock.clone(), applying).with_users(process.users.clone());
-        let engine = if home.is_some() { engine.of_further_shard(process.metrics.clone()) } else { engine };
-        let engine = Arc::new(engine.sharing_history_limit(process.metrics.feed_bytes().clone()));
-        engine.begin_fed();
-        engine.report_to(process.hub.clone(), group.incarnation().as_u128());
-
-        let executor = match home {
-            Some(home) => home.main().for_shard(group, engine),
-            None => Executor::sharing(node.clone(), group, engine, process.metrics.clone(), process.long_reads.clone()),
+        let Resources { settings, env, clock, hub, long_reads, statistics, users, metrics, .. } = &resources;
+        let keyspace = Keyspace::new(settings.databases(), [0, 0]).with_known_level(known_level);
+        let engine = Engine::new(keyspace, env.clone(), statistics.clone()).sharing(clock.clone(), applying);
+        let engine = match users {
+            Some(users) => engine.with_users(users.clone()),
+            None => engine.without_buckets(metrics.clone()),
         };
-        let limited = Arc::downgrade(&executor);
-        process.settings.follow(&[Id::WriteTimeout, Id::ReplyMemoryLimit], move |settings| {
-            limited
-                .upgrade()
-                .inspect(|group| group.set_limits(settings.write_timeout(), settings.reply_memory_limit()));
-        });
-        let ranked = Arc::downgrade(&executor);
-        process.settings.follow(&[Id::LeaderPriority], move |settings| {
-            if let Some(executor) = ranked.upgrade() {
-                let group = executor.group();
-                group.set_stands_back(group.member_id(), settings.leader_priority() == 0);
-            }
-        });
-        process.register(Router::new(executor.clone()));
+        let engine = Arc::new(engine.sharing_history_limit(metrics.feed_bytes().clone()));
+        engine.begin_fed();
+        engine.report_to(hub.clone(), group.incarnation().as_u128());
+
+        let executor = Executor::sharing(node.clone(), group, engine, statistics.clone(), long_reads.clone());
+        follow_settings(settings, &executor, &resources.roster);
         executor.set_command_runner(runner.clone());
-        backup::serve_states(&executor);
-        parcels::supply(&executor);
-        let running = tasks::start(process, &executor, runner);
-        Self { process: process.clone(), executor, consensus, _tasks: running }
+        let tasks = tasks::start(&executor, &resources, runner);
+        let Resources { settings, metrics, roster, progress, .. } = resources;
+        let attachments = Attachments::default();
+        (Arc::new(Self { metrics, roster, progress, attachments, executor, settings, consensus }), tasks)
     }
 
-    /// Loads a replica and takes part in the group. `machine` is the engine, or wraps it. Without `changes`, the change log keeps
-    /// only its latest records, in memory.
-    pub async fn load(
+    /// Loads a replica and takes part in the group.
+    pub(crate) async fn load_replica(
         &self,
         replica: Replica,
         machine: Arc<dyn StateMachine>,
         changes: Option<Store>,
     ) -> Result<(), NodeError> {
-        let (executor, creates) = (&self.executor, matches!(replica, Replica::Main(Start::Bootstrap(_))));
-        // The tasks run already. If one began to initialize the keyspace, clients would be served before it has finished.
-        let turn = if creates { Some(self.process.initializing.lock().await) } else { None };
+        let executor = &self.executor;
         if let Some(store) = changes {
-            executor.engine().changes().keep_in(store, self.process.settings.clone());
+            executor.engine().changes().keep_in(store, self.settings.clone());
         }
         let (node, group) = (executor.node().clone(), executor.group().clone());
         let open = async move {
             match replica {
                 Replica::Main(start) => node.open_group(group.id(), machine, start).await.map(drop),
-                Replica::Dependent(main, dependent) => node.open_replica(group, machine, main, dependent).await,
+                Replica::Dependent(meta, dependent) => node.open_replica(group, machine, meta, dependent).await,
             }
         };
         if let Err(error) = Task::on(&self.consensus, open).opened().await? {
@@ -112,14 +146,10 @@ impl Shard {
         executor.update_collection();
         executor.return_to_replica();
         executor.measure_overhead();
-        if let Some(turn) = turn {
-            // Before the first client is served, so that initial settings cannot overwrite a client's.
-            tasks::init_keyspace(&self.process, executor, true, turn).await;
-        }
         Ok(())
     }
 
-    /// Stops this member's replica of a tenant for good, and frees its data. Clients continue through other members.
+    /// Stops this member's replica for good, and frees its data. Clients continue through other members.
     pub async fn unload(&self, id: ReplicaId) -> Result<(), NodeError> {
         let (executor, node) = (&self.executor, self.executor.node().clone());
         let deleted = Task::on(&self.consensus, async move { node.delete_replica(id).await }).opened().await?;
@@ -129,7 +159,17 @@ impl Shard {
         deleted
     }
 
-    /// The executor.
+    /// The id of its group.
+    pub fn id(&self) -> GroupId {
+        self.group().id()
+    }
+
+    /// Its Raft group.
+    pub fn group(&self) -> &Group {
+        self.executor.group()
+    }
+
+    /// Runs its commands.
     pub fn executor(&self) -> &Arc<Executor> {
         &self.executor
     }
@@ -142,12 +182,14 @@ impl Shard {
     }
 }
 
-impl Drop for Shard {
-    fn drop(&mut self) {
-        match self.process.shard_of() {
-            // This member may not have seen the shard's last changes.
-            Some(tenant) => tenant.hub.everything_changed(),
-            None => self.executor.forget_routes(),
-        }
-    }
+fn follow_settings(settings: &Settings, executor: &Arc<Executor>, roster: &Arc<Roster>) {
+    let (executor, roster) = (Arc::downgrade(executor), Arc::downgrade(roster));
+    let ids = [Id::WriteTimeout, Id::ReplyMemoryLimit, Id::LeaderPriority, Id::Maxmemory, Id::Appendfsync];
+    settings.follow(&ids, move |settings| {
+        let Some((executor, roster)) = executor.upgrade().zip(roster.upgrade()) else { return };
+        executor.set_limits(settings.write_timeout(), settings.reply_memory_limit());
+        executor.group().set_stands_back(executor.group().member_id(), settings.leader_priority() == 0);
+        executor.want_room();
+        roster.note_change();
+    });
 }

@@ -13,12 +13,10 @@ use quorate_keyspace::Level;
 use quorate_raft::{Group, GroupStatus, MemberId, MemberStatus, Signal};
 use serde::{Deserialize, Serialize};
 
-use crate::executor::Executor;
+use crate::shard::executor::Executor;
 
-/// Health depends on how long a member has been silent, so it can change without a notification.
+/// In the meta group, health depends on how long a member has been silent, so it can change without a notification.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// The same for the group of a tenant, which is notified of changes of the health.
-const TENANT_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// From this feature level on, every member sends its profile.
 const ALL_SEND: Level = 4;
 
@@ -118,6 +116,16 @@ impl Roster {
         self.changed.notify();
     }
 
+    /// Whether an orderly stop of this member has begun.
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(SeqCst)
+    }
+
+    /// Signals that a setting in this member's profile may have changed.
+    pub(super) fn note_change(&self) {
+        self.changed.notify();
+    }
+
     pub(crate) fn receive(&self, group: &Group, from: MemberId, profile: Profile) {
         group.set_stands_back(from, profile.priority == 0);
         let members = group.members();
@@ -148,13 +156,13 @@ impl Roster {
     /// Resolves when the result of [`Roster::list`] may differ from that at the time of this call.
     pub fn next_change(&self, group: &Group) -> impl Future<Output = ()> {
         let (profiles, leadership) = (self.changed.next(), group.leadership().next());
-        let pause = if group.is_dependent() { TENANT_LOOK_EVERY } else { LOOK_EVERY };
+        let polls = !group.is_dependent();
         async move {
             tokio::select! {
                 biased;
                 () = profiles => {}
                 () = leadership => {}
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(LOOK_EVERY), if polls => {}
             }
         }
     }
@@ -194,7 +202,7 @@ impl Roster {
             zone: self.settings.zone().map(|zone| zone.to_string()),
             priority: if status.no_room || disk_hangs || is_drained() { 0 } else { self.settings.leader_priority() },
             maxmemory: self.settings.maxmemory(),
-            stopping: self.is_stopping.load(SeqCst),
+            stopping: self.is_stopping(),
             catching_up: status.receiving_snapshot || !group.is_dependent() && group.replica_number().is_none(),
             transfers: group.transfers(),
             tenant_port_offset: self.settings.tenant_port_offset(),

@@ -3,14 +3,10 @@
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
 //! runs them as a transaction. `recovery` ends the transactions of members that have died.
 
-#[path = "cross_shard/commit.rs"]
 mod commit;
-#[path = "cross_shard/plan.rs"]
 mod plan;
-#[path = "cross_shard/read.rs"]
 mod read;
-#[path = "cross_shard/recovery.rs"]
-mod recovery;
+pub(super) mod recovery;
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
@@ -22,10 +18,11 @@ use quorate_raft::{GroupId, Pieces};
 pub(crate) use self::commit::Locked;
 use self::commit::{Ended, Transaction};
 use self::plan::Plan;
-use super::{ExecError, Executor, Permitted, Refusal, Retries, Routes, Unit};
+use super::router::{Retries, Router, Routes};
+use crate::shard::executor::{ExecError, Permitted, Refusal, Unit};
 
 /// Commands of a client that need several shards. They form one transaction, whatever the kind in `head`.
-pub struct Across<'a, P> {
+pub struct CrossShardRequest<'a, P> {
     /// The protocol version and the watched keys.
     pub head: UnitHead<'a>,
     /// Who runs them.
@@ -42,8 +39,8 @@ pub struct Across<'a, P> {
     pub needs_memory: bool,
 }
 
-/// The outcome of [`Across`].
-pub struct Joined {
+/// The outcome of [`CrossShardRequest`].
+pub struct CrossShardReply {
     /// The reply to a transaction of the commands.
     pub reply: Bytes,
     /// If they have run without the log: the revision that each shard has shown.
@@ -56,11 +53,14 @@ impl Routes {
     /// Runs commands on several shards, at one instant.
     ///
     /// # Errors
-    /// Like [`Executor::write`]. After [`ExecError::MOVED`], get the routes again.
-    pub async fn run<'a, P: Permitted<'a>>(&self, mut request: Across<'a, P>) -> Result<Joined, ExecError> {
+    /// Like [`Executor::commit`](crate::shard::executor::Executor::commit). After [`ExecError::MOVED`], get the routes again.
+    pub async fn run<'a, P: Permitted<'a>>(
+        &self,
+        mut request: CrossShardRequest<'a, P>,
+    ) -> Result<CrossShardReply, ExecError> {
         let refused = |error: CmdError| ExecError::NotDone(Refusal::Forwarded(error.text().to_owned()));
         let mut plan = Plan::of(self, &request).map_err(refused)?;
-        if request.read_mode.is_none() && plan.parts.iter().any(|part| !part.shard.engine.has_memory()) {
+        if request.read_mode.is_none() && plan.parts.iter().any(|part| !part.shard.engine().has_memory()) {
             if request.needs_memory {
                 return Err(refused(CmdError::OUT_OF_MEMORY));
             }
@@ -74,43 +74,51 @@ impl Routes {
             let revisions =
                 plan.parts.iter().zip(&read).map(|(part, (_, probe))| (part.id(), probe.revision)).collect();
             let replies: Vec<Bytes> = read.into_iter().map(|(reply, _)| reply).collect();
-            return Ok(Joined { reply: plan.join(&replies), revisions, has_gathered: false });
+            return Ok(CrossShardReply { reply: plan.join(&replies), revisions, has_gathered: false });
         }
         let reply =
-            match (Transaction { parts: &plan.parts, gathers: plan.gathers, client: request.client }).run().await? {
+            match (Transaction { parts: &plan.parts, reads_remotely: plan.reads_remotely, client: request.client })
+                .run()
+                .await?
+            {
                 Ended::Committed(replies) => plan.join(&replies),
                 Ended::Refused(reply) => reply,
             };
-        Ok(Joined { reply, revisions: Vec::new(), has_gathered: plan.gathers })
+        Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered: plan.reads_remotely })
     }
 
-    /// Keeps all keys and definitions of the tenant as they are, for a second at most.
+    /// Keeps all keys and the metadata of the tenant as they are, for a second at most.
     pub(crate) async fn freeze(&self) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
-        let locked = Transaction { parts: &parts, gathers: false, client: None }.lock(self.home().deadline()).await?;
+        let locked =
+            Transaction { parts: &parts, reads_remotely: false, client: None }.lock(self.primary().deadline()).await?;
         locked.map_err(|_| ExecError::unavailable("A shard has refused its lock"))
     }
 }
 
-impl Executor {
-    /// Changes users, settings or the link in all shards at once.
-    pub(super) async fn define(&self, unit: Unit) -> Result<Pieces, ExecError> {
+impl Router {
+    /// Commits a unit that changes the users, the settings or the link, in all shards at once. Returns its reply.
+    ///
+    /// # Errors
+    /// Like [`Executor::commit`](crate::shard::executor::Executor::commit).
+    pub async fn change_metadata(&self, unit: Bytes) -> Result<Pieces, ExecError> {
         let mut retries = Retries::default();
         loop {
             let done = match self.routes() {
-                None => self.write_to_group(unit.clone()).await,
-                Some(routes) => define_everywhere(&routes, &unit.bytes).await,
+                None => self.primary().commit(Unit::of_member(unit.clone())).await,
+                // Boxed, to keep the future of every session small.
+                Some(routes) => Box::pin(commit_everywhere(&routes, &unit)).await,
             };
-            if done != Err(ExecError::MOVED) || !retries.pause(self.write_timeout()).await {
+            if done != Err(ExecError::MOVED) || !retries.pause(self.primary().write_timeout()).await {
                 return done;
             }
         }
     }
 }
 
-async fn define_everywhere(routes: &Routes, unit: &Bytes) -> Result<Pieces, ExecError> {
+async fn commit_everywhere(routes: &Routes, unit: &Bytes) -> Result<Pieces, ExecError> {
     let parts = plan::everywhere(routes, unit);
-    match (Transaction { parts: &parts, gathers: false, client: None }).run().await? {
+    match (Transaction { parts: &parts, reads_remotely: false, client: None }).run().await? {
         Ended::Committed(replies) => ExecError::unless_outdated(vec![plan::first_error_or_reply(&replies).clone()]),
         Ended::Refused(reply) => {
             let line = String::from_utf8_lossy(reply.trim_ascii_end());

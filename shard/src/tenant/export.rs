@@ -1,4 +1,4 @@
-//! RDB files of the group's data, and keys for MIGRATE, encoded as fast as their receiver reads them.
+//! RDB files of a tenant's data, and keys for MIGRATE, encoded as fast as their receiver reads them.
 //!
 //! The encoding runs on another thread, and stops when its receiver is dropped. A member runs only a few at a time.
 
@@ -12,9 +12,10 @@ use quorate_keyspace::{ChangePosition, View, export};
 use quorate_raft::{blocking, spawn};
 use tokio::sync::mpsc;
 
+use super::router::Router;
 use crate::backup;
-use crate::engine::{keyspace_of, state_of};
-use crate::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable, Refusal};
+use crate::shard::engine::{keyspace_of, state_of};
+use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable, Refusal};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's UUID,
 /// so a group that was restored or recovered has another one.
@@ -23,7 +24,7 @@ pub fn series_id(group: &str, series: u64) -> String {
     format!("{group:0>24}{series:016x}")
 }
 
-/// The state of a group at one moment.
+/// The state of a tenant at one moment.
 #[derive(Clone)]
 pub struct Export {
     view: Arc<dyn quorate_raft::View>,
@@ -39,10 +40,11 @@ impl Export {
     ///
     /// # Errors
     /// If no leader confirms it in time, or too many exports are running.
-    pub async fn take(executor: &Executor, target: Target, has_keys: bool) -> Result<Self, ExecError> {
+    pub async fn of(router: &Router, target: Target, has_keys: bool) -> Result<Self, ExecError> {
+        let executor = router.primary();
         let unavailable = |why: String| ExecError::NotDone(Refusal::Unavailable(why));
         let turn = Arc::new(executor.export_turn().await?);
-        if let Some(view) = Box::pin(backup::joined(executor)).await? {
+        if let Some(view) = Box::pin(backup::joined(router)).await? {
             executor.check_data()?;
             return Ok(Self { view: state_of(view), target, has_keys, position: ChangePosition::default(), turn });
         }

@@ -1,146 +1,229 @@
-//! The context of a tenant in a process. That of `default` also stands for the member, and lists the others.
+//! One database: what its clients share on this member, and the shards that hold its keys. `default` is a tenant like the others.
 //!
-//! It has one state. It is *loading* until its groups are open and formed, and *ready* from then on.
+//! | module | contents |
+//! |---|---|
+//! | `open` | opens and closes a shard of the tenant |
+//! | `init` | gives a new shard its seed, level, settings and users |
+//! | `router` | maps keys to shards |
+//! | `cross_shard` | transactions and reads on several shards, and changes of the metadata |
+//! | `moves` | gets the buckets of a move to their new shard |
+//! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
+//! | [`export`] | RDB files of the tenant's data |
+//!
+//! The *metadata* are the users, the settings and the link. Every shard has a copy, and the *primary* shard publishes its own.
 
-#[path = "../member/tenants.rs"]
-mod tenancy;
+pub(crate) mod cross_shard;
+pub mod export;
+mod facts;
+mod init;
+mod moves;
+mod open;
+pub(crate) mod pops;
+mod quota;
+pub(crate) mod router;
+pub(crate) mod subscribers;
+mod users;
 
+use std::any::Any;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use quorate_common::acl::Users;
 use quorate_common::config::{Id, Settings};
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
-use quorate_common::stop::Stop;
-use quorate_common::tls::Tls;
 use quorate_keyspace::{View, level};
-use quorate_raft::{GroupClock, GroupStatus, LoadProgress, Member};
+use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
 
-use crate::executor::{LongReads, Router};
-use crate::roster::{Listed, Roster};
-pub use tenancy::{OtherTenants, Seed, Tenancy};
+pub use self::cross_shard::{CrossShardReply, CrossShardRequest};
+pub use self::facts::{ServerFacts, node_id};
+pub use self::open::OpenShard;
+pub use self::router::{Retries, Router, Routes};
+pub use self::users::NewUsers;
+use crate::attachments::Attachments;
+use crate::catalog::{Sharding, TenantRecord};
+use crate::shard::Shard;
+use crate::shard::executor::{Executor, LongReads};
+use crate::shard::roster::{Listed, Roster};
 
-/// See the module's documentation.
-pub struct ProcessCx {
-    /// `None` for `default`.
-    pub tenant: Option<Tenancy>,
-    /// Empty except for `default`.
-    pub tenants: OtherTenants,
-    /// Settings.
+/// A tenant on this member. It is *loading* until its primary shard is open and has its users, and *ready* from then on.
+pub struct Tenant {
+    /// Its own settings, and copies of the member's.
     pub settings: Settings,
-    /// Wall clock and randomness.
-    pub env: Arc<dyn Env>,
-    /// Counters, the slow log and the latency monitor.
+    /// Counters, the slow log and the latency monitor. They also account for the data of the primary shard.
     pub metrics: Arc<Metrics>,
     /// Who may connect.
     pub users: Arc<Users>,
     /// Delivers notices to listening clients.
     pub hub: Arc<Hub>,
-    /// Encrypts connections; `None` in the simulator.
-    pub tls: Option<Arc<dyn Tls>>,
-    /// The request to stop.
-    pub stop: Arc<Stop>,
-    /// Group time, by which keys expire.
-    pub clock: Arc<GroupClock>,
     /// Threads and memory for long reads.
     pub long_reads: Arc<LongReads>,
-    /// What the members say about themselves.
-    pub roster: Roster,
-    /// How much of the data is loaded.
-    pub progress: Arc<LoadProgress>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
-    pub active_expire: AtomicBool,
-    /// Held while the keyspace gets its seed, level, settings and users, which takes several entries.
-    pub(crate) initializing: tokio::sync::Mutex<()>,
+    pub active_expire: Arc<AtomicBool>,
+    /// That of the primary shard.
+    pub roster: Arc<Roster>,
+    /// How much of the primary shard is loaded.
+    pub progress: Arc<LoadProgress>,
+    /// The member's wall clock and randomness.
+    pub env: Arc<dyn Env>,
+    /// The member's group time, by which keys expire.
+    pub clock: Arc<GroupClock>,
+    /// Adds the tenant's name to log lines.
+    pub span: tracing::Span,
+    /// What higher crates keep for this tenant: its sessions and its admin service.
+    pub attachments: Attachments,
+    name: String,
+    record: Mutex<TenantRecord>,
+    controls_member: bool,
     /// The values of the group settings in the configuration. The group's replace them in the settings.
-    pub(crate) configured: Vec<(&'static str, String)>,
-    facts: Mutex<Arc<ServerFacts>>,
+    configured: Vec<(&'static str, String)>,
+    shards: RwLock<BTreeMap<GroupId, Arc<Shard>>>,
+    shards_changed: Signal,
     router: OnceLock<Router>,
     is_ready: AtomicBool,
+    facts: SharedFacts,
+    meta: MetaGroup,
+    /// The member. It is opaque, so that only higher layers can use it.
+    pub(crate) owner: Box<dyn Any + Send + Sync>,
+    /// Only for `compat.rs`.
+    pub(crate) released_fields: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
-impl ProcessCx {
-    /// A process that is loading. `commands` are the full names of all commands, for their statistics.
-    pub fn new(
-        settings: Settings,
-        env: Arc<dyn Env>,
-        tls: Option<Arc<dyn Tls>>,
-        stop: Arc<Stop>,
-        commands: Vec<String>,
-    ) -> Arc<Self> {
-        Arc::new(Self::with_metrics(settings, env, tls, stop, Metrics::new(commands)))
-    }
+pub(crate) type SharedFacts = Arc<Mutex<Arc<ServerFacts>>>;
+/// The executor of the meta group, once that is open. All other shards take its feature level.
+pub(crate) type MetaGroup = Arc<OnceLock<Arc<Executor>>>;
 
-    fn with_metrics(
-        settings: Settings,
-        env: Arc<dyn Env>,
-        tls: Option<Arc<dyn Tls>>,
-        stop: Arc<Stop>,
-        metrics: Metrics,
-    ) -> Self {
-        let metrics = Arc::new(metrics);
-        metrics.note_start();
-        metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
-        let (limits, wall) = (Arc::downgrade(&metrics), env.clone());
-        let ids = [Id::SlowlogLogSlowerThan, Id::SlowlogMaxLen, Id::Maxmemory, Id::LatencyMonitorThreshold];
-        settings.follow(&ids, move |settings| {
-            let Some(limits) = limits.upgrade() else { return };
-            let threshold = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
-            limits.slowlog.configure(threshold, settings.slowlog_max_len() as u64);
-            limits.memory_limit.set(settings.maxmemory());
-            limits.latency.configure(settings.latency_monitor_threshold_ms());
-        });
-        Self {
-            tenant: None,
-            tenants: OtherTenants::default(),
-            facts: Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env))),
-            users: Arc::new(Users::new(settings.clone())),
-            configured: settings.replicated(),
-            hub: Arc::new(Hub::new(settings.clone())),
-            clock: Arc::new(GroupClock::new(move || wall.wall_us())),
-            long_reads: Arc::default(),
-            roster: Roster::new(settings.clone()),
+/// What a tenant gets from its member. See the fields of [`Tenant`].
+pub(crate) struct Provision {
+    pub(crate) settings: Settings,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) users: Users,
+    pub(crate) long_reads: Arc<LongReads>,
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) env: Arc<dyn Env>,
+    pub(crate) clock: Arc<GroupClock>,
+    pub(crate) span: tracing::Span,
+    pub(crate) controls_member: bool,
+    pub(crate) facts: SharedFacts,
+    pub(crate) meta: MetaGroup,
+    pub(crate) owner: Box<dyn Any + Send + Sync>,
+}
+
+impl Tenant {
+    /// A tenant without shards.
+    pub(crate) fn with(record: TenantRecord, given: Provision) -> Arc<Self> {
+        begin_metrics(&given.metrics, &given.settings, &*given.env);
+        Arc::new(Self {
+            hub: Arc::new(Hub::new(given.settings.clone())),
+            configured: given.settings.replicated(),
+            settings: given.settings,
+            metrics: given.metrics,
+            users: Arc::new(given.users),
+            long_reads: given.long_reads,
+            active_expire: Arc::new(AtomicBool::new(true)),
+            roster: given.roster,
             progress: Arc::default(),
-            active_expire: AtomicBool::new(true),
-            initializing: tokio::sync::Mutex::default(),
+            env: given.env,
+            clock: given.clock,
+            span: given.span,
+            attachments: Attachments::default(),
+            name: record.name.clone(),
+            record: Mutex::new(record),
+            controls_member: given.controls_member,
+            shards: RwLock::default(),
+            shards_changed: Signal::default(),
             router: OnceLock::new(),
             is_ready: AtomicBool::new(false),
-            settings,
-            env,
-            metrics,
-            tls,
-            stop,
-        }
-    }
-
-    /// A context for the Sentinel port, with its own password, channels and statistics. It never gets a group, so its clients
-    /// cannot reach any data.
-    pub fn without_data(&self, commands: Vec<String>) -> Arc<Self> {
-        let (settings, metrics) = (self.settings.clone(), Metrics::new(commands));
-        let users = Arc::new(Users::with_password(settings.clone(), Id::SentinelRequirepass));
-        Arc::new(Self {
-            users,
-            ..Self::with_metrics(settings, self.env.clone(), self.tls.clone(), Arc::default(), metrics)
+            facts: given.facts,
+            meta: given.meta,
+            owner: given.owner,
+            released_fields: OnceLock::new(),
         })
     }
 
-    /// The members in a status of the main group, with their profiles.
-    pub fn members(&self, status: &GroupStatus) -> Vec<Listed> {
-        self.router().map_or_else(Vec::new, |router| self.roster.list(router.main(), status))
+    /// Its name.
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
-    /// Warnings about settings of this member that have no effect, because the group existed before them, and about
-    /// tenants that it cannot open.
-    pub fn unapplied_settings(&self) -> Vec<String> {
-        let Some(view) = self.router().map(|router| router.main().engine().known(View::clone)).filter(View::is_created)
-        else {
-            return Vec::new();
-        };
-        let mut warnings = self.tenants.problems();
+    /// Its record in the catalog.
+    pub fn record(&self) -> TenantRecord {
+        self.record.lock().clone()
+    }
+
+    pub(crate) fn store_record(&self, record: TenantRecord) {
+        *self.record.lock() = record;
+    }
+
+    /// Its own port on a member with this `tenant-port-offset`, if it has one.
+    pub fn port_with(&self, offset: i32) -> Option<u16> {
+        self.record.lock().port_with(offset)
+    }
+
+    /// Whether its users may control the member: change its settings, use its files, and stop it. Those of `default` may.
+    #[inline]
+    pub fn controls_member(&self) -> bool {
+        self.controls_member
+    }
+
+    /// The router, once the primary shard is open. The admin service and other members use it before clients may.
+    #[inline]
+    pub fn router(&self) -> Option<&Router> {
+        self.router.get()
+    }
+
+    pub(crate) fn set_router(&self, router: Router) {
+        assert!(self.router.set(router).is_ok(), "a tenant has one primary shard");
+    }
+
+    /// The router, once clients may use it.
+    #[inline]
+    pub fn ready(&self) -> Option<&Router> {
+        self.router().filter(|_| self.is_ready.load(Ordering::Relaxed))
+    }
+
+    /// Ends the loading.
+    pub fn set_ready(&self) {
+        self.is_ready.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether its groups sleep while they are idle. Then a request that only confirms something wakes them, so avoid it.
+    pub fn may_sleep(&self) -> bool {
+        self.router().is_some_and(|router| router.primary().group().is_dependent())
+    }
+
+    /// An open shard.
+    pub fn shard(&self, id: GroupId) -> Option<Arc<Shard>> {
+        self.shards.read().get(&id).cloned()
+    }
+
+    /// All open shards in the order of their ids, so the primary one first. Some may own no bucket.
+    pub fn shards(&self) -> Vec<Arc<Shard>> {
+        self.shards.read().values().cloned().collect()
+    }
+
+    /// Routes requests as the catalog says. It lists the shards `listed` besides the primary one, and `next_group` is its next id.
+    pub fn follow_routes(&self, sharding: &Sharding, listed: &[GroupId], next_group: GroupId) {
+        let Some(router) = self.router() else { return };
+        let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();
+        let unknown = listed.iter().copied().find(|id| self.shard(*id).is_none()).unwrap_or(next_group);
+        router.follow(sharding, open, unknown);
+        self.shards_changed.notify();
+    }
+
+    /// The members in a status of the primary shard, with their profiles.
+    pub fn members(&self, status: &GroupStatus) -> Vec<Listed> {
+        self.router().map_or_else(Vec::new, |router| self.roster.list(router.primary(), status))
+    }
+
+    /// Warnings about settings of this member that have no effect, because the tenant existed before them.
+    pub fn warnings(&self) -> Vec<String> {
+        let (mut warnings, view) =
+            (Vec::new(), self.router().map(|router| router.primary().engine().known(View::clone)));
+        let Some(view) = view.filter(View::is_created) else { return warnings };
         let evicts = self.configured.iter().find(|(name, text)| *name == "maxmemory-policy" && text != "noeviction");
         if let Some((_, policy)) = evicts.filter(|_| view.settings().policy().is_none()) {
             warnings.push(format!(
@@ -165,7 +248,7 @@ impl ProcessCx {
                 level::required_version(level::DISABLED_COMMANDS)
             ));
         }
-        if self.tenant.is_none() && self.settings.requirepass().is_some() && self.users.initial().is_some() {
+        if self.controls_member && self.settings.requirepass().is_some() && self.users.initial().is_some() {
             warnings.push(
                 "clients need no password, although 'requirepass' is set, because the group's user 'default' has 'nopass': \
                  to require the password on all members, run CONFIG SET requirepass PASSWORD"
@@ -175,91 +258,37 @@ impl ProcessCx {
         warnings
     }
 
-    /// The groups, once they are open. The admin service and other members use them before clients may.
-    #[inline]
-    pub fn router(&self) -> Option<&Router> {
-        self.router.get()
-    }
-
-    /// The groups, once clients may use them.
-    #[inline]
-    pub fn ready(&self) -> Option<&Router> {
-        self.router().filter(|_| self.is_ready.load(Ordering::Relaxed))
-    }
-
-    /// Ends the loading.
-    pub fn set_ready(&self) {
-        self.is_ready.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn register(&self, router: Router) {
-        assert!(self.router.set(router).is_ok(), "a process has one group");
-    }
-
-    /// Facts about the process. They name no group and no member before [`ProcessCx::identify`].
+    /// Facts about the server. They name no group and no member before it has an identity.
     pub fn facts(&self) -> Arc<ServerFacts> {
         self.facts.lock().clone()
     }
 
-    /// Records which member of which group this process is.
-    pub fn identify(&self, group: String, member: u64) {
-        let facts = ServerFacts { node_id: node_id(&group, member), group, member, ..(*self.facts()).clone() };
-        *self.facts.lock() = Arc::new(facts);
+    pub(crate) fn change_facts(&self, change: impl FnOnce(&mut ServerFacts)) {
+        change(Arc::make_mut(&mut self.facts.lock()));
     }
 
-    /// The addresses under which others reach this member.
-    pub fn addresses(&self) -> Member {
-        Member {
+    /// The addresses of this member, with the one that the tenant's clients use.
+    pub fn addresses(&self) -> quorate_raft::Member {
+        quorate_raft::Member {
             peer: self.settings.advertise_peer(),
             client: self.settings.advertise_client(),
             admin: self.settings.advertise_admin(),
-            ..Member::default()
+            ..quorate_raft::Member::default()
         }
     }
 }
 
-/// Facts about a process.
-#[derive(Clone, Debug)]
-pub struct ServerFacts {
-    /// 40 hex digits, different at every start.
-    pub run_id: String,
-    /// The [`node_id`] of this member.
-    pub node_id: String,
-    /// When the process started.
-    pub started: Instant,
-    /// The group's UUID.
-    pub group: String,
-    /// This member's id.
-    pub member: u64,
-    /// Port that clients connect to.
-    pub port: u16,
-    /// The data directory.
-    pub dir: String,
-    /// Path of the binary.
-    pub executable: String,
-    /// Path of the configuration file, empty if there is none.
-    pub config_file: String,
-}
-
-impl ServerFacts {
-    fn at_start(settings: &Settings, env: &dyn Env) -> Self {
-        let dir = settings.dir();
-        Self {
-            node_id: node_id("", 0),
-            run_id: format!("{:016x}{:016x}{:08x}", env.random(), env.random(), env.random() >> 32),
-            started: Instant::now(),
-            group: String::new(),
-            member: 0,
-            port: settings.client_port(),
-            dir: dir.canonicalize().unwrap_or(dir).display().to_string(),
-            executable: std::env::current_exe().map(|path| path.display().to_string()).unwrap_or_default(),
-            config_file: settings.file().map(|path| path.display().to_string()).unwrap_or_default(),
-        }
-    }
-}
-
-/// The id of a member in the format of a Redis node id: 40 hex digits, the same on every member and after restarts.
-pub fn node_id(group: &str, member: u64) -> String {
-    let group: String = group.chars().filter(char::is_ascii_hexdigit).collect();
-    format!("{:0>24}{member:016x}", &group[..group.len().min(24)])
+/// Starts the statistics of a tenant or a shard, and keeps their limits equal to the settings.
+fn begin_metrics(metrics: &Arc<Metrics>, settings: &Settings, env: &dyn Env) {
+    metrics.note_start();
+    metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
+    let limits = Arc::downgrade(metrics);
+    let ids = [Id::SlowlogLogSlowerThan, Id::SlowlogMaxLen, Id::Maxmemory, Id::LatencyMonitorThreshold];
+    settings.follow(&ids, move |settings| {
+        let Some(limits) = limits.upgrade() else { return };
+        let threshold = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
+        limits.slowlog.configure(threshold, settings.slowlog_max_len() as u64);
+        limits.memory_limit.set(settings.maxmemory());
+        limits.latency.configure(settings.latency_monitor_threshold_ms());
+    });
 }

@@ -1,4 +1,4 @@
-//! Gets the buckets of a move to a replica of its target.
+//! Gets the buckets of a move to its target: the leader of the source proposes their adoption, and each replica fetches them.
 //!
 //! The placer puts both shards on the same members first, so that the replica only takes pointers from the source's replica. That
 //! makes a move quick, but its safety does not depend on it: a replica without a source nearby copies the buckets from the source's
@@ -7,34 +7,66 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate_keyspace::steps::Step;
 use quorate_keyspace::{Parcel, View};
 use quorate_raft::{GroupId, Spawner, blocking};
 use tokio::time::sleep;
 
+use super::router::{Router, WeakRouter};
 use crate::backup::HeldState;
-use crate::executor::Executor;
-use crate::tasks::Task;
+use crate::shard::executor::{self, ExecError, Executor, conflict_in};
+use crate::task::Task;
 
 /// How long a replica waits for the source's replica on its member before it also begins to copy.
 const NEARBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two attempts to find the source, or to copy from it.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Makes a group's engine get its parcels from here.
-pub(crate) fn supply(executor: &Arc<Executor>) {
-    let (target, runtime) = (Arc::downgrade(executor), Spawner::current());
-    executor.engine().supply_parcels_with(Box::new(move |number, from| {
+/// Has the target adopt the buckets that this shard has released, while this member leads. Runs until the shard closes.
+pub(super) async fn hand_over_buckets(router: Router, shard: Arc<Executor>) {
+    let (engine, group, mut adopted) = (shard.engine(), shard.group(), 0);
+    loop {
+        let released = || engine.with(|view| view.layout().released()).filter(|open| open.number > adopted);
+        let outgoing = engine.reconfigured().find(released).await;
+        if !group.is_leader() {
+            tokio::select! {
+                biased;
+                () = group.leadership().until(|| group.is_leader()) => {}
+                // A replica that was removed keeps its last state.
+                () = engine.reconfigured().until(|| engine.moves() > outgoing.number) => adopted = outgoing.number,
+            }
+            continue;
+        }
+        let (view, mut metadata) = (engine.with(View::outline), Vec::new());
+        let done = match (view.adoption(group.id(), &mut metadata), router.group(outgoing.to)) {
+            (Some(adoption), Some(target)) if adoption.number == outgoing.number => {
+                // Clients wait for this, and opening an epoch in a new shard would take longer than the step itself.
+                target.write_idempotent(&Step::Adopt(adoption).encode(), target.deadline()).await
+            }
+            _ => Err(ExecError::MOVED),
+        };
+        match done {
+            Ok(reply) if conflict_in(&reply).is_none() => adopted = outgoing.number,
+            _ => sleep(executor::RETRY_PAUSE).await,
+        }
+    }
+}
+
+/// Makes a shard's engine get the ranges that it adopts from here.
+pub(super) fn supply(router: &Router, shard: &Arc<Executor>) {
+    let (router, target, runtime) = (router.downgrade(), Arc::downgrade(shard), Spawner::current());
+    shard.engine().supply_parcels_with(Box::new(move |number, from| {
         // Not on the thread of consensus.
-        let task = Task::on(&runtime, deliver(target.clone(), number, from));
+        let task = Task::on(&runtime, deliver(router.clone(), target.clone(), number, from));
         Box::pin(async move { _ = task.opened().await })
     }));
 }
 
-async fn deliver(target: Weak<Executor>, number: u64, from: GroupId) {
+async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: GroupId) {
     let source = loop {
-        match target.upgrade().map(|target| target.sibling(from)) {
-            Some(Some(source)) => break source,
-            _ => sleep(RETRY_PAUSE).await,
+        match router.upgrade().and_then(|router| router.group(from)) {
+            Some(source) => break source,
+            None => sleep(RETRY_PAUSE).await,
         }
     };
     let nearby = async {
@@ -60,12 +92,14 @@ async fn deliver(target: Weak<Executor>, number: u64, from: GroupId) {
             sleep(RETRY_PAUSE).await;
         }
     };
-    let parcel = tokio::select! {
+    let range = tokio::select! {
         biased;
-        parcel = nearby => parcel,
-        parcel = copied => parcel,
+        range = nearby => range,
+        range = copied => range,
     };
-    target.upgrade().into_iter().zip([parcel]).for_each(|(target, parcel)| target.engine().offer(parcel));
+    if let Some(target) = target.upgrade() {
+        target.engine().offer(range);
+    }
 }
 
 async fn index(number: u64, view: View) -> Parcel {

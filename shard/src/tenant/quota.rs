@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{FutureExt, select_all};
 use tokio::time::sleep;
 
-use crate::executor::Executor;
+use super::{Router, Tenant};
 
 const SHARE_EVERY: Duration = Duration::from_millis(100);
 
@@ -16,18 +17,28 @@ fn share(quota: u64, own: u64, all: u64, shards: u64) -> u64 {
 }
 
 /// Runs until the task is aborted. The shards of `default` have no quota: the limit of each member applies to all that it holds.
-pub(super) async fn share_quota(executor: Arc<Executor>) {
-    let (engine, memory) = (executor.engine(), executor.engine().memory());
-    let Some(sizes) = memory.shard_sizes() else { return };
-    engine.reconfigured().until(|| engine.moves() > 0).await;
+pub(super) async fn share_quota(tenant: Arc<Tenant>, router: Router) {
+    let Some(sizes) = tenant.metrics.shard_sizes() else { return };
+    tenant.shards_changed.until(|| tenant.shards.read().len() > 1).await;
     loop {
-        // The home of several shards has no data.
-        let (own, has_part) =
-            engine.known(|view| (view.footprint(), view.layout().is_sharded() && view.layout().buckets != 0));
-        let shards = executor.routes().map_or(1, |routes| routes.shards().len() as u64);
-        let quota = memory.memory_limit.get();
-        memory.set_share((quota > 0 && has_part).then(|| share(quota, own, sizes.total().max(own), shards)));
+        // The catalog's quota arrives together with the routes.
+        let (rerouted, shards) = (tenant.shards_changed.next().boxed(), tenant.shards());
+        let applied = shards.iter().map(|shard| shard.executor().engine().progress().next().boxed());
+        let changed = select_all(applied.chain([rerouted]));
+        let owners = router.routes().map_or(1, |routes| routes.shards().len() as u64);
+        let quota = tenant.metrics.memory_limit.get();
+        for shard in &shards {
+            // The primary group of several shards has no data.
+            let (own, has_part) = (shard.executor().engine())
+                .known(|view| (view.footprint(), view.layout().is_sharded() && view.layout().buckets != 0));
+            shard.metrics.set_share((quota > 0 && has_part).then(|| share(quota, own, sizes.total().max(own), owners)));
+            // An idle shard has to shrink when another one grows.
+            if shard.metrics.excess_memory() > 0 {
+                shard.executor().want_room();
+            }
+        }
         sleep(SHARE_EVERY).await;
+        changed.await;
     }
 }
 

@@ -3,8 +3,8 @@
 //! The routes come from the catalog. A stale one costs a retry, because a shard refuses what it does not own ([`ExecError::MOVED`]).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -13,127 +13,142 @@ use quorate_keyspace::{ALL_BUCKETS, Buckets, Level, View, bucket_of};
 use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::{MAX_SHARDS, Sharding};
 #[cfg(doc)]
-use super::ExecError;
-use super::{ClientCommand, Executor};
-use crate::sharding::{MAX_SHARDS, Sharding};
+use crate::shard::executor::ExecError;
+use crate::shard::executor::Executor;
 
-/// The registry of a tenant's groups on this member. Sessions, Pub/Sub, backups and the admin service all look them up here.
-pub struct Router {
-    home: Arc<Executor>,
+/// Finds the shards of a tenant. Sessions, Pub/Sub, links, backups and the admin service all use it. A clone is the same router.
+#[derive(Clone)]
+pub struct Router(Arc<Table>);
+
+struct Table {
+    primary: Arc<Executor>,
+    /// Whether there are routes, readable without the lock.
+    has_routes: AtomicBool,
+    /// With the id of the first group that did not exist when they were set.
+    routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
+}
+
+/// A router that its shards can hold without a cycle.
+#[derive(Clone)]
+pub(super) struct WeakRouter(Weak<Table>);
+
+impl WeakRouter {
+    pub(super) fn upgrade(&self) -> Option<Router> {
+        self.0.upgrade().map(Router)
+    }
 }
 
 impl Router {
-    /// The router of a tenant with this first group.
-    pub fn new(home: Arc<Executor>) -> Self {
-        Self { home }
+    /// The router of a tenant that has only this shard so far.
+    pub(crate) fn of(primary: Arc<Executor>) -> Self {
+        Self(Arc::new(Table { primary, has_routes: AtomicBool::new(false), routes: RwLock::default() }))
     }
 
-    /// The group that runs a command, while the tenant has one shard.
-    #[deprecated = "use `routes`, which knows all shards"]
-    pub fn of_call<'a>(&self, _call: &impl ClientCommand<'a>) -> &Arc<Executor> {
-        &self.home
+    pub(super) fn downgrade(&self) -> WeakRouter {
+        WeakRouter(Arc::downgrade(&self.0))
     }
 
-    /// The group that holds a key, while the tenant has one shard.
-    #[deprecated = "use `routes`, which knows all shards"]
-    pub fn of_key(&self, _key: &[u8]) -> &Arc<Executor> {
-        &self.home
+    /// For `compat.rs`: lets [`Router::attached_to`] find this router from one of its shards, without keeping it alive.
+    pub(crate) fn attach_to(&self, shard: &Executor) {
+        shard.attachments.insert(&self.0);
     }
 
-    /// All groups, while the tenant has one shard.
-    #[deprecated = "use `groups`, which knows all shards"]
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Executor>> {
-        std::iter::once(&self.home)
+    pub(crate) fn attached_to(shard: &Executor) -> Option<Self> {
+        shard.attachments.get().map(Self)
     }
 
-    /// The tenant's first group. It has the definitions, and represents the member in INFO, ROLE and HELLO.
-    pub fn main(&self) -> &Arc<Executor> {
-        &self.home
+    /// The tenant's primary shard. It has the metadata, and represents the member in INFO, ROLE and HELLO.
+    #[inline]
+    pub fn primary(&self) -> &Arc<Executor> {
+        &self.0.primary
     }
 
-    /// The routes, unless the first group owns all buckets.
+    /// The routes, unless the primary shard owns all buckets.
     #[inline]
     pub fn routes(&self) -> Option<Arc<Routes>> {
-        self.home.routes()
+        self.any_routes().filter(|routes| routes.is_split())
     }
 
-    /// The group that owns a slot.
+    /// The routes, unless the primary shard is the only one.
+    #[inline]
+    fn any_routes(&self) -> Option<Arc<Routes>> {
+        self.0.has_routes.load(Relaxed).then(|| self.0.routes.read().0.clone())?
+    }
+
+    /// The shard that owns a slot.
     pub fn of_slot(&self, slot: u16) -> Arc<Executor> {
-        self.routes().map_or_else(|| self.home.clone(), |routes| routes.of_slot(slot).clone())
+        self.routes().map_or_else(|| self.primary().clone(), |routes| routes.of_slot(slot).clone())
     }
 
-    /// All groups, including those that have no bucket.
+    /// A shard by its id, even if it has no bucket.
+    pub fn group(&self, id: GroupId) -> Option<Arc<Executor>> {
+        if id == self.primary().group().id() {
+            return Some(self.primary().clone());
+        }
+        self.any_routes()?.group(id).cloned()
+    }
+
+    /// All shards, including those that have no bucket.
     pub fn groups(&self) -> Vec<Arc<Executor>> {
-        self.home
-            .shards
-            .get()
-            .map_or_else(|| vec![self.home.clone()], |routes| routes.groups.values().cloned().collect())
+        self.any_routes().map_or_else(|| vec![self.primary().clone()], |all| all.groups.values().cloned().collect())
+    }
+
+    /// Whether a shard of the tenant was deleted. Otherwise this member may only not know it yet.
+    pub(super) fn is_deleted(&self, id: GroupId) -> bool {
+        let (routes, next_group) = &*self.0.routes.read();
+        id < *next_group && routes.as_ref().is_none_or(|routes| routes.group(id).is_none())
     }
 
     /// Follows the catalog. `shards` are all other groups of the tenant, and no group from `next_group` on exists yet. Returns false, and
     /// keeps the routes, if one that they need is missing.
     pub fn follow(&self, sharding: &Sharding, shards: Vec<Arc<Executor>>, next_group: GroupId) -> bool {
-        let (home, has_shards) = (self.home.group.id(), !shards.is_empty());
+        let (primary, has_routes) = (self.primary().group().id(), !shards.is_empty());
         let groups: BTreeMap<_, _> =
-            shards.into_iter().chain([self.home.clone()]).map(|group| (group.group.id(), group)).collect();
-        let owners = std::array::from_fn(|bucket| sharding.owners.get(bucket).copied().unwrap_or(home));
+            shards.into_iter().chain([self.primary().clone()]).map(|group| (group.group().id(), group)).collect();
+        let owners = std::array::from_fn(|bucket| sharding.owners.get(bucket).copied().unwrap_or(primary));
         let moving = sharding.moving.as_ref().map(|open| (sharding.moves, open.from, open.to, open.set()));
-        let is_complete = owners.iter().chain(moving.iter().map(|(_, _, to, _)| to)).all(|id| groups.contains_key(id));
-        if is_complete {
-            moving.iter().for_each(|(_, from, to, _)| prepare_target(groups.get(from), &groups[to]));
-            self.home.shards.set(has_shards.then(|| Arc::new(Routes { home, groups, owners, moving })), next_group);
+        if !owners.iter().chain(moving.iter().map(|(_, _, to, _)| to)).all(|id| groups.contains_key(id)) {
+            return false;
         }
-        is_complete
+        if let Some((_, from, to, _)) = &moving {
+            prepare_target(groups.get(from), &groups[to]);
+        }
+        let mut held = self.0.routes.write();
+        self.0.has_routes.store(has_routes, Relaxed);
+        *held = (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving })), next_group);
+        true
     }
 
-    /// The feature level that all groups have reached.
+    /// The feature level that all shards have reached.
     pub fn level(&self) -> Level {
-        self.home.engine().level()
+        self.primary().engine().level()
+    }
+
+    /// The state of the primary shard with the totals of all shards, as far as this member knows them. For statistics.
+    pub fn totals(&self) -> View {
+        let mut totals = self.primary().engine().known(View::clone);
+        for shard in self.routes().iter().flat_map(|routes| routes.with_metadata().into_iter().skip(1)) {
+            shard.engine().known(|view| totals.add_totals(view));
+        }
+        totals
     }
 }
 
 /// Opens an epoch in the target of a move if this member writes to its source. Otherwise its clients would wait for that, too.
 fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
-    let has_epoch = |shard: &Arc<Executor>| shard.engine.calls().epoch().is_some();
-    if !has_epoch(target) && source.is_some_and(|source| has_epoch(source) || source.group.is_leader()) {
+    let has_epoch = |shard: &Arc<Executor>| shard.engine().calls().epoch().is_some();
+    if !has_epoch(target) && source.is_some_and(|source| has_epoch(source) || source.group().is_leader()) {
         let target = target.clone();
         // If it fails, the first write tries again.
         spawn(async move { _ = target.open_epoch(None).await });
     }
 }
 
-/// The present routes of a tenant, which all its groups share.
-#[derive(Default)]
-pub(crate) struct Shards {
-    is_set: AtomicBool,
-    /// With the id of the first group that did not exist when they were set.
-    routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
-}
-
-impl Shards {
-    #[inline]
-    pub(crate) fn get(&self) -> Option<Arc<Routes>> {
-        self.is_set.load(Relaxed).then(|| self.routes.read().0.clone())?
-    }
-
-    /// Whether a group of the tenant was deleted. Otherwise this member may only not know it yet.
-    pub(crate) fn is_deleted(&self, id: GroupId) -> bool {
-        let (routes, next_group) = &*self.routes.read();
-        id < *next_group && routes.as_ref().is_none_or(|routes| routes.group(id).is_none())
-    }
-
-    /// The routes hold the groups, so set `None` when the tenant closes.
-    pub(crate) fn set(&self, routes: Option<Arc<Routes>>, next_group: GroupId) {
-        let mut held = self.routes.write();
-        self.is_set.store(routes.is_some(), Relaxed);
-        *held = (routes, next_group);
-    }
-}
-
 /// The groups of a tenant with several, and what they own.
 pub struct Routes {
-    home: GroupId,
+    primary: GroupId,
     groups: BTreeMap<GroupId, Arc<Executor>>,
     owners: [GroupId; MAX_SHARDS],
     /// The number, the source, the target and the buckets of the open move.
@@ -141,9 +156,9 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// The tenant's first group.
-    pub fn home(&self) -> &Arc<Executor> {
-        &self.groups[&self.home]
+    /// The tenant's primary shard.
+    pub fn primary(&self) -> &Arc<Executor> {
+        &self.groups[&self.primary]
     }
 
     /// A group of the tenant.
@@ -182,42 +197,16 @@ impl Routes {
         owned.into_iter().map(|(id, buckets)| (&self.groups[&id], buckets)).collect()
     }
 
-    /// The same groups, and the home before them: all that have the definitions.
-    pub fn defined(&self) -> Vec<&Arc<Executor>> {
-        let others = self.shards().into_iter().map(|(shard, _)| shard).filter(|shard| shard.group.id() != self.home);
-        [self.home()].into_iter().chain(others).collect()
+    /// The same groups, and the primary before them: all that have the metadata.
+    pub fn with_metadata(&self) -> Vec<&Arc<Executor>> {
+        let others =
+            self.shards().into_iter().map(|(shard, _)| shard).filter(|shard| shard.group().id() != self.primary);
+        [self.primary()].into_iter().chain(others).collect()
     }
 
     fn is_split(&self) -> bool {
-        // With several shards and no move, the home has no bucket.
-        self.owner(0) != self.home || self.shards()[0].1 != ALL_BUCKETS
-    }
-}
-
-impl Executor {
-    /// See [`Router::routes`].
-    #[inline]
-    pub fn routes(&self) -> Option<Arc<Routes>> {
-        self.shards.get().filter(|routes| routes.is_split())
-    }
-
-    /// The group's state as far as this member knows it, for statistics. That of the home has the totals of all shards.
-    pub fn totals(&self) -> View {
-        let mut totals = self.engine.known(View::clone);
-        for shard in self
-            .routes()
-            .iter()
-            .filter(|_| self.engine.is_home())
-            .flat_map(|routes| routes.defined().into_iter().skip(1))
-        {
-            shard.engine.known(|view| totals.add_totals(view));
-        }
-        totals
-    }
-
-    /// The number of the last move in which this group is known to have released or adopted buckets.
-    pub fn moves(&self) -> u64 {
-        self.heard_moves.load(Relaxed).max(self.engine.moves())
+        // With several shards and no move, the primary has no bucket.
+        self.owner(0) != self.primary || self.shards()[0].1 != ALL_BUCKETS
     }
 }
 

@@ -1,4 +1,4 @@
-//! Changes the group's users, and keeps this member's copy of them current.
+//! Changes the tenant's users, and keeps this member's copy of them current.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{Admission, UserChange, level};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::executor::{ExecError, Executor, Refusal, Unit};
-use crate::process::ProcessCx;
+use super::{Router, Tenant};
+use crate::shard::executor::{ExecError, Executor, Refusal};
 
 /// Number of confirmations within the time for which one holds.
 const CONFIRMATIONS: u32 = 10;
@@ -39,19 +39,19 @@ fn invalid(why: &str) -> ExecError {
     ExecError::NotDone(Refusal::Invalid(why.to_owned()))
 }
 
-impl Executor {
+impl Router {
     /// Changes users through the log.
     ///
     /// # Errors
     /// [`Refusal::UsersChanged`] if the change was computed from other users, or if the admission no longer holds.
     pub async fn change_users(&self, admission: &Admission<'_>, change: NewUsers<'_>) -> Result<(), ExecError> {
-        if self.engine().level() < level::USERS {
+        let (primary, level) = (self.primary(), self.level());
+        if level < level::USERS {
             return Err(invalid(
                 "not all members run a version that supports users; nothing was changed: upgrade them",
             ));
         }
         let NewUsers { follows, replaces, users } = change;
-        let level = self.engine().level();
         if let Some((name, _)) = users.iter().find(|(_, user)| user.is_some_and(|user| user.required_level() > level)) {
             return Err(invalid(&format!(
                 "not all members run a version that supports the rules of the user '{}' about databases or categories; \
@@ -63,7 +63,7 @@ impl Executor {
             users.iter().map(|(_, user)| user.map(Definition::encode).unwrap_or_default()).collect();
         let users: Vec<(&[u8], &[u8])> =
             users.iter().zip(&encoded).map(|((name, _), user)| (*name, &user[..])).collect();
-        let stored = self.engine().known(|keyspace| keyspace.users().clone());
+        let stored = primary.engine().known(|keyspace| keyspace.users().clone());
         let stored_bytes = |name: &[u8]| stored.by_name.get(name).map_or(0, |user| user.bytes);
         let all: usize = stored.by_name.values().map(|user| user.bytes).sum();
         let removed = if replaces { all } else { users.iter().map(|(name, _)| stored_bytes(name)).sum() };
@@ -73,9 +73,9 @@ impl Executor {
             return Err(invalid("the users would take more than 64 MB; nothing was changed: delete users or rules"));
         }
         let unit = encode_users_unit(admission, &UserChange { follows, replaces, users });
-        self.write(Unit::of_member(unit)).await?;
+        self.change_metadata(unit).await?;
         // The client must see its change here.
-        self.until_applied(self.acknowledged()).await;
+        primary.until_applied(primary.acknowledged()).await;
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl Executor {
     }
 }
 
-impl ProcessCx {
+impl Tenant {
     /// Waits until this member has all changes of the users that were acknowledged before the call.
     ///
     /// # Errors
@@ -112,10 +112,10 @@ impl ProcessCx {
         self.confirm_users(executor, self.settings.read_mode() != ReadMode::Quorum).await
     }
 
-    /// Whether this member is sure of the users, for a client that has waited. In a tenant, nobody else may have asked.
+    /// Whether this member is sure of the users, for a client that has waited. In a tenant that sleeps, nobody else may have asked.
     pub async fn has_current_users(&self) -> bool {
-        if let Some(router) = self.router().filter(|_| self.tenant.is_some() && self.users.is_outdated()) {
-            let _ = self.catch_up_with_users(router.main()).await;
+        if let Some(router) = self.router().filter(|_| self.may_sleep() && self.users.is_outdated()) {
+            let _ = self.catch_up_with_users(router.primary()).await;
         }
         !self.users.is_outdated()
     }
@@ -134,16 +134,15 @@ impl ProcessCx {
     }
 }
 
-/// Unless the users were never changed, confirms regularly that this member has the latest ones. That would keep the
-/// group of a tenant awake, so there each command asks when it needs to, and only listeners rely on this.
-pub(crate) async fn confirm_users(process: Arc<ProcessCx>, executor: Arc<Executor>) {
-    let limit = process.settings.staleness_limit();
+/// Unless the users were never changed, confirms regularly that this member has the latest ones. That would keep a
+/// tenant awake that may sleep, so there each command asks when it needs to, and only listeners rely on this.
+pub(crate) async fn confirm_users(tenant: Arc<Tenant>, router: Router) {
+    let limit = tenant.settings.staleness_limit();
     loop {
-        process.users.changed.until(|| process.users.needs_confirmations()).await;
+        tenant.users.changed.until(|| tenant.users.needs_confirmations()).await;
+        tenant.hub.listeners_changed().until(|| !tenant.may_sleep() || tenant.hub.has_listeners()).await;
         // An attempt that takes longer would confirm nothing.
-        if process.tenant.is_none() || process.hub.has_listeners() {
-            let _ = timeout(limit / 2, process.confirm_users(&executor, true)).await;
-        }
+        let _ = timeout(limit / 2, tenant.confirm_users(router.primary(), true)).await;
         sleep(limit / CONFIRMATIONS).await;
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate::admin::MemberView;
-use quorate::admin::api::{MembersView, Request, ShardRequest, TenantOptions, TenantRequest, TransferTo};
+use quorate::cluster::api::MemberView;
+use quorate::cluster::api::{MembersView, Request, ShardRequest, TenantOptions, TenantRequest, TransferTo};
 use tokio::time::sleep;
 
 use crate::plan::TENANT;

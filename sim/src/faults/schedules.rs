@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::admin::api::{Request, TransferTo};
+use quorate::cluster::api::{Request, TransferTo};
 use tokio::time::sleep;
 
 use crate::faults::network::set_links;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
-use quorate::engine::Engine;
+use quorate::shard::engine::Engine;
 use quorate_keyspace::snapshot;
 
 use crate::record::trace::{Kind, Lane, Trace};

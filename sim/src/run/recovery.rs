@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use madsim::runtime::Handle;
 use quorate_keyspace::View;
-use quorate_shard::tenants::Tenant;
+use quorate_shard::catalog::TenantRecord;
 use tokio::time::sleep;
 
 use crate::invariants::convergence;
@@ -69,7 +69,7 @@ pub async fn check(run: &Arc<Run>) {
     {
         return run.trace.violation(convergence::PLACEMENT, why);
     }
-    let catalog = run.leader().and_then(|leader| leader.group()).map(|main| Tenant::all(&main.catalog()));
+    let catalog = run.leader().and_then(|leader| leader.group()).map(|main| TenantRecord::all(&main.catalog()));
     let moves: u64 = catalog.iter().flat_map(|all| all.values()).map(|tenant| tenant.sharding.moves).sum();
     (0..moves).for_each(|_| run.cover(coverage::MOVES));
     let deadline = run.trace.now() + convergence::BACK;

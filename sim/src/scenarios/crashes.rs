@@ -110,7 +110,7 @@ pub async fn a_power_cut_at_any_step_of_a_checkpoint_loses_nothing(s: Stage) -> 
         }
         let asked = s.clone();
         // It may stop because of the fault.
-        tokio::spawn(async move { asked.admin(number, quorate::admin::api::Request::Snapshot).await });
+        tokio::spawn(async move { asked.admin(number, quorate::cluster::api::Request::Snapshot).await });
         s.wait(60).await;
         s.cut_power(number)?;
         s.wait(30).await;

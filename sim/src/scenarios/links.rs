@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use quorate::admin::api::{LinkRequest, Request};
+use quorate::cluster::api::{LinkRequest, Request};
 use quorate::resp::Reply;
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use quorate::admin::api::Request;
+use quorate::cluster::api::Request;
 
 use crate::record::history::{Act, Outcome};
 use crate::world::process;

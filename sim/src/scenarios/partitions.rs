@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::admin::api::{Request, TransferTo};
+use quorate::cluster::api::{Request, TransferTo};
 
 use crate::record::history::{Act, Outcome};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::admin::api::{Request, ShardRequest};
+use quorate::cluster::api::{Request, ShardRequest};
 
 use super::script::{ScenarioResult, Stage, expect, say};
 use crate::plan::{Plan, TENANT};

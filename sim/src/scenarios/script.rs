@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use madsim::net::NetSim;
-use quorate::admin::api::{Request, TransferTo};
+use quorate::cluster::api::{Request, TransferTo};
 use quorate::resp::Reply;
 use serde_json::Value;
 use tokio::time::sleep;

@@ -7,10 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
 use madsim::net::NetSim;
-use quorate::admin::api::{Request, ShardRequest};
+use quorate::cluster::api::{Request, ShardRequest};
 use quorate::resp::Reply;
 use quorate_keyspace::slot_of;
-use quorate_shard::executor::Router;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -108,8 +107,8 @@ pub async fn blackouts_leave_no_lock_and_no_half_transaction(s: Stage) -> Scenar
 async fn until_a_decision_is_deleted(s: &Stage) -> ScenarioResult {
     let (deadline, mut known) = (s.deadline(), Vec::new());
     loop {
-        let homes = s.run.machines().into_iter().filter_map(|machine| machine.tenant(BANK));
-        let leaders = homes.flat_map(|home| Router::new(home).groups()).filter(|shard| shard.group().is_leader());
+        let routers = s.run.machines().into_iter().filter_map(|machine| machine.router(BANK));
+        let leaders = routers.flat_map(|router| router.groups()).filter(|shard| shard.group().is_leader());
         let decided: Vec<_> =
             leaders.flat_map(|shard| shard.engine().with(|view| Vec::from_iter(view.decided()))).collect();
         if known.iter().any(|id| !decided.contains(id)) {

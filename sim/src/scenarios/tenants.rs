@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate::admin::api::{Request, TenantOptions, TenantRequest};
 use quorate::backup::Cut;
+use quorate::cluster::api::{Request, TenantOptions, TenantRequest};
 use quorate::resp::Reply;
 use quorate_keyspace::View;
 
@@ -105,9 +105,9 @@ async fn take_backups(s: Stage, acknowledged: Arc<AtomicI64>) -> ScenarioResult 
 /// The numbers of keys of `a` and `b` in a backup of that machine.
 pub(super) async fn back_up(s: &Stage, number: usize) -> Option<(i64, i64)> {
     let machine = s.machine(number).ok()?;
-    let process = machine.tenants.lock().get("a")?.upgrade()?.tenant.as_ref()?.member.clone();
+    let member = machine.tenant("a").and(machine.member())?;
     let node = madsim::runtime::Handle::current().get_node(machine.built()?).filter(|_| machine.is_on())?;
-    let cut = node.spawn(async move { Cut::take(&process).await }).await.ok()?.ok()??;
+    let cut = node.spawn(async move { Cut::of_member(&member).await }).await.ok()?.ok()??;
     let of = |name: &str| {
         // Its further shards follow it.
         let mut parts = cut.tenants.iter().skip_while(|(tenant, _)| tenant.name != name);

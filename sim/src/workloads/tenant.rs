@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::admin::api::{Request, TenantOptions, TenantRequest};
+use quorate::cluster::api::{Request, TenantOptions, TenantRequest};
 use tokio::time::sleep;
 
 use crate::invariants::convergence;

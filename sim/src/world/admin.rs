@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::admin::AdminService;
-use quorate::admin::api::{AddMember, ApiError, Request};
+use quorate::cluster::api::{AddMember, ApiError, Request};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate::engine::Engine;
 use quorate::env::Env;
+use quorate::shard::engine::Engine;
 use quorate_raft::{ApplyError, Restore, StateMachine, View};
 
 use crate::invariants::queue_entries;

@@ -12,13 +12,13 @@ use std::time::Duration;
 use madsim::runtime::Handle;
 use madsim::task::NodeId;
 use parking_lot::Mutex;
-use quorate::executor::Executor;
 use quorate::node::{Stop, StopRequest};
+use quorate::shard::executor::Executor;
 use quorate_keyspace::LEVEL;
 use quorate_raft::{Group, Node, ReplicaId};
-use quorate_shard::engine::Engine;
-use quorate_shard::executor::Router;
-use quorate_shard::process::ProcessCx;
+use quorate_shard::member::Member;
+use quorate_shard::shard::engine::Engine;
+use quorate_shard::tenant::Router;
 use quorate_storage::checkpoint::MemRows;
 use quorate_storage::disk::Disk;
 use quorate_storage::memdisk::MemDisk;
@@ -70,8 +70,8 @@ pub struct Machine {
     pub rows: Mutex<MemRows>,
     /// The checkpoints of the other tenants, by their directories.
     pub tenant_rows: Mutex<BTreeMap<PathBuf, MemRows>>,
-    /// The tenants that the current process has opened.
-    pub tenants: Mutex<BTreeMap<String, Weak<ProcessCx>>>,
+    /// The member in the current process.
+    pub member: Mutex<Weak<Member>>,
     /// The engine that the oracles watch.
     pub engine: Mutex<Weak<Engine>>,
     pub wal: Mutex<Option<Wal>>,
@@ -121,7 +121,7 @@ impl Machine {
             disk: Mutex::new(MemDisk::new()),
             rows: Mutex::new(MemRows::new()),
             tenant_rows: Mutex::default(),
-            tenants: Mutex::default(),
+            member: Mutex::default(),
             engine: Mutex::default(),
             wal: Mutex::new(None),
             live: Mutex::new(None),
@@ -188,7 +188,7 @@ impl Machine {
         *self.wal.lock() = None;
         // After a failed entry its keyspace stays locked, and a look at it would hang the run.
         *self.engine.lock() = Weak::new();
-        self.tenants.lock().clear();
+        *self.member.lock() = Weak::new();
     }
 
     pub fn member_id(&self) -> Option<u64> {
@@ -199,9 +199,19 @@ impl Machine {
         self.live.lock().as_ref().map(|live| live.group.clone())
     }
 
-    /// A tenant other than `default`, if it is open.
+    /// The primary shard of a tenant other than `default`, or the shard `TENANT:SHARD`, if it is open.
     pub fn tenant(&self, name: &str) -> Option<Arc<Executor>> {
-        Some(self.tenants.lock().get(name)?.upgrade()?.router()?.main().clone())
+        Some(self.member()?.tenants.shard(name)?.1.executor().clone())
+    }
+
+    /// The member, once it has opened a tenant other than `default`.
+    pub fn member(&self) -> Option<Arc<Member>> {
+        self.member.lock().upgrade()
+    }
+
+    /// The router of such a tenant.
+    pub fn router(&self, name: &str) -> Option<Router> {
+        self.member()?.tenants.get(name)?.router().cloned()
     }
 
     pub fn leads(&self) -> bool {
@@ -210,8 +220,7 @@ impl Machine {
 
     /// Whether it leads the shard of the plan's tenant that owns a slot.
     pub fn leads_slot(&self, slot: u16) -> bool {
-        let leads = |home: Arc<Executor>| Router::new(home).of_slot(slot).group().is_leader();
-        self.tenant(TENANT).is_some_and(leads)
+        self.router(TENANT).is_some_and(|router| router.of_slot(slot).group().is_leader())
     }
 
     /// The log of this machine's replica of a group, while that is open.

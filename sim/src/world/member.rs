@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use quorate::admin::AdminService;
 use quorate::config::Settings;
-use quorate::engine::Engine;
 use quorate::env::Env;
 use quorate::node::MemberEnvironment;
+use quorate::shard::engine::Engine;
 use quorate_keyspace::Level;
 use quorate_raft::{BoxFuture, Group, Limits, Node, NodeConfig, NodeError, Restart, StateMachine, Stores};
-use quorate_shard::process::ProcessCx;
+use quorate_shard::tenant::Tenant;
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore, Rows};
 use quorate_storage::disk::Disk;
 use quorate_storage::wal::{Wal, WalConfig, WalDriver};
@@ -117,10 +117,10 @@ impl MemberEnvironment for SimWorld {
         Box::pin(ready(disk.list(&dir).unwrap_or_default().iter().try_for_each(|name| disk.remove(&dir.join(name)))))
     }
 
-    fn tenant_up(&self, tenant: &Arc<ProcessCx>) {
-        self.0.record(Kind::Process, format!("opened the tenant {}", tenant.tenant_name()));
-        self.0.tenants.lock().insert(tenant.tenant_name().to_owned(), Arc::downgrade(tenant));
-        if let Some(group) = self.0.tenant_group().filter(|_| tenant.tenant_name() == TENANT) {
+    fn tenant_up(&self, tenant: &Arc<Tenant>) {
+        self.0.record(Kind::Process, format!("opened the tenant {}", tenant.name()));
+        *self.0.member.lock() = Arc::downgrade(tenant.member());
+        if let Some(group) = self.0.tenant_group().filter(|_| tenant.name() == TENANT) {
             tokio::spawn(events::watch_tenant(self.0.clone(), group));
         }
     }

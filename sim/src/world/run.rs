@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use madsim::task::NodeId;
 use parking_lot::Mutex;
-use quorate_shard::sharding::Sharding;
-use quorate_shard::tenants::Tenant;
+use quorate_shard::catalog::{Sharding, TenantRecord};
 use tokio::time::sleep;
 
 use crate::invariants::cached_values::Look;
@@ -125,7 +124,7 @@ impl Run {
     pub async fn misplaced(&self) -> Option<String> {
         let Some(main) = self.leader().and_then(|leader| leader.group()) else { return Some("no leader".to_owned()) };
         let wanted = main.voters().len().min(3);
-        let tenants = Tenant::all(&main.catalog());
+        let tenants = TenantRecord::all(&main.catalog());
         for (home, tenant) in &tenants {
             let Sharding { wanted: shards, moving, .. } = &tenant.sharding;
             let others = tenants.values().filter(|other| other.shard_of == Some(*home)).count();

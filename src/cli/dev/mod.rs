@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use quorate_admin::api::TenantOptions;
-use quorate_shard::tenants::DEFAULT_TENANT;
+use quorate_cluster::api::TenantOptions;
+use quorate_shard::catalog::DEFAULT_TENANT;
 
 use self::child::Child;
 use self::dir::{DevDir, Shape};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use quorate_admin::api::MembersView;
+use quorate_cluster::api::MembersView;
 
 use super::watch::Observation;
 

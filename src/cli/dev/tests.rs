@@ -1,6 +1,6 @@
 use std::time::{Duration, Instant};
 
-use quorate_admin::api::{MembersView, StatusView};
+use quorate_cluster::api::{MembersView, StatusView};
 
 use super::dir::{DevDir, Shape};
 use super::monitor::GroupMonitor;

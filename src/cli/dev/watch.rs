@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use quorate_admin::api::{MembersView, StatusView};
+use quorate_cluster::api::{MembersView, StatusView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Message;

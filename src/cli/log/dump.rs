@@ -10,7 +10,7 @@ use quorate_storage::wal::Inspection;
 use serde_json::{Value as Json, json};
 
 use super::{From, live_groups, lost, open, read_log};
-use crate::node::{FIRST_GROUP, offline};
+use crate::node::{META_GROUP, offline};
 
 /// Maximum number of bytes shown of an argument.
 const SHOWN_BYTES: usize = 80;
@@ -45,7 +45,7 @@ impl Dump {
     pub(super) fn run(&self) -> anyhow::Result<bool> {
         let dir = open(&self.source.dir)?;
         let log = read_log(&dir)?;
-        let wrong = offline::log_problem(&dir).unwrap_or_default().or_else(|| lost(&dir, &log, FIRST_GROUP, None));
+        let wrong = offline::log_problem(&dir).unwrap_or_default().or_else(|| lost(&dir, &log, META_GROUP, None));
         let mut sound = log.damage.is_empty() && wrong.is_none();
         for group in &live_groups(&log).collect::<Vec<_>>() {
             if !self.source.json {

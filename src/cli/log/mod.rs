@@ -16,7 +16,7 @@ use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::{DataDir, IdentityError};
 use quorate_storage::wal::{Inspection, RecoveredGroup};
 
-use crate::node::{FIRST_GROUP, replica_dir};
+use crate::node::{META_GROUP, replica_dir};
 
 /// Exit code: damage was found.
 const DAMAGED: u8 = 1;
@@ -87,7 +87,7 @@ fn read_log(dir: &DataDir) -> anyhow::Result<Inspection> {
 
 /// The directory with the checkpoint and the markers of a group.
 fn dir_of(dir: &DataDir, group: u64) -> PathBuf {
-    if group == FIRST_GROUP {
+    if group == META_GROUP {
         dir.path().to_owned()
     } else {
         replica_dir(dir.path(), quorate_raft::ReplicaId::of_key(group))

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{From, dir_of, dump, live_groups, lost, open, purged, read_log};
 use crate::cli::table::bytes;
-use crate::node::{FIRST_GROUP, offline};
+use crate::node::{META_GROUP, offline};
 
 /// Where the `raft` crate keeps its checkpoints.
 const CHECKPOINT_DIR: &str = "checkpoint";
@@ -63,7 +63,7 @@ impl Verify {
             .into_iter()
             .map(|id| id.key())
             .filter(|id| !log.groups.contains_key(id));
-        for group in live_groups(&log).chain(has_files).chain([FIRST_GROUP]).collect::<BTreeSet<_>>() {
+        for group in live_groups(&log).chain(has_files).chain([META_GROUP]).collect::<BTreeSet<_>>() {
             let store = dir_of(&dir, group).join(CHECKPOINT_DIR);
             let checkpoint = report.take_checkpoint(group, &store, read_checkpoint(group, &store))?;
             report.same_group(identity.as_ref().map(|identity| identity.group_uuid), checkpoint.as_ref());
@@ -132,7 +132,7 @@ impl Report {
         store: &Path,
         found: Result<Option<Checkpoint>, CheckpointError>,
     ) -> anyhow::Result<Option<Checkpoint>> {
-        let title = if group == FIRST_GROUP { "Checkpoint".to_owned() } else { format!("Checkpoint of group {group}") };
+        let title = if group == META_GROUP { "Checkpoint".to_owned() } else { format!("Checkpoint of group {group}") };
         match found {
             Ok(None) => self.lines.push(format!("{title}: none yet")),
             Ok(Some(Checkpoint { state: Err(problem), .. })) if problem.is_of_other_version() => {
@@ -171,7 +171,7 @@ impl Report {
     fn compare(&mut self, dir: &DataDir, log: &Inspection, group: u64, checkpoint: Option<&Checkpoint>) {
         let held = checkpoint.and_then(|checkpoint| checkpoint.facts.last).map(|last| last.index);
         let found = raft::gap(purged(log, group), held).into_iter().chain(lost(dir, log, group, held));
-        let prefix = if group == FIRST_GROUP { String::new() } else { format!("group {group}: ") };
+        let prefix = if group == META_GROUP { String::new() } else { format!("group {group}: ") };
         self.damage.extend(found.map(|words| format!("{prefix}{words}")));
     }
 

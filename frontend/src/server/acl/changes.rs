@@ -12,7 +12,7 @@ use quorate_common::config::{Id, Settings, write_whole};
 use quorate_keyspace::Admission;
 use quorate_keyspace::acl::{Definition, Passwords, Vocabulary, has_spaces};
 use quorate_keyspace::error::CmdError;
-use quorate_shard::users::NewUsers;
+use quorate_shard::tenant::NewUsers;
 
 use super::names::lookup;
 use crate::dispatch::{ClientCx, ServerCx};
@@ -55,8 +55,7 @@ pub fn configured_users(settings: &Settings) -> Result<Option<UserList>, String>
 }
 
 async fn change(cx: &mut ClientCx<'_>, change: NewUsers<'_>) -> Result<(), CmdError> {
-    let group = cx.shared.groups().main();
-    group.change_users(&cx.state.admission(), change).await?;
+    cx.shared.groups().change_users(&cx.state.admission(), change).await?;
     // CLIENT LIST must not show them after the reply.
     close_revoked(cx.shared);
     Ok(())
@@ -128,5 +127,5 @@ pub(in crate::server) async fn set_default_password(cx: &ServerCx<'_>, password:
     }
     definition.passwords = if password.is_empty() { Passwords::Any } else { Passwords::Listed(vec![digest(password)]) };
     let users = vec![(DEFAULT.as_bytes(), Some(&definition))];
-    Ok(cx.executor()?.change_users(&Admission::MEMBER, NewUsers { follows, replaces: false, users }).await?)
+    Ok(cx.loaded_router()?.change_users(&Admission::MEMBER, NewUsers { follows, replaces: false, users }).await?)
 }

@@ -174,7 +174,7 @@ fn set_info(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 }
 
 fn list(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
-    let filter = Filter::parse(args, Purpose::List, cx.shared.accounts(), cx.shared.databases())?;
+    let filter = Filter::parse(args, Purpose::List, &cx.shared.accounts().users, cx.shared.databases())?;
     let now = Instant::now();
     let mut text = String::new();
     for client in filter.select(&cx.shared.clients, cx.client.id, now) {
@@ -201,7 +201,7 @@ fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     let old_form = args.len() == 1;
     let filter = match args {
         [addr] => Filter::of_addr(addr),
-        more => Filter::parse(more, Purpose::Kill, cx.shared.accounts(), cx.shared.databases())?,
+        more => Filter::parse(more, Purpose::Kill, &cx.shared.accounts().users, cx.shared.databases())?,
     };
     let doomed = filter.select(&cx.shared.clients, cx.client.id, Instant::now());
     for client in &doomed {

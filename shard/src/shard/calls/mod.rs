@@ -7,11 +7,17 @@
 //! A member that does not see the entries, because it installs a snapshot or cannot reach the leader, learns the same from
 //! a report of its calls (`reports.rs`).
 //!
+//! [`Calls`] has all state. `proposals.rs` puts calls into the log, `outcomes.rs` acknowledges their outcomes, and `sweep.rs` removes
+//! those of lost members. `once.rs` uses the same epochs for ordinary writes.
+//!
 //! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements back.
 
-#[path = "reports.rs"]
+mod connections;
+mod once;
+mod outcomes;
+mod proposals;
 mod reports;
-#[path = "writes.rs"]
+mod sweep;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,15 +29,26 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_keyspace::level::KEPT_OUTCOMES;
 use quorate_keyspace::{CallId, Effect, Level, Outcome, is_pop};
-use quorate_raft::Signal;
+use quorate_raft::{Pieces, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{Notify, oneshot};
 
+use connections::Connections;
 pub use writes::{Fate, SentWrite};
 
+/// Pause before a member retries a proposal for its clients.
+pub(crate) const PAUSE: Duration = Duration::from_millis(100);
 /// A member acknowledges outcomes at once when their replies have this size, because the group keeps only a limited amount.
 const URGENT_BYTES: usize = 1 << 20;
+
+/// How a call began.
+pub enum CallStart {
+    /// The call did not wait. Holds the reply.
+    Done(Pieces),
+    /// The call waits for up to this duration. `None`: without a limit.
+    Waiting(Option<Duration>),
+}
 
 /// The state of a call, as far as this member knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,6 +204,9 @@ pub struct Calls {
     on_enter: Notify,
     /// Signals that [`Calls::are_finished`] may have become true.
     on_finish: Signal,
+    connections: Arc<Connections>,
+    /// Held while this member opens an epoch.
+    opening_epoch: tokio::sync::Mutex<()>,
 }
 
 impl Calls {

@@ -14,9 +14,8 @@ use quorate_raft::{MemberId, Pieces};
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::calls::PAUSE;
-use super::{Attempt, ExecError, Executor, RESPONSE_GRACE, left, response_grace};
-use crate::engine::{Fate, SentWrite};
+use super::{Fate, PAUSE, SentWrite};
+use crate::shard::executor::{Attempt, ExecError, Executor, RESPONSE_GRACE, left, response_grace};
 
 /// How long a write waits for an epoch. A member that lags far behind takes longer to apply one.
 const EPOCH_TIMEOUT: Duration = Duration::from_millis(100);
@@ -29,7 +28,7 @@ fn is_stale(reply: &Pieces) -> bool {
 
 impl Executor {
     /// Writes a unit here or on another member that leads, and finds out whether it has run.
-    pub(super) async fn write_once(
+    pub(in crate::shard) async fn write_once(
         &self,
         leader: Option<MemberId>,
         origin: Origin,
@@ -88,7 +87,7 @@ impl Executor {
     }
 
     /// Writes a unit that may run twice, so it needs no epoch.
-    pub(super) async fn write_idempotent(&self, unit: &Bytes, deadline: Instant) -> Result<Pieces, ExecError> {
+    pub(crate) async fn write_idempotent(&self, unit: &Bytes, deadline: Instant) -> Result<Pieces, ExecError> {
         loop {
             let attempt = self.write_on(self.leader_elsewhere(), None, unit, deadline, response_grace()).await;
             if let Some(done) = self.end_of(attempt, deadline).await {

@@ -11,9 +11,9 @@ use quorate_keyspace::level::KEPT_OUTCOMES;
 use quorate_keyspace::snapshot::CallReport;
 use tokio::time::sleep;
 
-use super::calls::PAUSE;
-use super::wire::{Request, Response};
-use super::{Executor, Unit};
+use super::PAUSE;
+use crate::shard::executor::wire::{Request, Response};
+use crate::shard::executor::{Executor, Unit};
 
 /// How long an acknowledgement waits for further outcomes, if no client waits for it.
 const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -27,7 +27,7 @@ impl Executor {
         loop {
             let revision = calls.to_acknowledge(ACKNOWLEDGE_DELAY).await;
             let Some(owner) = calls.owner().filter(|_| self.engine.level() >= KEPT_OUTCOMES) else { continue };
-            while self.write(Unit::of_member(encode_acknowledge_unit(owner, revision))).await.is_err() {
+            while self.commit(Unit::of_member(encode_acknowledge_unit(owner, revision))).await.is_err() {
                 sleep(PAUSE).await;
             }
         }
@@ -74,26 +74,22 @@ impl Executor {
     }
 
     /// This member's response to [`Request::Calls`].
-    pub(super) fn state_calls(&self, owner: u128, seen: u64, is_relayed: bool) -> Response {
+    pub(in crate::shard) fn state_calls(&self, owner: u128, seen: u64, is_relayed: bool) -> Response {
         if is_relayed {
-            self.connections.hear(owner);
+            self.engine.calls.connections.hear(owner);
         }
         self.report(owner, seen).map_or(Response::NotLeader, |report| Response::done(report.encode()))
     }
 
     /// Removes the final outcomes of members that have left the group, if this member leads. They stay as long as their
-    /// member may only be cut off.
-    pub(super) async fn release_outcomes(&self) {
-        let closed = self.engine.closed_call_owners();
-        if closed.is_empty() || !self.group.is_leader() {
-            return;
+    /// member may only be cut off. Returns whether there were any.
+    pub(super) async fn release_outcomes(&self) -> bool {
+        let mut closed = self.engine.closed_call_owners();
+        closed.retain(|owner| self.group.is_leader() && self.has_left(*owner));
+        for owner in &closed {
+            // If it fails, the next sweep tries again.
+            self.write_here(encode_acknowledge_unit(*owner, u64::MAX), self.deadline()).await;
         }
-        let members = self.group.members();
-        for owner in closed {
-            if members.iter().all(|(_, member, _)| member.incarnation.as_u128() != owner) {
-                // If it fails, the next sweep tries again.
-                self.write_here(encode_acknowledge_unit(owner, u64::MAX), self.deadline()).await;
-            }
-        }
+        !closed.is_empty()
     }
 }

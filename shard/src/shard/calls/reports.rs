@@ -15,13 +15,13 @@ use super::{Calls, Fate, Phase, Slot};
 
 impl Calls {
     /// Handles a snapshot. `level` is the feature level of the state that it replaces.
-    pub(in crate::engine) fn replaced(&self, view: &View, level: Level) {
+    pub(in crate::shard) fn replaced(&self, view: &View, level: Level) {
         let Some(owner) = self.owner() else { return };
         self.skipped(&CallReport::of(view, owner, self.seen()), level);
     }
 
     /// Handles entries that this member will never see. The report describes the state after them.
-    pub(in crate::engine) fn skipped(&self, report: &CallReport, level: Level) {
+    pub(in crate::shard) fn skipped(&self, report: &CallReport, level: Level) {
         let fate = Fate::Missed;
         #[cfg(madsim)]
         let fate = if mutants::on(Mutant::GapMeansNotRun) { Fate::NotDone } else { fate };

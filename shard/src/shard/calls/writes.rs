@@ -69,12 +69,12 @@ impl Calls {
     }
 
     /// A write has run, but its reply is not known.
-    pub(in crate::engine) fn lose_reply(&self, number: u64) {
+    pub(in crate::shard) fn lose_reply(&self, number: u64) {
         self.state.lock().writes.remove(&number);
     }
 
     /// Whether a client waits for the reply to a write.
-    pub(in crate::engine) fn awaits(&self, number: u64) -> bool {
+    pub(in crate::shard) fn awaits(&self, number: u64) -> bool {
         self.state.lock().writes.contains_key(&number)
     }
 }

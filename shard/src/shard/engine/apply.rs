@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 use super::freeing::{self, FreedInBackground};
 use super::views::{KeyspaceRestore, KeyspaceView, failed};
-use super::{Engine, LOCK_TIMEOUT, Position, share_of};
+use super::{Engine, LOCK_TIMEOUT};
+use crate::shard::feed::{Position, share_of};
 
 /// An entry estimated to take longer is not applied on the consensus thread, which also sends heartbeats.
 const LONG_ENTRY: Duration = Duration::from_millis(3);
@@ -170,7 +171,6 @@ impl Engine {
             self.report(&applied.effects, wanted, effects.meets(Interests::ALL_OWNERS).then_some(replies), revision);
         }
         drop(source);
-        self.progress.notify();
         if applied.panicked > 0 {
             self.metrics.panics.add(applied.panicked as u64);
             tracing::error!(
@@ -178,6 +178,7 @@ impl Engine {
                 "commands that caused a panic were not applied: please report this bug"
             );
         }
+        self.progress.notify();
         Some(Ok(applied.replies))
     }
 
@@ -199,7 +200,7 @@ impl Engine {
         self.applied.store(revision, Ordering::Release);
     }
 
-    pub(super) fn tell_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64) {
+    pub(in crate::shard) fn tell_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64) {
         for effect in effects {
             if let Effect::Script(script) = effect {
                 self.report_script(script);
@@ -208,7 +209,7 @@ impl Engine {
         if let Some(hub) = self.hub.get() {
             self.calls.apply(effects, revision);
             hub.invalidate_changes(effects, wanted, revision);
-            self.metrics.messages_lost.add(hub.announce(effects, if self.is_home { revision } else { 0 }) as u64);
+            self.metrics.messages_lost.add(hub.announce(effects, if self.is_primary { revision } else { 0 }) as u64);
         }
     }
 }

@@ -51,7 +51,7 @@ impl Engine {
         self.reconfigured.notify();
     }
 
-    pub(super) fn note_moves(&self, moves: u64) {
+    pub(in crate::shard) fn note_moves(&self, moves: u64) {
         if self.moves.known.fetch_max(moves, SeqCst) < moves {
             self.reconfigured.notify();
         }

@@ -7,7 +7,7 @@ use quorate_keyspace::{Corrupt, snapshot as keyspace_view};
 use quorate_raft::{ApplyError, Change, Restore, View};
 
 use super::freeing::FreedInBackground;
-use crate::changes::ChangeLog;
+use crate::shard::changes::ChangeLog;
 
 pub(super) fn failed(error: Corrupt) -> ApplyError {
     ApplyError { words: error.to_string(), of_other_version: error.is_of_other_version(), panicked: false }

@@ -72,7 +72,7 @@ impl Executor {
     }
 
     /// Waits for `work` until it is [overdue](Self::overdue).
-    pub(super) async fn within<T>(&self, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+    pub(in crate::shard) async fn within<T>(&self, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             done = work => Some(done),
@@ -86,7 +86,7 @@ impl Executor {
     }
 
     /// Like [`Self::overdue`], but a backlog counts only while `is_in_line` says that it is the cause of the delay.
-    pub(super) async fn overdue_unless(&self, deadline: Instant, is_in_line: impl Fn() -> bool) {
+    pub(in crate::shard) async fn overdue_unless(&self, deadline: Instant, is_in_line: impl Fn() -> bool) {
         sleep(left(deadline).saturating_sub(self.write_timeout() / 2)).await;
         // Boxed, to keep the future of every session small.
         Box::pin(async {

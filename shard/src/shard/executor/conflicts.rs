@@ -1,4 +1,4 @@
-//! Handles the replies of a shard that cannot run a unit now.
+//! Handles the replies of a shard that cannot run a unit now: it is the wrong shard, or a transaction holds a lock.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -14,9 +14,9 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_millis(4);
 /// The same on a member without a replica, which does not see it at all.
 const BLIND_PAUSE: Duration = Duration::from_millis(1);
 
-/// The obstacle that the replies to a unit stand for, if any.
+/// The conflict that the replies to a unit stand for, if any.
 #[inline]
-pub(super) fn obstacle_in(replies: &[Bytes]) -> Option<Obstacle> {
+pub(crate) fn conflict_in(replies: &[Bytes]) -> Option<Obstacle> {
     match replies {
         [] => None,
         [reply] => Obstacle::of(reply),
@@ -27,18 +27,18 @@ pub(super) fn obstacle_in(replies: &[Bytes]) -> Option<Obstacle> {
 
 impl Executor {
     /// Waits for a lock to end. `unlocks` is the engine's count from before the unit was sent. The request began
-    /// `patience` before its deadline.
+    /// `lock_timeout` before its deadline.
     ///
     /// # Errors
     /// If the unit must not be sent to this shard again.
-    pub(super) async fn overcome(
+    pub(super) async fn wait_for_lock(
         &self,
-        obstacle: Obstacle,
+        conflict: Obstacle,
         unlocks: u64,
         deadline: Instant,
-        patience: Duration,
+        lock_timeout: Duration,
     ) -> Result<(), ExecError> {
-        if let Obstacle::Moved(number) = obstacle {
+        if let Obstacle::Moved(number) = conflict {
             self.heard_moves.fetch_max(number, Relaxed);
             return Err(ExecError::MOVED);
         }
@@ -46,7 +46,7 @@ impl Executor {
             return Err(ExecError::NotDone(Refusal::Locked));
         };
         // A lock that has lasted long may wait for an election.
-        let waited = patience.saturating_sub(left);
+        let waited = lock_timeout.saturating_sub(left);
         let pause = (waited / 8).max(if self.engine.is_fed() { BLIND_PAUSE } else { UNLOCK_TIMEOUT });
         let _ = timeout(pause, self.engine.unlocked().until(|| self.engine.unlocks() != unlocks)).await;
         Ok(())
@@ -54,6 +54,6 @@ impl Executor {
 
     /// Whether the reply to a blocking call says that a move has ended it.
     pub fn was_moved(&self, reply: &[Bytes]) -> bool {
-        obstacle_in(reply).is_some()
+        conflict_in(reply).is_some()
     }
 }

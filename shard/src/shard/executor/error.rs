@@ -60,7 +60,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// Decodes the line that another member has sent.
-    pub(super) fn decode(line: String) -> Self {
+    pub(crate) fn decode(line: String) -> Self {
         let error = CmdError::new(&line);
         match error.code() {
             ErrorCode::Invalid(why) => Self::Invalid(why.to_owned()),
@@ -87,15 +87,15 @@ impl ExecError {
         if is_outdated { Err(Self::USERS_CHANGED) } else { Ok(replies) }
     }
 
-    pub(super) fn invalid(why: impl ToString) -> Self {
+    pub(crate) fn invalid(why: impl ToString) -> Self {
         Self::NotDone(Refusal::Invalid(why.to_string()))
     }
 
-    pub(super) fn unavailable(why: impl ToString) -> Self {
+    pub(crate) fn unavailable(why: impl ToString) -> Self {
         Self::NotDone(Refusal::Unavailable(why.to_string()))
     }
 
-    pub(super) fn unknown(why: &str) -> Self {
+    pub(crate) fn unknown(why: &str) -> Self {
         Self::Unknown(format!(
             "UNKNOWN The outcome is unknown: the write may or may not take effect ({why}). Check before you repeat it"
         ))
@@ -112,11 +112,11 @@ impl ExecError {
     }
 
     /// Whether a retry would fail again.
-    pub(super) fn is_final(&self) -> bool {
+    pub(crate) fn is_final(&self) -> bool {
         matches!(self, Self::NotDone(Refusal::Invalid(_)))
     }
 
-    pub(super) fn removed() -> Self {
+    pub(crate) fn removed() -> Self {
         Self::unavailable("This member was removed from its group; connect to another member")
     }
 
@@ -124,7 +124,7 @@ impl ExecError {
         Self::unavailable("This member is shutting down; nothing was done")
     }
 
-    /// `shard`: the id of the group, if it is a further shard.
+    /// `shard`: the id of the group, unless it is a primary shard.
     pub(super) fn cut_off(why: &str, shard: Option<GroupId>) -> Self {
         Self::without_majority(&format!("This member cannot reach a majority: {why}"), shard)
     }

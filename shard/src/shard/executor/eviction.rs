@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::wire::Request;
 use super::{Attempt, ExecError, Executor};
 
-/// Memory also grows without entries, for example in the buffers of clients.
+/// A member's memory also grows without entries, for example in the buffers of clients. The data that a quota limits does not.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Somewhat more than an empty member allocates. If it starts with data, the measurement includes the error of its estimate.
 const MAX_FIXED_BYTES: u64 = 40 << 20;
@@ -35,14 +35,12 @@ pub(super) struct Eviction {
     is_stuck: AtomicBool,
 }
 
-impl Eviction {
-    /// Wakes the commands that wait for room.
-    pub(super) fn note_round(&self) {
-        self.round.notify();
-    }
-}
-
 impl Executor {
+    /// Wakes the commands that wait for room.
+    pub(in crate::shard) fn note_eviction_round(&self) {
+        self.eviction.round.notify();
+    }
+
     /// Makes this member check its memory now.
     pub fn want_room(&self) {
         self.eviction.wanted.notify_one();
@@ -64,12 +62,15 @@ impl Executor {
             self.eviction.round.notify();
             // A replica that loads or lags does not get smaller by an eviction.
             engine.reconfigured().until(|| engine.has_policy() && !engine.is_fed()).await;
+            let members_changed = group.leadership().next();
             metrics.set_voter(group.members().iter().any(|(id, _, votes)| *votes && *id == group.member_id()));
             tokio::select! {
                 biased;
                 () = engine.progress().until(|| metrics.excess_memory() > 0) => {}
                 () = self.eviction.wanted.notified() => {}
-                () = sleep(LOOK_EVERY) => {}
+                () = members_changed => {}
+                () = engine.reconfigured().until(|| !engine.has_policy() || engine.is_fed()) => {}
+                () = sleep(LOOK_EVERY), if metrics.shard_sizes().is_none() || self.eviction.is_stuck.load(Relaxed) => {}
             }
             self.note_overhead();
             let went_on = match metrics.excess_memory() {

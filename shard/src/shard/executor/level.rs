@@ -46,7 +46,7 @@ impl Executor {
         if members() != asked {
             return Ok(());
         }
-        self.write(Unit::of_member(encode_level_unit(common))).await?;
+        self.commit(Unit::of_member(encode_level_unit(common))).await?;
         tracing::info!(from = now, to = common, "all members support a newer feature level: the group now uses it");
         Ok(())
     }

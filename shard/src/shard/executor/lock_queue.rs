@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::Executor;
 
 /// A transaction that has locks in other shards waits for this time. Then it gives them up, before their leaders abort it
-/// (`across/recovery.rs`).
+/// (`tenant/cross_shard/recovery.rs`).
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
 /// Further units race through the log, and further reads poll. Each waiter may hold one of a member's calls, and the
 /// steps that end locks need some too.

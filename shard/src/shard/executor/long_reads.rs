@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 use super::error::Refusal;
 use super::reply_memory::{ReplyMemory, Reservation};
 use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
-use crate::engine::{Engine, lacks_data};
+use crate::shard::engine::{Engine, lacks_data};
 
 /// Work budget for quick commands that follow a long read in the same unit.
 const MORE_STEPS: u64 = 1000;

@@ -3,85 +3,54 @@
 //! Rules that the layers above rely on:
 //!
 //! * A write is retried only if it has certainly not run and never will. If the leader's response is lost, the log shows
-//!   whether it has run (`once.rs`). If nothing shows it in time, the reply is `-UNKNOWN`.
+//!   whether it has run (`calls/once.rs`). If nothing shows it in time, the reply is `-UNKNOWN`.
 //! * A read may be retried until the timeout, because it changes nothing.
 //! * No request times out while the group works through committed entries (`backlog.rs`).
 //! * A request from another member is executed here or rejected, never forwarded ([`wire`]).
 
-#[path = "../../tenant/cross_shard.rs"]
-mod across;
-#[path = "backlog.rs"]
 mod backlog;
-#[path = "../calls/proposals.rs"]
-mod calls;
-#[path = "error.rs"]
+mod conflicts;
 mod error;
-#[path = "eviction.rs"]
 mod eviction;
-#[path = "../feed/follower.rs"]
-mod fed;
-#[path = "../feed/wire.rs"]
-mod feed_wire;
-#[path = "../feed/leader.rs"]
-mod feeding;
-#[path = "follower_reads.rs"]
 mod follower_reads;
-#[path = "lag.rs"]
 mod lag;
-#[path = "level.rs"]
 mod level;
-#[path = "lock_queue.rs"]
 mod lock_queue;
-#[path = "long_reads.rs"]
 mod long_reads;
-#[path = "conflicts.rs"]
-mod obstacles;
-#[path = "../calls/once.rs"]
-mod once;
-#[path = "../calls/outcomes.rs"]
-mod outcomes;
-#[path = "peers.rs"]
 mod peers;
-#[path = "portable.rs"]
 mod portable;
-#[path = "read_batches.rs"]
 mod read_batches;
-#[path = "reads.rs"]
 mod reads;
-#[path = "reply_memory.rs"]
 mod reply_memory;
-#[path = "../../tenant/router.rs"]
-mod router;
-#[path = "unit.rs"]
+mod rounds;
+mod steps;
 mod unit;
-#[path = "wire.rs"]
 pub mod wire;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::entry::is_definition;
 use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
-use quorate_keyspace::{Origin, TransactionId, View};
-use quorate_raft::{Group, GroupId, MemberId, Node, Pieces, ProposeError};
+use quorate_keyspace::{Origin, View};
+use quorate_raft::{Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::engine::Engine;
-pub(crate) use across::Locked;
-pub use across::{Across, Joined};
+use super::engine::Engine;
+use crate::attachments::Attachments;
 use backlog::Backlog;
-pub use calls::CallStart;
+pub(crate) use conflicts::conflict_in;
 pub use error::{ExecError, Refusal};
 use lag::Lag;
 pub(crate) use long_reads::ExportTurn;
 pub use long_reads::LongReads;
+pub(super) use peers::NO_TIMEOUT;
 pub use peers::ServerCommandRunner;
 pub(crate) use portable::LARGE_BYTES;
 pub use portable::Portable;
-pub use router::{Retries, Router, Routes};
+pub use rounds::Rounds;
 pub use unit::{ClientCommand, Permitted, Unit};
 use wire::Request;
 
@@ -90,48 +59,46 @@ use wire::Request;
 pub const ANSWER_BYTES: usize = 256 << 10;
 /// After another leader is elected: how long to wait for the former leader to report the outcome of a write that the
 /// log does not show.
-const RESPONSE_GRACE: Duration = Duration::from_millis(500);
+pub(super) const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// Reads do not wait for the former leader, because they can be retried.
 const NO_GRACE: Option<std::future::Ready<()>> = None;
 /// Pause before another attempt with the same leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of forwarded requests in flight. The leader accepts 1024 calls of a member, and some must be left for
 /// [`Request::Position`].
 const FORWARDED: usize = 1000;
 
-/// Connects commands with consensus. One per group.
+/// Connects commands with consensus. One per shard.
 pub struct Executor {
-    node: Node,
-    group: Group,
-    engine: Arc<Engine>,
+    pub(super) node: Node,
+    pub(super) group: Group,
+    pub(super) engine: Arc<Engine>,
     metrics: Arc<Metrics>,
     write_timeout_ms: AtomicU64,
     /// See [`Executor::acknowledged`].
-    acknowledged: AtomicU64,
+    pub(super) acknowledged: AtomicU64,
     lag: Lag,
     follower_reads: follower_reads::FollowerReads,
     read_batches: read_batches::Queue,
     /// The origin of the ticks at which blocking calls time out.
-    created: Instant,
+    pub(super) created: Instant,
     backlog: Backlog,
     forwarded: tokio::sync::Semaphore,
     long_reads: Arc<LongReads>,
-    connections: Arc<calls::Connections>,
-    /// Held while opening an epoch for blocking calls and writes.
-    opening_epoch: tokio::sync::Mutex<()>,
     eviction: eviction::Eviction,
-    fed: fed::Fed,
-    listeners: feeding::Listeners,
-    shards: Arc<router::Shards>,
     /// The highest move that a refusal of this group has named.
     heard_moves: AtomicU64,
-    /// Decisions of this group that all shards have followed.
-    followed: parking_lot::Mutex<Vec<TransactionId>>,
+    followed: steps::Followed,
     lock_queue: lock_queue::LockQueue,
+    is_deleted: AtomicBool,
+    deleted: Signal,
+    /// These two are only for `compat.rs`.
+    pub(crate) this: Weak<Self>,
+    pub(crate) attachments: Attachments,
 }
 
 /// The result of an attempt.
-enum Attempt<T> {
+pub(super) enum Attempt<T> {
     Done(Result<T, ExecError>),
     /// Retry after a pause.
     Again,
@@ -161,13 +128,13 @@ impl ReadReplies {
         Self { commands, replies: Vec::new(), revision: None }
     }
 
-    fn joined(mut self) -> Bytes {
+    pub(crate) fn joined(mut self) -> Bytes {
         if self.replies.len() == 1 { self.replies.swap_remove(0) } else { self.replies.concat().into() }
     }
 }
 
 /// The time left until the deadline. (The simulator's tokio has no `timeout_at`.)
-fn left(deadline: Instant) -> Duration {
+pub(super) fn left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
@@ -185,27 +152,10 @@ impl Executor {
         metrics: Arc<Metrics>,
         long_reads: Arc<LongReads>,
     ) -> Arc<Self> {
-        Self::with_shards(node, group, engine, metrics, long_reads, Arc::default())
-    }
-
-    /// Creates the executor of a further shard of this group's tenant.
-    pub(crate) fn for_shard(&self, group: Group, engine: Arc<Engine>) -> Arc<Self> {
-        let (metrics, long_reads) = (self.metrics.clone(), self.long_reads.clone());
-        Self::with_shards(self.node.clone(), group, engine, metrics, long_reads, self.shards.clone())
-    }
-
-    fn with_shards(
-        node: Node,
-        group: Group,
-        engine: Arc<Engine>,
-        metrics: Arc<Metrics>,
-        long_reads: Arc<LongReads>,
-        shards: Arc<router::Shards>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            shards,
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             heard_moves: AtomicU64::new(0),
-            followed: parking_lot::Mutex::default(),
+            followed: steps::Followed::default(),
             lock_queue: lock_queue::LockQueue::default(),
             node,
             group,
@@ -220,21 +170,27 @@ impl Executor {
             backlog: Backlog::default(),
             forwarded: tokio::sync::Semaphore::new(FORWARDED),
             long_reads,
-            connections: Arc::default(),
-            opening_epoch: tokio::sync::Mutex::default(),
             eviction: eviction::Eviction::default(),
-            fed: fed::Fed::default(),
-            listeners: feeding::Listeners::default(),
+            is_deleted: AtomicBool::new(false),
+            deleted: Signal::default(),
+            attachments: Attachments::default(),
         })
     }
 
-    /// Another group of the tenant.
-    pub fn sibling(&self, id: GroupId) -> Option<Arc<Self>> {
-        self.shards.get()?.group(id).cloned()
+    /// Records that the catalog no longer lists this shard. Call it before the group ends.
+    pub(crate) fn set_deleted(&self) {
+        self.is_deleted.store(true, Ordering::SeqCst);
+        self.deleted.notify();
     }
 
-    pub(crate) fn forget_routes(&self) {
-        self.shards.set(None, 0);
+    /// Waits until the catalog no longer lists this shard.
+    pub async fn until_deleted(&self) {
+        self.deleted.until(|| self.is_deleted.load(Ordering::SeqCst)).await;
+    }
+
+    /// The number of the last move in which this shard is known to have released or adopted buckets.
+    pub fn moves(&self) -> u64 {
+        self.heard_moves.load(Ordering::Relaxed).max(self.engine.moves())
     }
 
     /// The node that hosts the group.
@@ -263,23 +219,17 @@ impl Executor {
         Duration::from_millis(self.write_timeout_ms.load(Ordering::Relaxed))
     }
 
-    fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.write_timeout()
     }
 
-    /// Proposes a unit and returns the replies of its commands once it is applied. Users, settings and the link change in all
-    /// shards of the tenant.
-    pub async fn write(&self, unit: Unit) -> Result<Pieces, ExecError> {
-        // Boxed, to keep the future of every session small.
-        if is_definition(&unit.bytes) { Box::pin(self.define(unit)).await } else { self.write_to_group(unit).await }
+    /// Proposes a unit to this shard, and returns the replies of its commands once it is applied.
+    pub fn commit(&self, unit: Unit) -> impl Future<Output = Result<Pieces, ExecError>> {
+        self.commit_within(unit, self.write_timeout())
     }
 
-    fn write_to_group(&self, unit: Unit) -> impl Future<Output = Result<Pieces, ExecError>> {
-        self.write_with_patience(unit, self.write_timeout())
-    }
-
-    /// `patience`: how long the unit waits for locks.
-    async fn write_with_patience(&self, unit: Unit, patience: Duration) -> Result<Pieces, ExecError> {
+    /// `lock_timeout`: how long the unit waits for locks.
+    async fn commit_within(&self, unit: Unit, lock_timeout: Duration) -> Result<Pieces, ExecError> {
         let began = Instant::now();
         let mut deadline = self.begin()?;
         let has_origins = self.engine.level() >= SCRIPTS;
@@ -302,10 +252,10 @@ impl Executor {
             }
             if let Some(result) = self.end_of(attempt, deadline).await {
                 let replies = result?;
-                let Some(obstacle) = obstacles::obstacle_in(&replies) else {
+                let Some(conflict) = conflict_in(&replies) else {
                     return ExecError::unless_outdated(replies);
                 };
-                Box::pin(self.overcome(obstacle, unlocks, began + patience, patience)).await?;
+                Box::pin(self.wait_for_lock(conflict, unlocks, began + lock_timeout, lock_timeout)).await?;
                 // The leader has answered, and may let the next attempt wait in its queue.
                 deadline = self.deadline();
             }
@@ -329,13 +279,13 @@ impl Executor {
     }
 
     /// The deadline for all attempts.
-    fn begin(&self) -> Result<Instant, ExecError> {
+    pub(super) fn begin(&self) -> Result<Instant, ExecError> {
         self.check_reach()?;
         Ok(self.deadline())
     }
 
     /// The final result of an attempt, or `None` after a pause if another attempt should follow.
-    async fn end_of<T>(&self, attempt: Attempt<T>, deadline: Instant) -> Option<Result<T, ExecError>> {
+    pub(super) async fn end_of<T>(&self, attempt: Attempt<T>, deadline: Instant) -> Option<Result<T, ExecError>> {
         match attempt {
             Attempt::Done(result) => Some(result),
             // Boxed, to keep the future of every session small.
@@ -344,7 +294,7 @@ impl Executor {
     }
 
     /// The leader, if it is another member.
-    fn leader_elsewhere(&self) -> Option<MemberId> {
+    pub(super) fn leader_elsewhere(&self) -> Option<MemberId> {
         if self.group.is_leader() {
             return None;
         }
@@ -352,30 +302,30 @@ impl Executor {
     }
 
     /// Whether entries can reach this member. They do not travel through a third member, as requests do.
-    fn receives_log(&self) -> bool {
+    pub(super) fn receives_log(&self) -> bool {
         self.leader_elsewhere().is_none_or(|leader| self.group.connected_run(leader).is_some())
     }
 
     /// Whether this member can learn the outcomes of its blocking calls.
-    fn learns_outcomes(&self) -> bool {
+    pub(super) fn learns_outcomes(&self) -> bool {
         self.engine.level() >= KEPT_OUTCOMES || self.receives_log()
     }
 
-    fn too_late(&self) -> ExecError {
+    pub(super) fn too_late(&self) -> ExecError {
         ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id(), self.shard_id())
     }
 
     fn shard_id(&self) -> Option<GroupId> {
-        (!self.engine.is_home()).then(|| self.group.id())
+        (!self.engine.is_primary()).then(|| self.group.id())
     }
 
     /// A removed member receives no more entries, so its clients must neither wait nor get stale data.
-    fn check_membership(&self) -> Result<(), ExecError> {
+    pub(super) fn check_membership(&self) -> Result<(), ExecError> {
         match self.group.is_removed() {
             false => Ok(()),
             // It was merged into others.
-            true if !self.engine.is_home() && self.sibling(self.group.id()).is_none() => Err(ExecError::MOVED),
-            true if self.engine.is_home() && self.group.is_dependent() => {
+            true if !self.engine.is_primary() && self.is_deleted.load(Ordering::SeqCst) => Err(ExecError::MOVED),
+            true if self.engine.is_primary() && self.group.is_dependent() => {
                 Err(ExecError::unavailable("The tenant was deleted, or this member was removed; nothing was done"))
             }
             true => Err(ExecError::removed()),
@@ -405,7 +355,7 @@ impl Executor {
     }
 
     /// Returns an error for requests that need a leader, if this member can reach neither a majority nor a leader.
-    fn check_reach(&self) -> Result<(), ExecError> {
+    pub(super) fn check_reach(&self) -> Result<(), ExecError> {
         self.check_membership()?;
         self.group.cut_off().map_or(Ok(()), |why| Err(ExecError::cut_off(&why, self.shard_id())))
     }
@@ -436,7 +386,7 @@ impl Executor {
         self.within(deadline, proposal).await.map_or_else(too_late, from_proposal)
     }
 
-    async fn write_here(&self, unit: Bytes, deadline: Instant) -> Attempt<Bytes> {
+    pub(super) async fn write_here(&self, unit: Bytes, deadline: Instant) -> Attempt<Bytes> {
         // Boxed, to keep the future of every session small.
         let turn = if self.may_queue(&unit) { Box::pin(self.turn_of(&unit)).await } else { Ok(None) };
         let _place = match turn {
@@ -449,7 +399,7 @@ impl Executor {
 
     /// Writes a unit here or on another member that leads: a single attempt. When that member loses its leadership,
     /// waits for its reply until `response_grace` ends.
-    async fn write_on(
+    pub(super) async fn write_on(
         &self,
         leader: Option<MemberId>,
         origin: Option<Origin>,
@@ -476,7 +426,7 @@ impl Executor {
     }
 }
 
-async fn response_grace() {
+pub(super) async fn response_grace() {
     sleep(RESPONSE_GRACE).await;
 }
 

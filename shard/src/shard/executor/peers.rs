@@ -16,7 +16,7 @@ use super::wire::{self, Request, Response};
 use super::{Attempt, Executor, ReadReplies};
 
 /// The transport needs a timeout, but the executor decides when a request is overdue.
-pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub(in crate::shard) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Runs a forwarded server command on the leader ([`Request::Server`]). The frontend implements it.
 pub trait ServerCommandRunner: Send + Sync + 'static {

@@ -1,7 +1,7 @@
 //! Reads the keys for MIGRATE behind a barrier, in pieces of bounded size.
 //!
 //! This module only reads. The code that sends and removes the keys holds no lock, and at most one piece in memory.
-//! Large values count against `reply-memory-limit` here; a member with a replica streams them instead ([`crate::export`]).
+//! Large values count against `reply-memory-limit` here; a member with a replica streams them instead (`tenant/export.rs`).
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -11,7 +11,7 @@ use quorate_keyspace::Moment;
 use tokio::time::Instant;
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal};
+use super::{Attempt, ExecError, Executor, Refusal};
 
 /// A response ends after the key with which it reaches this size. A single value may be longer, and is never split.
 const PIECE_BYTES: usize = 1 << 20;
@@ -36,25 +36,10 @@ impl Executor {
     /// Reads the first of these keys at one moment; `None` for missing keys. Returns at least one result; call again
     /// for the rest.
     pub async fn portables(&self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
-        let deadline = self.begin()?;
-        loop {
-            let attempt = match self.leader_elsewhere() {
-                None => self.portables_here(db, keys, deadline).await,
-                Some(leader) => {
-                    let request = Request::Portables { db, keys: keys.to_vec() };
-                    match self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined) {
-                        Attempt::Done(Ok(bytes)) => {
-                            let held = self.long_reads.memory.hold(vec![bytes]);
-                            Attempt::Done(held.and_then(|mut held| held.pop()).ok_or(NO_MEMORY))
-                        }
-                        other => other,
-                    }
-                }
-            };
-            if let Some(result) = self.end_of(attempt, deadline).await {
-                return decode(result?).map_err(ExecError::invalid);
-            }
-        }
+        let here = |deadline| self.portables_here(db, keys, deadline);
+        let hold = |bytes| self.long_reads.memory.hold(vec![bytes]).and_then(|mut held| held.pop()).ok_or(NO_MEMORY);
+        let bytes = self.at_leader(|| Request::Portables { db, keys: keys.to_vec() }, here, hold).await?;
+        decode(bytes).map_err(ExecError::invalid)
     }
 
     pub(super) async fn portables_here(&self, db: u16, keys: &[Bytes], deadline: Instant) -> Attempt<Bytes> {

@@ -13,12 +13,12 @@ use quorate_keyspace::{Budget, Moment, Obstacle, USERS_CHANGED, View, encode_exp
 use quorate_raft::{MemberId, ReadError};
 use tokio::time::Instant;
 
+use super::conflicts::conflict_in;
 use super::error::{ExecError, Refusal};
-use super::obstacles::obstacle_in;
 use super::unit::Unit;
 use super::wire::Request;
 use super::{ANSWER_BYTES, Attempt, Executor, NO_GRACE, ReadReplies};
-use crate::engine::lacks_data;
+use crate::shard::engine::lacks_data;
 
 /// Maximum number of expired keys that one entry removes.
 const EXPIRE_KEYS: usize = 1000;
@@ -70,10 +70,10 @@ impl Executor {
         loop {
             let (is_fed, is_local) = (self.engine.is_fed(), mode == ReadMode::Local);
             if is_local && is_fed {
-                self.fed.read_ahead();
-            } else if is_local && self.fed.has_read_ahead() {
+                self.engine.feed.read_ahead();
+            } else if is_local && self.engine.feed.has_read_ahead() {
                 // Boxed, to keep the future of every session small.
-                Box::pin(self.until_reads_are_level()).await?;
+                Box::pin(self.until_reads_have_caught_up()).await?;
             }
             let mode = if is_local && is_fed { ReadMode::Lease } else { mode };
             reads.mode = mode;
@@ -102,13 +102,13 @@ impl Executor {
                 }
                 Attempt::Done(result) => {
                     let (answer, own) = (result?, reads.out.bytes().get(start..).unwrap_or_default());
-                    let Some(obstacle) = Obstacle::of(own).or_else(|| obstacle_in(&answer.replies)) else {
+                    let Some(conflict) = Obstacle::of(own).or_else(|| conflict_in(&answer.replies)) else {
                         return Ok(ReadReplies { replies: ExecError::unless_outdated(answer.replies)?, ..answer });
                     };
                     reads.out.truncate(mark);
                     let deadline =
                         *waits_until.get_or_insert_with(|| reads.deadline.unwrap_or_else(|| self.deadline()));
-                    Box::pin(self.overcome(obstacle, unlocks, deadline, self.write_timeout())).await?;
+                    Box::pin(self.wait_for_lock(conflict, unlocks, deadline, self.write_timeout())).await?;
                     // The leader has answered, and may let the next attempt wait.
                     reads.deadline = None;
                 }
@@ -265,14 +265,28 @@ impl Executor {
         request: Request,
         here: impl Fn(Instant) -> F,
     ) -> Result<u64, ExecError> {
+        self.at_leader(|| request.clone(), here, Ok).await?.try_get_u64().map_err(ExecError::invalid)
+    }
+
+    /// Repeats a request that changes nothing until a leader has answered it. `here` answers it if this member leads, and `accept`
+    /// converts the answer of another member.
+    pub(super) async fn at_leader<T, F: Future<Output = Attempt<T>>>(
+        &self,
+        request: impl Fn() -> Request,
+        here: impl Fn(Instant) -> F,
+        accept: impl Fn(Bytes) -> Result<T, ExecError>,
+    ) -> Result<T, ExecError> {
         let deadline = self.begin()?;
         loop {
             let attempt = match self.leader_elsewhere() {
                 None => here(deadline).await,
-                Some(leader) => self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined),
+                Some(leader) => match self.ask(leader, request().encode(), deadline, NO_GRACE).await {
+                    Attempt::Done(answer) => Attempt::Done(answer.and_then(|answer| accept(answer.joined()))),
+                    Attempt::Again => Attempt::Again,
+                },
             };
             if let Some(result) = self.end_of(attempt, deadline).await {
-                return result?.try_get_u64().map_err(ExecError::invalid);
+                return result;
             }
         }
     }
@@ -280,38 +294,16 @@ impl Executor {
     /// The revisions of keys for WATCH; 0 for a missing key. Without keys, that of the keyspace, and the version of the users
     /// if they were changed.
     pub async fn revisions(&self, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
-        let deadline = self.begin()?;
-        loop {
-            let attempt = match self.leader_elsewhere() {
-                None => self.revisions_here(keys, deadline).await,
-                Some(leader) => {
-                    let request = Request::Revisions(keys.to_vec());
-                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(ReadReplies::joined)
-                }
-            };
-            if let Some(result) = self.end_of(attempt, deadline).await {
-                let bytes = result?;
-                return Ok(bytes.chunks_exact(8).map(|b| u64::from_be_bytes(b.try_into().expect("8 bytes"))).collect());
-            }
-        }
+        let here = |deadline| self.revisions_here(keys, deadline);
+        let bytes = self.at_leader(|| Request::Revisions(keys.to_vec()), here, Ok).await?;
+        Ok(bytes.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect())
     }
 
     /// Runs a server command on the leader, because its reply depends on the latest keys. `None` means that this member
     /// leads and has passed a barrier, so that the caller must run it here.
     pub async fn run_on_leader(&self, proto: Proto, db: u16, args: &[Bytes]) -> Result<Option<Bytes>, ExecError> {
-        let deadline = self.begin()?;
-        loop {
-            let attempt = match self.leader_elsewhere() {
-                None => self.barrier(deadline).await.unwrap_or(Attempt::Done(Ok(None))),
-                Some(leader) => {
-                    let request = Request::Server { proto, db, args: args.to_vec() };
-                    self.ask(leader, request.encode(), deadline, NO_GRACE).await.map(|answer| Some(answer.joined()))
-                }
-            };
-            if let Some(result) = self.end_of(attempt, deadline).await {
-                return result;
-            }
-        }
+        let here = |deadline| async move { self.barrier(deadline).await.unwrap_or(Attempt::Done(Ok(None))) };
+        self.at_leader(|| Request::Server { proto, db, args: args.to_vec() }, here, |reply| Ok(Some(reply))).await
     }
 
     pub(super) fn count(&self, moment: &Moment) {
@@ -369,7 +361,7 @@ impl Executor {
     }
 
     /// Passes a read barrier. Returns the result of the attempt if that fails, otherwise `None`.
-    pub(super) async fn barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
+    pub(in crate::shard) async fn barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
         match self.within(deadline, self.group.read_index()).await {
             Some(Ok(())) => None,
             Some(Err(ReadError::NotLeader { .. } | ReadError::NoQuorum)) | None => Some(Attempt::Again),

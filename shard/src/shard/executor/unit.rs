@@ -18,7 +18,7 @@ pub trait Permitted<'a>: ClientCommand<'a> {}
 /// A unit of the log (`quorate_keyspace::entry`). A client's command needs its permit to become part of a unit.
 #[derive(Clone, Debug)]
 pub struct Unit {
-    pub(super) bytes: Bytes,
+    pub(crate) bytes: Bytes,
     /// The client's id, if the log entry must contain it.
     client: Option<u64>,
     /// The unit is a blocking command.
@@ -62,7 +62,7 @@ impl Unit {
     }
 
     /// A blocking command that was already admitted.
-    pub(super) fn of_call<A: AsRef<[u8]>>(
+    pub(in crate::shard) fn of_call<A: AsRef<[u8]>>(
         id: CallId,
         proto: Proto,
         admission: &Admission<'_>,
@@ -73,7 +73,7 @@ impl Unit {
     }
 
     /// The same, for a call that has waited before.
-    pub(super) fn of_waiting_call(id: CallId, call: &[u8]) -> Self {
+    pub(in crate::shard) fn of_waiting_call(id: CallId, call: &[u8]) -> Self {
         let unit = encode_waiting_call_unit(id, call).expect("a call that this process has encoded");
         Self { is_call: true, ..Self::of_member(unit) }
     }

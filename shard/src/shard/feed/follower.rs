@@ -1,59 +1,28 @@
 //! Follows the feed of the leader while this member has no usable replica, and changes between the two sources.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Buf;
 use futures_util::future::join_all;
 use quorate_common::metrics::memory::Room;
 use quorate_keyspace::{Interests, View, level};
-use quorate_raft::{MemberId, Signal};
+use quorate_raft::MemberId;
 use tokio::time::{sleep, timeout};
 
-use super::feed_wire::{Poll, Request, code, decode_update};
-use super::peers::NO_TIMEOUT;
-use super::{ExecError, Executor, RETRY_PAUSE};
-use crate::engine::Position;
+use super::wire::{Poll, Request, code, decode_update};
+use super::{Follower, Position};
+use crate::shard::executor::{ExecError, Executor, NO_TIMEOUT, RETRY_PAUSE};
 
 /// A replica that lacks fewer entries is about to reach the feed. It always learns of commits later, so the feed waits for it.
-const NEARLY_LEVEL: u64 = 200;
+const NEARLY_CAUGHT_UP: u64 = 200;
 /// The feed waits at most this long.
-const LEVEL_TIMEOUT: Duration = Duration::from_millis(50);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(50);
 /// The timeout of requests that do not wait for entries.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a leader has not answered a poll, for example because it runs an earlier version.
 const FAILURE_PAUSE: Duration = Duration::from_millis(50);
-
-/// The state of the task that follows the feed.
-#[derive(Default)]
-pub(super) struct Fed {
-    /// The interests for which the leader has collected all effects after the feed's position.
-    confirmed: AtomicU32,
-    /// Signals that they have changed.
-    polled: Signal,
-    /// Signals that this member's listeners may have new interests.
-    interested: Signal,
-    /// The leader has answered a local read, and this member's replica may not be as far yet.
-    has_read_ahead: AtomicBool,
-    /// Signals that this has changed.
-    reads_changed: Signal,
-}
-
-impl Fed {
-    /// Call this before the leader answers a local read. Drop its answer if this member is no longer fed by then.
-    pub(super) fn read_ahead(&self) {
-        if !self.has_read_ahead.swap(true, SeqCst) {
-            self.reads_changed.notify();
-        }
-    }
-
-    /// Whether a local read on the replica could go back in time.
-    #[inline]
-    pub(super) fn has_read_ahead(&self) -> bool {
-        self.has_read_ahead.load(SeqCst)
-    }
-}
 
 enum Polled {
     Done,
@@ -62,6 +31,10 @@ enum Polled {
 }
 
 impl Executor {
+    fn follower(&self) -> &Follower {
+        &self.engine.feed.follower
+    }
+
     /// Runs until the shard closes.
     pub(crate) async fn follow_feed(&self) {
         let (engine, group) = (&self.engine, &self.group);
@@ -74,7 +47,7 @@ impl Executor {
                     () = self.catch_up_with_reads() => {}
                 }
                 self.leave_replica();
-                self.fed.reads_changed.notify();
+                self.follower().reads_changed.notify();
             }
             let from = engine.fed_up_to();
             let catch_up = || async {
@@ -87,29 +60,29 @@ impl Executor {
                 let applied = group.applied_index().unwrap_or(0);
                 group.keeps_replica().then(|| from.map_or(0, |from| from.index.saturating_sub(applied)))
             };
-            if lag().is_some_and(|lag| lag < NEARLY_LEVEL) {
-                let _ = timeout(LEVEL_TIMEOUT, catch_up()).await;
+            if lag().is_some_and(|lag| lag < NEARLY_CAUGHT_UP) {
+                let _ = timeout(CATCH_UP_TIMEOUT, catch_up()).await;
             }
             if self.return_to_replica() {
                 continue;
             }
-            // A replica that is level may begin after the feed's position.
-            let (is_level, interests) = (lag() == Some(0), self.drop_ended_interests());
+            // A replica that has caught up may begin after the feed's position.
+            let (is_caught_up, interests) = (lag() == Some(0), self.drop_ended_interests());
             let is_new = !self.confirmed().covers(interests);
-            let at = if is_level || is_new { Some(0) } else { engine.demanded() };
+            let at = if is_caught_up || is_new { Some(0) } else { engine.demanded() };
             let poll = async {
                 self.poll_leader(from, interests, at).await;
                 // Such polls are answered at once, and a leader's own without a wait for the network.
-                if engine.fed_up_to() == from && (is_level || group.is_leader()) {
+                if engine.fed_up_to() == from && (is_caught_up || group.is_leader()) {
                     sleep(RETRY_PAUSE).await;
                 }
             };
             tokio::select! {
                 biased;
                 () = poll => {}
-                () = catch_up(), if !is_level => {}
+                () = catch_up(), if !is_caught_up => {}
                 _ = engine.demand().find(|| engine.demanded()), if at.is_none() => {}
-                () = self.fed.interested.until(|| !interests.covers(engine.interests())) => {}
+                () = self.follower().interested.until(|| !interests.covers(engine.interests())) => {}
             }
         }
     }
@@ -117,7 +90,7 @@ impl Executor {
     /// Stops relying on this member's replica.
     pub(crate) fn leave_replica(&self) {
         if !self.engine.is_fed() {
-            self.fed.confirmed.store(self.engine.interests().bits(), SeqCst);
+            self.follower().confirmed.store(self.engine.interests().bits(), SeqCst);
             self.engine.leave_replica(self.group.member_id());
         }
     }
@@ -126,8 +99,8 @@ impl Executor {
     pub(crate) fn return_to_replica(&self) -> bool {
         let returns = self.group.keeps_replica() && self.engine.return_to_replica(|| self.group.applied_index());
         if returns {
-            self.fed.polled.notify();
-            self.fed.interested.notify();
+            self.follower().polled.notify();
+            self.follower().interested.notify();
         }
         returns
     }
@@ -135,33 +108,34 @@ impl Executor {
     /// Notes when the replica has all that the leader has shown to local reads. Never returns.
     async fn catch_up_with_reads(&self) {
         loop {
-            self.fed.reads_changed.until(|| self.fed.has_read_ahead()).await;
+            self.follower().reads_changed.until(|| self.engine.feed.has_read_ahead()).await;
             let Ok(revision) = self.latest_revision().await else {
                 sleep(FAILURE_PAUSE).await;
                 continue;
             };
             self.engine.progress().until(|| self.engine.applied() >= revision).await;
-            self.fed.has_read_ahead.store(self.engine.is_fed(), SeqCst);
-            self.fed.reads_changed.notify();
+            self.follower().has_read_ahead.store(self.engine.is_fed(), SeqCst);
+            self.follower().reads_changed.notify();
         }
     }
 
     /// Waits for [`Executor::catch_up_with_reads`].
-    pub(super) async fn until_reads_are_level(&self) -> Result<(), ExecError> {
-        let level = self.fed.reads_changed.until(|| !self.fed.has_read_ahead() || self.engine.is_fed());
-        self.within(self.begin()?, level).await.ok_or_else(|| self.too_late())
+    pub(in crate::shard) async fn until_reads_have_caught_up(&self) -> Result<(), ExecError> {
+        let caught_up =
+            self.follower().reads_changed.until(|| !self.engine.feed.has_read_ahead() || self.engine.is_fed());
+        self.within(self.begin()?, caught_up).await.ok_or_else(|| self.too_late())
     }
 
     /// Returns the present interests. Meanwhile none counts as confirmed, so that a new listener cannot rely on one that ends.
     fn drop_ended_interests(&self) -> Interests {
-        let (before, interests) = (self.fed.confirmed.swap(0, SeqCst), self.engine.interests());
-        self.fed.confirmed.fetch_or(before & interests.bits(), SeqCst);
-        self.fed.polled.notify();
+        let (before, interests) = (self.follower().confirmed.swap(0, SeqCst), self.engine.interests());
+        self.follower().confirmed.fetch_or(before & interests.bits(), SeqCst);
+        self.follower().polled.notify();
         interests
     }
 
     fn confirmed(&self) -> Interests {
-        Interests::from_bits(self.fed.confirmed.load(SeqCst))
+        Interests::from_bits(self.follower().confirmed.load(SeqCst))
     }
 
     /// Call this after a client has begun to listen. Returns once it will miss no effect.
@@ -169,7 +143,7 @@ impl Executor {
         if !self.group.is_dependent() && !self.engine.is_fed() {
             return;
         }
-        let (fed, interests) = (&self.fed, self.engine.interests());
+        let (fed, interests) = (self.follower(), self.engine.interests());
         let is_served = || !self.engine.is_fed() || self.confirmed().covers(interests);
         fed.interested.notify();
         // Boxed, to keep the future of every session small.
@@ -241,9 +215,9 @@ impl Executor {
         };
         engine.update(from, update);
         // A client may have given up waiting meanwhile.
-        let _ = self.fed.confirmed.compare_exchange(confirmed.bits(), interests.bits(), SeqCst, SeqCst);
-        self.fed.polled.notify();
-        self.eviction.note_round();
+        let _ = self.follower().confirmed.compare_exchange(confirmed.bits(), interests.bits(), SeqCst, SeqCst);
+        self.follower().polled.notify();
+        self.note_eviction_round();
         Polled::Done
     }
 
@@ -254,7 +228,7 @@ impl Executor {
         let mut announced: BTreeMap<MemberId, (u128, Option<Interests>)> = BTreeMap::new();
         let mut connections = group.connection_changes();
         loop {
-            let (interested, leadership) = (self.fed.interested.next(), group.leadership().next());
+            let (interested, leadership) = (self.follower().interested.next(), group.leadership().next());
             let interests = match (group.is_dependent(), engine.is_fed()) {
                 (true, _) => engine.interests(),
                 (false, true) => engine.interests().and(Interests::ALL_OWNERS),

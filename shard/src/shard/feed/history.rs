@@ -93,12 +93,13 @@ impl History {
         });
     }
 
-    /// Drops old records of a group that has become idle.
-    pub(crate) fn expire(&mut self) {
+    /// Drops old records of a group that has become idle. Returns whether some are left.
+    pub(crate) fn expire(&mut self) -> bool {
         self.trim_at(Instant::now());
         if self.records.is_empty() {
             self.records = VecDeque::new();
         }
+        !self.records.is_empty()
     }
 
     fn trim(&mut self, goes: impl Fn(&Self, &Record) -> bool) {

@@ -3,12 +3,10 @@
 //! A poll waits until an effect is urgent, or its sender needs a revision. Otherwise it is answered a while after the next entry, so
 //! plain writes cause no messages of their own, and an idle group none at all.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_common::metrics::memory::Room;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{Interests, View, level};
@@ -17,28 +15,15 @@ use quorate_raft::{MemberId, Pieces};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::Executor;
-use super::feed_wire::{Poll, Request, code, encode_update};
-use crate::engine::{KEPT_FOR, Summary, Update, is_urgent, share_of};
+use super::history::KEPT_FOR;
+use super::wire::{Poll, Request, code, encode_update};
+use super::{Listener, Listeners, Summary, Update, is_urgent, share_of};
+use crate::shard::executor::Executor;
 
 /// How long effects that are not urgent wait.
 const DELAY: Duration = Duration::from_secs(1);
 /// How often the room is checked while there are writes, or while clients wait for memory, which can become free without an entry.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
-
-/// The members for which this one collects effects. Each may have said so with a poll, and without.
-#[derive(Default)]
-pub(super) struct Listeners(Mutex<BTreeMap<(MemberId, bool), Listener>>);
-
-struct Listener {
-    /// The run of its process.
-    run: Option<u128>,
-    /// When it was last known to need the effects.
-    seen: Instant,
-    interests: Interests,
-    /// Dropping this ends its poll.
-    poll: oneshot::Sender<()>,
-}
 
 fn answer_request(executor: Option<Arc<Executor>>, from: MemberId, body: Bytes) -> impl Future<Output = Pieces> {
     // Not in the future, because the requests of a member must take effect in their order.
@@ -62,7 +47,7 @@ fn answer(code: u8) -> Bytes {
 }
 
 impl Executor {
-    pub(super) fn serve_feeds(self: &Arc<Self>) {
+    pub(in crate::shard) fn serve_feeds(self: &Arc<Self>) {
         let executor = Arc::downgrade(self);
         let service = service_fn(move |from, body| answer_request(executor.upgrade(), from, body));
         self.node.serve(self.group.service(FEEDS), service);
@@ -70,9 +55,9 @@ impl Executor {
 
     /// Registers the interests in a request. The result ends when the same member polls again.
     pub(super) fn accept(&self, from: MemberId, request: Request) -> oneshot::Receiver<()> {
-        let (mut listeners, (poll, ended)) = (self.listeners.0.lock(), oneshot::channel());
+        let (mut listeners, (poll, ended)) = (self.engine.feed.listeners.lock(), oneshot::channel());
         let (key, interests) = ((from, request.poll.is_some()), request.interests);
-        listeners.insert(key, Listener { run: self.group.connected_run(from), seen: Instant::now(), interests, poll });
+        listeners.insert(key, Listener { run: self.group.connected_run(from), gone_since: None, interests, poll });
         listeners.retain(|_, listener| listener.interests != Interests::NONE);
         self.collect_for(&listeners);
         ended
@@ -80,11 +65,11 @@ impl Executor {
 
     /// Call this when this member's replica opens, or it is no longer fed.
     pub(crate) fn update_collection(&self) {
-        self.collect_for(&self.listeners.0.lock());
+        self.collect_for(&self.engine.feed.listeners.lock());
     }
 
     /// Any member can lose its replica of a tenant, so their replicas always collect. A replica that replays its log does not.
-    fn collect_for(&self, listeners: &BTreeMap<(MemberId, bool), Listener>) {
+    fn collect_for(&self, listeners: &Listeners) {
         let own =
             if self.group.is_dependent() || self.engine.is_fed() { Interests::ALL_OWNERS } else { Interests::NONE };
         let all = listeners.values().fold(own, |all, listener| all.and(listener.interests));
@@ -94,21 +79,24 @@ impl Executor {
     /// Whether a member is connected, and has said that it may be fed.
     pub(crate) fn feeds(&self, member: MemberId) -> bool {
         let run = self.group.connected_run(member);
-        run.is_some() && self.listeners.0.lock().iter().any(|((id, _), listener)| *id == member && listener.run == run)
+        run.is_some()
+            && self.engine.feed.listeners.lock().iter().any(|((id, _), listener)| *id == member && listener.run == run)
     }
 
-    /// Drops old records, and the interests of processes that have gone.
-    pub(super) fn tidy_feeds(&self) {
-        let mut listeners = self.listeners.0.lock();
-        listeners.retain(|(id, polls), Listener { run, seen, poll, .. }| {
+    /// Drops old records, and the interests of processes that have gone. Returns whether a later call will drop more.
+    pub(in crate::shard) fn tidy_feeds(&self) -> bool {
+        let mut listeners = self.engine.feed.listeners.lock();
+        listeners.retain(|(id, polls), Listener { run, gone_since, poll, .. }| {
             let is_connected = || run.is_some() && *run == self.group.connected_run(*id);
             if !poll.is_closed() || !polls && is_connected() {
-                *seen = Instant::now();
+                *gone_since = None;
+                return true;
             }
-            seen.elapsed() < KEPT_FOR
+            gone_since.get_or_insert_with(Instant::now).elapsed() < KEPT_FOR
         });
         self.collect_for(&listeners);
-        self.engine.history(|| None).expire();
+        let has_records = self.engine.history(|| None).expire();
+        has_records || listeners.values().any(|listener| listener.gone_since.is_some())
     }
 
     pub(super) async fn answer_poll(&self, from: MemberId, poll: Poll, mut replaced: oneshot::Receiver<()>) -> Bytes {

@@ -1,62 +1,16 @@
-//! Where this member's clients get the effects of entries: from its replica, or from the *feed* of another member's replica.
-//!
-//! A member is *fed* while it has no replica, or one that loads or is about to go. It then keeps an outline of the state, and its
-//! replica reports nothing. Invariant: listeners get each entry's effects once and in order, unless a restart announces a gap. So
-//! the source changes only at a position that both sources have, and only under the lock that each report holds.
+//! The engine's part in feeds: it records the effects of entries, and changes between its replica and a feed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Release, Ordering::SeqCst};
+use std::sync::atomic::{AtomicUsize, Ordering::Release, Ordering::SeqCst};
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
-use quorate_common::metrics::memory::Room;
+use parking_lot::MutexGuard;
 use quorate_keyspace::level::KEPT_OUTCOMES;
-use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{CallOwner, Effect, Interests, View};
 use quorate_raft::{MemberId, Signal};
 
-use super::history::{History, Position};
-use super::{Engine, lacks_data};
-
-/// What a feed says about the state, besides the effects.
-#[derive(Clone)]
-pub(crate) struct Summary {
-    pub(crate) outline: View,
-    /// This member's epoch.
-    pub(crate) owner: Option<CallOwner>,
-    /// The id of this member's last report of its subscribers.
-    pub(crate) subscriber_report: u64,
-    pub(crate) room: Room,
-}
-
-/// What has happened after a position.
-pub(crate) struct Update {
-    pub(crate) to: Position,
-    pub(crate) summary: Summary,
-    /// The effects for this member, each with the revision after their entry.
-    pub(crate) entries: Vec<(u64, Vec<Effect>)>,
-    /// The effects lack changed keys that this member has asked for.
-    pub(crate) lacks_changes: bool,
-    /// After a gap: this member's calls.
-    pub(crate) restart: Option<CallReport>,
-}
-
-/// The engine's part in feeds.
-#[derive(Default)]
-pub(crate) struct Feed {
-    /// While this member is fed: how far its listeners have got. `None` before the first update.
-    position: Mutex<Option<Position>>,
-    is_fed: AtomicBool,
-    summary: RwLock<Option<Summary>>,
-    /// Lock it after the position.
-    pub(super) history: Mutex<History>,
-    /// The effects that the replica collects for its history.
-    collected: AtomicU32,
-    /// Signals a record that a fed member may want at once.
-    urgent: Signal,
-    /// The highest revision that a client has waited for.
-    demanded: AtomicU64,
-    demand: Signal,
-}
+use super::history::History;
+use super::{Position, Summary, Update, is_urgent, share_of};
+use crate::shard::engine::{Engine, lacks_data};
 
 impl Engine {
     /// Whether this member's clients rely on a feed. Then they must not read this member's keys.
@@ -103,7 +57,7 @@ impl Engine {
 
     /// What the replica collects for other members. A history has messages and events even if nobody has asked for them: a
     /// replica that has just started does not know the subscribers yet, and a feed would not notice the gap.
-    pub(super) fn collected(&self) -> Interests {
+    pub(in crate::shard) fn collected(&self) -> Interests {
         let asked = Interests::from_bits(self.feed.collected.load(SeqCst));
         let hub = self.hub.get().filter(|_| asked.meets(Interests::ALL_OWNERS));
         hub.map_or(asked, |hub| asked.and(hub.possible_subscriptions()))
@@ -172,8 +126,8 @@ impl Engine {
         let last = history.last;
         match *position {
             Some(from) => {
-                let is_level = last.index >= from.index && last.revision >= self.known(View::revision);
-                let Some(records) = history.after(from.index).filter(|_| is_level) else { return false };
+                let is_caught_up = last.index >= from.index && last.revision >= self.known(View::revision);
+                let Some(records) = history.after(from.index).filter(|_| is_caught_up) else { return false };
                 let lacks_changes = !history.has_changes_after(from.index);
                 drop(history);
                 let owner = self.calls.owner().unwrap_or_default();
@@ -258,7 +212,13 @@ impl Engine {
     }
 
     /// Records an entry's effects. Unless this member is fed, the caller then hands them to its listeners.
-    pub(super) fn record(&self, at: Position, collected: Interests, effects: &[Effect], redefines: bool) -> Source<'_> {
+    pub(in crate::shard) fn record(
+        &self,
+        at: Position,
+        collected: Interests,
+        effects: &[Effect],
+        redefines: bool,
+    ) -> Source<'_> {
         let position = self.feed.position.lock();
         let mut history = self.feed.history.lock();
         history.add(at, collected, effects, redefines);
@@ -270,7 +230,7 @@ impl Engine {
     }
 
     /// Begins the history anew, after the replica's state was replaced.
-    pub(super) fn restart_history(&self, at: Position) -> Source<'_> {
+    pub(in crate::shard) fn restart_history(&self, at: Position) -> Source<'_> {
         let position = self.feed.position.lock();
         self.feed.history.lock().restart(at);
         self.feed.urgent.notify();
@@ -286,39 +246,4 @@ impl Engine {
 }
 
 /// While this exists, the source of effects does not change.
-pub(super) type Source<'a> = MutexGuard<'a, Option<Position>>;
-
-/// Whether a client may wait for an effect. It gets the reply to a write from the leader.
-pub(crate) fn is_urgent(effect: &Effect) -> bool {
-    match effect {
-        Effect::Owner(_) | Effect::Reply { .. } => false,
-        Effect::Script(calls) => !calls.shown.is_empty(),
-        _ => true,
-    }
-}
-
-/// The effects that a member would have collected for itself.
-pub(crate) fn share_of(effects: &[Effect], member: u128, wanted: Interests) -> Vec<Effect> {
-    let mut is_own = false;
-    let share = |effect: &Effect| match effect {
-        Effect::Owner(owner) => {
-            is_own = *owner == member;
-            None
-        }
-        Effect::Changed { db, key, by } => wanted.meets(Interests::CHANGES).then(|| Effect::Changed {
-            db: *db,
-            key: key.clone(),
-            by: by.filter(|_| is_own),
-        }),
-        Effect::Script(calls) if !is_own => (wanted.meets(Interests::SCRIPT_CALLS) && !calls.shown.is_empty())
-            .then(|| Effect::Script(Box::new(calls.only_shown()))),
-        Effect::Read { .. } => (is_own && wanted.meets(Interests::CHANGES)).then(|| effect.clone()),
-        Effect::DatabaseChanged { .. } => wanted.meets(Interests::CHANGES).then(|| effect.clone()),
-        Effect::Event { event, .. } => wanted.meets(Interests::events(event.class)).then(|| effect.clone()),
-        Effect::Message { .. } => wanted.meets(Interests::MESSAGES).then(|| effect.clone()),
-        Effect::Call { .. } | Effect::Reply { .. } | Effect::Epoch(_) | Effect::Script(_) => {
-            is_own.then(|| effect.clone())
-        }
-    };
-    effects.iter().filter_map(share).collect()
-}
+pub(in crate::shard) type Source<'a> = MutexGuard<'a, Option<Position>>;

@@ -11,7 +11,7 @@ use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{CallOwner, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls, View};
 use quorate_raft::services::{FEEDS, PeerRequest};
 
-use crate::engine::{Position, Summary, Update};
+use super::{Position, Summary, Update};
 
 /// More than there are names of commands and events.
 const NAMES: usize = 4096;
@@ -46,11 +46,11 @@ pub(super) struct Poll {
 /// The codes of an answer.
 pub(super) mod code {
     /// An update follows, if one was asked for.
-    pub(in crate::executor) const DONE: u8 = 0;
+    pub(in crate::shard::feed) const DONE: u8 = 0;
     /// Ask the leader, or later.
-    pub(in crate::executor) const NOT_NOW: u8 = 1;
+    pub(in crate::shard::feed) const NOT_NOW: u8 = 1;
     /// The replica lacks effects after the position.
-    pub(in crate::executor) const GAP: u8 = 2;
+    pub(in crate::shard::feed) const GAP: u8 = 2;
 }
 
 fn put_numbers<const N: usize>(out: &mut BytesMut, numbers: [u64; N]) {

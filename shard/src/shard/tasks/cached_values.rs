@@ -13,7 +13,7 @@ use quorate_common::hub::Hub;
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::executor::Executor;
+use crate::shard::executor::Executor;
 
 /// Number of confirmations per limit.
 const PROOFS: u32 = 10;
@@ -30,9 +30,11 @@ pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, sett
     // All changes that were acknowledged before are invalidated.
     let mut proven = Instant::now();
     loop {
+        // Clients cache nothing that is older than their tracking.
+        proven = proven.max(hub.listeners_changed().find(|| hub.tracking_since()).await);
         let began = Instant::now();
         let left = (proven + limit).saturating_duration_since(began);
-        if !hub.has_caches() || timeout(left, catch_up(&executor)).await.is_ok() {
+        if timeout(left, catch_up(&executor)).await.is_ok() {
             proven = began;
         } else {
             // Values that clients cache from now on are current, because they come from the leader.

@@ -11,7 +11,7 @@ use quorate_keyspace::level::STATED_PROMISES;
 use quorate_keyspace::reply::Proto;
 use tokio::time::sleep;
 
-use crate::executor::Executor;
+use crate::shard::executor::Executor;
 
 /// The pause after the leader has not answered.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);

@@ -14,7 +14,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn warn_if_not_contacted(group: Group, peer: String) {
     loop {
         tokio::time::sleep(CALL_TIMEOUT).await;
-        if !group.members().is_empty() || group.is_dependent() {
+        if !group.members().is_empty() {
             return;
         }
         tracing::warn!(
@@ -45,7 +45,11 @@ fn describe(event: &Event) -> Option<String> {
 }
 
 /// Logs one line for each event that matters to an operator.
-pub(super) async fn log_events(mut events: Events, metrics: Arc<Metrics>, env: Arc<dyn Env>) {
+pub(super) fn log_events(group: &Group, metrics: Arc<Metrics>, env: Arc<dyn Env>) -> impl Future<Output = ()> + use<> {
+    log_each(group.events(), group.is_dependent(), metrics, env)
+}
+
+async fn log_each(mut events: Events, is_dependent: bool, metrics: Arc<Metrics>, env: Arc<dyn Env>) {
     while let Some(event) = events.next().await {
         if let Some(text) = describe(&event) {
             metrics.history.record(env.wall_ms(), text);
@@ -65,8 +69,8 @@ pub(super) async fn log_events(mut events: Events, metrics: Arc<Metrics>, env: A
                 metrics.checkpoint_writes.set(writes);
                 tracing::info!(index, "checkpoint");
             }
-            // The tenant was deleted, or `default` reports the removal.
-            Event::Removed if metrics.is_of_tenant() => {}
+            // The shard was deleted, or the meta group reports the removal.
+            Event::Removed if is_dependent => {}
             Event::Removed => tracing::warn!(
                 "this member was removed from its group and receives no more data: stop it. To join again, start it \
                  with an empty data directory and --join"

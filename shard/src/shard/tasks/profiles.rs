@@ -7,15 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_raft::{BoxFuture, Group, MemberId, Pieces, Service};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use crate::executor::Executor;
-use crate::process::ProcessCx;
+use crate::shard::executor::Executor;
+use crate::shard::roster::Roster;
 
 /// The number of this service between peers.
 const SERVICE: u8 = quorate_raft::services::PROFILES;
 /// Timeout for a member to confirm a profile. The next round sends it again.
 const TIMEOUT: Duration = Duration::from_millis(250);
+/// The pause before that round, and between two checks of a member that should lead.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a preferred member must be healthy before it gets the leadership. Doubles with each transfer, so that a member
 /// that fails again and again gets it less and less often.
 const PROBATION: Duration = Duration::from_secs(5);
@@ -26,12 +28,12 @@ const CALM: Duration = Duration::from_secs(30 * 60);
 /// A member that lacks more entries does not get the leadership.
 const LAG: u64 = 1000;
 
-struct Receiver(Arc<ProcessCx>, Group);
+struct Receiver(Arc<Roster>, Group);
 
 impl Service for Receiver {
     fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         match serde_json::from_slice(&body) {
-            Ok(profile) => self.0.roster.receive(&self.1, from, profile),
+            Ok(profile) => self.0.receive(&self.1, from, profile),
             Err(error) => tracing::warn!(from, %error, "ignored the profile of another member"),
         }
         Box::pin(std::future::ready(Vec::new()))
@@ -39,14 +41,14 @@ impl Service for Receiver {
 }
 
 /// Sends this member's profile to each member whose process does not have it yet.
-pub(super) async fn exchange(process: Arc<ProcessCx>, executor: Arc<Executor>) {
+pub(super) async fn exchange(roster: Arc<Roster>, executor: Arc<Executor>) {
     let (node, group) = (executor.node(), executor.group());
-    node.serve(group.service(SERVICE), Arc::new(Receiver(process.clone(), group.clone())));
+    node.serve(group.service(SERVICE), Arc::new(Receiver(roster.clone(), group.clone())));
     let mut confirmed = BTreeMap::new();
     loop {
-        let changed = process.roster.next_change(group);
+        let changed = roster.next_change(group);
         let status = group.status().await;
-        let own = process.roster.own(group, &status);
+        let own = roster.own(group, &status);
         let runs = group.members().into_iter().filter_map(|(id, ..)| Some((id, group.connected_run(id)?)));
         let runs: Vec<(MemberId, u128)> = runs.filter(|(id, _)| *id != status.id).collect();
         confirmed.retain(|run, profile| runs.contains(run) && *profile == own);
@@ -56,39 +58,44 @@ pub(super) async fn exchange(process: Arc<ProcessCx>, executor: Arc<Executor>) {
         });
         let answers = join_all(calls.collect::<Vec<_>>()).await;
         confirmed.extend(answers.into_iter().flatten().map(|run| (run, own.clone())));
-        changed.await;
+        if confirmed.len() == runs.len() {
+            changed.await;
+        } else {
+            let _ = timeout(RETRY_PAUSE, changed).await;
+        }
     }
 }
 
 /// While this member leads, hands leadership to a healthy member with a higher priority.
-pub(super) async fn follow_priority(process: Arc<ProcessCx>, executor: Arc<Executor>) {
-    let (roster, group) = (&process.roster, executor.group());
+pub(super) async fn follow_priority(roster: Arc<Roster>, executor: Arc<Executor>) {
+    let group = executor.group();
     let (mut preferred, mut transfers, mut last_transfer) = (None, 0, Instant::now());
     loop {
         if !group.is_leader() {
             preferred = None;
             group.leadership().until(|| group.is_leader()).await;
         }
-        roster.next_change(group).await;
+        let changed = roster.next_change(group);
         let status = group.status().await;
         let own = roster.own(group, &status).priority;
-        let better = roster
-            .successor(&executor, &status)
-            .filter(|member| member.profile.priority > own && member.status.lag.is_some_and(|lag| lag <= LAG));
-        let Some(id) = better.map(|member| member.status.id) else {
+        let Some(better) = roster.successor(&executor, &status).filter(|member| member.profile.priority > own) else {
             preferred = None;
+            changed.await;
             continue;
         };
+        let (id, has_caught_up) = (better.status.id, better.status.lag.is_some_and(|lag| lag <= LAG));
+        preferred = preferred.filter(|_| has_caught_up);
         let (_, since) = *preferred.insert(preferred.filter(|(known, _)| *known == id).unwrap_or((id, Instant::now())));
         if last_transfer.elapsed() >= CALM {
             transfers = 0;
         }
-        if since.elapsed() >= PROBATION * ((1 << transfers) - u32::from(own == 0)) {
+        if has_caught_up && since.elapsed() >= PROBATION * ((1 << transfers) - u32::from(own == 0)) {
             match group.transfer(Some(id)).await {
                 Ok(to) => tracing::info!(to, "leadership transferred to a member with a higher priority"),
                 Err(error) => tracing::info!(%error, "cannot transfer leadership to a member with a higher priority"),
             }
             (preferred, transfers, last_transfer) = (None, DOUBLINGS.min(transfers + 1), Instant::now());
         }
+        let _ = timeout(RETRY_PAUSE, changed).await;
     }
 }

@@ -9,8 +9,8 @@ use quorate_raft::Pieces;
 use quorate_raft::services::{KEY_USES, service_fn};
 use tokio::time::sleep;
 
-use crate::engine::Engine;
-use crate::executor::Executor;
+use crate::shard::engine::Engine;
+use crate::shard::executor::Executor;
 
 /// Reads are collected for this long, and a member that does not take them within it misses them.
 const BATCH_TIME: Duration = Duration::from_millis(100);

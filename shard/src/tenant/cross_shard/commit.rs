@@ -14,14 +14,14 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
 use super::plan::Part;
-use crate::executor::{ExecError, Executor, Refusal, Unit};
+use crate::shard::executor::{ExecError, Executor, Refusal};
 
 /// Parts that run together or not at all.
 pub(super) struct Transaction<'a> {
     /// In ascending order of their groups. The first is the coordinator.
     pub(super) parts: &'a [Part],
-    pub(super) gathers: bool,
-    /// See [`Unit::sent_by`].
+    pub(super) reads_remotely: bool,
+    /// See [`Unit::sent_by`](crate::shard::executor::Unit::sent_by).
     pub(super) client: Option<u64>,
 }
 
@@ -40,24 +40,8 @@ pub(crate) struct Locked {
     pub(crate) shards: Vec<(Arc<Executor>, u64)>,
     now_ms: u64,
     values: Vec<Bytes>,
-    gathers: bool,
+    reads_remotely: bool,
     client: Option<u64>,
-}
-
-impl Executor {
-    /// Takes a step, exactly once.
-    pub async fn step(&self, step: &Step<'_>) -> Result<StepReply, ExecError> {
-        self.step_of(None, step).await
-    }
-
-    async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
-        // A transaction that waits for longer would lose the locks that it has.
-        let is_later_lock =
-            matches!(step, Step::Lock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id());
-        let patience = if is_later_lock { self.longest_wait() } else { self.write_timeout() };
-        let reply = self.write_with_patience(Unit::of_member(step.encode()).sent_by(client), patience).await?;
-        Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
-    }
 }
 
 impl Transaction<'_> {
@@ -92,13 +76,14 @@ impl Transaction<'_> {
     }
 
     async fn try_to_lock(&self) -> Result<Result<Locked, Bytes>, ExecError> {
-        let (first, gathers, client) = (&self.parts[0], self.gathers, self.client);
-        let id = u128::from(first.shard.engine.random()) << 64 | u128::from(first.shard.engine.random());
-        let mut locked = Locked { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), gathers, client };
+        let (first, reads_remotely, client) = (&self.parts[0], self.reads_remotely, self.client);
+        let id = u128::from(first.shard.engine().random()) << 64 | u128::from(first.shard.engine().random());
+        let mut locked = Locked { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), reads_remotely, client };
         let (mut covered, mut bytes) = (0, 0);
         for part in self.parts {
-            let lock = Lock { coordinator: first.id(), slots: part.slots.clone(), gathers, part: &part.unit };
-            let wanted = part.keys.iter().filter(|_| gathers && part.id() != first.id());
+            let lock =
+                Lock { coordinator: first.id(), slots: part.slots.clone(), gathers: reads_remotely, part: &part.unit };
+            let wanted = part.keys.iter().filter(|_| reads_remotely && part.id() != first.id());
             let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();
             locked.shards.push((part.shard.clone(), 0));
             let (clocks, buckets, values) =
@@ -135,7 +120,7 @@ impl Locked {
         let (shards, id) = (std::mem::take(&mut self.shards), self.id);
         let (coordinator, others) = (&shards[0].0, &shards[1..]);
         let decision = Decision {
-            participants: others.iter().map(|(shard, _)| shard.group.id()).collect(),
+            participants: others.iter().map(|(shard, _)| shard.group().id()).collect(),
             revision: shards.iter().map(|(_, revision)| *revision).max().unwrap_or(0),
             now_ms: self.now_ms,
             changes: Bytes::new(),
@@ -163,7 +148,7 @@ impl Locked {
             Ok(StepReply::Committed(_, reply)) => Ok(reply),
             Ok(StepReply::Refused(_)) => Err(ExecError::unknown("it has failed in one of its shards")),
             // Its keys stay locked until it has the changes.
-            _ if self.gathers => Ok(Bytes::new()),
+            _ if self.reads_remotely => Ok(Bytes::new()),
             _ => Err(ExecError::unknown("the reply of one of its shards was lost")),
         };
         [Ok(reply)].into_iter().chain(outcomes.into_iter().map(reply_of)).collect::<Result<_, _>>().map(Some)

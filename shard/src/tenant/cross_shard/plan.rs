@@ -1,7 +1,7 @@
 //! Divides commands into a part for each shard, and joins the replies of the parts.
 //!
-//! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan
-//! *gathers*: the first shard runs all commands, on copies of the other shards' values.
+//! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan has
+//! *remote reads*: the first shard runs all commands, on copies of the other shards' values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use quorate_keyspace::spec::{Handler, Join, Sharding};
 use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of, slot_of};
 use quorate_raft::GroupId;
 
-use super::Across;
-use crate::executor::{Executor, Permitted, Routes};
+use super::CrossShardRequest;
+use crate::shard::executor::{Executor, Permitted};
+use crate::tenant::router::Routes;
 
-const CANNOT_GATHER: CmdError = CmdError::fixed(
+const CANNOT_READ_REMOTELY: CmdError = CmdError::fixed(
     "CROSSSLOT A transaction cannot have both a command that combines keys of several shards and one that uses keys without \
      naming them; nothing was done. Send them separately, or give the keys one hash tag",
 );
@@ -38,7 +39,7 @@ pub(super) struct Part {
 
 impl Part {
     pub(super) fn id(&self) -> GroupId {
-        self.shard.group.id()
+        self.shard.group().id()
     }
 }
 
@@ -55,7 +56,7 @@ struct Draft<'a> {
 pub(super) struct Plan {
     /// In the order of their groups.
     pub(super) parts: Vec<Part>,
-    pub(super) gathers: bool,
+    pub(super) reads_remotely: bool,
     /// A command reads or changes whole databases, and whether that is all that the request does.
     pub(super) is_whole: bool,
     is_one_command: bool,
@@ -66,7 +67,7 @@ pub(super) struct Plan {
     proto: Proto,
 }
 
-/// The parts that run a unit on every group with the definitions.
+/// The parts that run a unit on every group with the metadata.
 pub(super) fn everywhere(routes: &Routes, unit: &Bytes) -> Vec<Part> {
     let part = |shard: &Arc<Executor>| Part {
         shard: shard.clone(),
@@ -75,24 +76,27 @@ pub(super) fn everywhere(routes: &Routes, unit: &Bytes) -> Vec<Part> {
         buckets: 0,
         keys: Vec::new(),
     };
-    routes.defined().into_iter().map(part).collect()
+    routes.with_metadata().into_iter().map(part).collect()
 }
 
 impl Plan {
-    pub(super) fn of<'a, P: Permitted<'a>>(routes: &Routes, request: &Across<'a, P>) -> Result<Self, CmdError> {
+    pub(super) fn of<'a, P: Permitted<'a>>(
+        routes: &Routes,
+        request: &CrossShardRequest<'a, P>,
+    ) -> Result<Self, CmdError> {
         // A move may change the routes meanwhile.
         let shards = routes.shards();
         let owner = |slot: u16| {
             let owns = |(_, buckets): &&(_, u128)| buckets & bucket_of(slot) != 0;
-            shards.iter().find(owns).map_or(0, |(shard, _)| shard.group.id())
+            shards.iter().find(owns).map_or(0, |(shard, _)| shard.group().id())
         };
         let (proto, is_one_command) =
             (request.head.proto, request.commands.len() == 1 && request.head.watches.is_empty());
         let (parts, joins) = Default::default();
         let mut plan =
-            Self { parts, gathers: false, is_whole: false, is_one_command, looks_around: false, joins, proto };
+            Self { parts, reads_remotely: false, is_whole: false, is_one_command, looks_around: false, joins, proto };
         let (mut drafts, mut whole) = (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::new());
-        let mut cannot_gather = false;
+        let mut cannot_read_remotely = false;
         for watch in request.head.watches {
             let draft = drafts.entry(owner(slot_of(&watch.key))).or_default();
             draft.slots.insert(slot_of(&watch.key));
@@ -112,7 +116,7 @@ impl Plan {
                 groups.insert(group);
             }
             plan.looks_around |= matches!(reach, Reach::Around(_)) || matches!(command.handler, Handler::Script(_));
-            cannot_gather |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
+            cannot_read_remotely |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
             plan.is_whole |= matches!(reach, Reach::Database | Reach::Everything);
             let (mut join, mut owners) = (Join::First, Vec::new());
             match reach {
@@ -121,11 +125,12 @@ impl Plan {
                     drafts.entry(owner(slot)).or_default().slots.insert(slot);
                     groups.insert(owner(slot));
                 }
-                Reach::Everything => groups
-                    .extend(shards.iter().map(|(shard, _)| shard).chain([&routes.home()]).map(|one| one.group.id())),
+                Reach::Everything => groups.extend(
+                    shards.iter().map(|(shard, _)| shard).chain([&routes.primary()]).map(|one| one.group().id()),
+                ),
                 Reach::Database => {
                     let covered = shards.iter().filter(|(_, buckets)| buckets & request.buckets != 0);
-                    groups.extend(covered.map(|(shard, _)| shard.group.id()));
+                    groups.extend(covered.map(|(shard, _)| shard.group().id()));
                 }
                 Reach::Nothing | Reach::Slot(_) | Reach::Slots => {}
             }
@@ -135,11 +140,11 @@ impl Plan {
                 Sharding::Split(width, how) if groups.len() > 1 => split = Some((width, how)),
                 _ => {}
             }
-            plan.gathers |= reach == Reach::Slots && groups.len() > 1 && split.is_none();
+            plan.reads_remotely |= reach == Reach::Slots && groups.len() > 1 && split.is_none();
             if groups.is_empty() {
-                // Any part can run it. The home of a member's buckets has none.
+                // Any part can run it. The primary group of several shards has no buckets.
                 let any = drafts.keys().next().copied().filter(|_| reach == Reach::Nothing);
-                groups.insert(any.unwrap_or_else(|| routes.home().group.id()));
+                groups.insert(any.unwrap_or_else(|| routes.primary().group().id()));
             }
             match split {
                 // With an odd number of arguments, MSET fails.
@@ -171,14 +176,14 @@ impl Plan {
             plan.joins.push((groups.into_iter().collect(), join, owners));
             whole.push((*db, args));
         }
-        if plan.gathers && cannot_gather {
-            return Err(CANNOT_GATHER);
+        if plan.reads_remotely && cannot_read_remotely {
+            return Err(CANNOT_READ_REMOTELY);
         }
         if plan.is_whole && !is_one_command {
-            shards.iter().for_each(|(shard, _)| _ = drafts.entry(shard.group.id()).or_default());
+            shards.iter().for_each(|(shard, _)| _ = drafts.entry(shard.group().id()).or_default());
         }
         for (group, mut draft) in drafts {
-            if plan.gathers {
+            if plan.reads_remotely {
                 draft.commands = std::mem::take(&mut whole);
             }
             let head = UnitHead { kind: UnitKind::Transaction, proto, watches: &draft.watches };
@@ -187,7 +192,7 @@ impl Plan {
                 &request.admission,
                 draft.commands.iter().map(|(db, args)| (*db, &args[..])),
             );
-            let planned = shards.iter().find(|(shard, _)| plan.is_whole && shard.group.id() == group);
+            let planned = shards.iter().find(|(shard, _)| plan.is_whole && shard.group().id() == group);
             let buckets =
                 draft.slots.iter().fold(planned.map_or(0, |(_, all)| *all), |all, slot| all | bucket_of(*slot));
             let slots = (!plan.is_whole).then(|| draft.slots.into_iter().collect());
@@ -204,12 +209,12 @@ impl Plan {
 
     /// Whether the parts can run without locks, if they only read.
     pub(super) fn may_read(&self) -> bool {
-        !self.gathers && !self.looks_around && (!self.is_whole || self.is_one_command)
+        !self.reads_remotely && !self.looks_around && (!self.is_whole || self.is_one_command)
     }
 
     /// The reply to the whole transaction, from those to the parts.
     pub(super) fn join(&self, replies: &[Bytes]) -> Bytes {
-        if self.gathers {
+        if self.reads_remotely {
             return replies[0].clone();
         }
         let mut rests = BTreeMap::new();
@@ -232,7 +237,7 @@ impl Plan {
                 Join::Any => {
                     let keys: Vec<_> =
                         replies.iter().filter(|reply| !matches!(**reply, b"$-1\r\n" | b"_\r\n")).collect();
-                    let choice = self.parts[0].shard.engine.random() as usize;
+                    let choice = self.parts[0].shard.engine().random() as usize;
                     out.raw(choice.checked_rem(keys.len()).map_or(first, |at| keys[at]));
                 }
                 Join::Union => {

@@ -9,7 +9,7 @@ use quorate_keyspace::{ALL_BUCKETS, Admission, Buckets, Moment, Probe, Proto, Re
 use quorate_storage::mutants::{self, Mutant};
 
 use super::plan::{Part, Plan};
-use crate::executor::{ExecError, Unit};
+use crate::shard::executor::{ExecError, Unit};
 
 /// After this many reads that writes have disturbed, a read takes locks.
 const ATTEMPTS: usize = 2;
@@ -42,7 +42,7 @@ impl Plan {
     pub(super) async fn read(&self, mode: ReadMode, buckets: Buckets) -> Result<Option<Vec<Probed>>, ExecError> {
         let mode = if mode == ReadMode::Local && !self.is_whole { ReadMode::Lease } else { mode };
         // The one shard that is read between the two rounds needs no second. So one that another member leads costs one request.
-        let mut remote = self.parts.iter().filter(|part| !part.shard.group.is_leader()).map(Part::id);
+        let mut remote = self.parts.iter().filter(|part| !part.shard.group().is_leader()).map(Part::id);
         let middle = remote.next().filter(|_| remote.next().is_none() && !self.is_whole);
         let (outer, inner): (Vec<&Part>, Vec<&Part>) = self.parts.iter().partition(|part| Some(part.id()) != middle);
         for _ in 0..ATTEMPTS {

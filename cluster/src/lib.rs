@@ -1,0 +1,31 @@
+//! How processes become a cluster, and what its leader does for the tenants. None of this is on the path of a command.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`api`] | the requests, responses and errors of the admin interface |
+//! | [`forming`] | the initial members agree on the one that creates the cluster |
+//! | [`mod@join`], [`leave`] | a new member joins, and removes its former self |
+//! | [`waiting`] | answers the admin port of a process that has not joined yet |
+//! | [`moved`] | finds the other members after their addresses have changed |
+//! | [`tenants`] | creates, changes, lists and deletes tenants |
+//! | `placer`, `shards` | decide where replicas belong, and move them |
+//! | `resharder`, `resharding` | decide which buckets move between shards, and move them |
+//!
+//! [`Cluster`] answers the requests about tenants and shards.
+
+pub mod api;
+mod cluster;
+pub mod forming;
+pub mod join;
+pub mod leave;
+pub mod moved;
+pub mod peers;
+mod placer;
+mod resharder;
+mod resharding;
+mod shards;
+pub mod tenants;
+pub mod waiting;
+
+pub use cluster::Cluster;
+pub use shards::REPORT_TIMEOUT;

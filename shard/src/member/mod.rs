@@ -1,0 +1,197 @@
+//! The process: what all tenants share, and the only registry of them.
+//!
+//! This is also the only place that knows how `default` differs from the other tenants. It uses the member's own settings,
+//! statistics and identity, and its users control the member.
+
+mod tenants;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_common::acl::Users;
+use quorate_common::config::{Id, Settings};
+use quorate_common::env::Env;
+use quorate_common::metrics::Metrics;
+use quorate_common::stop::Stop;
+use quorate_common::tls::Tls;
+use quorate_raft::{GroupClock, GroupId, MemberId};
+use uuid::Uuid;
+
+pub use self::tenants::{Seed, Tenants};
+use crate::catalog::{DEFAULT_TENANT, TenantRecord};
+use crate::shard::executor::{Executor, LongReads};
+use crate::shard::roster::Roster;
+use crate::tenant::{MetaGroup, Provision, ServerFacts, SharedFacts, Tenant};
+
+/// See the module's documentation.
+pub struct Member {
+    /// Its settings.
+    pub settings: Settings,
+    /// Wall clock and randomness.
+    pub env: Arc<dyn Env>,
+    /// Encrypts connections; `None` in the simulator.
+    pub tls: Option<Arc<dyn Tls>>,
+    /// Group time, by which keys expire.
+    pub clock: Arc<GroupClock>,
+    /// The request to stop.
+    pub stop: Arc<Stop>,
+    /// The memory budget of the process, to which the statistics of all tenants and shards report.
+    pub metrics: Arc<Metrics>,
+    /// What the members of the cluster say about themselves.
+    pub roster: Arc<Roster>,
+    /// Its tenants.
+    pub tenants: Tenants,
+    /// All tenants share its memory for replies.
+    long_reads: Arc<LongReads>,
+    facts: SharedFacts,
+    meta: MetaGroup,
+}
+
+impl Member {
+    /// A member without identity and tenants. `commands` are the full names of all commands, for their statistics.
+    pub fn new(
+        settings: Settings,
+        env: Arc<dyn Env>,
+        tls: Option<Arc<dyn Tls>>,
+        stop: Arc<Stop>,
+        commands: Vec<String>,
+    ) -> Arc<Self> {
+        let wall = env.clone();
+        Arc::new(Self {
+            clock: Arc::new(GroupClock::new(move || wall.wall_us())),
+            metrics: Arc::new(Metrics::new(commands)),
+            roster: Arc::new(Roster::new(settings.clone())),
+            tenants: Tenants::default(),
+            long_reads: Arc::default(),
+            facts: Arc::new(Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env)))),
+            meta: MetaGroup::default(),
+            settings,
+            env,
+            tls,
+            stop,
+        })
+    }
+
+    /// Records which member of which cluster this process is. Call it before any tenant but `default` is added.
+    pub fn identify(&self, cluster: String, id: MemberId) {
+        Arc::make_mut(&mut self.facts.lock()).identify(cluster, id);
+    }
+
+    /// Its id; 0 before it has one.
+    pub fn id(&self) -> MemberId {
+        self.facts.lock().member
+    }
+
+    /// The executor of the meta group, once that is open. It has the catalog, and is the primary shard of `default`.
+    pub fn meta(&self) -> Option<&Arc<Executor>> {
+        self.meta.get()
+    }
+
+    /// Adds a tenant whose primary shard will have the id `group`. It is loading.
+    pub fn add_tenant(self: &Arc<Self>, group: GroupId, record: TenantRecord) -> Arc<Tenant> {
+        let provision =
+            if record.name == DEFAULT_TENANT { self.for_default() } else { self.for_other(group, &record.name) };
+        let tenant = Tenant::with(record.clone(), provision);
+        self.apply_record(&tenant, record);
+        self.tenants.insert(&tenant);
+        tenant
+    }
+
+    /// A tenant for the Sentinel port, with its own password, channels and statistics. It is not registered and never gets a
+    /// shard, so its clients cannot reach any data.
+    pub fn sentinel_tenant(self: &Arc<Self>, commands: Vec<String>) -> Arc<Tenant> {
+        let provision = Provision {
+            users: Users::with_password(self.settings.clone(), Id::SentinelRequirepass),
+            metrics: Arc::new(Metrics::new(commands)),
+            long_reads: Arc::default(),
+            ..self.for_default()
+        };
+        Tenant::with(TenantRecord::of_default(&Default::default()), provision)
+    }
+
+    fn for_default(self: &Arc<Self>) -> Provision {
+        Provision {
+            settings: self.settings.clone(),
+            metrics: self.metrics.clone(),
+            users: Users::new(self.settings.clone()),
+            long_reads: self.long_reads.clone(),
+            roster: self.roster.clone(),
+            env: self.env.clone(),
+            clock: self.clock.clone(),
+            span: tracing::Span::none(),
+            controls_member: true,
+            facts: self.facts.clone(),
+            meta: self.meta.clone(),
+            owner: Box::new(self.clone()),
+        }
+    }
+
+    pub(crate) fn for_other(self: &Arc<Self>, group: GroupId, name: &str) -> Provision {
+        let (settings, own) = (self.settings.for_tenant(), self.facts.lock().clone());
+        settings.assign(Id::SentinelMasterName, name);
+        let mut facts = ServerFacts::at_start(&settings, &*self.env);
+        (facts.started, facts.dir, facts.executable) = (own.started, String::new(), String::new());
+        // Clients and links tell servers apart by the first digits of their ids.
+        let cluster = Uuid::parse_str(&own.group).unwrap_or_default().as_u128();
+        facts.identify(Uuid::from_u128(cluster ^ u128::from(group) << 96).to_string(), own.member);
+        Provision {
+            metrics: Arc::new(self.metrics.for_tenant()),
+            users: Users::of_tenant(settings.clone()),
+            long_reads: Arc::new(self.long_reads.for_tenant()),
+            roster: Arc::new(Roster::new(settings.clone())),
+            env: self.env.clone(),
+            clock: self.clock.clone(),
+            span: tracing::info_span!(parent: None, "tenant", name),
+            controls_member: false,
+            facts: Arc::new(Mutex::new(Arc::new(facts))),
+            meta: self.meta.clone(),
+            owner: Box::new(self.clone()),
+            settings,
+        }
+    }
+
+    /// Gives a tenant the quota and the port of its record.
+    pub fn apply_record(&self, tenant: &Tenant, record: TenantRecord) {
+        // Otherwise its settings are the member's.
+        if !tenant.controls_member() {
+            let port = record.port_with(self.settings.tenant_port_offset()).unwrap_or(self.settings.client_port());
+            let shared = self.settings.advertise_client();
+            let own = shared.rsplit_once(':').filter(|_| record.port != 0).map(|(host, _)| format!("{host}:{port}"));
+            tenant.settings.assign(Id::Maxmemory, &record.maxmemory.to_string());
+            tenant.settings.assign(Id::Port, &port.to_string());
+            tenant.settings.assign(Id::AdvertiseClient, &own.unwrap_or(shared));
+            tenant.change_facts(|facts| facts.port = port);
+        }
+        tenant.store_record(record);
+    }
+
+    /// Passes changes of the member's settings on to its tenants.
+    pub fn share_settings(&self) {
+        for tenant in self.tenants.all().iter().filter(|tenant| !tenant.controls_member()) {
+            tenant.settings.inherit(&self.settings);
+        }
+    }
+
+    /// A tenant's own port on a member of the cluster, if it has one.
+    pub fn port_of(&self, tenant: &Tenant, id: MemberId) -> Option<u16> {
+        let offset =
+            if id == self.id() { self.settings.tenant_port_offset() } else { self.roster.tenant_port_offset(id) };
+        tenant.port_with(offset)
+    }
+
+    /// Whether the cluster may have a tenant or a shard of this name, although this member does not serve it.
+    pub fn may_have_tenant(&self, name: &str) -> bool {
+        let is_ready = self.tenants.get(DEFAULT_TENANT).is_some_and(|default| default.ready().is_some());
+        let Some(meta) = self.meta().filter(|_| is_ready) else { return true };
+        let is_listed = |catalog| TenantRecord::all(catalog).values().any(|tenant| tenant.name == name);
+        let catalog = meta.group().catalog();
+        self.tenants.get(name).is_some() || !self.tenants.match_all_of(&catalog) && is_listed(&catalog)
+    }
+}
+
+impl Tenant {
+    /// The member on which it is open.
+    pub fn member(&self) -> &Arc<Member> {
+        self.owner.downcast_ref().expect("only a member creates tenants")
+    }
+}

@@ -1,0 +1,52 @@
+//! A shard's part in transactions across shards and in moves: it takes their steps, and deletes the decisions that nobody needs.
+
+use parking_lot::Mutex;
+use quorate_keyspace::TransactionId;
+use quorate_keyspace::steps::{Step, StepReply};
+use quorate_raft::Signal;
+use tokio::time::sleep;
+
+use super::{ExecError, Executor, Unit};
+use crate::shard::calls::PAUSE;
+
+/// The decisions of this shard that all participants have followed.
+#[derive(Default)]
+pub(super) struct Followed {
+    ids: Mutex<Vec<TransactionId>>,
+    added: Signal,
+}
+
+impl Executor {
+    /// Takes a step, exactly once.
+    pub async fn step(&self, step: &Step<'_>) -> Result<StepReply, ExecError> {
+        self.step_of(None, step).await
+    }
+
+    /// The same for a client. See [`Unit::sent_by`].
+    pub(crate) async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
+        // A transaction that waits for longer would lose the locks that it has.
+        let is_later_lock =
+            matches!(step, Step::Lock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id());
+        let lock_timeout = if is_later_lock { self.longest_wait() } else { self.write_timeout() };
+        let reply = self.commit_within(Unit::of_member(step.encode()).sent_by(client), lock_timeout).await?;
+        Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
+    }
+
+    /// Notes that all participants have followed a decision of this shard.
+    pub(crate) fn forget_later(&self, id: TransactionId) {
+        self.followed.ids.lock().push(id);
+        self.followed.added.notify();
+    }
+
+    /// Deletes those decisions, many with one entry. Runs until the shard closes.
+    pub(crate) async fn forget_decisions(&self) {
+        let Followed { ids, added } = &self.followed;
+        loop {
+            added.until(|| !ids.lock().is_empty()).await;
+            sleep(PAUSE).await;
+            let forget = Step::Forget(std::mem::take(&mut *ids.lock()));
+            // If it fails, the leader finds them later.
+            let _ = self.step(&forget).await;
+        }
+    }
+}

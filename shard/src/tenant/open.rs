@@ -1,0 +1,140 @@
+//! Opens and closes the shards of a tenant.
+
+use std::sync::Arc;
+
+use quorate_common::metrics::Metrics;
+use quorate_raft::{LoadProgress, Node, NodeError, Start, StateMachine};
+use quorate_storage::changes::Store;
+
+use super::cross_shard::recovery;
+use super::init::Initializer;
+use super::{Router, Tenant, begin_metrics, moves, pops, quota, subscribers, users};
+use crate::backup;
+use crate::shard::roster::Roster;
+use crate::shard::{Replica, Resources, Shard, ShardConfig};
+use crate::task::Task;
+
+/// Keeps a shard of a tenant running. Its tasks end when this is dropped.
+pub struct OpenShard {
+    tenant: Arc<Tenant>,
+    shard: Arc<Shard>,
+    initializer: Arc<Initializer>,
+    tasks: Vec<Task<()>>,
+}
+
+impl Tenant {
+    /// Opens the primary shard. Panics if it was opened before.
+    pub fn open_primary(self: &Arc<Self>, node: &Node, config: ShardConfig) -> OpenShard {
+        let resources = self.resources(self.metrics.clone(), self.roster.clone(), self.progress.clone());
+        let (shard, tasks) = Shard::start(node, config, Resources { users: Some(self.users.clone()), ..resources });
+        let router = Router::of(shard.executor().clone());
+        self.set_router(router.clone());
+        if !shard.group().is_dependent() {
+            self.meta.get_or_init(|| shard.executor().clone());
+        }
+        let mut open = self.add(&router, shard, tasks);
+        open.tasks.extend([
+            Task::start(users::confirm_users(self.clone(), router.clone())),
+            Task::start(quota::share_quota(self.clone(), router.clone())),
+            Task::start(subscribers::report_subscribers(router, self.hub.clone(), self.env.clone())),
+        ]);
+        open
+    }
+
+    /// Opens another shard. `None` if the primary one is not open. [`Tenant::follow_routes`] then sends requests to it.
+    pub fn open_shard(self: &Arc<Self>, node: &Node, config: ShardConfig) -> Option<OpenShard> {
+        let (router, metrics) = (self.router()?, Arc::new(self.metrics.for_shard()));
+        begin_metrics(&metrics, &self.settings, &*self.env);
+        let resources = self.resources(metrics, Arc::new(Roster::new(self.settings.clone())), Arc::default());
+        let (shard, tasks) = Shard::start(node, config, resources);
+        Some(self.add(router, shard, tasks))
+    }
+
+    fn resources(&self, metrics: Arc<Metrics>, roster: Arc<Roster>, progress: Arc<LoadProgress>) -> Resources {
+        Resources {
+            settings: self.settings.clone(),
+            env: self.env.clone(),
+            clock: self.clock.clone(),
+            hub: self.hub.clone(),
+            long_reads: self.long_reads.clone(),
+            active_expire: self.active_expire.clone(),
+            statistics: self.metrics.clone(),
+            users: None,
+            metrics,
+            roster,
+            progress,
+        }
+    }
+
+    /// Registers a shard, and starts its tasks that need the tenant or its other shards.
+    fn add(self: &Arc<Self>, router: &Router, shard: Arc<Shard>, mut tasks: Vec<Task<()>>) -> OpenShard {
+        let executor = shard.executor();
+        router.attach_to(executor);
+        backup::serve_states(executor);
+        moves::supply(router, executor);
+        let initializer = Initializer::new(self.clone(), router.clone(), executor.clone());
+        tasks.extend([
+            Task::start(initializer.clone().raise_level()),
+            Task::start(initializer.clone().keep_initialized()),
+            Task::start(pops::undo_pops(router.clone(), executor.clone())),
+            Task::start(moves::hand_over_buckets(router.clone(), executor.clone())),
+            Task::start(recovery::finish_transactions(router.clone(), executor.clone())),
+        ]);
+        self.shards.write().insert(shard.id(), shard.clone());
+        self.shards_changed.notify();
+        OpenShard { tenant: self.clone(), shard, initializer, tasks }
+    }
+}
+
+impl OpenShard {
+    /// Its tenant.
+    pub fn tenant(&self) -> &Arc<Tenant> {
+        &self.tenant
+    }
+
+    /// Loads a replica and takes part in the group. `machine` is the engine, or wraps it. Without `changes`, the change log keeps
+    /// only its latest records, in memory.
+    pub async fn load(
+        &self,
+        replica: Replica,
+        machine: Arc<dyn StateMachine>,
+        changes: Option<Store>,
+    ) -> Result<(), NodeError> {
+        let creates = matches!(replica, Replica::Main(Start::Bootstrap(_)));
+        // The tasks run already. If one began to initialize the keyspace, clients would be served before it has finished.
+        let turn = if creates { Some(self.initializer.turn().await) } else { None };
+        self.shard.load_replica(replica, machine, changes).await?;
+        if let Some(turn) = turn {
+            // Before the first client is served, so that initial settings cannot overwrite a client's.
+            self.initializer.initialize(true, turn).await;
+        }
+        Ok(())
+    }
+
+    /// Removes the shard from its tenant, because the catalog no longer lists it.
+    pub fn set_deleted(&self) {
+        self.shard.executor().set_deleted();
+        self.leave_tenant();
+    }
+
+    fn leave_tenant(&self) {
+        self.tenant.shards.write().remove(&self.shard.id());
+        self.tenant.shards_changed.notify();
+    }
+}
+
+impl std::ops::Deref for OpenShard {
+    type Target = Arc<Shard>;
+
+    fn deref(&self) -> &Arc<Shard> {
+        &self.shard
+    }
+}
+
+impl Drop for OpenShard {
+    fn drop(&mut self) {
+        self.leave_tenant();
+        // This member may not have seen the shard's last changes.
+        self.tenant.hub.everything_changed();
+    }
+}

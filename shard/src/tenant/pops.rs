@@ -1,0 +1,42 @@
+//! Puts back the elements that were popped for clients that have disconnected. Their key may be in another shard by then.
+
+use std::sync::Arc;
+
+use quorate_keyspace::commands::{lookup_full, named_keys};
+use quorate_keyspace::{slot_of, undo_pop};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use tokio::time::sleep;
+
+use super::router::Router;
+use crate::shard::calls::PAUSE;
+use crate::shard::executor::{ExecError, Executor};
+
+/// Runs until the shard closes.
+pub(crate) async fn undo_pops(router: Router, shard: Arc<Executor>) {
+    loop {
+        // The first element that was popped must come first again.
+        for call in shard.engine().calls().undelivered().await.into_iter().rev() {
+            #[cfg(madsim)]
+            if mutants::on(Mutant::NothingGivenBack) {
+                continue;
+            }
+            for (db, command) in undo_pop(&call.call, &call.reply) {
+                if let Err(error) = put_back(&router, &shard, db, &command).await {
+                    tracing::warn!(%error, "elements popped for a client that has disconnected may be lost");
+                }
+            }
+        }
+    }
+}
+
+async fn put_back(router: &Router, shard: &Arc<Executor>, db: u16, command: &[&[u8]]) -> Result<(), ExecError> {
+    let slot = lookup_full(command).ok().and_then(|(row, _)| Some(slot_of(named_keys(row, command).first()?)));
+    loop {
+        let owner = slot.map_or_else(|| shard.clone(), |slot| router.of_slot(slot));
+        match owner.push_back(db, command).await {
+            Err(error) if error == ExecError::MOVED && !shard.group().is_removed() => sleep(PAUSE).await,
+            done => return done,
+        }
+    }
+}
