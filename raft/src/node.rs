@@ -19,9 +19,9 @@ use crate::consensus::promise::Promises;
 use crate::consensus::{Consensus, Host, raft_config};
 use crate::error::{CallError, NodeError};
 use crate::group::replica::{Handle, Replica};
-use crate::group::seat::Seat;
 use crate::group::service::{self, Groups};
 use crate::group::siblings::Siblings;
+use crate::group::state::GroupState;
 use crate::group::{Group, clocks};
 use crate::offline::{NewGroup, chunks_of, write_group};
 use crate::placement::ReplicaId;
@@ -167,8 +167,8 @@ impl Node {
 
     fn add_group(&self, id: GroupId, client_address: Option<ClientAddress>) -> Group {
         let node = &*self.inner;
-        let seat = Arc::new(Seat::new(id, &node.config, node.transport.clone(), client_address));
-        let handle = Arc::new(Handle { seat, siblings: node.siblings.clone(), replica: Default::default() });
+        let state = Arc::new(GroupState::new(id, &node.config, node.transport.clone(), client_address));
+        let handle = Arc::new(Handle { state, siblings: node.siblings.clone(), replica: Default::default() });
         node.groups.lock().entry(id).insert_entry(Group { handle }).get().clone()
     }
 

@@ -1,5 +1,5 @@
-//! Delivers the effects of applied entries to listening clients of this member. There is one hub per process, for all
-//! groups.
+//! Delivers the effects of applied entries to listening clients of this member. Each tenant has one hub, for all its
+//! shards.
 //!
 //! A session registers topics for its client's [`Mailbox`]. Before the engine of a group applies an entry, it asks for
 //! the [`Interests`] of all listeners. Afterwards it publishes the effects. So every member serves its own clients in

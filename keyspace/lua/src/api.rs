@@ -1,4 +1,7 @@
 //! The interface between the interpreter and the keyspace.
+//!
+//! Scripts can observe their addresses and charges, so both belong to a feature level. Lua's source is unchanged; `shim.h` adds the
+//! charges and the security fixes.
 
 /// The functions that a script can call outside its interpreter.
 pub trait Host {

@@ -1,4 +1,8 @@
 //! The admission of a unit: for which user, and under which version of the users, a member has accepted its commands.
+//!
+//! Sessions check permissions against their member's copy of the users. The keyspace rejects a unit whose user has changed since; the
+//! session then waits for the new users and checks again. Every replica checks the calls of a script against the same rules. Local reads
+//! and server commands rely on the copy alone, so the member regularly confirms it with the leader.
 
 use bytes::BufMut;
 

@@ -3,6 +3,9 @@
 //! A replica applies the commands later, and may be Redis 7.0. So they depend on no clock and no randomness, and use no newer
 //! syntax than the data needs. The expired keys of a command are removed before it runs: then the replica has the same keys as
 //! the command sees, and most commands can be recorded as they are.
+//!
+//! The Raft log cannot serve such readers, because the results of its commands depend on the state. The offset and the checksum of the
+//! change log are part of the state, so every member has the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

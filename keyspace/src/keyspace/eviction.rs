@@ -1,4 +1,7 @@
 //! Eviction. The leader chooses keys by its own records of their use, and an entry removes them on all members.
+//!
+//! A read records its access in the item itself, and members exchange these records outside the log. Invariant: they are in no chunk,
+//! and never influence the result of an entry.
 
 use bytes::Bytes;
 

@@ -5,6 +5,8 @@
 //!
 //! While a link loads, its commands change hidden *staged* databases. One unit then swaps them in, so a load that fails has
 //! changed nothing.
+//!
+//! For a link's commands nothing has expired, because a renewal may be on its way (`WriteCx::cutoff_ms`).
 
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};

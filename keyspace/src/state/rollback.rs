@@ -2,6 +2,8 @@
 //!
 //! The first change of a key keeps the former item. So a script pays for what it changes, not for a view, which would copy the
 //! path to each key. FLUSHDB keeps the whole database instead, and SWAPDB renumbers what is kept.
+//!
+//! A script that takes longer than a millisecond is also undone. It runs again once readers have a view of the state before it.
 
 use std::mem::{replace, take};
 

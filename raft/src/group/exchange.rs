@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use super::majority::missing_voters;
 use super::replica::Handle;
-use super::seat::Seat;
 use super::siblings::{Leads, Siblings};
+use super::state::GroupState;
 use crate::codec::wire::{Malformed, Reader};
 use crate::runtime::{Instant, Spawner, spawn};
 use crate::services::LEADS;
@@ -30,7 +30,7 @@ impl Siblings<Handle> {
     async fn run(self: Arc<Self>, main: Arc<Handle>) {
         let (mut seen, mut last_round) = (None, Instant::now());
         while self.is_needed() {
-            let has_changed = self.round(&main.seat, last_round);
+            let has_changed = self.round(&main.state, last_round);
             let version = main.with(|main| main.consensus.machine.version());
             let (connections, is_removed) = (main.transport.connection_changes(), main.removed.load(SeqCst));
             let now = Some((version, connections, is_removed));
@@ -62,7 +62,7 @@ impl Siblings<Handle> {
     }
 
     /// Judges each member, and asks it for its groups. Returns whether one has died, restarted or returned.
-    fn round(self: &Arc<Self>, main: &Arc<Seat>, last_round: Instant) -> bool {
+    fn round(self: &Arc<Self>, main: &Arc<GroupState>, last_round: Instant) -> bool {
         let (others, timings) = (main.transport.directory().others(), &main.timings);
         let mut peers = self.peers.lock();
         peers.retain(|id, _| others.contains_key(id));
@@ -85,7 +85,7 @@ impl Siblings<Handle> {
         has_changed
     }
 
-    async fn ask(self: Arc<Self>, main: Arc<Seat>, id: MemberId, run: Option<u128>, known: u64) {
+    async fn ask(self: Arc<Self>, main: Arc<GroupState>, id: MemberId, run: Option<u128>, known: u64) {
         let request = Bytes::copy_from_slice(&known.to_be_bytes());
         let answer = main.transport.call(id, LEADS, request, main.timings.election_max * 2).await;
         let mut changed = BTreeSet::new();
@@ -103,18 +103,19 @@ impl Siblings<Handle> {
 }
 
 impl Handle {
-    /// Updates the hearsay, and makes the replica check its state.
+    /// Updates the leader hint, and makes the replica check its state.
     pub(super) fn listen_to_others(&self) {
-        let (siblings, hearsay) = (&self.siblings, &self.hearsay);
-        let mut leader = hearsay.leader.lock();
+        let (siblings, leader_hint) = (&self.siblings, &self.leader_hint);
+        let mut leader = leader_hint.leader.lock();
         // A leader that seems dead may still be reached through another member.
-        let claim = siblings.latest_claim(self.id).filter(|(term, _)| *term >= hearsay.term.fetch_max(*term, SeqCst));
+        let claim =
+            siblings.latest_claim(self.id).filter(|(term, _)| *term >= leader_hint.term.fetch_max(*term, SeqCst));
         *leader = claim.map(|(_, id)| id);
         let voters: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().collect();
         let alive = voters.iter().copied().filter(|id| !siblings.is_dead(*id)).collect();
         match missing_voters(&voters, &alive).filter(|_| leader.is_none_or(|id| siblings.is_dead(id))) {
-            Some(why) if !voters.is_empty() => hearsay.cut_off.begin(why),
-            _ => hearsay.cut_off.end(),
+            Some(why) if !voters.is_empty() => leader_hint.cut_off.begin(why),
+            _ => leader_hint.cut_off.end(),
         }
         drop(leader);
         self.with(|replica| replica.look_now());

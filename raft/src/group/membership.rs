@@ -20,7 +20,7 @@ use super::hand_over::Target;
 use super::majority::{majority_stays, no_majority};
 use super::messages::{Request, outcome};
 use super::replica::{CAUGHT_UP, Replica};
-use super::seat::Seat;
+use super::state::GroupState;
 use crate::codec::system::SystemCommand;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::{Instant, random_u128};
@@ -128,7 +128,7 @@ impl Group {
     }
 }
 
-impl Seat {
+impl GroupState {
     /// Waits for the change before this one. The changes that a leader makes by itself are short.
     async fn lock_changes(&self) -> Result<MutexGuard<'_, ()>, ChangeError> {
         tokio::time::timeout(TURN_TIMEOUT, self.changing.lock()).await.map_err(|_| ChangeError::Busy)

@@ -1,7 +1,8 @@
 //! The public interface of a group: [`Group`] proposes units, confirms reads and reports the status. This module also
 //! handles membership and leadership changes.
 //!
-//! `seat` holds what each member knows of a group, and `replica` the state of one that has its data. `watch` follows openraft's metrics and runs the periodic `maintenance`;
+//! `state` holds what each member knows of a group, and `replica` what only one with its data has. `watch` follows
+//! openraft's metrics and runs the periodic `maintenance`;
 //! `membership`, `hand_over` and `step_down` change who belongs and who leads; `comparison` finds members whose data
 //! differs; `clocks` keeps group time. Members ask each other through `messages` and `service`.
 //!
@@ -22,11 +23,11 @@ pub(crate) mod messages;
 mod pause;
 mod preview;
 pub(crate) mod replica;
-pub(crate) mod seat;
 pub(crate) mod service;
 pub(crate) mod siblings;
 mod sleep;
 pub(crate) mod start;
+pub(crate) mod state;
 pub(crate) mod status;
 mod step_down;
 mod watch;
@@ -216,7 +217,10 @@ impl Group {
 
     /// Returns the latest term that this member knows.
     pub fn term(&self) -> u64 {
-        self.handle.with(|replica| replica.leader.lock().term).unwrap_or(0).max(self.handle.hearsay.term.load(SeqCst))
+        self.handle
+            .with(|replica| replica.leader.lock().term)
+            .unwrap_or(0)
+            .max(self.handle.leader_hint.term.load(SeqCst))
     }
 
     /// Returns the term in which this member leads, as far as it knows. The same term before and after an operation

@@ -10,8 +10,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::cut_off::CutOff;
-use super::seat::Seat;
 use super::siblings::Siblings;
+use super::state::GroupState;
 use crate::clock::Clocks;
 use crate::config::Limits;
 use crate::consensus::Consensus;
@@ -33,18 +33,18 @@ pub(crate) struct LeaderInfo {
     pub(crate) term: u64,
 }
 
-/// A group on this member: its seat, and its replica while there is one.
+/// A group on this member: its state, and its replica while there is one.
 pub(crate) struct Handle {
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) state: Arc<GroupState>,
     pub(crate) siblings: Arc<Siblings<Handle>>,
     pub(crate) replica: RwLock<Option<Arc<Replica>>>,
 }
 
 impl Deref for Handle {
-    type Target = Seat;
+    type Target = GroupState;
 
-    fn deref(&self) -> &Seat {
-        &self.seat
+    fn deref(&self) -> &GroupState {
+        &self.state
     }
 }
 
@@ -62,7 +62,7 @@ impl Handle {
     /// Whether the replica knows no less about the leadership than the other members say. One that is new or was removed does not.
     #[inline]
     pub(crate) fn is_informed(&self, replica: &Replica) -> bool {
-        let heard = self.hearsay.term.load(SeqCst);
+        let heard = self.leader_hint.term.load(SeqCst);
         if heard == 0 {
             return true;
         }
@@ -75,14 +75,14 @@ impl Handle {
 
     pub(crate) fn leader(&self) -> Option<(MemberId, Member)> {
         self.with(|replica| self.is_informed(replica).then(|| replica.known_leader())).flatten().unwrap_or_else(|| {
-            let heard = *self.hearsay.leader.lock();
+            let heard = *self.leader_hint.leader.lock();
             heard.map(|id| (id, self.member(id)))
         })
     }
 
     pub(crate) fn cut_off(&self) -> Option<String> {
         let own = self.with(|replica| self.is_informed(replica).then(|| replica.cut_off.reason()));
-        own.flatten().unwrap_or_else(|| self.hearsay.cut_off.reason())
+        own.flatten().unwrap_or_else(|| self.leader_hint.cut_off.reason())
     }
 
     pub(crate) fn was_removed(&self) {
@@ -92,7 +92,7 @@ impl Handle {
 }
 
 pub(crate) struct Replica {
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) state: Arc<GroupState>,
     /// The replica of the main group, unless this is that.
     pub(crate) main: Option<Arc<Replica>>,
     pub(crate) siblings: Arc<Siblings<Handle>>,
@@ -110,10 +110,10 @@ pub(crate) struct Replica {
 }
 
 impl Deref for Replica {
-    type Target = Seat;
+    type Target = GroupState;
 
-    fn deref(&self) -> &Seat {
-        &self.seat
+    fn deref(&self) -> &GroupState {
+        &self.state
     }
 }
 

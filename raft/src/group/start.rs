@@ -28,7 +28,7 @@ impl Handle {
     ) -> Result<Arc<Replica>, NodeError> {
         let (Start::Bootstrap(own) | Start::Open(own)) = start;
         let replica = Arc::new(Replica {
-            seat: self.seat.clone(),
+            state: self.state.clone(),
             main,
             siblings: self.siblings.clone(),
             resumed: crate::signal::Signal::default(),
@@ -57,7 +57,7 @@ impl Handle {
             replica.clocks.agree(me, &voters);
             spawn(clocks::watch(Arc::downgrade(&replica)));
             self.siblings.remove(self.id);
-            self.hearsay.term.store(0, SeqCst);
+            self.leader_hint.term.store(0, SeqCst);
         } else {
             let _ = replica.consensus.machine.checkpoints().install_turn.set(self.siblings.install_turn.clone());
         }

@@ -238,15 +238,15 @@ impl Group {
     pub async fn status(&self) -> GroupStatus {
         match self.handle.replica() {
             Some(replica) if self.handle.is_informed(&replica) => replica.status(),
-            _ => self.handle.status_by_hearsay(),
+            _ => self.handle.status_by_leader_hint(),
         }
     }
 }
 
 impl Handle {
     /// The status without a replica. It lists the placement, the leader and this member.
-    fn status_by_hearsay(&self) -> GroupStatus {
-        let (me, leader) = (self.me.member, *self.hearsay.leader.lock());
+    fn status_by_leader_hint(&self) -> GroupStatus {
+        let (me, leader) = (self.me.member, *self.leader_hint.leader.lock());
         let voters: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().chain(leader).collect();
         let member = |id: MemberId| MemberStatus {
             id,
@@ -267,11 +267,11 @@ impl Handle {
             trouble: None,
         };
         GroupStatus {
-            term: self.hearsay.term.load(SeqCst),
+            term: self.leader_hint.term.load(SeqCst),
             leader,
             members: voters.union(&[me].into()).copied().map(member).collect(),
             removed: self.removed.load(SeqCst),
-            cut_off: self.hearsay.cut_off.reason(),
+            cut_off: self.leader_hint.cut_off.reason(),
             ..GroupStatus::loading(me)
         }
     }

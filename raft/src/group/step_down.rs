@@ -3,6 +3,8 @@
 //! Otherwise its heartbeats would prevent every follower that receives them from starting an election, even one that
 //! can reach a majority, and its clients would wait in vain. openraft only rejects new proposals of such a leader, and
 //! has no call that ends a leadership. A vote does: a member that votes in a later term no longer leads.
+//!
+//! If any member can reach a majority, such a member becomes leader within about ten times `election-timeout-ms`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

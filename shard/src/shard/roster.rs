@@ -2,6 +2,8 @@
 //!
 //! Each member sends its [`Profile`] to the others when it changes, and after either side has restarted
 //! (`tasks/profiles.rs`). Profiles only steer clients and leadership; no guarantee depends on them.
+//!
+//! Each group has its own exchange, because a member may catch up or transfer leadership in only one of them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};

@@ -18,7 +18,7 @@ use crate::transport::{Refusal, Transport};
 use crate::types::{GroupId, Member, MemberId};
 
 /// The part of a group that outlives this member's replicas of it.
-pub(crate) struct Seat {
+pub(crate) struct GroupState {
     pub(crate) id: GroupId,
     pub(crate) me: Identity,
     pub(crate) timings: RaftTimings,
@@ -30,7 +30,7 @@ pub(crate) struct Seat {
     /// The catalog of the main group before it was loaded.
     pub(crate) early_catalog: Mutex<Catalog>,
     pub(crate) catalog_changed: Signal,
-    pub(crate) hearsay: Hearsay,
+    pub(crate) leader_hint: LeaderHint,
     /// Also notified when this member is cut off or removed, and when its replica or the placement changes.
     pub(crate) leader_changed: Signal,
     pub(crate) stand_back: Arc<StandBack>,
@@ -46,14 +46,14 @@ pub(crate) struct Seat {
 
 /// What the other members say about the leadership (`exchange.rs`).
 #[derive(Default)]
-pub(crate) struct Hearsay {
+pub(crate) struct LeaderHint {
     pub(crate) leader: Mutex<Option<MemberId>>,
     /// The highest term in which another member has claimed to lead.
     pub(crate) term: AtomicU64,
     pub(crate) cut_off: CutOff,
 }
 
-impl Seat {
+impl GroupState {
     pub(crate) fn new(
         id: GroupId,
         config: &NodeConfig,
@@ -69,7 +69,7 @@ impl Seat {
             placement: Mutex::default(),
             early_catalog: Mutex::default(),
             catalog_changed: Signal::default(),
-            hearsay: Hearsay::default(),
+            leader_hint: LeaderHint::default(),
             leader_changed: Signal::default(),
             stand_back: Arc::new(StandBack::new(config.identity.member, config.timings.election_max)),
             events: event_channel(),
