@@ -14,7 +14,7 @@ use quorate_raft::{
 use quorate_shard::backup::{Cut, Source};
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::Listed;
-use quorate_shard::tenant::Tenant;
+use quorate_shard::tenant::{Router, Tenant};
 
 use crate::skip::SkipService;
 
@@ -70,6 +70,13 @@ pub trait Local: Send + Sync + 'static {
     /// The shard that the service concerns, once it is open.
     fn main(&self) -> Option<&Executor> {
         None
+    }
+    /// The router of the tenant; `None` while it loads.
+    ///
+    /// # Errors
+    /// If the service concerns only one shard.
+    fn all_shards(&self) -> Result<Option<&Router>, ChangeError> {
+        Ok(self.main().and(self.process()).and_then(Tenant::router))
     }
 }
 

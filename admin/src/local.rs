@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use quorate_common::metrics::text::Page;
 use quorate_keyspace::{Level, View};
-use quorate_raft::{GroupStatus, Member};
+use quorate_raft::{ChangeError, GroupStatus, Member};
 use quorate_shard::shard::Shard;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::Listed;
-use quorate_shard::tenant::Tenant;
+use quorate_shard::tenant::{Router, Tenant};
 
 use crate::backend::Local;
 use crate::metrics;
@@ -96,6 +96,9 @@ impl Local for ShardFacts {
     fn memory_warning(&self) -> Option<String> {
         self.1.metrics.memory_warning()
     }
+    fn unapplied_settings(&self) -> Vec<String> {
+        self.0.warnings()
+    }
     fn eviction_policy(&self) -> Option<String> {
         self.0.eviction_policy()
     }
@@ -107,5 +110,8 @@ impl Local for ShardFacts {
     }
     fn main(&self) -> Option<&Executor> {
         Some(self.1.executor())
+    }
+    fn all_shards(&self) -> Result<Option<&Router>, ChangeError> {
+        Err(ChangeError::Refused("this concerns all shards of a tenant: name the tenant".into()))
     }
 }

@@ -124,17 +124,9 @@ impl AdminService {
         }
     }
 
-    /// The router of this service's tenant; `None` while it loads.
-    ///
-    /// # Errors
-    /// If this is the service of one shard.
+    /// See [`crate::backend::Local::all_shards`].
     pub(super) fn router(&self) -> Result<Option<&Router>, ChangeError> {
-        match (self.backend.local().process(), self.backend.local().main()) {
-            (None, Some(_)) => {
-                Err(ChangeError::Refused("this concerns all shards of a tenant: name the tenant".into()))
-            }
-            (tenant, primary) => Ok(primary.and(tenant).and_then(Tenant::router)),
-        }
+        self.backend.local().all_shards()
     }
 
     /// Answers requests about links from now on.

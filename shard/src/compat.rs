@@ -422,3 +422,12 @@ impl Cut {
 pub async fn report_subscribers(executor: Arc<Executor>, hub: Arc<Hub>, env: Arc<dyn Env>) {
     subscribers::report_subscribers(executor.router(), hub, env).await;
 }
+
+#[doc(hidden)]
+impl crate::shard::executor::LongReads {
+    #[deprecated = "the member does this for each tenant"]
+    #[must_use]
+    pub fn for_tenant(&self) -> Self {
+        self.with_own_threads()
+    }
+}

@@ -114,7 +114,7 @@ pub trait MemberEnvironment: Send + Sync + 'static {
     fn tenant_up(&self, _tenant: &Arc<Tenant>) {}
 }
 
-/// A real default.
+/// A real process.
 #[cfg(not(madsim))]
 pub struct Process {
     consensus: Spawner,

@@ -150,10 +150,7 @@ pub(super) async fn sample_metrics(member: Arc<Member>) {
         }
         for tenant in member.tenants.all() {
             // The memory of the whole process also changes without clients.
-            if tenant.metrics.clients.get() > 0
-                || tick % IDLE_TICKS == 0
-                || Arc::ptr_eq(&tenant.metrics, &member.metrics)
-            {
+            if tenant.metrics.clients.get() > 0 || tick % IDLE_TICKS == 0 || tenant.metrics.measures_process() {
                 let _span = tenant.span.enter();
                 tenant.metrics.tick(member.env.wall_ms());
                 if let Some(sessions) = Shared::of(&tenant) {

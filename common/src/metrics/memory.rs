@@ -122,9 +122,14 @@ impl Metrics {
         &self.member.as_deref().unwrap_or(self).accounting.feed_bytes
     }
 
+    /// Whether the memory is that of the whole process, as the allocator counts it. Otherwise it is the estimated size of the data.
+    pub fn measures_process(&self) -> bool {
+        self.member.is_none()
+    }
+
     /// The allocated bytes, without those of feeds and those that are known to take no memory.
     pub fn all_allocated_bytes(&self) -> u64 {
-        if cfg!(madsim) || self.is_of_tenant() {
+        if cfg!(madsim) || !self.measures_process() {
             // Tenants share one allocator, and so do simulated members.
             return self.accounting.data.load(SeqCst) + self.overhead.get();
         }
@@ -287,7 +292,7 @@ impl Metrics {
 
     /// The part of `allocated` bytes that counts towards `maxmemory`.
     pub fn counted_memory(&self, allocated: u64) -> u64 {
-        if HOLDS.load(SeqCst) == 0 || self.is_of_tenant() {
+        if HOLDS.load(SeqCst) == 0 || !self.measures_process() {
             return allocated;
         }
         let Accounting { data, rest, sampled_data, .. } = &self.accounting;

@@ -137,7 +137,7 @@ impl Member {
         Provision {
             metrics: Arc::new(self.metrics.for_tenant()),
             users: Users::of_tenant(settings.clone()),
-            long_reads: Arc::new(self.long_reads.for_tenant()),
+            long_reads: Arc::new(self.long_reads.with_own_threads()),
             roster: Arc::new(Roster::new(settings.clone())),
             env: self.env.clone(),
             clock: self.clock.clone(),

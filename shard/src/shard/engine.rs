@@ -204,7 +204,7 @@ impl Engine {
         self.memory.note_evictable(has_evictable_keys);
         if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
             self.memory.overhead.set(if has_policy { self.memory.fixed_overhead.get() } else { 0 });
-            if !self.memory.is_of_tenant() {
+            if self.memory.measures_process() {
                 quorate_common::metrics::allocator::count_finely(has_policy);
             }
             self.reconfigured.notify();

@@ -184,7 +184,7 @@ impl Shard {
 
 fn follow_settings(settings: &Settings, executor: &Arc<Executor>, roster: &Arc<Roster>) {
     let (executor, roster) = (Arc::downgrade(executor), Arc::downgrade(roster));
-    let ids = [Id::WriteTimeout, Id::ReplyMemoryLimit, Id::LeaderPriority, Id::Maxmemory, Id::Appendfsync];
+    let ids = [Id::WriteTimeout, Id::ReplyMemoryLimit, Id::LeaderPriority, Id::Maxmemory, Id::Appendfsync, Id::Zone];
     settings.follow(&ids, move |settings| {
         let Some((executor, roster)) = executor.upgrade().zip(roster.upgrade()) else { return };
         executor.set_limits(settings.write_timeout(), settings.reply_memory_limit());

@@ -88,7 +88,7 @@ impl Executor {
 
     /// Updates [`Metrics::overhead`]. Its fixed part is the least that this member has needed besides data, log and tables.
     pub fn note_overhead(&self) {
-        if self.engine.memory().is_of_tenant() {
+        if !self.engine.memory().measures_process() {
             return;
         }
         let (log, metrics) = (self.node.wal_stats(), self.engine.memory());

@@ -75,8 +75,8 @@ fn read(
 impl Executor {
     /// Waits up to `write-timeout` until another export may run.
     pub(crate) async fn export_turn(&self) -> Result<ExportTurn, ExecError> {
-        let [of_tenant, of_member] = self.long_reads.exports.clone();
-        let both = async { Some([of_tenant.acquire_owned().await.ok()?, of_member.acquire_owned().await.ok()?]) };
+        let [own, of_member] = self.long_reads.exports.clone();
+        let both = async { Some([own.acquire_owned().await.ok()?, of_member.acquire_owned().await.ok()?]) };
         match timeout(self.write_timeout(), both).await {
             Ok(Some(permits)) => Ok(ExportTurn { _permits: permits }),
             _ => Err(ExecError::unavailable(
@@ -159,7 +159,7 @@ impl Default for LongReads {
 impl LongReads {
     /// The same memory with other threads, so that the reads of one tenant do not wait for those of another.
     #[must_use]
-    pub fn for_tenant(&self) -> Self {
+    pub(crate) fn with_own_threads(&self) -> Self {
         let mut reads = Self::default();
         reads.memory.clone_from(&self.memory);
         reads.exports[1].clone_from(&self.exports[1]);

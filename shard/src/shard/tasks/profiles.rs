@@ -80,7 +80,12 @@ pub(super) async fn follow_priority(roster: Arc<Roster>, executor: Arc<Executor>
         let own = roster.own(group, &status).priority;
         let Some(better) = roster.successor(&executor, &status).filter(|member| member.profile.priority > own) else {
             preferred = None;
-            changed.await;
+            // A member's trouble ends by time, without a signal.
+            if status.members.iter().any(|member| member.trouble.is_some()) {
+                let _ = timeout(RETRY_PAUSE, changed).await;
+            } else {
+                changed.await;
+            }
             continue;
         };
         let (id, has_caught_up) = (better.status.id, better.status.lag.is_some_and(|lag| lag <= LAG));
