@@ -44,7 +44,6 @@ impl Activity {
             "tenant_events": self.tenant_events.all(),
             "slow": slow_commands(&tenants),
             "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
-            "memory": member.metrics.memory.get(),
             "backups": member.settings.backup_dir().map(|dir| json!({
                 "dir": dir.to_string_lossy(),
                 "last_ms": backups.last_s.get() * 1000,

@@ -53,7 +53,8 @@ fn tenant_metrics(page: &mut Page, tenants: &[OpenTenant]) {
         "1 if a tenant's policy lets it evict some of its keys.",
         tenants.iter().map(|tenant| (labels(tenant.name(), None), f64::from(tenant.can_evict()))),
     );
-    let writers = tenants.iter().filter(|tenant| tenant.metrics.propose.count() > 0);
+    // A histogram has 28 series, so tenants that have had no client here get none.
+    let writers = tenants.iter().filter(|tenant| tenant.metrics.commands.total_calls() > 0);
     page.histograms(
         "quorate_tenant_write_seconds",
         "Time from proposing the writes of a tenant's clients on this member to receiving their replies.",

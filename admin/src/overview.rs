@@ -65,7 +65,8 @@ impl AdminService {
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
         let placement: Option<ShardsView> = placement.and_then(|placement| serde_json::from_value(placement).ok());
         let tenants = self.cluster().ok().map(Cluster::tenants);
-        let used_memory = reports.iter().filter_map(|report| report["activity"]["memory"].as_u64()).sum();
+        let memory_of = |report: &Value| report["activity"]["samples"].as_array()?.last()?["memory"].as_u64();
+        let used_memory = if tenant.is_none() { reports.iter().filter_map(memory_of).sum() } else { 0 };
         let cluster = member.zip(tenants.as_deref().filter(|tenants| !tenants.is_empty()));
         json!({
             "id": status.id,

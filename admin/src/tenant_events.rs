@@ -12,12 +12,14 @@ use quorate_shard::catalog::TenantRecord;
 use quorate_shard::member::Member;
 use quorate_shard::shard::executor::Executor;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The number of events that a member keeps.
 const EVENTS: usize = 100;
-/// The pause between two attempts to catch up with the leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The pause between two checks whether this member has loaded its data. A change within it yields no event.
+const LOADING_PAUSE: Duration = Duration::from_millis(20);
+/// The pause between two attempts to reach the leader.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Something that happened to a tenant.
 #[derive(Clone, Serialize)]
@@ -132,12 +134,14 @@ impl TenantEvents {
     pub(crate) async fn follow(&self, member: &Member, meta: &Executor) {
         // The changes that a member replays after its start are not news.
         let revision = loop {
-            if !meta.engine().is_fed()
-                && let Ok(revision) = meta.latest_revision().await
-            {
+            while meta.engine().is_fed() {
+                sleep(LOADING_PAUSE).await;
+            }
+            let new_leader = meta.group().leadership().next();
+            if let Ok(revision) = meta.latest_revision().await {
                 break revision;
             }
-            sleep(RETRY_PAUSE).await;
+            let _ = timeout(RETRY_PAUSE, new_leader).await;
         };
         meta.engine().progress().until(|| meta.engine().applied() >= revision).await;
         let (group, mut known) = (meta.group(), None::<BTreeMap<GroupId, Records>>);

@@ -101,7 +101,7 @@ impl Resharder<'_> {
         self.reports
             .get(&group)
             .filter(|report| report.is_created)
-            .ok_or_else(|| format!("group {group} has no leader yet"))
+            .ok_or_else(|| format!("shard {group} has no leader yet"))
     }
 
     fn continue_move(&self, open: &Moving) -> Result<Step, String> {
@@ -109,9 +109,9 @@ impl Resharder<'_> {
         match (source.moves >= number, source.is_source) {
             (true, false) => Ok(Step::End),
             (false, false) => source.refusal.clone().map_or(Ok(Step::Release(open.clone())), Err),
-            (false, true) => Err(format!("transactions still use buckets of group {}", open.from)),
+            (false, true) => Err(format!("transactions still use buckets of shard {}", open.from)),
             (true, true) if self.report(open.to)?.moves >= number => Ok(Step::Settle(open.clone())),
-            (true, true) => Err(format!("group {} adopts the buckets", open.to)),
+            (true, true) => Err(format!("shard {} adopts the buckets", open.to)),
         }
     }
 
@@ -123,7 +123,7 @@ impl Resharder<'_> {
         let Some((to, quota)) = quotas.iter().copied().find(|(group, quota)| has(*group) < *quota) else {
             let empty = *self.others.iter().find(|group| quota_of(**group) == 0)?;
             return Some(self.report(empty).and_then(|report| match report.has_decisions || report.is_source {
-                true => Err(format!("other shards still need group {empty}")),
+                true => Err(format!("other shards still need shard {empty}")),
                 false => Ok(Step::Delete(empty)),
             }));
         };
@@ -145,7 +145,7 @@ impl Resharder<'_> {
         if shard.is_settled() {
             Ok(Some(members))
         } else {
-            Err(format!("group {group} copies its data to other members"))
+            Err(format!("shard {group} copies its data to other members"))
         }
     }
 
@@ -163,7 +163,7 @@ impl Resharder<'_> {
     fn check_room<'a>(&self, members: impl IntoIterator<Item = &'a MemberId>, group: GroupId) -> Result<(), String> {
         let (shard, placer) = (&self.shards[&group], Placer::new(self.hosts, self.shards));
         for id in members.into_iter().filter(|id| !shard.placed.contains(id)) {
-            let (host, no_room) = (&self.hosts[id], format!("member {id} has no room for a replica of group {group}"));
+            let (host, no_room) = (&self.hosts[id], format!("member {id} has no room for a replica of shard {group}"));
             // A tenant must not evict its own keys to make room for their move.
             let own = if self.is_default { host.evictable } else { 0 };
             let needed = placer.used_with(*id, shard) + shard.bytes / ROUNDING_PARTS + own;
@@ -283,7 +283,7 @@ mod tests {
         };
         let using = |used| Host { used: used * MB, ..Host::default() };
         assert_eq!(step(using(300), 0), Some(Step::Place(2, vec![1, 2, 3, 4])));
-        let waits = |why| Some(Step::Wait(format!("member 4 has no room for a replica of group 2 {why}")));
+        let waits = |why| Some(Step::Wait(format!("member 4 has no room for a replica of shard 2 {why}")));
         for (host, incoming) in [
             (using(450), 0),
             (using(300), 200 * MB),

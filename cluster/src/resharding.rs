@@ -76,15 +76,15 @@ impl Survey {
     pub(crate) fn resharding_views(&self) -> Vec<ReshardingView> {
         let view = |(primary, tenant, step, buckets_left): (GroupId, &TenantRecord, Step, u32)| {
             let moving = |open: Moving| {
-                format!("moving {} buckets from group {} to group {}", open.buckets.len(), open.from, open.to)
+                format!("moving {} buckets from shard {} to shard {}", open.buckets.len(), open.from, open.to)
             };
             let state = match step {
                 Step::Create(_) => "creating a shard".to_owned(),
-                Step::Place(group, _) => format!("moving replicas of group {group}"),
+                Step::Place(group, _) => format!("moving replicas of shard {group}"),
                 Step::Begin(open) | Step::Release(open) => moving(open),
-                Step::Settle(open) => format!("waiting until every replica of group {} has a checkpoint", open.to),
+                Step::Settle(open) => format!("waiting until every replica of shard {} has a checkpoint", open.to),
                 Step::End => "ending a move".to_owned(),
-                Step::Delete(group) => format!("deleting group {group}"),
+                Step::Delete(group) => format!("deleting shard {group}"),
                 Step::Wait(why) => format!("waiting: {why}"),
             };
             // Any step may fail or wait because of it.

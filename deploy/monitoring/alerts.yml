@@ -9,11 +9,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows of no leader, so its clients cannot write"
       - alert: QuorateTenantNoLeader
-        expr: quorate_tenant_has_leader == 0 and on (instance) quorate_raft_has_leader == 1
+        expr: quorate_shard_has_leader == 0 and on (instance) quorate_raft_has_leader == 1
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} knows of no leader of the tenant {{ $labels.tenant }}"
+          summary: "{{ $labels.instance }} knows of no leader of shard {{ $labels.shard }} of the tenant {{ $labels.tenant }}"
       - alert: QuorateMemberDown
         expr: up{job="quorate"} == 0
         for: 1m
@@ -98,3 +98,28 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The group of {{ $labels.instance }} receives nothing from its source"
+      - alert: QuorateTenantNearQuota
+        expr: max by (group, tenant) (quorate_tenant_data_bytes / (quorate_tenant_quota_bytes > 0)
+          and quorate_tenant_can_evict == 0) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its quota"
+      - alert: QuorateReshardingStuck
+        expr: max by (group, tenant) (quorate_tenant_resharding_step_seconds) > 1800
+        labels: { severity: warning }
+        annotations:
+          summary: "The resharding of the tenant {{ $labels.tenant }} has taken no step for {{ $value | humanizeDuration }}"
+      - alert: QuoratePlacementStuck
+        expr: max by (group, tenant, shard) (quorate_shard_placement_pending) == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "A replica of shard {{ $labels.shard }} of the tenant {{ $labels.tenant }} has not finished moving in 30 minutes"
+      # Like the member's log: two weeks before the end, but only in the last tenth of the certificate's life.
+      - alert: QuorateCertificateExpires
+        expr: (quorate_certificate_expiry_time_seconds > 0) - time()
+          < clamp_max((quorate_certificate_expiry_time_seconds - quorate_certificate_start_time_seconds) / 10, 14 * 86400)
+        labels: { severity: warning }
+        annotations:
+          summary: "The TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"

@@ -60,12 +60,17 @@ impl Summary {
 
     /// One line for each problem, with the tenants that have it.
     pub(super) fn troubles(&self) -> String {
-        let mut by_message: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        let mut by_message: BTreeMap<&str, BTreeMap<&str, Vec<u64>>> = BTreeMap::new();
         for TroubleView { tenant, shard, message, .. } in &self.cluster.troubles {
-            let name = shard.map_or_else(|| tenant.clone(), |shard| format!("{tenant} (shard {shard})"));
-            by_message.entry(message).or_default().push(name);
+            by_message.entry(message).or_default().entry(tenant).or_default().extend(shard);
         }
-        let line = |(message, names): (&str, Vec<String>)| {
+        let name = |(tenant, shards): (&str, Vec<u64>)| match shards[..] {
+            [] => tenant.to_owned(),
+            [shard] => format!("{tenant} (shard {shard})"),
+            _ => format!("{tenant} ({} shards)", shards.len()),
+        };
+        let line = |(message, tenants): (&str, BTreeMap<&str, Vec<u64>>)| {
+            let names: Vec<String> = tenants.into_iter().map(name).collect();
             let (named, others) = names.split_at(names.len().min(NAMED));
             let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
             format!("  TROUBLE     {}{more}: {message}\n", named.join(", "))

@@ -27,8 +27,9 @@ def run(*command, **options):
     return done.stdout + done.stderr
 
 
-def get(url):
-    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {TOKEN}"})
+def get(url, method="GET", body=None):
+    headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/json"}
+    request = urllib.request.Request(url, body and json.dumps(body).encode(), headers, method=method)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
         return json.load(response)
 
@@ -50,7 +51,8 @@ class Case(unittest.TestCase):
         self.processes[host] = process
 
     def serve(self, host, *flags):
-        origin = [] if "--join" in flags else ["--initial-members", ",".join(f"{h}:8001" for h in self.hosts[:3])]
+        founders = ["--initial-members", ",".join(f"{h}:8001" for h in self.hosts[:3])]
+        origin = [] if {"--join", "--bootstrap"} & set(flags) else founders
         addresses = ["--bind", host, "--peer", f"{host}:17001", "--admin", f"{host}:8001"]
         self.spawn(host, BINARY, "serve", "--dir", host, *addresses, *origin, *flags)
 
@@ -60,6 +62,16 @@ class Case(unittest.TestCase):
 
     def client(self, host, port=7001, **options):
         return self.enterContext(redis.Redis(host, port, retry=Retry(NoBackoff(), 0), **options))
+
+    def request(self, method, path, body=None):
+        return get(f"http://{self.hosts[0]}:8001/v1/{path}", method, body)
+
+    def create_tenant(self, name, **options):
+        """Returns a client once the tenant has its shards. Its password is its name."""
+        body = {"name": name, "password": name, **options}
+        self.wait(f"{name} is created", lambda: self.request("POST", "tenants", body))
+        self.wait(f"{name} has its shards", lambda: not self.request("GET", "shards")["resharding"])
+        return self.client(self.hosts[0], username=f"{name}.default", password=name)
 
     def wait(self, what, probe):
         deadline, last = time.monotonic() + TIMEOUT, None

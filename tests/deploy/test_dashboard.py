@@ -70,7 +70,7 @@ class Dashboard(Case):
 
         self.kill(successor)
         expect(self.row(successor)).to_contain_text("unreachable")
-        expect(state).to_contain_text("The group stops if one more voter fails.")
+        expect(state).to_contain_text("The cluster stops if one more voter fails.")
         expect(page.locator("#events")).to_contain_text("became the leader")
         page.emulate_media(color_scheme="dark")
         self.shoot("failover")
@@ -149,13 +149,13 @@ class Dashboard(Case):
         with redis.Redis(here, 7001, username="shop.default", password="sesame") as renewed:
             self.assertEqual(renewed.config_get("maxmemory-policy"), {"maxmemory-policy": "allkeys-lru"})
 
-        expect(shop.locator("[data-label=Replicas]")).to_have_text("1, 2, 3")
+        expect(shop.locator("[data-label=Members]")).to_have_text("1, 2, 3")
         self.act("Drain: member 2", "move to the other members", "add a member first")
         self.serve(self.hosts[3], "--election-timeout-ms", "2000", "--join", f"{here}:8001")
         self.healthy(voters=4)
         self.act("Drain: member 2", "move to the other members", "has begun")
-        expect(shop.locator("[data-label=Replicas]")).to_have_text("1, 3, 4")
-        expect(page.locator("#members")).to_contain_text("0, leads 0 (drained)")
+        expect(shop.locator("[data-label=Members]")).to_have_text("1, 3, 4")
+        expect(page.locator("#members")).to_contain_text("1 (drained)")
         self.act("End drain: member 2", "its share", "has ended")
 
         backup = self.dir / "all.backup"
@@ -167,4 +167,73 @@ class Dashboard(Case):
         self.submit("Delete: tenant shop", {"To confirm, type its name": "copy"}, "Delete", "does not match")
         self.submit("Delete: tenant shop", {"To confirm, type its name": "shop"}, "Delete", "was deleted")
         expect(shop).to_have_count(0)
+        for event in ["shop was created", "shop was changed: quota 16 MB", "copy was restored", "shop was deleted"]:
+            expect(page.locator("#events li").filter(has_text=event)).to_have_count(1)
+        self.assertEqual(self.errors, [])
+
+    def figure(self, label):
+        return self.page.locator(f"#figures [data-label='{label}'] dd")
+
+    def test_the_whole_cluster_and_the_page_of_a_tenant(self):
+        for host in self.hosts[:3]:
+            self.serve(host, "--election-timeout-ms", "2000", "--slowlog-log-slower-than", "0")
+        self.healthy()
+        shop = self.create_tenant("shop", maxmemory=100 * 2**20, shards=2)
+        blog = self.create_tenant("blog", maxmemory=2**20)
+        shop.mset({f"key{n}": "value" for n in range(30)})
+        blog.set("page", "x" * 970_000)
+        page = self.open(self.hosts[1])
+        state, rows = page.locator("#state"), page.locator("#tenants tr")
+
+        expect(self.figure("Keys")).to_have_text("31")
+        expect(rows.locator("td:first-child")).to_have_text(["blog", "default", "shop"])
+        expect(page.locator("#members [data-label=Tenants]")).to_have_text(["3"] * 3)
+        expect(state).to_contain_text("blog: near its quota")
+        expect(page.locator("#events")).to_contain_text("Tenant shop finished resharding, and has 2 shards")
+        for figure in [self.figure("Commands/s"), rows.last.locator("[data-label='Commands/s']")]:
+            self.wait("the load of shop shows", lambda figure=figure: shop.get("key1") and figure.inner_text() != "0")
+        self.assertNotIn("shop:", page.locator("body").inner_text())
+        self.shoot("cluster")
+
+        markup = "<img src=x onerror=alert(1)>"
+        shop.get(markup)
+        rows.get_by_role("link", name="shop").click()
+        expect(self.figure("Quota")).to_have_text("100 MB")
+        expect(self.figure("Keys")).to_have_text("30")
+        expect(page.locator("#shards [data-label=Buckets]")).to_have_text(["0", "64", "64"])
+        expect(page.locator("#latencies tr").filter(has_text="MSET").locator("[data-label=p99]")).to_contain_text("s")
+        expect(page.locator("#slow")).to_contain_text(markup)
+        expect(page.locator("#link")).to_contain_text("follows no other server")
+        expect(page.locator("#charts path[d*=L]").first).to_be_attached()
+        self.assertNotIn("blog", page.locator("body").inner_text())
+        self.shoot("tenant")
+        page.set_viewport_size({"width": 360, "height": 740})
+        self.assertEqual(page.evaluate("document.documentElement.scrollWidth"), 360)
+
+        page.get_by_role("link", name="Cluster").click()
+        rows.get_by_role("link", name="default").click()
+        expect(page.locator("#title")).to_have_text("default")
+        expect(page.get_by_role("button", name="Delete")).to_have_count(0)
+        self.submit("Change", {"Shards": "2", "Eviction policy": "allkeys-lru"}, "Change", "Changed")
+        expect(page.locator("#shards [data-label=Buckets]")).to_have_text(["0", "64", "64"])
+        expect(page.locator("#options")).to_contain_text("allkeys-lru")
+
+        page.goto(f"http://{self.hosts[1]}:8001/#tenant/gone")
+        expect(state).to_contain_text("No such tenant")
+        self.assertEqual(self.errors, [])
+
+    def test_a_long_list_of_tenants(self):
+        self.serve(self.hosts[0], "--bootstrap")
+        for number in range(20):
+            last = self.create_tenant(f"t{number:02}")
+        last.set("key", "value")
+        page = self.open(self.hosts[0])
+        names = page.locator("#tenants td:first-child")
+        expect(names).to_have_count(15)
+        page.get_by_label("Order of the tenants").select_option("data")
+        expect(names.first).to_have_text("t19")
+        page.get_by_role("button", name="Show all 21 tenants").click()
+        expect(names).to_have_count(21)
+        page.get_by_label("Find a tenant").fill("8")
+        expect(names).to_have_text(["t08", "t18"])
         self.assertEqual(self.errors, [])

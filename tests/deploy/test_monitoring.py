@@ -28,6 +28,46 @@ class Monitoring(Case):
     def alerts(self):
         return {series["metric"]["alertname"] for series in self.query("ALERTS")}
 
+    def labels(self, text, label):
+        return {series["metric"][label] for series in self.query(text)}
+
+    def test_alerts_fire_only_when_an_operator_must_act(self):
+        """For conditions that take too long with real members. A case has series, and whether its alert fires."""
+        day, shop = 86400, '{tenant="shop"}'
+
+        def certificate(start, expiry):
+            names = ["quorate_certificate_start_time_seconds", "quorate_certificate_expiry_time_seconds"]
+            return dict(zip(names, [f"{start}x60", f"{expiry}x60"], strict=True))
+
+        def quota(data, limit, evicts):
+            figures = {"data_bytes": data, "quota_bytes": limit, "can_evict": evicts}
+            return {f"quorate_tenant_{name}{shop}": f"{value}x60" for name, value in figures.items()}
+
+        step, pending = f"quorate_tenant_resharding_step_seconds{shop}", f"quorate_shard_placement_pending{shop}"
+        cases = [
+            ("QuorateTenantNearQuota", quota(95, 100, 0), True),
+            ("QuorateTenantNearQuota", quota(85, 100, 0), False),
+            ("QuorateTenantNearQuota", quota(100, 100, 1), False),
+            ("QuorateTenantNearQuota", quota(95, 0, 0), False),
+            ("QuorateReshardingStuck", {step: "0+60x60"}, True),
+            ("QuorateReshardingStuck", {step: "0+60x25 0+60x25"}, False),
+            ("QuoratePlacementStuck", {pending: "1x60"}, True),
+            ("QuoratePlacementStuck", {pending: "1x20 0 1x40"}, False),
+            ("QuorateCertificateExpires", certificate(-350 * day, 13 * day), True),
+            ("QuorateCertificateExpires", certificate(-350 * day, 15 * day), False),
+            ("QuorateCertificateExpires", certificate(-350 * day, 60), True),
+            ("QuorateCertificateExpires", certificate(-day, day), False),
+            ("QuorateCertificateExpires", certificate(0, 0), False),
+        ]
+        tests = []
+        for alert, series, fires in cases:
+            expr = f'count(ALERTS{{alertname="{alert}",alertstate="firing"}})'
+            check = {"expr": expr, "eval_time": "40m", "exp_samples": [{"value": 1}] if fires else []}
+            inputs = [{"series": name, "values": values} for name, values in series.items()]
+            tests.append({"name": str(series), "interval": "1m", "input_series": inputs, "promql_expr_test": [check]})
+        (self.dir / "tests.yml").write_text(yaml.safe_dump({"rule_files": [str(FILES / "alerts.yml")], "tests": tests}))
+        run("promtool", "test", "rules", self.dir / "tests.yml")
+
     def test_each_alert_has_an_entry_in_the_runbook(self):
         entries = re.findall(r"^## (\w+)$", (ROOT / "docs/runbook.md").read_text(), re.M)
         self.assertEqual(entries, [rule["alert"] for rule in RULES])
@@ -38,18 +78,36 @@ class Monitoring(Case):
             self.serve(host, "--admin-token", TOKEN, *flags)
         self.healthy()
         self.client(self.hosts[0]).set("key", "value")
+        shop = self.create_tenant("shop", maxmemory=2**20, shards=2)
+        shop.mset({f"key{n}": "value" for n in range(20)})
         self.start_prometheus()
 
-        panels = json.loads((FILES / "grafana.json").read_text())["panels"]
-        queries = [target["expr"] for panel in panels for target in panel["targets"]]
-        queries = [text.replace("$group", "main").replace("$__rate_interval", "1m") for text in queries]
+        board = json.loads((FILES / "grafana.json").read_text().replace("$group", "main"))
+        selector = re.fullmatch(r"label_values\((.*), tenant\)", board["templating"]["list"][2]["query"])[1]
+        self.wait("the selector lists no shard", lambda: self.labels(selector, "tenant") == {"default", "shop"})
+        keys = next(panel for panel in board["panels"] if panel["title"] == "Keys")["targets"][0]["expr"]
+        for tenants, count in [("default|shop", "21"), ("shop", "20")]:
+            text = f"{keys.replace('$tenant', tenants)} == {count}"
+            self.wait(text, lambda text=text: self.query(text))
+        queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", [])]
+        queries = [text.replace("$tenant", "shop").replace("$__rate_interval", "1m") for text in queries]
         for text in queries + [name for rule in RULES for name in re.findall(r"quorate_\w+", rule["expr"])]:
             self.wait(f"{text} has a result", lambda text=text: self.query(text))
         # These depend on the load of this machine.
         self.wait("no alert is left", lambda: self.alerts() <= {"QuorateSlowDisk", "QuorateLeaderChanges"})
 
+        shop.mset({f"key{n}": "x" * 48_000 for n in range(20)})
+        near = 'ALERTS{alertname="QuorateTenantNearQuota"}'
+        self.wait("the quota is near", lambda: self.labels(near, "tenant") == {"shop"})
+
         self.kill(self.hosts[2])
         self.wait("a member is missed", lambda: self.alerts() >= {"QuorateMemberDown", "QuorateMemberUnreachable"})
+        # No other member can take its replicas, and a resharding needs all of them.
+        for host in self.hosts[:2]:
+            self.client(host).config_set("replace-after", "1s")
+        self.wait("the placement waits", lambda: "QuoratePlacementStuck" in self.alerts())
+        self.wait("a change is accepted", lambda: self.request("PATCH", "tenants/shop", {"shards": 3}))
+        self.wait("the resharding waits", lambda: self.query("quorate_tenant_resharding_step_seconds > 3"))
         self.kill(self.hosts[1])
         self.wait("the leader is missed", lambda: "QuorateNoLeader" in self.alerts())
         rules = get(f"http://{self.hosts[4]}:9090/api/v1/rules")["data"]["groups"][0]["rules"]

@@ -83,11 +83,14 @@ fn status_and_metrics_count_each_key_once_and_name_tenants_in_trouble() {
     let lost = cluster.members[2].id();
     cluster.members[2].kill();
     let member = &cluster.members[0];
-    status_shows(member, &["3, 2 healthy", "blog, shop (shard", &format!("the replica on member {lost} is down")]);
+    status_shows(
+        member,
+        &["3, 2 healthy", "blog, default, shop (3 shards)", &format!("the replica on member {lost} is down")],
+    );
     cluster.members[1].kill();
     wait_until("the status names the tenants without a leader", || {
         let said = try_run(&cluster.members[0], "status").err()?;
-        (said.starts_with("FAILED") && said.contains("blog, shop: no leader")).then_some(())
+        (said.starts_with("FAILED") && said.contains("blog, default, shop: no leader")).then_some(())
     });
 }
 
@@ -137,9 +140,18 @@ fn the_overview_has_the_load_and_the_events_of_all_tenants() {
     let events = |member: &Member| {
         let events = activity(member, "")["tenant_events"].take();
         let text = |event: &Json| format!("{} {}", event["tenant"].as_str().unwrap(), event["text"].as_str().unwrap());
-        events.as_array().into_iter().flatten().map(text).collect::<Vec<_>>()
+        events.as_array().unwrap().iter().filter(|event| event["tenant"] != "probe").map(text).collect::<Vec<_>>()
     };
     let member = &cluster.members[0];
+    // A member ignores changes until it has caught up after its start.
+    let until_it_records = |member: &Member| {
+        wait_until("the member records events", || {
+            create(member, "probe");
+            run(member, "tenant delete probe --yes");
+            (!activity(member, "")["tenant_events"][0].is_null()).then_some(())
+        })
+    };
+    until_it_records(member);
     create(member, "shop");
     let mut shop = log_in(member, "shop");
     for _ in 0..1000 {
@@ -177,6 +189,7 @@ fn the_overview_has_the_load_and_the_events_of_all_tenants() {
     cluster.members[0].start();
     cluster.members[0].wait_ready();
     let member = &cluster.members[0];
+    until_it_records(member);
     create(member, "blog");
     assert_eq!(
         wait_until("it has an event", || Some(events(member)).filter(|all| !all.is_empty())),
@@ -188,4 +201,26 @@ fn the_overview_has_the_load_and_the_events_of_all_tenants() {
     let mut conn = member.conn();
     assert!(conn.cmd("GET key").unwrap().error().is_some_and(|error| error.starts_with("NOAUTH")));
     ok(&mut conn, "AUTH blog");
+}
+
+#[test]
+fn looking_at_an_idle_tenant_does_not_wake_it() {
+    let cluster = three_members();
+    create(&cluster.members[0], "shop");
+    // Only a leader that is awake renews its lease.
+    let has_lease = |member: &Member| {
+        member.ask("/v1/tenants/shop/metrics").unwrap().body.lines().any(|line| line == "quorate_raft_lease 1")
+    };
+    let is_awake = || cluster.members.iter().any(has_lease);
+    let mut shop = log_in(&cluster.members[0], "shop");
+    wait_until("a request wakes the tenant", || (shop.cmd("GET key").is_ok() && is_awake()).then_some(()));
+    drop(shop);
+    wait_until("the tenant sleeps although operators look at it", || {
+        for member in &cluster.members {
+            for path in ["/v1/overview", "/v1/overview?tenant=shop", "/metrics"] {
+                assert!(member.ask(path).unwrap().is_ok());
+            }
+        }
+        (!is_awake()).then_some(())
+    });
 }

@@ -172,7 +172,7 @@ fn a_member_without_memory_for_scripts_does_not_start() {
     member.start();
     assert!(!member.wait_end().success());
     let output = member.output();
-    assert!(output.contains("cannot run scripts: cannot map 256 MiB") && output.contains("ulimit -d"), "{output}");
+    assert!(output.contains("cannot run scripts: cannot map 256 MB") && output.contains("ulimit -d"), "{output}");
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn map(at: *mut u8, bytes: usize) -> Result<*mut u8, Errno> {
 
 fn refused(bytes: usize, error: Errno) -> LocalFailure {
     LocalFailure(format!(
-        "cannot map {} MiB for a Lua script: {error}. Free memory, or raise the limits of the process (ulimit -v, ulimit -d)",
+        "cannot map {} MB for a Lua script: {error}. Free memory, or raise the limits of the process (ulimit -v, ulimit -d)",
         bytes >> 20
     ))
 }

@@ -68,7 +68,7 @@ export function charts({ reports, now_ms }, ofTenant) {
       'section',
       { class: 'card' },
       element('h2', {}, title),
-      element('p', { class: 'scale' }, element('span', {}, `peak ${format(peak)}`), `last ${minutes} min`),
+      element('p', { class: 'scale' }, element('span', {}, `peak ${format(peak)}`), `by member, last ${minutes} min`),
       element('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': label }, ...paths),
       element('p', { class: 'scale' }, ...latest),
     );

@@ -27,7 +27,7 @@ function options({ name, maxmemory, maxmemory_policy = 'noeviction', port, tls =
   const policy = field('Eviction policy', { value: maxmemory_policy });
   const parts = field('Shards', { value: `${shards ?? ''}`, placeholder: '1' });
   const force = field('Split even if recent requests would fail', { type: 'checkbox' });
-  const copies = field('Replicas', { value: `${replicas ?? ''}`, placeholder: isDefault ? '3, with several shards' : '3' });
+  const copies = field(isDefault ? 'Replicas, with several shards' : 'Replicas', { value: `${replicas ?? ''}`, placeholder: '3' });
   const own = field('Port', { value: `${port ?? ''}`, placeholder: 'none' });
   const secure = field('TLS on that port', { type: 'checkbox', checked: tls });
   const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });

@@ -62,6 +62,7 @@ export function bytes(value) {
 
 /** @param {number} ms @returns {string} */
 export function duration(ms) {
+  if (ms > 0 && ms < 1) return `${count(ms * 1000)} µs`;
   return Math.abs(ms) < 1000 ? `${count(ms)} ms` : `${count(ms / 1000)} s`;
 }
 

@@ -10,6 +10,8 @@ const SAME_EVENT_MS = 1000;
 const SAME_TENANT_EVENT_MS = 10_000;
 /** The number of entries in a list. */
 const ENTRIES = 100;
+/** A longer command loses its middle. Its end says how much the slow log has omitted. */
+const COMMAND_LENGTH = 90;
 
 /** @param {string} label @param {Child[]} children @returns {Element} */
 function item(label, ...children) {
@@ -62,7 +64,8 @@ export function slowCommands({ reports }, namesTenants) {
   const all = reports.flatMap(({ status, activity }) =>
     (activity?.slow ?? []).map(({ at_ms, took_us, command, client, tenant = 'default' }) => {
       const where = element('span', { class: 'quiet' }, `${namesTenants ? ` in ${tenant}` : ''} from ${client} on member ${status.id}`);
-      return { at_ms, children: [`${duration(took_us / 1000)} `, code(command), where] };
+      const short = command.length > COMMAND_LENGTH ? `${command.slice(0, COMMAND_LENGTH - 25)} … ${command.slice(-22)}` : command;
+      return { at_ms, children: [`${duration(took_us / 1000)} `, code(short), where] };
     }),
   );
   return newestFirst(all, 'No command has exceeded slowlog-log-slower-than.');

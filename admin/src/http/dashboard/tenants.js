@@ -47,7 +47,7 @@ export function tenantLink(name) {
 
 /** @param {string} state @param {?string} [why] @returns {Element} */
 function stateCell(state, why) {
-  const tone = { ok: 'good', 'no leader': 'bad', moving: 'info', resharding: 'info' }[state] ?? 'warn';
+  const tone = { ok: 'good', 'no leader': 'bad', starting: 'info', moving: 'info', resharding: 'info' }[state] ?? 'warn';
   return cell('State', why ? `${state}: ${why}` : state, tone);
 }
 
@@ -101,18 +101,19 @@ function tenantRow({ name, port, tls, keys, used_memory, maxmemory, rate, voters
 /** @param {import('./api.js').Replica} replica @returns {string} */
 function replicaText({ member, state, progress }) {
   const percent = progress?.total ? ` ${Math.floor((100 * progress.bytes) / progress.total)} %` : '';
-  return state === 'voter' ? `${member}` : `${member} (${state}${percent})`;
+  return ['voter', 'unknown'].includes(state) ? `${member}` : `${member} (${state}${percent})`;
 }
 
 /** @param {Shard[]} shards those of one tenant @returns {Element[]} */
 export function shardRows(shards) {
   const rows = shards.map((shard) => {
     const isBare = shard.buckets === 0 && shard.tenant === tenantOf(shard);
+    const isNew = shard.buckets === 0 && !isBare && shard.state === 'no leader';
     return element(
       'tr',
       {},
       element('td', {}, element('strong', {}, `${shard.group}`), isBare && element('span', { class: 'quiet' }, ' users and settings')),
-      stateCell(shard.state, shard.why),
+      stateCell(isNew ? 'starting' : shard.state, shard.why),
       cell('Leader', shard.leader?.toString()),
       cell('Replicas', shard.replicas.map(replicaText).join(', ')),
       cell('Buckets', `${shard.buckets}`),

@@ -32,7 +32,7 @@ function clusterPage(overview) {
       ...load(overview),
       figure('Keys', cluster?.keys.toLocaleString('en')),
       figure('Data', cluster && bytes(cluster.data_bytes)),
-      figure('Memory of all members', cluster && bytes(cluster.used_memory)),
+      figure('Total memory', cluster && bytes(cluster.used_memory)),
       figure('Tenants', cluster?.tenants.toLocaleString('en')),
     ],
     charts: charts(overview, false),
@@ -56,6 +56,7 @@ function tenantPage(overview, name) {
     .map(({ shard, message }) => [shard === null ? `${name}: ${message}` : `Shard ${shard}: ${message}`]);
   return {
     title,
+    options: [document.createTextNode(`${maxmemory_policy} · ${port ? `port ${port}${tls ? ' (TLS)' : ''}` : 'no port of its own'}`)],
     state: [
       ...(overview.lost_majority || overview.group.removed ? [state(overview, false)] : []),
       ...(problems.length ? [notice('warn', 'This tenant needs attention', ...capped(problems))] : []),
@@ -64,9 +65,9 @@ function tenantPage(overview, name) {
     figures: [
       ...load(overview),
       figure('Keys', keys.toLocaleString('en')),
-      figure(maxmemory ? `Data, of ${bytes(maxmemory)} quota` : 'Data', bytes(used_memory)),
-      figure('Eviction policy', maxmemory_policy),
-      figure('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : 'shared'),
+      figure('Data', bytes(used_memory)),
+      figure('Quota', maxmemory ? bytes(maxmemory) : 'none'),
+      figure('Shards', `${tenant.shards}`),
     ],
     charts: charts(overview, true),
     shards: shardRows(shardsOf(overview).get(name) ?? []),
@@ -84,7 +85,7 @@ function figure(label, value) {
 /** @param {Overview} overview @returns {Element[]} */
 function load(overview) {
   const clients = overview.reports.reduce((sum, { activity }) => sum + (activity?.clients ?? 0), 0);
-  return [figure('Commands per second', count(commandsPerSecond(overview))), figure('Clients', clients.toLocaleString('en'))];
+  return [figure('Commands/s', count(commandsPerSecond(overview))), figure('Clients', clients.toLocaleString('en'))];
 }
 
 /** @param {string} tone @param {string} title @param {Child[][]} paragraphs @returns {Element} */
