@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_common::acl::Users;
@@ -19,14 +20,14 @@ use quorate_common::tls::Tls;
 use quorate_keyspace::acl::Digest;
 use quorate_keyspace::entry::is_definition;
 use quorate_keyspace::{Admission, View};
-use quorate_raft::{ChangeError, GroupId, MemberId, Node, Pieces};
+use quorate_raft::{ChangeError, GroupId, MemberId, Node, NodeError, Pieces, ReplicaId};
 
 use crate::backup::Cut;
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
-use crate::member::{Member, Tenants};
-use crate::shard::ShardConfig;
+use crate::member::{Member, Planted, Seed};
 use crate::shard::engine::Engine;
 use crate::shard::executor::{ClientCommand, ExecError, Executor, Unit};
+use crate::shard::{Shard, ShardConfig};
 use crate::tenant::export::{Export, Target};
 use crate::tenant::{NewUsers, OpenShard, Provision, Router, Routes, Tenant, pops, subscribers};
 
@@ -149,11 +150,25 @@ impl Default for OtherTenants {
     }
 }
 
-impl Deref for OtherTenants {
-    type Target = Tenants;
+impl OtherTenants {
+    pub fn followed(&self) -> u64 {
+        self.member.tenants.followed()
+    }
 
-    fn deref(&self) -> &Tenants {
-        &self.member.tenants
+    pub fn set_followed(&self, version: u64, problems: Vec<String>) {
+        self.member.tenants.set_followed(version, problems);
+    }
+
+    pub async fn until_followed(&self, version: u64, name: &str) {
+        self.member.tenants.until_followed(version, name).await;
+    }
+
+    pub fn offer_seed(&self, name: &str, state: View) -> Option<Seed<'_>> {
+        self.member.tenants.offer_seed(name, state)
+    }
+
+    pub fn take_seed(&self, tenant: &TenantRecord, me: MemberId) -> Option<(View, Planted)> {
+        self.member.tenants.take_seed(tenant, me)
     }
 }
 
@@ -289,6 +304,18 @@ impl OpenShard {
         let shard = tenant.open_shard(node, config).expect("the primary shard is opened first");
         process.set_router(Router::of(shard.executor().clone()));
         shard
+    }
+
+    pub async fn unload(&self, id: ReplicaId) -> Result<(), NodeError> {
+        Shard::unload(self, id).await
+    }
+
+    pub fn executor(&self) -> &Arc<Executor> {
+        Shard::executor(self)
+    }
+
+    pub async fn until_calls_end(&self, timeout: Duration) {
+        Shard::until_calls_end(self, timeout).await;
     }
 }
 

@@ -17,6 +17,7 @@ use quorate_common::tls::Tls;
 use quorate_raft::{GroupClock, GroupId, MemberId};
 use uuid::Uuid;
 
+pub(crate) use self::tenants::Planted;
 pub use self::tenants::{Seed, Tenants};
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::shard::executor::{Executor, LongReads};

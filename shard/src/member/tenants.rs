@@ -14,7 +14,7 @@ use crate::shard::executor::Executor;
 use crate::tenant::Tenant;
 
 /// Receives the executor of a restored tenant, or the reason why there is none.
-type Planted = oneshot::Sender<Result<Arc<Executor>, String>>;
+pub(crate) type Planted = oneshot::Sender<Result<Arc<Executor>, String>>;
 
 /// The tenants that are open on this member, `default` included. The node owns them.
 #[derive(Default)]
