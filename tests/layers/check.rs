@@ -177,6 +177,12 @@ fn tests_may_import_everything() {
 }
 
 #[test]
+fn a_visibility_is_no_import() {
+    let part = ("src/high/part.rs", "pub(in crate::high) struct Part;");
+    assert_eq!(violations_of(&[part, HIGH, ("src/low.rs", "")]), Vec::<String>::new());
+}
+
+#[test]
 fn a_circle_inside_a_layer_is_reported() {
     let high = ("src/high/mod.rs", "use crate::other::Other; pub struct High;");
     let violations = violations_of(&[high, ("src/other.rs", "use crate::High; pub struct Other;"), ("src/low.rs", "")]);

@@ -229,6 +229,9 @@ impl<'a> Visit<'a> for Found {
         visit::visit_path(self, path);
     }
 
+    /// `pub(in path)` imports nothing.
+    fn visit_visibility(&mut self, _: &'a syn::Visibility) {}
+
     fn visit_macro(&mut self, called: &'a syn::Macro) {
         self.tokens(called.tokens.clone());
         visit::visit_macro(self, called);

@@ -13,7 +13,7 @@ use quorate_raft::{blocking, spawn};
 use tokio::sync::mpsc;
 
 use super::router::Router;
-use crate::backup;
+use crate::backup::joined;
 use crate::shard::engine::{keyspace_of, state_of};
 use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable, Refusal};
 
@@ -44,7 +44,7 @@ impl Export {
         let executor = router.primary();
         let unavailable = |why: String| ExecError::NotDone(Refusal::Unavailable(why));
         let turn = Arc::new(executor.export_turn().await?);
-        if let Some(view) = Box::pin(backup::joined(router)).await? {
+        if let Some(view) = Box::pin(joined(router)).await? {
             executor.check_data()?;
             return Ok(Self { view: state_of(view), target, has_keys, position: ChangePosition::default(), turn });
         }

@@ -9,7 +9,7 @@ use quorate_storage::changes::Store;
 use super::cross_shard::recovery;
 use super::init::Initializer;
 use super::{Router, Tenant, begin_metrics, moves, pops, quota, subscribers, users};
-use crate::backup;
+use crate::backup::serve_states;
 use crate::shard::roster::Roster;
 use crate::shard::{Replica, Resources, Shard, ShardConfig};
 use crate::task::Task;
@@ -70,7 +70,7 @@ impl Tenant {
     fn add(self: &Arc<Self>, router: &Router, shard: Arc<Shard>, mut tasks: Vec<Task<()>>) -> OpenShard {
         let executor = shard.executor();
         router.attach_to(executor);
-        backup::serve_states(executor);
+        serve_states(executor);
         moves::supply(router, executor);
         let initializer = Initializer::new(self.clone(), router.clone(), executor.clone());
         tasks.extend([
