@@ -1,6 +1,7 @@
 //! Opens a tenant or a shard with all that serves it: sessions, the admin service, the link and their tasks. `default` takes the
 //! same way as the other tenants.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ use super::environment::MemberEnvironment;
 const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
 /// Interval for sampling rates and memory.
 const TICK: Duration = Duration::from_millis(100);
-/// Ticks between two samples of a tenant without clients.
+/// Ticks between two samples of an idle tenant.
 const IDLE_TICKS: u64 = 10;
 /// How often to check whether a panic requires a comparison of the members.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -144,18 +145,30 @@ fn serve_admin(ServedShard { shard, admin, .. }: &ServedShard) -> Task<()> {
 /// Samples the metrics of all tenants, and passes changes of the member's settings on to them.
 pub(super) async fn sample_metrics(member: Arc<Member>) {
     let mut inherited = member.settings.generation();
+    let mut sampled_traffic = BTreeMap::<String, u64>::new();
     for tick in 0_u64.. {
         if std::mem::replace(&mut inherited, member.settings.generation()) != inherited {
             member.share_settings();
         }
+        let is_round_of_all = tick % IDLE_TICKS == 0;
+        if is_round_of_all {
+            sampled_traffic.clear();
+        }
         for tenant in member.tenants.all() {
             // The memory of the whole process also changes without clients.
-            if tenant.metrics.clients.get() > 0 || tick % IDLE_TICKS == 0 || tenant.metrics.measures_process() {
-                let _span = tenant.span.enter();
-                tenant.metrics.tick(member.env.wall_ms());
-                if let Some(sessions) = Shared::of(&tenant) {
-                    sessions.evict_clients();
-                }
+            let (metrics, is_due) = (&tenant.metrics, is_round_of_all || tenant.metrics.measures_process());
+            if !is_due && metrics.clients.get() == 0 {
+                continue;
+            }
+            let _span = tenant.span.enter();
+            // A sample reads the counters of all commands, which is too much for many idle tenants.
+            let traffic = metrics.net_in.get() + metrics.net_out.get();
+            if is_due || sampled_traffic.get(tenant.name()) != Some(&traffic) || metrics.rates() != (0, 0, 0) {
+                metrics.tick(member.env.wall_ms());
+                sampled_traffic.insert(tenant.name().to_owned(), traffic);
+            }
+            if let Some(sessions) = Shared::of(&tenant) {
+                sessions.evict_clients();
             }
         }
         sleep(TICK).await;
