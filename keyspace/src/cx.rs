@@ -175,7 +175,7 @@ impl<'a> WriteCx<'a> {
     }
 
     fn place<'k>(&self, key: &'k [u8]) -> Place<'k> {
-        Place::of(&self.state.hasher, key)
+        self.state.place(key)
     }
 
     /// Like [`Database::upsert`], and frees the replaced item.

@@ -10,7 +10,7 @@ use crate::commands::object::Restored;
 use crate::cx::ReadCx;
 use crate::item::{Head, Item, NEVER};
 use crate::rdb::{Dump, Payload, Sink};
-use crate::state::db::{Place, Slots};
+use crate::state::db::Slots;
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::hash::HashRef;
@@ -159,16 +159,18 @@ pub struct StoredKey<'a> {
 impl View {
     /// A key, even if it has expired.
     pub fn stored(&self, db: u16, key: &[u8]) -> Option<StoredKey<'_>> {
-        let item = self.dbs.get(usize::from(db))?.get(Place::of(&self.hasher, key))?;
+        let item = self.dbs.get(usize::from(db))?.get(self.place(key))?;
         Some(StoredKey { view: self, item })
     }
 
     /// About `count` keys from a cursor on, including expired ones, and the next cursor; 0 at the end.
     pub fn stored_keys(&self, db: u16, cursor: u64, count: usize) -> (Vec<Vec<u8>>, u64) {
         let mut keys = Vec::new();
-        let page = |slots: &Slots| slots.scan_page(cursor, count, |item| keys.push(item.key().to_vec()));
+        let page = |slots: &Slots| {
+            slots.scan_page(self.colocation.position_of(cursor), count, |item| keys.push(item.key().to_vec()))
+        };
         let next = self.dbs.get(usize::from(db)).map_or(0, page);
-        (keys, next)
+        (keys, self.colocation.cursor_at(next))
     }
 }
 

@@ -38,7 +38,7 @@ use crate::entry::{CallReply, Entry, KeyList, Origin, Unit};
 use crate::item::Item;
 use crate::panics;
 use crate::spec::{Command, Handler, flag, keys_of};
-use crate::state::db::{Expiries, Place, Slots};
+use crate::state::db::{Expiries, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::records::RECORDS;
@@ -282,7 +282,7 @@ impl Keyspace {
     /// Flips a byte of a string without recording a change, like faulty memory, for tests of the detection. Returns
     /// false if the string does not exist or is empty.
     pub fn damage(&mut self, db: u16, key: &[u8]) -> bool {
-        let place = Place::of(&self.state.hasher, key);
+        let place = self.state.place(key);
         if db >= self.databases() {
             return false;
         }
@@ -540,7 +540,7 @@ impl KeyspaceState {
             if db >= self.databases() {
                 continue;
             }
-            let (place, now_ms) = (Place::of(&self.hasher, key), self.now_ms);
+            let (place, now_ms) = (self.place(key), self.now_ms);
             let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= now_ms) else {
                 continue;
             };

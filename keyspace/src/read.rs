@@ -21,7 +21,6 @@ use crate::panics;
 use crate::portable::Portable;
 use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script, flag};
-use crate::state::db::Place;
 use crate::state::prefetch;
 use crate::state::programs::LONG_SOURCE;
 use crate::state::script_account::Loads;
@@ -262,7 +261,7 @@ impl View {
     /// The length of a string in bytes, or 0 for other types and missing keys. Only an estimate of a reply's size,
     /// because the key may have expired.
     pub fn string_len(&self, db: u16, key: &[u8]) -> usize {
-        let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(Place::of(&self.hasher, key)));
+        let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(self.place(key)));
         item.and_then(Item::as_str).map_or(0, |string| string.len())
     }
 

@@ -326,7 +326,7 @@ impl ScriptHost<'_> {
             let name = command.meta.name;
             return Err(CmdError::new(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
         }
-        if !self.scope.allows(command, args) {
+        if !self.scope.allows(self.runner.view().colocation(), command, args) {
             if self.runner.view().layout.is_sharded() {
                 return Err(scope::UNDECLARED);
             }

@@ -59,8 +59,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let unit = |id| Unit::admitted_call(id, proto, &admission, db, permit);
         let reads = permit.entry.class == Class::Read;
         let cached = self.begin_read(&group, std::iter::once((db, permit)));
-        let (shared, slot) =
-            (self.shared.clone(), || if let Reach::Slot(slot) = reach_of(&permit).0 { Some(slot) } else { None });
+        let shared = self.shared.clone();
+        let slot = || {
+            if let Reach::Slot(slot) = reach_of(&shared.groups().colocation(), &permit).0 { Some(slot) } else { None }
+        };
         let owner = || slot().map(|slot| shared.groups().of_slot(slot));
         let end = self.unless_closed(follow_moves(group.clone(), owner, &client, reads, unit)).await;
         self.state.written = group.acknowledged();

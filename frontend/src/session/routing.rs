@@ -9,13 +9,13 @@ use bytes::Bytes;
 use quorate_common::hub::Take;
 use quorate_keyspace::args::is;
 use quorate_keyspace::base::buckets::slot_ranges;
-use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full, named_keys, reach};
+use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{self, Join, Sharding, flag};
-use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation};
 use quorate_raft::GroupId;
 use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
 use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
@@ -98,21 +98,25 @@ pub(super) fn may_block(call: &Call<'_>) -> bool {
 }
 
 /// The reach of any call, and the slots of the keys that it names if they differ.
-pub(super) fn reach_of(call: &Call<'_>) -> (Reach, Vec<u16>) {
+pub(super) fn reach_of(colocation: &Colocation, call: &Call<'_>) -> (Reach, Vec<u16>) {
     let args = slices(call.request);
     if let Some((command, _)) = (call.entry.class != Class::Server).then(|| lookup_full(&args).ok()).flatten() {
-        let reach = reach(command, &args);
-        let keys = if reach == Reach::Slots { named_keys(command, &args) } else { Vec::new() };
-        return (reach, keys.into_iter().map(slot_of).collect());
+        let reach = colocation.reach(command, &args);
+        let keys = if reach == Reach::Slots { colocation.keys(command, &args) } else { Vec::new() };
+        return (reach, keys.into_iter().map(|key| colocation.slot_of(key)).collect());
     }
     let slots: Vec<u16> = match (call.entry.meta.sharding, &args[..]) {
         (Sharding::SlotArgument, [_, _, slot, ..]) => {
             parse_int(slot).and_then(|slot| u16::try_from(slot).ok()).into_iter().collect()
         }
         (Sharding::Debug, [_, sub, key, ..]) if DEBUG_OF_KEY.iter().any(|name| is(sub, name)) => {
-            vec![slot_of(key)]
+            vec![colocation.slot_of(key)]
         }
-        _ => spec::keys_of(call.entry.meta, &args).into_iter().flatten().map(|(at, _)| slot_of(args[at])).collect(),
+        _ => spec::keys_of(call.entry.meta, &args)
+            .into_iter()
+            .flatten()
+            .map(|(at, _)| colocation.slot_of(args[at]))
+            .collect(),
     };
     match slots.first() {
         None => (Reach::Nothing, slots),
@@ -156,7 +160,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     fn target(&self, routes: &Routes, call: &Call<'_>) -> Target {
-        let (reach, slots) = reach_of(call);
+        let (reach, slots) = reach_of(routes.colocation(), call);
         if let Some((_, error)) = self.cross_slot_refusal(call, reach) {
             return Target::Nowhere(error);
         }
@@ -183,9 +187,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) fn route_transaction<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>, watches: &[Watch]) {
         self.route.routes = self.shared.groups().routes();
         let is_once = self.state.idempotency_key.is_some();
+        let colocation = self.shared.groups().colocation();
         let (mut slots, mut is_whole, mut refusal) = (Vec::new(), false, None);
         for permit in calls.filter(|permit| self.route.routes.is_some() || is_once || is_sort(permit)) {
-            match reach_of(&permit) {
+            match reach_of(&colocation, &permit) {
                 (Reach::Slot(slot) | Reach::Around(slot), _) => slots.push(slot),
                 (Reach::Unknown, _) => refusal = Some(SORT),
                 (Reach::Database | Reach::Everything, _) => is_whole = true,
@@ -193,8 +198,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
         }
         slots.extend((is_once && slots.is_empty()).then_some(0));
-        slots
-            .extend(watches.iter().filter(|_| self.route.routes.is_some() || is_once).map(|watch| slot_of(&watch.key)));
+        slots.extend(
+            watches
+                .iter()
+                .filter(|_| self.route.routes.is_some() || is_once)
+                .map(|watch| colocation.slot_of(&watch.key)),
+        );
         let refusal =
             refusal.or((is_once && (is_whole || slots.iter().any(|slot| *slot != slots[0]))).then_some(IDEMPOTENT));
         let target = match (&self.route.routes, refusal) {
@@ -229,7 +238,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 || self.state.idempotency_key.is_some()
         };
         for permit in run.iter().filter(may_be_cross_slot) {
-            self.cross_slot_refusal(&permit, reach_of(&permit).0).inspect(|(kind, _)| self.count_cross_slot(kind));
+            let (reach, _) = reach_of(&self.shared.groups().colocation(), &permit);
+            self.cross_slot_refusal(&permit, reach).inspect(|(kind, _)| self.count_cross_slot(kind));
         }
     }
 
@@ -247,7 +257,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Runs one command that needs several shards.
     pub(super) async fn cross_shard(&mut self, call: Admitted<'_>) {
         let (permit, Some(routes)) = (call.first(), self.route.routes.clone()) else { return };
-        let is_whole = matches!(reach_of(&permit).0, Reach::Database | Reach::Around(_));
+        let is_whole = matches!(reach_of(routes.colocation(), &permit).0, Reach::Database | Reach::Around(_));
         if is_whole && self.own_buckets(&routes) == 0 || permit.entry.meta.sharding == Sharding::Cursor {
             return self.read_own_buckets(&routes, call).await;
         }
@@ -266,7 +276,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// For a cluster client: SCAN, which skips the buckets of other masters, or any read of a database on a master without buckets.
     async fn read_own_buckets(&mut self, routes: &Routes, call: Admitted<'_>) {
         let permit = call.first();
-        let Reach::Around(slot) = reach_of(&permit).0 else {
+        let Reach::Around(slot) = reach_of(routes.colocation(), &permit).0 else {
             return match permit.entry.meta.sharding {
                 Sharding::Database(Join::Sum) => self.out.int(0),
                 Sharding::Database(Join::Union) => self.out.array(0),
@@ -280,7 +290,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
             next => {
                 self.out.array(2);
-                self.out.bulk_int(next.map_or(0, |range| i64::from(*range.start()) << 32));
+                self.out.bulk_int(
+                    routes
+                        .colocation()
+                        .cursor_at(next.map_or(0, |range| u64::from(*range.start()) << 32))
+                        .cast_signed(),
+                );
                 self.out.array(0);
             }
         }

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::hub::caches::{NOT_CACHING, Reading, Tracking};
-use quorate_keyspace::commands::named_keys;
+use quorate_keyspace::View;
 use quorate_keyspace::spec::keys_of;
-use quorate_keyspace::{View, slot_of};
 use quorate_raft::GroupId;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{CrossShardReply, Routes};
@@ -78,8 +77,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     ) -> Vec<(GroupId, Reading)> {
         let mut keys: BTreeMap<GroupId, BTreeSet<(u16, Bytes)>> = BTreeMap::new();
         for (db, permit) in calls.iter().filter(|(_, permit)| self.caching().is_some() && may_read(permit)) {
-            for key in named_keys(permit.keyspace(), &slices(permit.request)) {
-                keys.entry(routes.owner(slot_of(key))).or_default().insert((*db, Bytes::copy_from_slice(key)));
+            for key in routes.colocation().keys(permit.keyspace(), &slices(permit.request)) {
+                keys.entry(routes.owner(routes.slot_of(key))).or_default().insert((*db, Bytes::copy_from_slice(key)));
             }
         }
         let revision = |id| routes.group(id).map_or(0, |group| group.engine().known(View::revision));

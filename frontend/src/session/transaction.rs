@@ -15,7 +15,6 @@ use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::slot_of;
 use quorate_keyspace::spec::flag;
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Unit};
@@ -56,7 +55,7 @@ fn denied_since(denial: Option<Denial>) -> CmdError {
 async fn revisions(router: &Router, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
     let Some(routes) = router.routes() else { return router.primary().revisions(keys).await };
     let (owners, mut found): (Vec<_>, _) =
-        (keys.iter().map(|(_, key)| routes.owner(slot_of(key))).collect(), vec![0; keys.len()]);
+        (keys.iter().map(|(_, key)| routes.owner(routes.slot_of(key))).collect(), vec![0; keys.len()]);
     for group in BTreeSet::from_iter(&owners).into_iter().filter_map(|id| routes.group(*id)) {
         let places: Vec<usize> = (0..keys.len()).filter(|at| owners[*at] == group.group().id()).collect();
         let own: Vec<_> = places.iter().map(|at| keys[*at].clone()).collect();

@@ -1,8 +1,9 @@
 //! Which part of a tenant's keys a call can touch. Sessions route by it, and shards check it.
 
 use crate::base::args::is;
+use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
-use crate::base::hasher::{SLOTS, slot_of};
+use crate::base::hasher::SLOTS;
 use crate::commands::scan::cursor;
 use crate::spec::{Command, Handler, Keywords, Sharding, keys_of};
 
@@ -43,31 +44,51 @@ pub fn named_keys<'a>(command: &Command<Handler>, args: &[&'a [u8]]) -> Vec<&'a 
     keys
 }
 
-/// See [`Reach`]. `args` begins with the name of the command, and has a valid length.
+/// The reach of a call in a tenant without colocation rules. See [`Colocation::reach`].
 pub fn reach(command: &Command<Handler>, args: &[&[u8]]) -> Reach {
-    if let Some(key) = only_key(command, args) {
-        return Reach::Slot(slot_of(key));
+    Colocation::NONE.reach(command, args)
+}
+
+impl Colocation {
+    /// The keys that decide where a call runs, and which slots it locks. They are [`named_keys`], except for some scripts: one
+    /// without KEYS has its first argument that matches a rule.
+    pub fn keys<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+        let named = named_keys(command, args);
+        match (command.handler, args) {
+            (Handler::Script(_), [_, _, _, argv @ ..]) if !self.rules().is_empty() => self.keys_of_script(&named, argv),
+            _ => named,
+        }
     }
-    if command.meta.keys.is_empty() {
-        return match (command.handler, command.meta.sharding) {
-            (Handler::Write(_), _) => Reach::Everything,
-            (_, Sharding::Database(_)) => Reach::Database,
-            (_, Sharding::Cursor) => {
-                let slot = cursor(args[1]).ok().map(|cursor| cursor >> 32).filter(|slot| *slot < SLOTS as u64);
-                slot.map_or(Reach::Nothing, |slot| Reach::Around(slot as u16))
-            }
-            _ => Reach::Nothing,
-        };
-    }
-    let mut slots = named_keys(command, args).into_iter().map(slot_of);
-    let Some(first) = slots.next() else { return Reach::Nothing };
-    let is_alone = slots.all(|slot| slot == first);
-    let mut patterns = sort_patterns(command, args).peekable();
-    match patterns.peek().is_some() {
-        false if is_alone => Reach::Slot(first),
-        false => Reach::Slots,
-        true if is_alone && patterns.all(|fixed| has_tag(fixed) && slot_of(fixed) == first) => Reach::Around(first),
-        true => Reach::Unknown,
+
+    /// See [`Reach`]. `args` begins with the name of the command, and has a valid length.
+    pub fn reach(&self, command: &Command<Handler>, args: &[&[u8]]) -> Reach {
+        if let Some(key) = only_key(command, args) {
+            return Reach::Slot(self.slot_of(key));
+        }
+        if command.meta.keys.is_empty() {
+            return match (command.handler, command.meta.sharding) {
+                (Handler::Write(_), _) => Reach::Everything,
+                (_, Sharding::Database(_)) => Reach::Database,
+                (_, Sharding::Cursor) => {
+                    let slot = cursor(args[1])
+                        .ok()
+                        .map(|cursor| self.position_of(cursor) >> 32)
+                        .filter(|slot| *slot < SLOTS as u64);
+                    slot.map_or(Reach::Nothing, |slot| Reach::Around(slot as u16))
+                }
+                _ => Reach::Nothing,
+            };
+        }
+        let mut slots = self.keys(command, args).into_iter().map(|key| self.slot_of(key));
+        let Some(first) = slots.next() else { return Reach::Nothing };
+        let is_alone = slots.all(|slot| slot == first);
+        let mut patterns = sort_patterns(command, args).peekable();
+        match patterns.peek().is_some() {
+            false if is_alone => Reach::Slot(first),
+            false => Reach::Slots,
+            true if is_alone && patterns.all(|fixed| self.slot_of_prefix(fixed) == Some(first)) => Reach::Around(first),
+            true => Reach::Unknown,
+        }
     }
 }
 
@@ -90,10 +111,4 @@ fn sort_patterns<'a>(command: &Command<Handler>, args: &'a [&'a [u8]]) -> impl I
             }
         }
     })
-}
-
-/// Whether all keys that begin like this have the same slot.
-fn has_tag(start: &[u8]) -> bool {
-    let tag = start.splitn(2, |byte| *byte == b'{').nth(1);
-    tag.and_then(|tag| tag.iter().position(|byte| *byte == b'}')).is_some_and(|len| len > 0)
 }

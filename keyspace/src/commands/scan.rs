@@ -99,7 +99,7 @@ pub(crate) fn head(out: &mut ReplyBuf, cursor: u64, elements: usize) {
 }
 
 fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let from = cursor(args.next()?)?;
+    let from = cx.colocation().position_of(cursor(args.next()?)?);
     let options = Options::parse(args, Scanned::Keys, cx.group().level)?;
     options.charge(cx.len() as usize, out.meter())?;
     let mut found = Vec::new();
@@ -109,7 +109,7 @@ fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
             found.push(item.key());
         }
     });
-    head(out, next, found.len());
+    head(out, cx.colocation().cursor_at(next), found.len());
     found.iter().for_each(|key| out.bulk(key));
     Ok(())
 }

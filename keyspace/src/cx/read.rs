@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::Probe;
 use crate::base::buckets::{BUCKET_SLOTS, Obstacle};
+use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
 use crate::base::hasher::{Hasher, Rng, SLOTS};
 #[cfg(madsim)]
@@ -16,7 +17,7 @@ use crate::base::reply::{Mark, ReplyBuf};
 use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
 use crate::item::Item;
-use crate::state::db::{Place, Slots};
+use crate::state::db::Slots;
 use crate::state::users::StoredUser;
 use crate::state::uses::KeyUse;
 use crate::state::view::View;
@@ -300,6 +301,11 @@ impl<'a> ReadCx<'a> {
         &self.view.hasher
     }
 
+    /// The tenant's colocation rules.
+    pub(crate) fn colocation(&self) -> &'a Colocation {
+        &self.view.colocation
+    }
+
     /// The replicated settings.
     pub fn settings(&self) -> &'a Settings {
         &self.view.settings
@@ -366,7 +372,7 @@ impl<'a> ReadCx<'a> {
 
     /// The item of a key, without counting a hit or a miss.
     pub(crate) fn peek(&self, key: &[u8]) -> Option<&'a Item> {
-        let place = Place::of(&self.view.hasher, key);
+        let place = self.view.place(key);
         let item = self.slots().get(place);
         self.enter(place.slot, item);
         item.filter(|item| self.shows(item))
@@ -374,7 +380,7 @@ impl<'a> ReadCx<'a> {
 
     /// The item of a key. An expired key always counts as hidden: as in Redis, an access removes it.
     pub fn get(&self, key: &[u8]) -> Option<&'a Item> {
-        let place = Place::of(&self.view.hasher, key);
+        let place = self.view.place(key);
         let item = self.slots().get(place);
         self.enter(place.slot, item);
         let expired = item.is_some_and(|item| item.is_expired(self.now_ms));

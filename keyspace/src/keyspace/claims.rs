@@ -3,9 +3,9 @@
 //! Invariant: a claim decides only when a unit is proposed. Whether it runs is decided when it is applied (`obstacles.rs`).
 
 use crate::base::buckets::{Buckets, bucket_of};
+use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
-use crate::base::hasher::slot_of;
-use crate::commands::{self, Reach, named_keys, reach};
+use crate::commands::{self, Reach};
 use crate::cx::PROBE;
 use crate::entry::{Commands, Unit};
 use crate::state::locks::TransactionId;
@@ -26,12 +26,17 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// The claim of a unit in a tenant without colocation rules.
+    pub fn of(unit: &[u8]) -> Option<Self> {
+        Self::under(&Colocation::NONE, unit)
+    }
+
     /// The claim of a unit, with or without its origin or a probe. `None` if it is malformed, or if it must not wait:
     /// a blocking call would be overtaken by its cancellation.
-    pub fn of(unit: &[u8]) -> Option<Self> {
+    pub fn under(colocation: &Colocation, unit: &[u8]) -> Option<Self> {
         let (unit, mut whole) = (unit.strip_prefix(&[PROBE]).unwrap_or(unit), None);
         let (slots, coordinator) = match Unit::read_with_origin(unit).ok()?.1 {
-            Unit::Commands(commands) => (slots_of(commands).ok()?, None),
+            Unit::Commands(commands) => (slots_of(colocation, commands).ok()?, None),
             Unit::Step(step) => match *step {
                 Step::Lock(id, lock, _) => {
                     whole = lock.slots.is_none().then_some(id);
@@ -64,16 +69,16 @@ impl Claim {
     }
 }
 
-fn slots_of(mut commands: Commands<'_>) -> Result<Vec<u16>, Corrupt> {
+fn slots_of(colocation: &Colocation, mut commands: Commands<'_>) -> Result<Vec<u16>, Corrupt> {
     let (mut slots, mut args) = (Vec::new(), Vec::new());
     while let Some((_, key, _)) = commands.next_watch()? {
-        slots.push(slot_of(key));
+        slots.push(colocation.slot_of(key));
     }
     while commands.next_command(&mut args)?.is_some() {
         let Ok((command, _)) = commands::lookup_full(&args) else { continue };
-        match reach(command, &args) {
+        match colocation.reach(command, &args) {
             Reach::Slot(slot) | Reach::Around(slot) => slots.push(slot),
-            _ => slots.extend(named_keys(command, &args).into_iter().map(slot_of)),
+            _ => slots.extend(colocation.keys(command, &args).into_iter().map(|key| colocation.slot_of(key))),
         }
     }
     slots.sort_unstable();

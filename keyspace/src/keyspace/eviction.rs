@@ -85,7 +85,7 @@ impl Evictor {
             let mut nth = self.rng.below(keys);
             for (slots, db) in state.dbs.iter().zip(0..) {
                 if let Some(first) = slots.nth(nth) {
-                    let Place { slot, hash, .. } = Place::of(&state.hasher, first.key());
+                    let Place { slot, hash, .. } = state.place(first.key());
                     let cursor = u64::from(slot) << 32 | u64::from(hash);
                     slots.scan_page(cursor, RUN, |item| found.extend(may_go(item).then_some((db, item))));
                     break;
@@ -120,7 +120,7 @@ impl KeyspaceState {
         self.revision += 1;
         let (policy, revision) = (self.settings.policy().filter(|_| self.may_evict()), self.revision);
         while let Some((db, key)) = keys.next_key()? {
-            let place = Place::of(&self.hasher, key);
+            let place = self.place(key);
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
             // The policy may have changed, too.
             let may_go = |item: &Item| policy.is_some_and(|policy| !policy.is_volatile || item.expire_at().is_some());

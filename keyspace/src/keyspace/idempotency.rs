@@ -1,8 +1,8 @@
 //! Units with an idempotency key: the first one runs and leaves a record, and repetitions get its reply.
 
 use crate::base::args::is;
+use crate::base::colocation::Colocation;
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::hasher::slot_of;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::commands;
@@ -10,7 +10,7 @@ use crate::entry::Commands;
 use crate::item::{Head, Item};
 use crate::keyspace::units::Sender;
 use crate::snapshot::digest_of;
-use crate::spec::{Handler, keys_of};
+use crate::spec::Handler;
 use crate::state::db::{Database, Place};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::records::RECORD_HEAD;
@@ -39,7 +39,7 @@ struct Fingerprint {
 }
 
 impl Fingerprint {
-    fn of<'e>(mut commands: Commands<'e>, args: &mut Vec<&'e [u8]>) -> Result<Self, Corrupt> {
+    fn of<'e>(colocation: &Colocation, mut commands: Commands<'e>, args: &mut Vec<&'e [u8]>) -> Result<Self, Corrupt> {
         let mut digest = [u8::from(commands.transaction) << 4 | commands.proto as u8; 16];
         let mut add =
             |bytes: &[u8]| digest = digest_of([digest, digest_of(bytes).to_le_bytes()].as_flattened()).to_le_bytes();
@@ -56,7 +56,7 @@ impl Fingerprint {
             }
             let Ok((command, _)) = commands::lookup_full(args) else { continue };
             runs_script |= matches!(command.handler, Handler::Script(_));
-            slot = slot.or_else(|| Some(slot_of(args[keys_of(&command.meta, args)?.first()?.0])));
+            slot = slot.or_else(|| Some(colocation.slot_of(colocation.keys(command, args).first()?)));
         }
         Ok(Self { digest, slot: slot.unwrap_or(0), runs_script })
     }
@@ -74,7 +74,7 @@ impl KeyspaceState {
     ) -> Result<(), Corrupt> {
         let (admission, is_transaction) = (commands.admission, commands.transaction);
         let user = admission.user.unwrap_or_default();
-        let (key, unit) = ([user, b" ", key].concat(), Fingerprint::of(commands.clone(), args)?);
+        let (key, unit) = ([user, b" ", key].concat(), Fingerprint::of(&self.colocation, commands.clone(), args)?);
         out.bound(usize::MAX);
         if let Some(record) = self.live_record(&key) {
             self.repeat(&record, &unit, out).unwrap_or_else(|error| out.fail(&error));

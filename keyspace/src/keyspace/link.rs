@@ -10,13 +10,12 @@ use std::mem::{replace, swap, take};
 use crate::base::args::{Args, is};
 use crate::base::buckets::bucket_of;
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::hasher::slot_of;
 use crate::base::level;
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::base::resp::{put_command, read_command};
 use crate::base::settings::Setting;
-use crate::commands::{self, Reach, load, named_keys, reach};
+use crate::commands::{self, Reach, load};
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::{Head, Item, NEVER};
 use crate::spec::{Command, Handler, Sharding};
@@ -333,7 +332,7 @@ impl KeyspaceState {
     }
 
     fn owns(&self, key: &[u8]) -> bool {
-        !self.layout.is_sharded() || self.layout.buckets & bucket_of(slot_of(key)) != 0
+        !self.layout.is_sharded() || self.layout.buckets & bucket_of(self.slot_of(key)) != 0
     }
 
     /// For each database, whether it has keys and whether the load has any for it. During a commit, this covers all shards.
@@ -345,9 +344,9 @@ impl KeyspaceState {
 
     /// This shard's part of a command: none if it has no arguments.
     fn own_part<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, CmdError> {
-        let keys = named_keys(command, args);
+        let keys = self.colocation.keys(command, args);
         let own = keys.iter().filter(|key| self.owns(key)).count();
-        let width = match (reach(command, args), command.meta.sharding) {
+        let width = match (self.colocation.reach(command, args), command.meta.sharding) {
             (Reach::Nothing, _) if !self.layout.is_home => return Ok(Vec::new()),
             (Reach::Unknown, _) => return Err(SPANS_SHARDS),
             _ if own == keys.len() => return Ok(args.to_vec()),

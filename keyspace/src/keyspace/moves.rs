@@ -8,11 +8,10 @@ use std::mem::take;
 
 use crate::base::buckets::{Buckets, Obstacle, bucket_of};
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::hasher::slot_of;
 use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
-use crate::commands::{self, Reach, reach};
+use crate::commands::{self, Reach};
 use crate::keyspace::Keyspace;
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
@@ -153,7 +152,8 @@ impl KeyspaceState {
         for item in self.waiters.all_calls() {
             let bytes = waiters::encoded(&item);
             let call = Call::read(&bytes)?;
-            let reach = commands::lookup_full(&call.args).map_or(Reach::Nothing, |(row, _)| reach(row, &call.args));
+            let reach = commands::lookup_full(&call.args)
+                .map_or(Reach::Nothing, |(row, _)| self.colocation.reach(row, &call.args));
             if !matches!(reach, Reach::Slot(slot) if bucket_of(slot) & self.layout.closing() == 0) {
                 let mut reply = ReplyBuf::new(call.proto);
                 Obstacle::Moved(self.layout.moves).put(&mut reply);
@@ -168,7 +168,7 @@ impl KeyspaceState {
         for key in self.waiters.outcomes.held() {
             let Some(outcome) = self.outcome(key)? else { continue };
             let call = Call::read(&outcome.call)?;
-            if call.keys.iter().any(|at| is_affected(slot_of(call.args[*at]))) {
+            if call.keys.iter().any(|at| is_affected(self.slot_of(call.args[*at]))) {
                 return Ok(true);
             }
         }

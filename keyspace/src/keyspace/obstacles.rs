@@ -5,8 +5,7 @@
 
 use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::error::Corrupt;
-use crate::base::hasher::slot_of;
-use crate::commands::{self, Reach, named_keys, reach};
+use crate::commands::{self, Reach};
 use crate::entry::{Commands, Unit};
 use crate::state::view::View;
 
@@ -29,10 +28,11 @@ impl View {
     ) -> Result<Option<Obstacle>, Corrupt> {
         let (mut found, mut has_keys) = (self.obstacle_to_any(), false);
         while let Some((_, key, _)) = commands.next_watch()? {
-            found = found.or_else(|| self.obstacle_at(slot_of(key)));
+            found = found.or_else(|| self.obstacle_at(self.slot_of(key)));
         }
         while found.is_none() && commands.next_command(args)?.is_some() {
-            let reach = commands::lookup_full(args).map_or(Reach::Nothing, |(command, _)| reach(command, args));
+            let reach =
+                commands::lookup_full(args).map_or(Reach::Nothing, |(command, _)| self.colocation.reach(command, args));
             has_keys |= matches!(reach, Reach::Slot(_) | Reach::Slots);
             found = self.obstacle_to_call(reach, args, may_wait);
         }
@@ -49,7 +49,7 @@ impl View {
             Reach::Slot(slot) | Reach::Around(slot) => self.obstacle_at(slot),
             Reach::Slots if !may_wait => {
                 let (command, _) = commands::lookup_full(args).ok()?;
-                named_keys(command, args).into_iter().find_map(|key| self.obstacle_at(slot_of(key)))
+                self.colocation.keys(command, args).into_iter().find_map(|key| self.obstacle_at(self.slot_of(key)))
             }
             Reach::Slots | Reach::Database | Reach::Everything | Reach::Unknown => self.obstacle_to_all(),
         }

@@ -11,16 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
 use crate::base::error::Corrupt;
-use crate::base::hasher::slot_of;
 use crate::base::reply::ReplyBuf;
 use crate::base::wire::{self, Reader};
-use crate::commands::{self, named_keys};
+use crate::commands;
 use crate::cx::Moment;
 use crate::entry::{Commands, Unit};
 use crate::item::Item;
 use crate::keyspace::units::Sender;
 use crate::spec::Handler;
-use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::Layout;
 use crate::state::link::LinkStep;
@@ -136,7 +134,7 @@ impl KeyspaceState {
 
     /// The items of a key in all databases. MOVE, COPY and scripts can reach any of them.
     fn items_named<'v>(&'v self, key: &'v [u8]) -> impl Iterator<Item = (u16, &'v Item)> {
-        let place = Place::of(&self.hasher, key);
+        let place = self.place(key);
         (0..).zip(&self.dbs).filter_map(move |(db, slots)| Some((db, slots.get(place)?)))
     }
 
@@ -232,13 +230,13 @@ impl KeyspaceState {
     ) -> Result<Vec<u8>, Corrupt> {
         let (mut foreign, mut rest, mut args) = (BTreeSet::new(), commands.clone(), Vec::new());
         while rest.next_command(&mut args)?.is_some() {
-            let keys = commands::lookup_full(&args).map(|(command, _)| named_keys(command, &args));
-            foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(slot_of(key))));
+            let keys = commands::lookup_full(&args).map(|(command, _)| self.colocation.keys(command, &args));
+            foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(self.slot_of(key))));
         }
         let mut copied = BTreeMap::new();
         for values in values.iter().filter(|values| !values.is_empty()) {
             for (db, item) in self.unpack_keys(values)?.items() {
-                let (place, revision) = (Place::of(&self.hasher, item.key()), self.revision);
+                let (place, revision) = (self.place(item.key()), self.revision);
                 self.database(db).upsert(place, revision, |_| Some(item.clone()));
                 copied.insert((db, item.key().to_vec()), item.revision());
             }
@@ -262,7 +260,7 @@ impl KeyspaceState {
         self.run_transaction(commands, sender, &mut args, out, &mut collect)?;
         self.account.gathers = false;
         for key in foreign {
-            let (place, revision) = (Place::of(&self.hasher, key), self.revision);
+            let (place, revision) = (self.place(key), self.revision);
             for db in 0..self.databases() {
                 let item = self.database(db).remove(place, revision);
                 self.garbage.item(item);
@@ -283,7 +281,7 @@ impl KeyspaceState {
         let removed = reader.rest(|reader| Ok((reader.u16()?, reader.bytes()?, None)))?;
         self.revision += 1;
         for (db, key, item) in changed.chain(removed) {
-            let (place, revision, now_ms) = (Place::of(&self.hasher, key), self.revision, self.now_ms);
+            let (place, revision, now_ms) = (self.place(key), self.revision, self.now_ms);
             if db >= self.databases() || !lock.covers(place.slot) {
                 continue;
             }

@@ -6,7 +6,6 @@
 
 use crate::base::admission::USERS_CHANGED;
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::hasher::slot_of;
 use crate::base::level;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::base::settings::Setting;
@@ -125,7 +124,7 @@ impl KeyspaceState {
     pub(super) fn serve_ready(&mut self) -> Result<(), Corrupt> {
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
         while let Some((db, key)) = self.waiters.next_ready() {
-            if !self.locks.is_empty() && self.locks.cover(slot_of(&key)) {
+            if !self.locks.is_empty() && self.locks.cover(self.slot_of(&key)) {
                 self.layout.has_delayed_calls = true;
                 continue;
             }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
-use crate::base::hasher::slot_of;
-use crate::commands::{Reach, named_keys, only_key, reach};
+use crate::commands::{Reach, named_keys, only_key};
 use crate::spec::{Command, Handler, Sharding};
 
 pub(super) const UNDECLARED: CmdError = CmdError::fixed(
@@ -27,16 +27,16 @@ impl<'a> Scope<'a> {
     }
 
     /// Whether the script may make this call.
-    pub(super) fn allows(&mut self, command: &Command<Handler>, args: &[&[u8]]) -> bool {
+    pub(super) fn allows(&mut self, colocation: &Colocation, command: &Command<Handler>, args: &[&[u8]]) -> bool {
         if only_key(command, args).is_some_and(|key| self.keys.iter().take(4).any(|declared| *declared == key)) {
             return true;
         }
         let (declared, common) = self.index.get_or_insert_with(|| {
-            let mut slots = self.keys.iter().map(|key| slot_of(key));
+            let mut slots = self.keys.iter().map(|key| colocation.slot_of(key));
             let common = slots.next().filter(|first| !self.gathers && slots.all(|slot| slot == *first));
             (self.keys.iter().copied().collect(), common)
         });
-        match reach(command, args) {
+        match colocation.reach(command, args) {
             Reach::Nothing => true,
             Reach::Slot(slot) if common.is_some() => Some(slot) == *common,
             Reach::Around(slot) => Some(slot) == *common && command.meta.sharding != Sharding::Cursor,

@@ -4,7 +4,7 @@ use super::Restore;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
-use crate::state::db::{Database, Expiries, Place};
+use crate::state::db::{Database, Expiries};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -12,7 +12,13 @@ impl View {
     /// A view of the same tenant and moment that holds nothing.
     pub(crate) fn blank(&self) -> Self {
         let Self { level, revision, now_ms, .. } = *self;
-        Self { level, revision, now_ms, ..Self::new(self.dbs.len(), self.hasher.seed()) }
+        Self {
+            level,
+            revision,
+            now_ms,
+            colocation: self.colocation.clone(),
+            ..Self::new(self.dbs.len(), self.hasher.seed())
+        }
     }
 
     /// The same with these items, each in its database.
@@ -20,7 +26,7 @@ impl View {
         let (mut view, due) = (self.blank(), &mut Expiries::default());
         for (db, item) in items {
             let mut database = Database { slots: &mut view.dbs[usize::from(db)], due, former: None, frequency: None };
-            database.upsert(Place::of(&self.hasher, item.key()), self.revision, |_| Some(item.clone()));
+            database.upsert(self.place(item.key()), self.revision, |_| Some(item.clone()));
         }
         view
     }

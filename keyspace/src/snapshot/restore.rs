@@ -1,8 +1,9 @@
 //! Restores a view from its header and chunks.
 
 use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
-use crate::base::hasher::{Hasher, slot_of};
+use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
 use crate::base::settings::Settings;
 use crate::base::wire::Reader;
@@ -135,9 +136,10 @@ impl Restore {
 
     /// Returns a decoder, so that several threads can decode chunks.
     pub fn decoder(&self) -> Decoder {
-        let View { hasher, revision, dbs, staged, released, .. } = &self.view;
+        let View { hasher, colocation, revision, dbs, staged, released, .. } = &self.view;
         Decoder {
             hasher: *hasher,
+            colocation: colocation.clone(),
             revision: *revision,
             databases: dbs.len(),
             staged: staged.len(),
@@ -257,6 +259,7 @@ impl Decoded {
 #[derive(Clone)]
 pub struct Decoder {
     hasher: Hasher,
+    colocation: Colocation,
     revision: u64,
     databases: usize,
     staged: usize,
@@ -278,7 +281,7 @@ impl Decoder {
         if let Read::Keys(keys) = &part {
             for item in keys.iter() {
                 if usize::from(address.db) < usize::from(RELEASED) + self.databases
-                    && slot_of(item.key()) != address.slot
+                    && self.colocation.slot_of(item.key()) != address.slot
                 {
                     return Err(corrupt("a key of another slot"));
                 }

@@ -9,7 +9,7 @@ use triomphe::Arc;
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
-use crate::base::hasher::{Hasher, Rng, SLOTS, slot_of};
+use crate::base::hasher::{Rng, SLOTS};
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
 use crate::base::wire::{self, Reader};
@@ -27,12 +27,6 @@ pub(crate) struct Place<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) slot: u16,
     pub(crate) hash: u32,
-}
-
-impl<'a> Place<'a> {
-    pub(crate) fn of(hasher: &Hasher, key: &'a [u8]) -> Self {
-        Self { key, slot: slot_of(key), hash: hasher.hash(key) }
-    }
 }
 
 /// The keys of a slot. The trie knows the revision of its last change.

@@ -7,7 +7,6 @@ use std::hint::black_box;
 use std::mem::take;
 
 use crate::chunking::Element;
-use crate::state::db::Place;
 use crate::state::view::View;
 
 /// Approximate number of parallel cache misses of a processor.
@@ -48,7 +47,7 @@ impl<'v, 'k> Prefetch<'v, 'k> {
         let Some(slots) = slots else { return };
         let mut tries = [None; BATCH];
         for (trie, key) in tries.iter_mut().zip(&self.keys[..count]) {
-            let place = Place::of(&self.view.hasher, key);
+            let place = self.view.place(key);
             *trie = slots.slot(place.slot).map(|trie| (trie, place.hash));
         }
         let leaves = tries.map(|trie| trie.and_then(|(trie, hash)| Some((trie.leaf(hash)?, hash))));

@@ -8,7 +8,7 @@
 use std::mem::{replace, take};
 
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Expiries, Place, Slots};
+use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::rollback_point::{FormerDatabase, RollbackPoint};
 
@@ -55,7 +55,7 @@ impl KeyspaceState {
             self.garbage.database(changed);
         }
         for (key, item) in former.keys.into_items() {
-            let place = Place::of(&self.view.hasher, &key);
+            let place = self.view.place(&key);
             let mut database = self.database(former.now);
             let changed = match item {
                 Some(item) => database.upsert(place, revision, |_| Some(item)),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::buckets::{Obstacle, bucket_of};
+use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
 use crate::base::hasher::Hasher;
 use crate::base::level::Level;
@@ -49,6 +50,7 @@ pub struct View {
     pub(crate) loaded_at: u64,
     pub(crate) change_position: ChangePosition,
     pub(crate) hasher: Hasher,
+    pub(crate) colocation: Colocation,
     pub(crate) settings: Settings,
     pub(crate) level: Level,
     pub(crate) revision: u64,
@@ -81,6 +83,7 @@ impl View {
             loaded_at: 0,
             change_position: ChangePosition::default(),
             hasher: Hasher::new(seed),
+            colocation: Colocation::NONE,
             settings: Settings::default(),
             level: 0,
             revision: 0,
@@ -93,6 +96,23 @@ impl View {
     /// The number of idempotency keys, including expired ones that were not removed yet.
     pub fn idempotency_keys(&self) -> u64 {
         self.records.len()
+    }
+
+    /// The tenant's colocation rules. A shard that owns buckets always has the current ones.
+    #[inline]
+    pub fn colocation(&self) -> &Colocation {
+        &self.colocation
+    }
+
+    /// The slot of a key under these rules.
+    #[inline]
+    pub fn slot_of(&self, key: &[u8]) -> u16 {
+        self.colocation.slot_of(key)
+    }
+
+    #[inline]
+    pub(crate) fn place<'k>(&self, key: &'k [u8]) -> Place<'k> {
+        Place { key, slot: self.slot_of(key), hash: self.hasher.hash(key) }
     }
 
     /// What this shard owns.
@@ -255,7 +275,7 @@ impl View {
 
     /// The value of a key, to estimate the work on it. The key may have expired.
     pub(crate) fn value(&self, db: u16, key: &[u8]) -> Option<ValueRef<'_>> {
-        let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(Place::of(&self.hasher, key)));
+        let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(self.place(key)));
         item.map(Item::value)
     }
 

@@ -2,7 +2,6 @@
 
 use crate::base::error::{CmdError, Corrupt};
 use crate::item::Item;
-use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::outcomes::{KeptOutcome, OutcomeKey};
 use crate::state::waiters::{Call, CallId, CallOwner, call_key, id_of, owner_key};
@@ -115,7 +114,7 @@ impl KeyspaceState {
 
     /// The type of what a key holds, as one of [`event`](crate::effects::event); 0 if it does not exist.
     pub(crate) fn kind_of(&self, db: u16, key: &[u8]) -> u16 {
-        let place = Place::of(&self.view.hasher, key);
+        let place = self.view.place(key);
         let item = self.view.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
         item.filter(|item| !item.is_expired(self.view.now_ms)).map_or(0, Item::event_class)
     }

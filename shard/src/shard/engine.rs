@@ -6,6 +6,7 @@
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
 
 mod apply;
+mod colocation;
 mod freeing;
 #[cfg(not(madsim))]
 mod loader;
@@ -60,6 +61,7 @@ pub struct Engine {
     pub(super) memory: Arc<Metrics>,
     is_primary: bool,
     moves: moves::Moves,
+    colocation: colocation::KnownRules,
     pub(super) clock: Arc<GroupClock>,
     /// The group's feature level, readable without the lock.
     pub(super) level: AtomicU8,
@@ -105,6 +107,7 @@ impl Engine {
             metrics,
             is_primary: true,
             moves: moves::Moves::default(),
+            colocation: colocation::KnownRules::default(),
             clock,
             level,
             applied,

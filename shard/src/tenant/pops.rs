@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_keyspace::commands::{lookup_full, named_keys};
-use quorate_keyspace::{slot_of, undo_pop};
+use quorate_keyspace::undo_pop;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::sleep;
@@ -31,9 +31,9 @@ pub(crate) async fn undo_pops(router: Router, shard: Arc<Executor>) {
 }
 
 async fn put_back(router: &Router, shard: &Arc<Executor>, db: u16, command: &[&[u8]]) -> Result<(), ExecError> {
-    let slot = lookup_full(command).ok().and_then(|(row, _)| Some(slot_of(named_keys(row, command).first()?)));
+    let key = lookup_full(command).ok().and_then(|(row, _)| named_keys(row, command).first().copied());
     loop {
-        let owner = slot.map_or_else(|| shard.clone(), |slot| router.of_slot(slot));
+        let owner = key.map_or_else(|| shard.clone(), |key| router.of_slot(router.colocation().slot_of(key)));
         match owner.push_back(db, command).await {
             Err(error) if error == ExecError::MOVED && !shard.group().is_removed() => sleep(PAUSE).await,
             done => return done,

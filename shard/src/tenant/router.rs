@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, Level, View, bucket_of};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, Level, View, bucket_of};
 use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
@@ -74,7 +74,23 @@ impl Router {
     /// The routes, unless the primary shard is the only one.
     #[inline]
     fn any_routes(&self) -> Option<Arc<Routes>> {
-        self.0.has_routes.load(Relaxed).then(|| self.0.routes.read().0.clone())?
+        let routes = self.0.has_routes.load(Relaxed).then(|| self.0.routes.read().0.clone())??;
+        let is_current = routes.colocation.version() == self.primary().engine().colocation_version();
+        if is_current { Some(routes) } else { self.with_new_rules() }
+    }
+
+    /// Replaces the colocation rules of the routes. They come from the primary shard's log, and not from the catalog.
+    #[cold]
+    fn with_new_rules(&self) -> Option<Arc<Routes>> {
+        let mut held = self.0.routes.write();
+        Arc::make_mut(held.0.as_mut()?).colocation = self.colocation();
+        held.0.clone()
+    }
+
+    /// The tenant's colocation rules, as far as this member knows them.
+    #[inline]
+    pub fn colocation(&self) -> Colocation {
+        self.primary().engine().colocation()
     }
 
     /// The shard that owns a slot.
@@ -115,9 +131,9 @@ impl Router {
         if let Some((_, from, to, _)) = &moving {
             prepare_target(groups.get(from), &groups[to]);
         }
-        let mut held = self.0.routes.write();
+        let (mut held, colocation) = (self.0.routes.write(), self.colocation());
         self.0.has_routes.store(has_routes, Relaxed);
-        *held = (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving })), next_group);
+        *held = (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving, colocation })), next_group);
         true
     }
 
@@ -147,12 +163,14 @@ fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
 }
 
 /// The groups of a tenant with several, and what they own.
+#[derive(Clone)]
 pub struct Routes {
     primary: GroupId,
     groups: BTreeMap<GroupId, Arc<Executor>>,
     owners: [GroupId; MAX_SHARDS],
     /// The number, the source, the target and the buckets of the open move.
     moving: Option<(u64, GroupId, GroupId, Buckets)>,
+    colocation: Colocation,
 }
 
 impl Routes {
@@ -164,6 +182,18 @@ impl Routes {
     /// A group of the tenant.
     pub fn group(&self, id: GroupId) -> Option<&Arc<Executor>> {
         self.groups.get(&id)
+    }
+
+    /// The tenant's colocation rules. Like the owners, they may be stale.
+    #[inline]
+    pub fn colocation(&self) -> &Colocation {
+        &self.colocation
+    }
+
+    /// The slot of a key under these rules.
+    #[inline]
+    pub fn slot_of(&self, key: &[u8]) -> u16 {
+        self.colocation.slot_of(key)
     }
 
     /// The id of the group that owns a slot. The target of a move does so as soon as the source has released it.

@@ -118,6 +118,7 @@ impl Engine {
         }
         self.clock.observe(keyspace.now_ms());
         self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
+        self.note_colocation(keyspace.colocation());
         let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
         self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
@@ -282,6 +283,7 @@ impl StateMachine for Engine {
             self.note_size(&keyspace);
         }
         self.note_link(&keyspace);
+        self.note_colocation(keyspace.colocation());
         self.changes.add(keyspace.change_position(), 0, Bytes::new());
         // Freeing millions of keys takes a while.
         let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);

@@ -131,7 +131,7 @@ impl Executor {
     /// Waits a while for the locks on the keys of another member's reads. That member learns of their end too late.
     pub(super) async fn until_readable(&self, unit: &[u8]) {
         if self.may_queue(unit)
-            && let Some(claim) = Claim::of(unit)
+            && let Some(claim) = Claim::under(&self.engine.colocation(), unit)
             && let Ok(_waiting) = self.lock_queue.readers.try_acquire()
         {
             let is_free = || !self.engine.with(|view| view.delays(&claim));
@@ -147,7 +147,10 @@ impl Executor {
         let has_locks = |claim: &Claim| claim.coordinator().is_some_and(|first| first != self.group.id());
         let waits_here =
             |claim: &Claim| !claim.is_whole() || !has_locks(claim) && !self.engine.with(|view| view.is_promised(claim));
-        let Some(place) = Claim::of(unit).filter(waits_here).and_then(|claim| self.lock_queue.enter(claim)) else {
+        let Some(place) = Claim::under(&self.engine.colocation(), unit)
+            .filter(waits_here)
+            .and_then(|claim| self.lock_queue.enter(claim))
+        else {
             return Ok(None);
         };
         let claim = &place.waiter.claim;

@@ -167,6 +167,7 @@ impl Engine {
             let skips_users = from.is_none() || summary.outline.users().version > self.known(definitions).1 + 1;
             self.clock.observe(summary.outline.now_ms());
             self.note_moves(summary.outline.layout().moves);
+            self.note_colocation(summary.outline.colocation());
             self.note_size(&summary.outline);
             self.level.fetch_max(summary.outline.level(), SeqCst);
             self.lacks_data.store(lacks_data(&summary.outline), SeqCst);

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_common::resp::skip_reply;
-use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full, named_keys, reach};
+use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::spec::{Handler, Join, Sharding};
-use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of, slot_of};
+use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of};
 use quorate_raft::GroupId;
 
 use super::CrossShardRequest;
@@ -98,18 +98,18 @@ impl Plan {
         let (mut drafts, mut whole) = (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::new());
         let mut cannot_read_remotely = false;
         for watch in request.head.watches {
-            let draft = drafts.entry(owner(slot_of(&watch.key))).or_default();
-            draft.slots.insert(slot_of(&watch.key));
+            let draft = drafts.entry(owner(routes.slot_of(&watch.key))).or_default();
+            draft.slots.insert(routes.slot_of(&watch.key));
             draft.keys.push((watch.db, watch.key.clone()));
             draft.watches.push(watch.clone());
         }
         for (db, permit) in &request.commands {
             let args: Vec<&'a [u8]> = permit.args().iter().map(|arg| &arg[..]).collect();
             let (command, _) = lookup_full(&args)?;
-            let reach = reach(command, &args);
+            let reach = routes.colocation().reach(command, &args);
             let mut groups = BTreeSet::new();
-            for key in named_keys(command, &args) {
-                let (slot, group) = (slot_of(key), owner(slot_of(key)));
+            for key in routes.colocation().keys(command, &args) {
+                let (slot, group) = (routes.slot_of(key), owner(routes.slot_of(key)));
                 let draft = drafts.entry(group).or_default();
                 draft.slots.insert(slot);
                 draft.keys.push((*db, Bytes::copy_from_slice(key)));
@@ -152,7 +152,7 @@ impl Plan {
                     groups
                         .iter()
                         .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, vec![args[0]])));
-                    owners = args[1..].chunks(width).map(|one| owner(slot_of(one[0]))).collect();
+                    owners = args[1..].chunks(width).map(|one| owner(routes.slot_of(one[0]))).collect();
                     for (one, group) in args[1..].chunks(width).zip(&owners) {
                         drafts
                             .entry(*group)
