@@ -3,6 +3,7 @@
 //! All changes go through `apply`. It depends only on the entry's bytes: time and randomness are part of the entry, and
 //! time never goes back. Reads hide expired keys at once; only entries remove them.
 
+mod batches;
 mod claims;
 mod eviction;
 mod idempotency;

@@ -138,6 +138,21 @@ impl<'a> Step<'a> {
     }
 }
 
+/// Encodes the part of a [`Lock`] with a batch: units of commands, each with its client if the log must name it.
+pub fn encode_batch<'u>(units: impl Iterator<Item = (Option<u64>, &'u [u8])>) -> Bytes {
+    let mut out = Vec::new();
+    for (client, unit) in units {
+        wire::put_u64(&mut out, client.unwrap_or(0));
+        wire::put_bytes(&mut out, unit);
+    }
+    out.into()
+}
+
+/// Splits the reply to a batch into those to its units. Returns none if it is malformed.
+pub fn batch_replies(reply: &Bytes) -> Vec<Bytes> {
+    Reader::new("reply of a shard", reply).rest(|reader| Ok(reply.slice_ref(reader.bytes()?))).unwrap_or_default()
+}
+
 /// The reply to a step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepReply {

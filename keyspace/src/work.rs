@@ -190,8 +190,9 @@ impl KeyspaceState {
                 work.steps = work.steps.saturating_add(self.steps_of_step(&step));
                 let (Step::Decide(id, ..) | Step::Commit(id, _)) = *step else { continue };
                 let Some(bytes) = self.lock_of(id) else { continue };
-                let (part, mut alone) = (Lock::read(&mut Reader::new("lock", &bytes))?.part, BytesMut::new());
-                encode_entry_at(self.level, entry.stamp, &[Bytes::copy_from_slice(part)], &mut alone);
+                let (units, mut alone) = (Lock::read(&mut Reader::new("lock", &bytes))?.units()?, BytesMut::new());
+                let units: Vec<Bytes> = units.into_iter().map(|(_, unit)| Bytes::copy_from_slice(unit)).collect();
+                encode_entry_at(self.level, entry.stamp, &units, &mut alone);
                 work.add(self.work_of_entry(&alone, &|_| has_reader(origin))?);
                 continue;
             }

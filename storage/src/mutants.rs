@@ -93,6 +93,8 @@ pub enum Mutant {
     CommitAfterAbort,
     /// A transaction on a whole tenant commits although its locks do not cover all buckets.
     CommitWithoutAllBuckets,
+    /// A transaction locks its coordinator at the same time as the other shards.
+    CoordinatorLockedInParallel,
     /// A write to a shard whose outcome is unknown is routed again, as if its buckets had moved.
     DoubtRerouted,
     /// The source of a move drops its buckets before the replicas of the target have checkpoints.

@@ -89,8 +89,7 @@ pub const CRATES: &[Crate] = &[
             "shard",
             // A tenant. It knows no other tenant, and not its member.
             "catalog",
-            "tenant::router",
-            "tenant::cross_shard",
+            "tenant::cross_shard tenant::router",
             "backup::archive backup::changes backup::file backup::remote backup::shards backup::source backup::state",
             "tenant",
             // The member.

@@ -192,6 +192,9 @@ settings! {
          stale (local)";
     LinearizableReadonly "linearizable-readonly", Kind::Bool, "no", NONE,
         "Whether read-mode also applies after READONLY, which otherwise selects local reads";
+    PipelineOrder "pipeline-order", Kind::Enum(&["strict", "key"]), "strict", REPLICATED,
+        "With several shards: whether all commands of a pipeline take effect in order, or only those on the same key, \
+         which is faster";
     WriteTimeout "write-timeout", Kind::Millis(1, INT_MAX), "5s", NONE,
         "Maximum time that a command waits for a leader and a quorum";
     HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader";

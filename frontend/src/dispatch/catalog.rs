@@ -61,6 +61,12 @@ impl Entry {
         self.flags & flags != 0
     }
 
+    /// Its row in the keyspace's table, unless it is a server command. For finding its keys.
+    #[inline]
+    pub(crate) fn keyspace_row(&self) -> Option<&'static Command<Handler>> {
+        if let Code::Keyspace(command) = self.code { Some(command) } else { None }
+    }
+
     /// Whether it is a server command that can wait as long as the client wants.
     pub fn blocks(&self) -> bool {
         matches!(self.code, Code::Server(Command { handler: ServerHandler::Blocking(_), .. }))

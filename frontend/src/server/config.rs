@@ -53,6 +53,8 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     }
     let change = cx.settings.plan(pairs).map_err(failed)?;
     let level = if change.replicated().is_empty() { 0 } else { cx.executor()?.engine().level() };
+    let routes = cx.loaded_router().ok().and_then(|router| router.routes());
+    let level = routes.map_or(level, |routes| routes.level().min(level));
     for (name, text) in change.replicated() {
         // Earlier versions accept these without an effect.
         let is_harmless =

@@ -21,6 +21,7 @@ mod listener;
 mod notice_tests;
 mod ops;
 mod output;
+mod pipelines;
 mod replica;
 mod routing;
 mod runs;
@@ -310,6 +311,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 continue;
             }
             at += answered;
+            self.route.shard_by_shard = self.route.shard_by_shard.saturating_sub(answered);
             // The time of a blocking command includes its wait for data.
             if let Some(pause) = self.route.retries.end()
                 && !calls[at - 1].as_ref().is_ok_and(routing::may_block)
@@ -357,7 +359,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Returns the adjacent commands of the pipeline that can run together. `None`: the next command runs alone.
-    fn next_run<'a>(&self, calls: &'a [Resolved<'a>]) -> Option<Admitted<'a>> {
+    fn next_run<'a>(&mut self, calls: &'a [Resolved<'a>]) -> Option<Admitted<'a>> {
         let entry = calls[0].as_ref().ok()?.entry;
         let class = entry.class;
         let plain = self.shared.is_loaded() && self.state.multi.is_none() && self.state.reply == ReplyMode::On;
@@ -371,7 +373,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return None;
         }
         // CLIENT CACHING applies to exactly one command.
-        let end = if self.state.caching { 1 } else { self.run_end(self.within_shard(calls), class) };
+        let end = match self.route.routes {
+            _ if self.state.caching => 1,
+            None => self.run_end(calls, class),
+            Some(_) => self.sharded_run_end(calls, class),
+        };
         admit_in(self.state.db, self.state.user.as_deref(), &calls[..end]).ok()
     }
 
@@ -478,13 +484,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let mut began = Instant::now();
         let start = self.out.bytes().len();
-        if self.route.routes.is_some() {
+        if self.route.routes.is_none() {
+            self.note_cross_slot(run);
+        } else if run.iter().any(|permit| permit.entry.runs_script) {
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(run.iter())).await;
-        } else {
-            self.note_cross_slot(run);
         }
-        if self.route.target == Target::CrossShard {
+        if let Some(order) = self.route.span {
+            Box::pin(self.run_span(run, order)).await;
+        } else if self.route.target == Target::CrossShard {
             Box::pin(self.cross_shard(run)).await;
         } else if has_key {
             self.writes(run).await;

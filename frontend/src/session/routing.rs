@@ -1,7 +1,7 @@
 //! Finds the shard of a command, and runs those that need several.
 //!
-//! A run of a pipeline stays within one shard, and runs follow each other, so a pipeline takes effect in order. If a shard refuses a
-//! run because its keys have moved, the session dispatches the same commands again.
+//! The runs of a pipeline follow each other, so it takes effect in order. A run stays within one shard, unless `pipelines.rs` extends
+//! it. If a shard refuses a run because its keys have moved, the session dispatches the same commands again.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_common::hub::Take;
 use quorate_keyspace::args::is;
 use quorate_keyspace::base::buckets::slot_ranges;
-use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
+use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
@@ -22,12 +22,13 @@ use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
+use super::pipelines::Order;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Class, Permit, Resolved, SessionOp, slices};
 use crate::steering::master_of;
 
 /// Maximum number of commands whose shards are looked up ahead.
-const AHEAD: usize = 128;
+pub(super) const AHEAD: usize = 128;
 
 /// The subcommands of DEBUG whose first argument is a key.
 const DEBUG_OF_KEY: [&str; 5] = ["object", "digest-value", "damage-memory", "listpack", "htstats-key"];
@@ -72,6 +73,10 @@ pub(super) struct Route {
     pub(super) routes: Option<Arc<Routes>>,
     pub(super) target: Target,
     pub(super) retries: Retries,
+    /// Set if the present run spans shards. `target` is then that of its first command.
+    pub(super) span: Option<Order>,
+    /// So many of the next commands run shard by shard, because they could not span shards.
+    pub(super) shard_by_shard: usize,
 }
 
 impl Route {
@@ -100,7 +105,7 @@ pub(super) fn may_block(call: &Call<'_>) -> bool {
 /// The reach of any call, and the slots of the keys that it names if they differ.
 pub(super) fn reach_of(colocation: &Colocation, call: &Call<'_>) -> (Reach, Vec<u16>) {
     let args = slices(call.request);
-    if let Some((command, _)) = (call.entry.class != Class::Server).then(|| lookup_full(&args).ok()).flatten() {
+    if let Some(command) = call.entry.keyspace_row() {
         let reach = colocation.reach(command, &args);
         let keys = if reach == Reach::Slots { colocation.keys(command, &args) } else { Vec::new() };
         return (reach, keys.into_iter().map(|key| colocation.slot_of(key)).collect());
@@ -141,7 +146,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     fn aim(&mut self, target: Target) {
-        self.route.target = target;
+        (self.route.target, self.route.span) = (target, None);
         if self.route.routes.is_some() {
             // Each shard has its own revisions.
             self.state.written = self.route.group(&self.shared).acknowledged();

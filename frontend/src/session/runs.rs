@@ -3,6 +3,7 @@
 //! Larger runs need fewer locks and log round trips, but a client must not make the member hold a pipeline of large
 //! replies.
 
+use quorate_keyspace::View;
 use quorate_keyspace::level::MEASURED_WORK;
 use quorate_keyspace::spec::{self, flag};
 use quorate_shard::shard::executor::ANSWER_BYTES;
@@ -21,10 +22,17 @@ const UNIT_SCRIPTS: usize = 128;
 const UNIT_SCRIPTS_SHARING: usize = 16;
 
 /// Whether the reply can be as long as a value. That of SET can only with its GET option.
-fn returns_value(call: &Call<'_>) -> bool {
+pub(super) fn returns_value(call: &Call<'_>) -> bool {
     let has_get = || call.request.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get"));
     call.entry.class == Class::Read
         || call.entry.has(flag::RETURNS_VALUE) && (call.entry.full_name != "set" || has_get())
+}
+
+/// The size of the strings that a call names.
+pub(super) fn value_bytes(view: &View, db: u16, call: &Call<'_>) -> usize {
+    let args = slices(call.request);
+    let keys = spec::keys_of(call.entry.meta, &args).unwrap_or_default();
+    keys.iter().map(|(key, _)| view.string_len(db, args[*key])).sum()
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -90,9 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         engine.with(|keyspace| {
             let mut bytes = 0;
             for (count, (nth, call)) in value_calls().enumerate() {
-                let args = slices(call.request);
-                let keys = spec::keys_of(call.entry.meta, &args).unwrap_or_default();
-                bytes += keys.iter().map(|(key, _)| keyspace.string_len(db, args[*key])).sum::<usize>();
+                bytes += value_bytes(keyspace, db, call);
                 // A member without a replica knows no sizes.
                 if count > 0 && (bytes > ANSWER_BYTES || count >= UNIT_VALUES || engine.is_fed()) {
                     return nth;

@@ -96,3 +96,6 @@ pub(crate) const NEWER_RULES: Level = 5;
 
 /// From this level on, a group has a list of commands that its scripts cannot call.
 pub const DISABLED_COMMANDS: Level = 5;
+
+/// From this level on, a lock states its lifetime, and can hold the units of several clients. A group has `pipeline-order`.
+pub const SHARED_TRANSACTIONS: Level = 5;

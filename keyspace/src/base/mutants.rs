@@ -11,6 +11,10 @@ pub enum Mutant {
     ReadsIgnoreLocks,
     /// Buckets that have moved do not count as changed, so the next checkpoint omits them.
     FloorNotRaised,
+    /// All units of a batch run as the user of the first.
+    FirstAdmissionForAll,
+    /// The writes of a pipeline run in parallel, although `pipeline-order` is `strict`. Sessions have this fault.
+    StrictRunsInParallel,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });
@@ -20,6 +24,7 @@ pub fn set(mutant: Option<Mutant>) {
     HERE.set(mutant);
 }
 
-pub(crate) fn on(mutant: Mutant) -> bool {
+/// Whether this fault is set.
+pub fn on(mutant: Mutant) -> bool {
     HERE.get() == Some(mutant)
 }

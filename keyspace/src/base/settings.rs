@@ -27,7 +27,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 24] = [
+static SPECS: [Spec; 25] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -53,6 +53,8 @@ static SPECS: [Spec; 24] = [
     since(level::EVICTION, spec("lfu-decay-time", "", 1)),
     since(level::LINKS, spec("change-log", "", 0)),
     since(level::LINKS, spec("read-only", "", 0)),
+    // 0 is `strict`, and 1 is `key`.
+    since(level::SHARED_TRANSACTIONS, spec("pipeline-order", "", 0)),
 ];
 
 /// The settings by name.
@@ -83,6 +85,7 @@ pub enum Setting {
     LfuDecayTime,
     ChangeLog,
     ReadOnly,
+    PipelineOrder,
 }
 
 /// The values of all settings.

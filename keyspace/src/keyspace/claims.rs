@@ -23,6 +23,7 @@ pub struct Claim {
     coordinator: Option<u64>,
     /// The transaction, if it locks the whole shard.
     whole: Option<TransactionId>,
+    is_parallel: bool,
 }
 
 impl Claim {
@@ -35,11 +36,12 @@ impl Claim {
     /// a blocking call would be overtaken by its cancellation.
     pub fn under(colocation: &Colocation, unit: &[u8]) -> Option<Self> {
         let (unit, mut whole) = (unit.strip_prefix(&[PROBE]).unwrap_or(unit), None);
+        let mut is_parallel = false;
         let (slots, coordinator) = match Unit::read_with_origin(unit).ok()?.1 {
             Unit::Commands(commands) => (slots_of(colocation, commands).ok()?, None),
             Unit::Step(step) => match *step {
                 Step::Lock(id, lock, _) => {
-                    whole = lock.slots.is_none().then_some(id);
+                    (whole, is_parallel) = (lock.slots.is_none().then_some(id), lock.is_parallel);
                     (lock.slots.unwrap_or_default(), Some(lock.coordinator))
                 }
                 Step::Release(_) | Step::Adopt(_) => (Vec::new(), None),
@@ -47,7 +49,8 @@ impl Claim {
             },
             _ => return None,
         };
-        Some(Self { buckets: slots.iter().fold(0, |all, slot| all | bucket_of(*slot)), slots, coordinator, whole })
+        let buckets = slots.iter().fold(0, |all, slot| all | bucket_of(*slot));
+        Some(Self { slots, buckets, coordinator, whole, is_parallel })
     }
 
     /// If it takes a lock: the coordinator of the transaction, which is the first shard that it locks.
@@ -58,6 +61,11 @@ impl Claim {
     /// Whether it locks the whole shard.
     pub fn is_whole(&self) -> bool {
         self.whole.is_some()
+    }
+
+    /// See [`Lock::is_parallel`](crate::Lock::is_parallel).
+    pub fn is_parallel(&self) -> bool {
+        self.is_parallel
     }
 
     /// Whether one of the two locks a slot of the other, or both lock the whole shard.
@@ -90,6 +98,11 @@ impl View {
     /// Whether any transaction has a lock.
     pub fn has_locks(&self) -> bool {
         !self.locks.is_empty()
+    }
+
+    /// Whether a transaction has the whole shard, or gets it next.
+    pub fn has_whole_lock(&self) -> bool {
+        self.locks.whole.is_some()
     }
 
     /// Whether the whole shard is promised to the transaction with this claim.

@@ -1,8 +1,8 @@
 //! One shard's steps in a transaction across shards.
 //!
-//! The client's member locks the shards in ascending order, so nothing deadlocks. The first is the *coordinator*: the transaction
-//! is committed if and only if that applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot fail
-//! as a whole, so a command that exceeds a limit fails alone.
+//! The client's member first locks the *coordinator*, and then the other shards. The transaction is committed if and only if the
+//! coordinator applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot fail as a whole, so a
+//! command that exceeds a limit fails alone.
 //!
 //! If a command needs values of several shards, the transaction *gathers*: locks return the values, the coordinator runs all
 //! commands on copies, and its decision has what they have changed. `sim/tests/locks.rs` is a model of the protocol.
@@ -57,8 +57,11 @@ impl KeyspaceState {
     }
 
     fn lock(&mut self, id: TransactionId, lock: &Lock<'_>, keys: &[&[u8]], out: &mut ReplyBuf) -> Result<(), Corrupt> {
-        let part = Unit::read(lock.part)?;
-        if let Some(obstacle) = self.obstacle_to_lock(id, lock, &part)? {
+        if lock.level() > self.level {
+            return Err(Corrupt::Bytes { what: "lock", why: "it needs a higher feature level" });
+        }
+        let parts = lock.units()?.into_iter().map(|(_, unit)| Unit::read(unit)).collect::<Result<Vec<_>, _>>()?;
+        if let Some(obstacle) = self.obstacle_to_lock(id, lock, &parts)? {
             // From now on no other transaction gets a lock, so this one cannot starve.
             let waits_for_slots = lock.slots.is_none() && self.locks.has_slots_in(ALL_BUCKETS);
             if waits_for_slots && self.locks.whole.is_none() && self.layout.closing() == 0 {
@@ -67,8 +70,13 @@ impl KeyspaceState {
             obstacle.put(out);
             return Ok(());
         }
-        let commits_load = commits_load(&part);
-        if !self.accepts(part, out)? {
+        let commits_load = parts.iter().any(commits_load);
+        for part in parts {
+            if !self.accepts(part, out)? {
+                return Ok(());
+            }
+        }
+        if lock.is_batch && !self.lends_to_batch(keys, out) {
             return Ok(());
         }
         if self.lock_of(id).is_none() {
@@ -89,10 +97,11 @@ impl KeyspaceState {
         &self,
         id: TransactionId,
         lock: &Lock<'_>,
-        part: &Unit<'_>,
+        parts: &[Unit<'_>],
     ) -> Result<Option<Obstacle>, Corrupt> {
         // An element that is put back would change a key after its value or its revision was taken.
-        let looks_early = lock.gathers || matches!(part, Unit::Commands(commands) if commands.watches() > 0);
+        let watches = |part: &Unit<'_>| matches!(part, Unit::Commands(commands) if commands.watches() > 0);
+        let looks_early = lock.gathers || parts.iter().any(watches);
         let may_change = looks_early && self.holds_elements(|slot| lock.covers(slot))?;
         let Some(slots) = &lock.slots else {
             // A lock would keep a new shard from adopting its buckets, and nobody would end it.
@@ -154,7 +163,11 @@ impl KeyspaceState {
         let (lock, mut reply) = (Lock::read(&mut Reader::new("lock", &bytes))?, StepReply::Unknown);
         if let Some((mut decision, values)) = commit {
             let mut replies = if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
-            self.run_part(&lock, &mut decision, values, sender, &mut replies)?;
+            if lock.is_batch {
+                self.run_batch((id, &lock), &mut decision, values, sender, &mut replies)?;
+            } else {
+                self.run_part(&lock, &mut decision, values, sender, &mut replies)?;
+            }
             match values {
                 Some(_) if !decision.participants.is_empty() => self.add_decision(id, &decision),
                 _ => decision = Decision::default(),
@@ -188,15 +201,13 @@ impl KeyspaceState {
         let done = match (part, values) {
             (_, None) if lock.gathers => self.install(lock, &decision.changes),
             (Unit::Commands(mut commands), values) => {
-                // No user can have changed, because that needs the whole shard.
-                self.admit(&commands.admission, out);
-                out.set_proto(commands.proto);
                 commands.skip_watches()?;
-                match values.filter(|_| lock.gathers) {
-                    Some(values) => self.run_gathered(lock, &commands, values, sender, out).map(|changes| {
-                        (decision.changes, decision.revision) = (changes.into(), self.revision);
-                    }),
-                    None => self.run_commands(&mut commands, sender, args, out).map(drop),
+                if let Some(values) = values.filter(|_| lock.gathers) {
+                    let changes = self.run_gathered(lock, &[(commands, sender)], values, std::slice::from_mut(out));
+                    changes.map(|changes| (decision.changes, decision.revision) = (changes.into(), self.revision))
+                } else {
+                    self.begin_locked_unit(&commands, out);
+                    self.run_commands(&mut commands, sender, args, out).map(drop)
                 }
             }
             (part, values) => {
@@ -219,19 +230,20 @@ impl KeyspaceState {
         done
     }
 
-    /// Runs a transaction on this shard's keys and on copies of the others. Returns what it has changed of those.
-    fn run_gathered(
+    /// Runs transactions on this shard's keys and on copies of the others. Returns what they have changed of those.
+    pub(super) fn run_gathered(
         &mut self,
         lock: &Lock<'_>,
-        commands: &Commands<'_>,
+        units: &[(Commands<'_>, Sender)],
         values: &[&[u8]],
-        sender: Sender,
-        out: &mut ReplyBuf,
+        replies: &mut [ReplyBuf],
     ) -> Result<Vec<u8>, Corrupt> {
-        let (mut foreign, mut rest, mut args) = (BTreeSet::new(), commands.clone(), Vec::new());
-        while rest.next_command(&mut args)?.is_some() {
-            let keys = commands::lookup_full(&args).map(|(command, _)| self.colocation.keys(command, &args));
-            foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(self.slot_of(key))));
+        let (mut foreign, mut args) = (BTreeSet::new(), Vec::new());
+        for mut rest in units.iter().map(|(commands, _)| commands.clone()) {
+            while rest.next_command(&mut args)?.is_some() {
+                let keys = commands::lookup_full(&args).map(|(command, _)| self.colocation.keys(command, &args));
+                foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(self.slot_of(key))));
+            }
         }
         let mut copied = BTreeMap::new();
         for values in values.iter().filter(|values| !values.is_empty()) {
@@ -249,6 +261,7 @@ impl KeyspaceState {
             else {
                 return false;
             };
+            changes.clear();
             wire::put_bytes(&mut changes, &packed);
             for (db, key) in copied.keys().filter(is_gone) {
                 wire::put_u64(&mut changes, u64::from(*db));
@@ -256,9 +269,15 @@ impl KeyspaceState {
             }
             true
         };
-        self.account.gathers = true;
-        self.run_transaction(commands, sender, &mut args, out, &mut collect)?;
-        self.account.gathers = false;
+        for ((commands, sender), out) in units.iter().zip(replies) {
+            self.begin_locked_unit(commands, out);
+            self.account.gathers = true;
+            self.run_transaction(commands, *sender, &mut args, out, &mut collect)?;
+            self.account.gathers = false;
+            if lock.is_batch {
+                self.serve_ready()?;
+            }
+        }
         for key in foreign {
             let (place, revision) = (self.place(key), self.revision);
             for db in 0..self.databases() {
@@ -270,7 +289,7 @@ impl KeyspaceState {
     }
 
     /// Applies the changes that the coordinator has made to this shard's keys. It has announced their events.
-    fn install(&mut self, lock: &Lock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
+    pub(super) fn install(&mut self, lock: &Lock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -316,7 +335,7 @@ fn commits_load(part: &Unit<'_>) -> bool {
     matches!(part, Unit::Link { step: LinkStep::Commit(_), .. })
 }
 
-fn runs_script<'e>(part: &Unit<'e>, args: &mut Vec<&'e [u8]>) -> Result<bool, Corrupt> {
+pub(super) fn runs_script<'e>(part: &Unit<'e>, args: &mut Vec<&'e [u8]>) -> Result<bool, Corrupt> {
     let Unit::Commands(commands) = part else { return Ok(false) };
     let mut rest = commands.clone();
     while rest.next_command(args)?.is_some() {

@@ -12,7 +12,12 @@ use crate::trie::Keyed;
 impl View {
     /// The transactions that have a lock here, each with its coordinator.
     pub fn lock_holders(&self) -> impl Iterator<Item = (TransactionId, u64)> + '_ {
-        self.locks.holders.iter().map(|(id, coordinator)| (*id, *coordinator))
+        self.locks.holders.iter().map(|(id, (coordinator, _))| (*id, *coordinator))
+    }
+
+    /// The lifetime that a transaction's lock states, if any.
+    pub fn lock_lifetime_ms(&self, id: TransactionId) -> Option<u64> {
+        self.locks.holders.get(&id)?.1
     }
 
     /// The transactions whose decision this shard keeps.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::error::Corrupt;
 use crate::base::hasher::SLOTS;
+use crate::base::level::{self, Level};
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::db::Slot;
@@ -18,11 +19,18 @@ use crate::trie::Keyed;
 pub(super) const LOCK: u8 = b'l';
 pub(super) const DECISION: u8 = b'd';
 
+// The flags of a lock.
+const GATHERS: u8 = 1;
+const WHOLE: u8 = 1 << 1;
+const HAS_LIFETIME: u8 = 1 << 2;
+const PARALLEL: u8 = 1 << 3;
+const BATCH: u8 = 1 << 4;
+
 /// The id of one attempt of a transaction: a random number.
 pub type TransactionId = u128;
 
 /// A transaction's claim on one shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock<'a> {
     /// The group that decides the transaction.
     pub coordinator: u64,
@@ -32,7 +40,16 @@ pub struct Lock<'a> {
     pub gathers: bool,
     /// The unit that this shard runs at the commit.
     pub part: &'a [u8],
+    /// How long leaders wait for the transaction's decision before they abort it. `None`: a second.
+    pub lifetime_ms: Option<u64>,
+    /// The transaction may already have locks in later shards, so this one must not wait long.
+    pub is_parallel: bool,
+    /// `part` holds any number of units ([`encode_batch`](crate::steps::encode_batch)).
+    pub is_batch: bool,
 }
+
+/// A unit of a lock, with its client if it names one.
+pub(crate) type LockedUnit<'a> = (Option<u64>, &'a [u8]);
 
 /// What all shards of a committed transaction need to know.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,10 +67,18 @@ pub struct Decision {
 impl<'a> Lock<'a> {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         wire::put_u64(out, self.coordinator);
-        out.push(u8::from(self.gathers) | u8::from(self.slots.is_none()) << 1);
+        let flags = [
+            (self.gathers, GATHERS),
+            (self.slots.is_none(), WHOLE),
+            (self.lifetime_ms.is_some(), HAS_LIFETIME),
+            (self.is_parallel, PARALLEL),
+            (self.is_batch, BATCH),
+        ];
+        out.push(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
         wire::put_len(out, self.slots.as_ref().map_or(0, Vec::len));
         self.slots.iter().flatten().for_each(|slot| wire::put_u64(out, u64::from(*slot)));
         wire::put_bytes(out, self.part);
+        self.lifetime_ms.inspect(|lifetime_ms| wire::put_u64(out, *lifetime_ms));
     }
 
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Corrupt> {
@@ -62,12 +87,30 @@ impl<'a> Lock<'a> {
         if !slots.is_sorted() || slots.last().is_some_and(|last| usize::from(*last) >= SLOTS) {
             return Err(reader.corrupt("slots of a lock"));
         }
+        let has = |flag: u8| flags & flag != 0;
         Ok(Self {
             coordinator,
-            slots: (flags & 2 == 0).then_some(slots),
-            gathers: flags & 1 != 0,
+            slots: (!has(WHOLE)).then_some(slots),
+            gathers: has(GATHERS),
             part: reader.bytes()?,
+            lifetime_ms: has(HAS_LIFETIME).then(|| reader.u64()).transpose()?,
+            is_parallel: has(PARALLEL),
+            is_batch: has(BATCH),
         })
+    }
+
+    /// The feature level that it needs beyond that of shards, or 0.
+    pub(crate) fn level(&self) -> Level {
+        if self.lifetime_ms.is_some() || self.is_parallel || self.is_batch { level::SHARED_TRANSACTIONS } else { 0 }
+    }
+
+    /// The units that the shard runs at the commit.
+    pub(crate) fn units(&self) -> Result<Vec<LockedUnit<'a>>, Corrupt> {
+        if !self.is_batch {
+            return Ok(vec![(None, self.part)]);
+        }
+        // The ids of clients are never 0.
+        Reader::new("batch", self.part).rest(|reader| Ok((Some(reader.u64()?).filter(|id| *id > 0), reader.bytes()?)))
     }
 
     pub(crate) fn covers(&self, slot: u16) -> bool {
@@ -92,8 +135,8 @@ impl Decision {
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
-    /// The transactions with a lock, each with its coordinator.
-    pub(super) holders: BTreeMap<TransactionId, u64>,
+    /// The transactions with a lock, each with its coordinator and its lifetime.
+    pub(super) holders: BTreeMap<TransactionId, (u64, Option<u64>)>,
     pub(super) slots: BTreeSet<u16>,
     /// The transaction that has the whole shard, or gets it when the locks on slots have ended.
     pub(crate) whole: Option<TransactionId>,
@@ -122,7 +165,7 @@ impl Locks {
     }
 
     pub(super) fn add(&mut self, id: TransactionId, lock: &Lock<'_>) {
-        self.holders.insert(id, lock.coordinator);
+        self.holders.insert(id, (lock.coordinator, lock.lifetime_ms));
         match &lock.slots {
             Some(slots) => self.slots.extend(slots),
             None => self.whole = Some(id),

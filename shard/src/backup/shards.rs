@@ -69,7 +69,7 @@ pub(super) async fn states(router: &Router) -> Result<Option<Vec<(Arc<Executor>,
         join_all(frozen.groups().iter().map(state_of).collect::<Vec<_>>()).await.into_iter().collect();
     match states {
         Some(states) if frozen.thaw().await => Ok(Some(states)),
-        _ => Err(unavailable("Not all shards have responded within a second; try again")),
+        _ => Err(unavailable("Not all shards have responded in time; try again")),
     }
 }
 

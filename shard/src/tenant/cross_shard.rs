@@ -1,12 +1,17 @@
 //! Requests whose keys are in several shards.
 //!
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
-//! runs them as a transaction. `recovery` ends the transactions of members that have died.
+//! runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the commands of a pipeline.
+//! `recovery` ends the transactions of members that have died.
 
+mod batches;
 mod commit;
+mod pipeline;
 mod plan;
 mod read;
 pub(super) mod recovery;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
@@ -15,8 +20,10 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{Admission, Buckets};
 use quorate_raft::{GroupId, Pieces};
 
+pub(super) use self::batches::Batches;
+use self::batches::Request;
 pub(crate) use self::commit::Locked;
-use self::commit::{Ended, Transaction};
+use self::commit::{Attempt, Ended, Transaction};
 use self::plan::Plan;
 use super::router::{Retries, Router, Routes};
 use crate::shard::executor::{ExecError, Permitted, Refusal, Unit};
@@ -71,27 +78,23 @@ impl Routes {
         if let Some(mode) = request.read_mode.filter(|_| plan.may_read())
             && let Some(read) = plan.read(mode, request.buckets).await?
         {
-            let revisions =
-                plan.parts.iter().zip(&read).map(|(part, (_, probe))| (part.id(), probe.revision)).collect();
+            let revisions = plan.revisions(&read);
             let replies: Vec<Bytes> = read.into_iter().map(|(reply, _)| reply).collect();
             return Ok(CrossShardReply { reply: plan.join(&replies), revisions, has_gathered: false });
         }
-        let reply =
-            match (Transaction { parts: &plan.parts, reads_remotely: plan.reads_remotely, client: request.client })
-                .run()
-                .await?
-            {
-                Ended::Committed(replies) => plan.join(&replies),
-                Ended::Refused(reply) => reply,
-            };
+        let plan = Arc::new(plan);
+        let reply = match self.commit(Request { plan: plan.clone(), client: request.client }).await? {
+            Ended::Committed(replies) => plan.join(&replies.into_iter().collect::<Result<Vec<_>, _>>()?),
+            Ended::Refused(reply) => reply,
+        };
         Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered: plan.reads_remotely })
     }
 
-    /// Keeps all keys and the metadata of the tenant as they are, for a second at most.
+    /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most.
     pub(crate) async fn freeze(&self) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
-        let locked =
-            Transaction { parts: &parts, reads_remotely: false, client: None }.lock(self.primary().deadline()).await?;
+        let mut attempt = Attempt { doublings: 1, ..Attempt::default() };
+        let locked = Transaction::new(self, &parts).lock(&mut attempt, self.primary().deadline()).await?;
         locked.map_err(|_| ExecError::unavailable("A shard has refused its lock"))
     }
 }
@@ -118,8 +121,11 @@ impl Router {
 
 async fn commit_everywhere(routes: &Routes, unit: &Bytes) -> Result<Pieces, ExecError> {
     let parts = plan::everywhere(routes, unit);
-    match (Transaction { parts: &parts, reads_remotely: false, client: None }).run().await? {
-        Ended::Committed(replies) => ExecError::unless_outdated(vec![plan::first_error_or_reply(&replies).clone()]),
+    match Transaction::new(routes, &parts).run(routes.primary().deadline()).await? {
+        Ended::Committed(replies) => {
+            let replies = replies.into_iter().collect::<Result<Vec<_>, _>>()?;
+            ExecError::unless_outdated(vec![plan::first_error_or_reply(&replies).clone()])
+        }
         Ended::Refused(reply) => {
             let line = String::from_utf8_lossy(reply.trim_ascii_end());
             Err(ExecError::NotDone(Refusal::decode(line.trim_start_matches('-').to_owned())))

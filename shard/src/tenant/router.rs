@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, Level, View, bucket_of};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, Level, View, bucket_of, level};
 use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
+use super::cross_shard::Batches;
 use crate::catalog::{MAX_SHARDS, Sharding};
 #[cfg(doc)]
 use crate::shard::executor::ExecError;
@@ -28,6 +29,7 @@ struct Table {
     has_routes: AtomicBool,
     /// With the id of the first group that did not exist when they were set.
     routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
+    batches: Arc<Batches>,
 }
 
 /// A router that its shards can hold without a cycle.
@@ -43,7 +45,8 @@ impl WeakRouter {
 impl Router {
     /// The router of a tenant that has only this shard so far.
     pub(crate) fn of(primary: Arc<Executor>) -> Self {
-        Self(Arc::new(Table { primary, has_routes: AtomicBool::new(false), routes: RwLock::default() }))
+        let (has_routes, routes, batches) = Default::default();
+        Self(Arc::new(Table { primary, has_routes, routes, batches }))
     }
 
     pub(super) fn downgrade(&self) -> WeakRouter {
@@ -133,11 +136,13 @@ impl Router {
         }
         let (mut held, colocation) = (self.0.routes.write(), self.colocation());
         self.0.has_routes.store(has_routes, Relaxed);
-        *held = (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving, colocation })), next_group);
+        let batches = self.0.batches.clone();
+        *held =
+            (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving, colocation, batches })), next_group);
         true
     }
 
-    /// The feature level that all shards have reached.
+    /// The feature level of the primary shard. The others may reach it a moment later: see [`Routes::level`].
     pub fn level(&self) -> Level {
         self.primary().engine().level()
     }
@@ -170,6 +175,8 @@ pub struct Routes {
     owners: [GroupId; MAX_SHARDS],
     /// The number, the source, the target and the buckets of the open move.
     moving: Option<(u64, GroupId, GroupId, Buckets)>,
+    /// The same for all routes of the tenant.
+    pub(super) batches: Arc<Batches>,
     colocation: Colocation,
 }
 
@@ -194,6 +201,11 @@ impl Routes {
     #[inline]
     pub fn slot_of(&self, key: &[u8]) -> u16 {
         self.colocation.slot_of(key)
+    }
+
+    /// The lowest feature level of the groups, as far as this member knows. Each has at least that of shards.
+    pub fn level(&self) -> Level {
+        self.groups.values().map(|group| group.engine().level()).min().unwrap_or(0).max(level::SHARDS)
     }
 
     /// The id of the group that owns a slot. The target of a move does so as soon as the source has released it.

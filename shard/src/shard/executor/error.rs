@@ -50,7 +50,7 @@ pub enum Refusal {
     Locked,
     /// Each attempt of a transaction across shards was aborted, because it held its first lock for too long.
     #[error(
-        "TRYAGAIN The write could not reach all its shards within a second; nothing was done. Retry, or write large values one by one"
+        "TRYAGAIN The write could not reach all its shards in time; nothing was done. Retry, or write large values one by one"
     )]
     TooSlow,
     /// Another member has sent this line. It is passed on unchanged.

@@ -10,8 +10,10 @@
 //!
 //! Reads take no place. They run when the lock on their keys ends, before the next one has passed the log.
 //!
-//! Nothing deadlocks, because a unit waits only for earlier ones of its shard, and for transactions that have already passed that
-//! shard. Only fairness depends on the queue, so it is lost with the leadership.
+//! Transactions that lock in ascending order cannot deadlock: a unit waits only for earlier ones of its shard, and for transactions
+//! that have already passed that shard. One that locks slots in parallel waits only briefly. Whole shards are locked in parallel too,
+//! and any transaction with locks elsewhere soon gives way to them. Only fairness depends on the queue, so it is lost with the
+//! leadership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,13 +25,15 @@ use quorate_keyspace::entry::is_step;
 use quorate_keyspace::{Claim, Obstacle, View};
 use quorate_raft::Signal;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Executor;
 
 /// A transaction that has locks in other shards waits for this time. Then it gives them up, before their leaders abort it
 /// (`tenant/cross_shard/recovery.rs`).
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
+/// The same if its wait may be part of a deadlock.
+pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(20);
 /// Further units race through the log, and further reads poll. Each waiter may hold one of a member's calls, and the
 /// steps that end locks need some too.
 const MOST_WAITERS: usize = 256;
@@ -142,7 +146,8 @@ impl Executor {
     /// Waits until a unit should be proposed.
     ///
     /// # Errors
-    /// The reply to a lock of the whole shard that has waited in vain. In the log, it could take the time that is left to others.
+    /// The reply to a lock that gives way, or to one of the whole shard that has waited in vain. In the log, that could take the
+    /// time that is left to others.
     pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, &'static [u8]> {
         let has_locks = |claim: &Claim| claim.coordinator().is_some_and(|first| first != self.group.id());
         let waits_here =
@@ -174,9 +179,22 @@ impl Executor {
             () = self.group.leadership().until(|| !self.group.is_leader()) => {}
             turn = timeout(longest, turn) => if turn.is_err() && is_whole {
                 return Err(Obstacle::LOCKED_REPLY);
-            }
+            },
+            () = self.until_deadlock_is_possible(claim), if has_locks(claim) => return Err(Obstacle::LOCKED_REPLY),
         }
         Ok(Some(place))
+    }
+
+    /// Returns when a transaction that waits here should give up its locks in other shards.
+    async fn until_deadlock_is_possible(&self, claim: &Claim) {
+        let is_possible = || claim.is_parallel() || self.engine.with(View::has_whole_lock);
+        loop {
+            self.engine.progress().until(is_possible).await;
+            sleep(BRIEF_WAIT).await;
+            if is_possible() {
+                return;
+            }
+        }
     }
 }
 
@@ -192,7 +210,7 @@ mod tests {
     fn lock(keys: &[&str]) -> Claim {
         let mut slots: Vec<u16> = keys.iter().map(|key| slot_of(key.as_bytes())).collect();
         slots.sort_unstable();
-        let lock = Lock { coordinator: 2, slots: Some(slots), gathers: false, part: &encode_ping_unit() };
+        let lock = Lock { coordinator: 2, slots: Some(slots), part: &encode_ping_unit(), ..Lock::default() };
         Claim::of(&Step::Lock(1, lock, Vec::new()).encode()).unwrap()
     }
 

@@ -6,6 +6,7 @@ use quorate_keyspace::steps::{Step, StepReply};
 use quorate_raft::Signal;
 use tokio::time::sleep;
 
+use super::lock_queue::BRIEF_WAIT;
 use super::{ExecError, Executor, Unit};
 use crate::shard::calls::PAUSE;
 
@@ -24,10 +25,13 @@ impl Executor {
 
     /// The same for a client. See [`Unit::sent_by`].
     pub(crate) async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
-        // A transaction that waits for longer would lose the locks that it has.
-        let is_later_lock =
-            matches!(step, Step::Lock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id());
-        let lock_timeout = if is_later_lock { self.longest_wait() } else { self.write_timeout() };
+        let lock_timeout = match step {
+            // The transaction has other locks. From level 5 on, the leader's queue decides whether it may wait for longer.
+            Step::Lock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id() => {
+                if lock.lifetime_ms.is_some() { BRIEF_WAIT } else { self.longest_wait() }
+            }
+            _ => self.write_timeout(),
+        };
         let reply = self.commit_within(Unit::of_member(step.encode()).sent_by(client), lock_timeout).await?;
         Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
     }

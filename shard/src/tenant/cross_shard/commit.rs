@@ -1,20 +1,40 @@
 //! The client's member in a transaction across shards. `keyspace/src/keyspace/transactions.rs` has the protocol.
 //!
 //! Whatever this member leaves undone, the leaders of the shards finish (`recovery.rs`). So it never has to wait for a cleanup.
+//!
+//! Invariant: the coordinator is locked first. Otherwise it could commit after it has told another shard that the transaction is
+//! unknown. The others are locked in parallel. That can deadlock, so after a conflict the member locks them in ascending order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::steps::{GATHERED_BYTES, Step, StepReply, TOO_MUCH_TO_GATHER};
-use quorate_keyspace::{ALL_BUCKETS, Decision, Lock, TransactionId};
+use quorate_keyspace::{ALL_BUCKETS, Decision, Level, Lock, TransactionId};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
+use super::batches::BATCH_BYTES;
 use super::plan::Part;
 use crate::shard::executor::{ExecError, Executor, Refusal};
+use crate::tenant::router::Routes;
+
+/// The lifetime of locks without any allowance, and of those that state none. If their member dies, their keys wait this long.
+pub(super) const LIFETIME_MS: u64 = 1000;
+/// The allowance for each shard that is locked in parallel, for each that is locked after another, and for each megabyte.
+const PARALLEL_SHARD_MS: u64 = 20;
+const ASCENDING_SHARD_MS: u64 = 100;
+const MEGABYTE_MS: u64 = 200;
+const LONGEST_LIFETIME_MS: u64 = 30_000;
+
+/// Why the outcome of a part is unknown.
+pub(super) const LOST_REPLY: &str = "the reply of one of its shards was lost";
+
+/// The reply to each part of a committed transaction, if it is known.
+pub(super) type PartReplies = Vec<Result<Bytes, ExecError>>;
 
 /// Parts that run together or not at all.
 pub(super) struct Transaction<'a> {
@@ -23,12 +43,23 @@ pub(super) struct Transaction<'a> {
     pub(super) reads_remotely: bool,
     /// See [`Unit::sent_by`](crate::shard::executor::Unit::sent_by).
     pub(super) client: Option<u64>,
+    /// See [`Lock::is_batch`].
+    pub(super) is_batch: bool,
+    pub(super) level: Level,
+}
+
+/// What a transaction has learned from its earlier attempts.
+#[derive(Default)]
+pub(super) struct Attempt {
+    /// Its locks have met others.
+    pub(super) had_conflict: bool,
+    /// How often the lifetime of its locks is doubled.
+    pub(super) doublings: u32,
 }
 
 /// How a transaction has ended.
 pub(super) enum Ended {
-    /// The reply to each part.
-    Committed(Vec<Bytes>),
+    Committed(PartReplies),
     /// Nothing has run, and this is the reply.
     Refused(Bytes),
 }
@@ -44,14 +75,20 @@ pub(crate) struct Locked {
     client: Option<u64>,
 }
 
-impl Transaction<'_> {
-    pub(super) async fn run(&self) -> Result<Ended, ExecError> {
-        let deadline = self.parts[0].shard.deadline();
+impl<'a> Transaction<'a> {
+    /// A transaction of the member itself, without remote reads.
+    pub(super) fn new(routes: &Routes, parts: &'a [Part]) -> Self {
+        Self { parts, reads_remotely: false, client: None, is_batch: false, level: routes.level() }
+    }
+
+    /// Makes one attempt, and more until the deadline.
+    pub(super) async fn run(&self, deadline: Instant) -> Result<Ended, ExecError> {
+        let mut attempt = Attempt::default();
         loop {
-            match self.lock(deadline).await {
+            match self.lock(&mut attempt, deadline).await {
                 Ok(Ok(locked)) => match locked.commit().await? {
                     Some(replies) => return Ok(Ended::Committed(replies)),
-                    None if Instant::now() < deadline => {}
+                    None if Instant::now() < deadline => attempt.doublings += 1,
                     None => return Err(ExecError::NotDone(Refusal::TooSlow)),
                 },
                 Ok(Err(reply)) => return Ok(Ended::Refused(reply)),
@@ -66,56 +103,102 @@ impl Transaction<'_> {
     }
 
     /// Takes all locks, and begins anew if one takes long. The inner error is the reply of a shard that refuses the transaction.
-    pub(super) async fn lock(&self, deadline: Instant) -> Result<Result<Locked, Bytes>, ExecError> {
+    pub(super) async fn lock(
+        &self,
+        attempt: &mut Attempt,
+        deadline: Instant,
+    ) -> Result<Result<Locked, Bytes>, ExecError> {
         loop {
-            match self.try_to_lock().await {
-                Err(ExecError::NotDone(Refusal::Locked)) if Instant::now() < deadline => {}
+            match self.try_to_lock(attempt).await {
+                Err(ExecError::NotDone(Refusal::Locked)) if Instant::now() < deadline => attempt.had_conflict = true,
                 done => return done,
             }
         }
     }
 
-    async fn try_to_lock(&self) -> Result<Result<Locked, Bytes>, ExecError> {
+    fn lifetime_ms(&self, attempt: &Attempt, in_parallel: bool) -> u64 {
+        let shards_ms = self.parts.len() as u64 * if in_parallel { PARALLEL_SHARD_MS } else { ASCENDING_SHARD_MS };
+        let megabytes = self.parts.iter().map(|part| part.unit.len() as u64).sum::<u64>() >> 20;
+        ((LIFETIME_MS + shards_ms + megabytes * MEGABYTE_MS) << attempt.doublings.min(5)).min(LONGEST_LIFETIME_MS)
+    }
+
+    async fn try_to_lock(&self, attempt: &Attempt) -> Result<Result<Locked, Bytes>, ExecError> {
         let (first, reads_remotely, client) = (&self.parts[0], self.reads_remotely, self.client);
         let id = u128::from(first.shard.engine().random()) << 64 | u128::from(first.shard.engine().random());
         let mut locked = Locked { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), reads_remotely, client };
+        let (is_current, is_whole) = (self.level >= SHARED_TRANSACTIONS, first.slots.is_none());
+        // Locks of slots give way to those of whole shards, so these need no order.
+        let in_parallel = is_current && (is_whole || !attempt.had_conflict);
+        let lifetime_ms = is_current.then(|| self.lifetime_ms(attempt, in_parallel));
+        let rounds: Vec<&[Part]> =
+            if in_parallel { vec![&self.parts[..1], &self.parts[1..]] } else { self.parts.chunks(1).collect() };
+        #[cfg(madsim)]
+        let rounds = if mutants::on(Mutant::CoordinatorLockedInParallel) { vec![self.parts] } else { rounds };
+        let most_bytes = if self.is_batch { BATCH_BYTES } else { GATHERED_BYTES };
         let (mut covered, mut bytes) = (0, 0);
-        for part in self.parts {
-            let lock =
-                Lock { coordinator: first.id(), slots: part.slots.clone(), gathers: reads_remotely, part: &part.unit };
-            let wanted = part.keys.iter().filter(|_| reads_remotely && part.id() != first.id());
-            let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();
-            locked.shards.push((part.shard.clone(), 0));
-            let (clocks, buckets, values) =
-                match part.shard.step(&Step::Lock(id, lock, keys.into_iter().collect())).await? {
+        for round in rounds {
+            let (at, is_parallel) = (locked.shards.len(), round.len() > 1 && !is_whole);
+            locked.shards.extend(round.iter().map(|part| (part.shard.clone(), 0)));
+            // Invariant: all locks return before an abort is sent, which could otherwise overtake one.
+            let locks = round.iter().map(|part| self.lock_part(id, part, lifetime_ms, is_parallel));
+            let replies = join_all(locks.collect::<Vec<_>>()).await;
+            for (shard, reply) in locked.shards.split_off(at).into_iter().zip(&replies) {
+                match reply {
+                    Ok(StepReply::Granted { clocks, .. }) => locked.shards.push((shard.0, clocks[0])),
+                    // A whole shard may have been promised.
+                    Ok(StepReply::Refused(_)) | Err(ExecError::NotDone(_)) if !is_whole => {}
+                    _ => locked.shards.push(shard),
+                }
+            }
+            for (part, reply) in round.iter().zip(replies) {
+                let (clocks, buckets, values) = match reply? {
                     StepReply::Granted { clocks, buckets, values } => (clocks, buckets, values),
-                    StepReply::Refused(reply) => {
-                        locked.shards.pop_if(|_| part.slots.is_some());
-                        return Ok(Err(reply));
-                    }
+                    StepReply::Refused(reply) => return Ok(Err(reply)),
                     _ => return Err(ExecError::invalid("a shard has sent a malformed reply")),
                 };
-            #[cfg(madsim)]
-            let buckets = if mutants::on(Mutant::CommitWithoutAllBuckets) { ALL_BUCKETS } else { buckets };
-            // The lock of a whole shard is granted whatever keys the part names.
-            if part.buckets & !buckets != 0 {
-                return Err(ExecError::MOVED);
+                #[cfg(madsim)]
+                let buckets = if mutants::on(Mutant::CommitWithoutAllBuckets) { ALL_BUCKETS } else { buckets };
+                // The lock of a whole shard is granted whatever keys the part names.
+                if part.buckets & !buckets != 0 {
+                    return Err(ExecError::MOVED);
+                }
+                (locked.now_ms, covered) = (locked.now_ms.max(clocks[1]), covered | buckets);
+                bytes += values.as_ref().map_or(GATHERED_BYTES + 1, Bytes::len);
+                if bytes > most_bytes {
+                    return Ok(Err(format!("-{}\r\n", TOO_MUCH_TO_GATHER.text()).into()));
+                }
+                locked.values.extend(values.filter(|values| !values.is_empty()));
             }
-            locked.shards.last_mut().into_iter().for_each(|(_, revision)| *revision = clocks[0]);
-            (locked.now_ms, covered) = (locked.now_ms.max(clocks[1]), covered | buckets);
-            bytes += values.as_ref().map_or(GATHERED_BYTES + 1, Bytes::len);
-            if bytes > GATHERED_BYTES {
-                return Ok(Err(format!("-{}\r\n", TOO_MUCH_TO_GATHER.text()).into()));
-            }
-            locked.values.extend(values.filter(|values| !values.is_empty()));
         }
-        if first.slots.is_none() && covered != ALL_BUCKETS { Err(ExecError::MOVED) } else { Ok(Ok(locked)) }
+        if is_whole && covered != ALL_BUCKETS { Err(ExecError::MOVED) } else { Ok(Ok(locked)) }
+    }
+
+    async fn lock_part(
+        &self,
+        id: TransactionId,
+        part: &Part,
+        lifetime_ms: Option<u64>,
+        is_parallel: bool,
+    ) -> Result<StepReply, ExecError> {
+        let (coordinator, gathers) = (self.parts[0].id(), self.reads_remotely);
+        let lock = Lock {
+            coordinator,
+            slots: part.slots.clone(),
+            gathers,
+            part: &part.unit,
+            lifetime_ms,
+            is_parallel,
+            is_batch: self.is_batch,
+        };
+        let wanted = part.keys.iter().filter(|_| gathers && part.id() != coordinator);
+        let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();
+        part.shard.step(&Step::Lock(id, lock, keys.into_iter().collect())).await
     }
 }
 
 impl Locked {
-    /// Returns the reply to each part, or `None` if the transaction was aborted because it took too long.
-    pub(crate) async fn commit(mut self) -> Result<Option<Vec<Bytes>>, ExecError> {
+    /// Returns `None` if the transaction was aborted because it took too long.
+    pub(crate) async fn commit(mut self) -> Result<Option<PartReplies>, ExecError> {
         // From here on, only the coordinator may abort.
         let (shards, id) = (std::mem::take(&mut self.shards), self.id);
         let (coordinator, others) = (&shards[0].0, &shards[1..]);
@@ -149,9 +232,9 @@ impl Locked {
             Ok(StepReply::Refused(_)) => Err(ExecError::unknown("it has failed in one of its shards")),
             // Its keys stay locked until it has the changes.
             _ if self.reads_remotely => Ok(Bytes::new()),
-            _ => Err(ExecError::unknown("the reply of one of its shards was lost")),
+            _ => Err(ExecError::unknown(LOST_REPLY)),
         };
-        [Ok(reply)].into_iter().chain(outcomes.into_iter().map(reply_of)).collect::<Result<_, _>>().map(Some)
+        Ok(Some([Ok(reply)].into_iter().chain(outcomes.into_iter().map(reply_of)).collect()))
     }
 }
 

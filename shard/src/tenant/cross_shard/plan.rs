@@ -59,6 +59,10 @@ pub(super) struct Plan {
     pub(super) reads_remotely: bool,
     /// A command reads or changes whole databases, and whether that is all that the request does.
     pub(super) is_whole: bool,
+    /// The commands are independent, and the units are no transactions.
+    pub(super) is_pipeline: bool,
+    /// It shares its transaction with no other request.
+    pub(super) runs_alone: bool,
     is_one_command: bool,
     /// A command may look at keys that it does not name.
     looks_around: bool,
@@ -84,6 +88,14 @@ impl Plan {
         routes: &Routes,
         request: &CrossShardRequest<'a, P>,
     ) -> Result<Self, CmdError> {
+        Self::with_kind(routes, request, UnitKind::Transaction)
+    }
+
+    pub(super) fn with_kind<'a, P: Permitted<'a>>(
+        routes: &Routes,
+        request: &CrossShardRequest<'a, P>,
+        kind: UnitKind,
+    ) -> Result<Self, CmdError> {
         // A move may change the routes meanwhile.
         let shards = routes.shards();
         let owner = |slot: u16| {
@@ -93,8 +105,17 @@ impl Plan {
         let (proto, is_one_command) =
             (request.head.proto, request.commands.len() == 1 && request.head.watches.is_empty());
         let (parts, joins) = Default::default();
-        let mut plan =
-            Self { parts, reads_remotely: false, is_whole: false, is_one_command, looks_around: false, joins, proto };
+        let mut plan = Self {
+            parts,
+            reads_remotely: false,
+            is_whole: false,
+            is_pipeline: kind == UnitKind::Batch,
+            runs_alone: !request.head.watches.is_empty(),
+            is_one_command,
+            looks_around: false,
+            joins,
+            proto,
+        };
         let (mut drafts, mut whole) = (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::new());
         let mut cannot_read_remotely = false;
         for watch in request.head.watches {
@@ -180,13 +201,16 @@ impl Plan {
             return Err(CANNOT_READ_REMOTELY);
         }
         if plan.is_whole && !is_one_command {
-            shards.iter().for_each(|(shard, _)| _ = drafts.entry(shard.group().id()).or_default());
+            // Invariant: the primary shard coordinates all locks of whole shards, so no two of them deadlock.
+            for shard in shards.iter().map(|(shard, _)| *shard).chain([routes.primary()]) {
+                drafts.entry(shard.group().id()).or_default();
+            }
         }
         for (group, mut draft) in drafts {
             if plan.reads_remotely {
                 draft.commands = std::mem::take(&mut whole);
             }
-            let head = UnitHead { kind: UnitKind::Transaction, proto, watches: &draft.watches };
+            let head = UnitHead { kind, proto, watches: &draft.watches };
             let unit = encode_admitted_unit(
                 head,
                 &request.admission,
@@ -225,9 +249,14 @@ impl Plan {
         }
         let mut out = ReplyBuf::new(self.proto);
         out.array(self.joins.len());
-        for (groups, join, owners) in &self.joins {
-            let next = |group| rests.get_mut(group).and_then(Iterator::next).unwrap_or(MISSING);
-            let replies: Vec<&[u8]> = groups.iter().map(next).collect();
+        self.join_each(|group| rests.get_mut(&group).and_then(Iterator::next).or(Some(MISSING)), &mut out);
+        out.take()
+    }
+
+    /// Writes the reply to each command, until a group has no `next` reply. Returns their number.
+    pub(super) fn join_each<'r>(&self, mut next: impl FnMut(GroupId) -> Option<&'r [u8]>, out: &mut ReplyBuf) -> usize {
+        for (nth, (groups, join, owners)) in self.joins.iter().enumerate() {
+            let Some(replies) = groups.iter().map(|group| next(*group)).collect::<Option<Vec<_>>>() else { return nth };
             let first = *first_error_or_reply(&replies);
             let arrays = || replies.iter().map(|reply| elements_of(reply).unwrap_or_default());
             match join {
@@ -254,7 +283,7 @@ impl Plan {
                 }
             }
         }
-        out.take()
+        self.joins.len()
     }
 }
 

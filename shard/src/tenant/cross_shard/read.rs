@@ -5,6 +5,7 @@ use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::{ALL_BUCKETS, Admission, Buckets, Moment, Probe, Proto, ReplyBuf, View};
+use quorate_raft::GroupId;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -67,6 +68,16 @@ impl Plan {
             }
         }
         Ok(None)
+    }
+
+    /// The replies to the parts, each from another instant.
+    pub(super) async fn read_once(&self, mode: ReadMode) -> Result<Vec<Probed>, ExecError> {
+        round(&Vec::from_iter(&self.parts), mode, |part| part.unit.clone()).await
+    }
+
+    /// The revision that each shard has shown to a read.
+    pub(super) fn revisions(&self, read: &[Probed]) -> Vec<(GroupId, u64)> {
+        self.parts.iter().zip(read).map(|(part, (_, probe))| (part.id(), probe.revision)).collect()
     }
 }
 

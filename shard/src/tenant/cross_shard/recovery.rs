@@ -12,45 +12,57 @@ use quorate_raft::GroupId;
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
+use super::commit::LIFETIME_MS;
 use crate::shard::calls::PAUSE;
 use crate::shard::executor::{Executor, Rounds};
 use crate::tenant::router::Router;
 
-/// A transaction that has held a lock for this time is aborted, unless it is decided.
-const ABORT_AFTER: Duration = Duration::from_secs(1);
-/// One that is decided is committed for its member after this time. Its client then gets `-UNKNOWN`.
-const COMMIT_AFTER: Duration = Duration::from_secs(2);
+/// A decided transaction is committed for its member this long after a leader has first seen the decision. Its client then gets
+/// `-UNKNOWN`.
+const COMMIT_AFTER: Duration = Duration::from_secs(1);
+/// A shard without a leader delays the other transactions of a round for this time.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of transactions that are finished at the same time.
 const AT_ONCE: usize = 256;
+
+/// A lock or a decision that this leader has seen.
+#[derive(Clone, Copy)]
+struct Open {
+    /// When the leader begins to finish it.
+    due: Instant,
+    /// Its coordinator has shown a decision before.
+    is_decided: bool,
+}
 
 /// Ends locks and decisions that have lasted too long, while this member leads. Runs until the shard closes.
 pub(in crate::tenant) async fn finish_transactions(router: Router, shard: Arc<Executor>) {
     let (router, shard, engine, group) = (&router, &*shard, shard.engine(), shard.group());
     engine.reconfigured().until(|| engine.moves() > 0).await;
     // By transaction, and for a lock by its coordinator.
-    let mut seen: BTreeMap<(TransactionId, Option<GroupId>), Instant> = BTreeMap::new();
+    let mut seen: BTreeMap<(TransactionId, Option<GroupId>), Open> = BTreeMap::new();
     let mut rounds = Rounds::new(shard, PAUSE);
     loop {
         if !group.is_leader() {
             seen.clear();
             group.leadership().until(|| group.is_leader()).await;
         }
-        let open: Vec<_> = engine.with(|view| {
-            let locks = view.lock_holders().map(|(id, coordinator)| (id, Some(coordinator)));
-            locks.chain(view.decided().map(|id| (id, None))).collect()
+        let found: Vec<_> = engine.with(|view| {
+            let lifetime = |id| Duration::from_millis(view.lock_lifetime_ms(id).unwrap_or(LIFETIME_MS));
+            let locks = view.lock_holders().map(|(id, coordinator)| ((id, Some(coordinator)), lifetime(id)));
+            locks.chain(view.decided().map(|id| ((id, None), COMMIT_AFTER))).collect()
         });
-        seen = open.into_iter().map(|one| (one, seen.get(&one).copied().unwrap_or_else(Instant::now))).collect();
-        let due = seen.iter().filter(|(_, since)| since.elapsed() >= ABORT_AFTER).take(AT_ONCE);
-        let finish = due.map(|((id, coordinator), since)| async move {
-            let may_commit = since.elapsed() >= COMMIT_AFTER;
+        let now = Instant::now();
+        let open = |(one, wait)| (one, seen.get(&one).copied().unwrap_or(Open { due: now + wait, is_decided: false }));
+        seen = found.into_iter().map(open).collect();
+        let due = seen.iter_mut().filter(|(_, open)| open.due <= now).take(AT_ONCE);
+        let finish = due.map(|((id, coordinator), open)| async move {
             match coordinator {
-                Some(coordinator) => resolve_lock(router, shard, *id, *coordinator, may_commit).await,
-                None if may_commit => spread_decision(router, shard, *id).await,
-                None => None,
+                Some(coordinator) => resolve_lock(router, shard, *id, *coordinator, open).await,
+                None => spread_decision(router, shard, *id).await,
             }
         });
-        // What fails is tried again. A shard without a leader must not delay the locks of others for long.
-        let _ = tokio::time::timeout(ABORT_AFTER, join_all(finish.collect::<Vec<_>>())).await;
+        // What fails is tried again.
+        let _ = tokio::time::timeout(ROUND_TIMEOUT, join_all(finish.collect::<Vec<_>>())).await;
         rounds.next(!seen.is_empty()).await;
     }
 }
@@ -71,11 +83,15 @@ async fn resolve_lock(
     shard: &Executor,
     id: TransactionId,
     coordinator: GroupId,
-    may_commit: bool,
+    open: &mut Open,
 ) -> Option<()> {
     let step = match step_in(router, shard, coordinator, &Step::Abort(id)).await? {
         _ if coordinator == shard.group().id() => return Some(()),
-        StepReply::Committed(decision, _) => may_commit.then_some(Step::Commit(id, decision))?,
+        StepReply::Committed(decision, _) if open.is_decided => Step::Commit(id, decision),
+        StepReply::Committed(..) => {
+            *open = Open { due: Instant::now() + COMMIT_AFTER, is_decided: true };
+            return None;
+        }
         #[cfg(madsim)]
         _ if mutants::on(Mutant::CommitAfterAbort) => Step::Commit(id, Default::default()),
         _ => Step::Abort(id),

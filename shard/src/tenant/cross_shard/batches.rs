@@ -1,0 +1,293 @@
+//! Lets the requests of one member share a transaction if they want the same slots.
+//!
+//! A request starts at once, unless it shares a slot with one that runs or waits. The requests that have waited then form a *batch*,
+//! in the order of their arrival, and the session of the first runs it. Only speed depends on this queue: the shards' locks keep
+//! transactions apart, so any request may also run alone.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_keyspace::CmdError;
+use quorate_keyspace::base::hasher::SLOTS;
+use quorate_keyspace::level::SHARED_TRANSACTIONS;
+use quorate_keyspace::steps::{TOO_MUCH_TO_GATHER, batch_replies, encode_batch};
+use quorate_raft::GroupId;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use super::commit::{Ended, LOST_REPLY, Transaction};
+use super::plan::{Part, Plan};
+use crate::shard::executor::ExecError;
+use crate::tenant::router::Routes;
+
+/// Maximum size of a batch's units, and of the values that it reads from other shards.
+pub(super) const BATCH_BYTES: usize = 1 << 20;
+/// Maximum number of its requests. A shard holds all their replies at once.
+const BATCH_REQUESTS: usize = 64;
+
+/// What a client wants to commit.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub(super) plan: Arc<Plan>,
+    /// See [`Unit::sent_by`](crate::shard::executor::Unit::sent_by).
+    pub(super) client: Option<u64>,
+}
+
+impl Request {
+    fn slots(&self) -> impl Iterator<Item = u16> {
+        self.plan.parts.iter().flat_map(|part| part.slots.iter().flatten().copied())
+    }
+
+    fn bytes(&self) -> usize {
+        self.plan.parts.iter().map(|part| part.unit.len()).sum()
+    }
+
+    /// Whether it may be in any batch. One that needs a shard without a leader would delay the others.
+    fn may_share(&self) -> bool {
+        !self.plan.runs_alone
+            && self.bytes() <= BATCH_BYTES
+            && self.plan.parts.iter().all(|part| part.slots.is_some() && part.shard.group().leader().is_some())
+    }
+
+    /// Whether the same locks suit both.
+    fn is_like(&self, other: &Self) -> bool {
+        self.plan.reads_remotely == other.plan.reads_remotely
+    }
+}
+
+#[derive(Clone)]
+struct SlotSet([u64; SLOTS / 64]);
+
+impl Default for SlotSet {
+    fn default() -> Self {
+        Self([0; _])
+    }
+}
+
+impl SlotSet {
+    fn meets(&self, request: &Request) -> bool {
+        request.slots().any(|slot| self.0[usize::from(slot / 64)] & 1 << (slot % 64) != 0)
+    }
+
+    fn add(&mut self, request: &Request) {
+        request.slots().for_each(|slot| self.0[usize::from(slot / 64)] |= 1 << (slot % 64));
+    }
+
+    fn remove(&mut self, request: &Request) {
+        request.slots().for_each(|slot| self.0[usize::from(slot / 64)] &= !(1 << (slot % 64)));
+    }
+}
+
+/// How the wait of a request ends.
+enum Turn {
+    /// It runs these requests, of which it is the first. The senders belong to the others.
+    Run(Running, Vec<oneshot::Sender<Turn>>),
+    /// Another session has run it.
+    Done(Result<Ended, ExecError>),
+    /// It runs outside the queue.
+    Alone,
+}
+
+/// The queue of one tenant. Each session has at most one request in it, of at most [`BATCH_BYTES`].
+#[derive(Default)]
+pub(in crate::tenant) struct Batches(Mutex<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    running: SlotSet,
+    /// The slots of the requests that run or wait.
+    wanted: SlotSet,
+    waiting: Vec<(Request, oneshot::Sender<Turn>)>,
+}
+
+/// Requests that have their turn. Dropping them starts the next ones.
+struct Running {
+    batches: Arc<Batches>,
+    requests: Vec<Request>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let mut queue = self.batches.0.lock();
+        self.requests.iter().for_each(|request| queue.running.remove(request));
+        drop(queue);
+        self.batches.start_ready();
+    }
+}
+
+impl Queue {
+    /// Takes waiting requests that share no slot with one that runs, or with an earlier one that stays.
+    fn next_batch(&mut self) -> (Vec<Request>, Vec<oneshot::Sender<Turn>>) {
+        let (mut requests, mut turns, mut bytes) = (Vec::<Request>::new(), Vec::new(), 0);
+        self.wanted = self.running.clone();
+        for (request, turn) in std::mem::take(&mut self.waiting) {
+            let fits = requests.len() < BATCH_REQUESTS
+                && bytes + request.bytes() <= BATCH_BYTES
+                && requests.first().is_none_or(|first| first.is_like(&request));
+            if fits && !self.wanted.meets(&request) {
+                bytes += request.bytes();
+                requests.push(request);
+                turns.push(turn);
+            } else {
+                self.wanted.add(&request);
+                self.waiting.push((request, turn));
+            }
+        }
+        for request in &requests {
+            self.running.add(request);
+            self.wanted.add(request);
+        }
+        (requests, turns)
+    }
+}
+
+impl Batches {
+    fn start_ready(self: &Arc<Self>) {
+        loop {
+            let (requests, mut turns) = self.0.lock().next_batch();
+            if requests.is_empty() {
+                return;
+            }
+            let first = turns.remove(0);
+            let _ = first.send(Turn::Run(Running { batches: self.clone(), requests }, turns));
+        }
+    }
+
+    /// Waits for the turn of a request. After `limit` it runs alone, because those before it may wait for a shard that it does not need.
+    async fn turn_of(self: &Arc<Self>, request: &Request, limit: Duration) -> Turn {
+        let (sender, mut turn) = oneshot::channel();
+        {
+            let mut queue = self.0.lock();
+            let must_wait = queue.wanted.meets(request);
+            queue.wanted.add(request);
+            if !must_wait {
+                queue.running.add(request);
+                return Turn::Run(Running { batches: self.clone(), requests: vec![request.clone()] }, Vec::new());
+            }
+            queue.waiting.push((request.clone(), sender));
+        }
+        let turn = match timeout(limit, &mut turn).await {
+            Ok(turn) => turn,
+            Err(_) if self.leave(request) => return Turn::Alone,
+            Err(_) => turn.await,
+        };
+        turn.unwrap_or_else(|_| Turn::Done(Err(ExecError::unknown("this member is shutting down"))))
+    }
+
+    /// Returns false if the request is in a batch already.
+    fn leave(self: &Arc<Self>, request: &Request) -> bool {
+        let left = self.0.lock().waiting.extract_if(.., |(one, _)| Arc::ptr_eq(&one.plan, &request.plan)).count();
+        self.start_ready();
+        left > 0
+    }
+}
+
+impl Routes {
+    /// Runs the parts of a plan as a transaction, or within one.
+    pub(super) async fn commit(&self, request: Request) -> Result<Ended, ExecError> {
+        let deadline = self.primary().deadline();
+        let turn = match self.level() >= SHARED_TRANSACTIONS && request.may_share() {
+            true => self.batches.turn_of(&request, self.primary().write_timeout() / 2).await,
+            false => Turn::Alone,
+        };
+        let turn = match turn {
+            Turn::Run(running, others) if !others.is_empty() => self.lead(running, others, deadline).await,
+            turn => turn,
+        };
+        // A request that has its turn keeps it until it ends.
+        let _turn = match turn {
+            Turn::Done(outcome) => return outcome,
+            turn => turn,
+        };
+        if request.plan.is_pipeline {
+            return Ok(self.commit_batch(&[request], deadline).await?.remove(0));
+        }
+        let Plan { parts, reads_remotely, .. } = &*request.plan;
+        let transaction = Transaction::new(self, parts);
+        Transaction { reads_remotely: *reads_remotely, client: request.client, ..transaction }.run(deadline).await
+    }
+
+    /// Runs a batch, and passes on the outcomes. Returns that of its first request.
+    async fn lead(&self, running: Running, others: Vec<oneshot::Sender<Turn>>, deadline: Instant) -> Turn {
+        let outcomes = match self.commit_batch(&running.requests, deadline).await {
+            Ok(all) => all.into_iter().map(Ok).collect(),
+            Err(error) => Vec::from_iter(running.requests.iter().map(|_| Err(error.clone()))),
+        };
+        let reads_remotely = running.requests[0].plan.reads_remotely;
+        drop(running);
+        let is_too_much = |reply: &Bytes| CmdError::of_reply(reply) == Some(TOO_MUCH_TO_GATHER);
+        // Any other request may have caused the refusal.
+        let mut turns = outcomes.into_iter().map(|outcome| match outcome {
+            Ok(Ended::Refused(_)) => Turn::Alone,
+            Ok(Ended::Committed(replies)) if reads_remotely && replies[0].as_ref().is_ok_and(is_too_much) => {
+                Turn::Alone
+            }
+            Err(ExecError::NotDone(_)) if Instant::now() < deadline => Turn::Alone,
+            outcome => Turn::Done(outcome),
+        });
+        let own = turns.next().unwrap_or(Turn::Alone);
+        for (other, turn) in others.into_iter().zip(turns) {
+            let _ = other.send(turn);
+        }
+        own
+    }
+
+    /// Runs requests as one transaction. Returns the end of each.
+    async fn commit_batch(&self, requests: &[Request], deadline: Instant) -> Result<Vec<Ended>, ExecError> {
+        let (parts, reads_remotely) = (merge(requests), requests[0].plan.reads_remotely);
+        // If a step names any client, the log names this member, to which all clients of the batch belong.
+        let client = requests.iter().find_map(|request| request.client);
+        let transaction = Transaction { reads_remotely, client, is_batch: true, ..Transaction::new(self, &parts) };
+        let replies = match transaction.run(deadline).await? {
+            Ended::Committed(replies) => replies,
+            Ended::Refused(reply) => return Ok(requests.iter().map(|_| Ended::Refused(reply.clone())).collect()),
+        };
+        let failure = replies.iter().find(|reply| reads_remotely && reply.is_err()).cloned();
+        let units = replies.into_iter().map(|reply| reply.map(|reply| batch_replies(&reply).into_iter()));
+        let mut units: BTreeMap<GroupId, _> = parts.iter().map(Part::id).zip(units).collect();
+        let mut next_of = |group: GroupId| match units.get_mut(&group) {
+            Some(Err(error)) => Err(error.clone()),
+            rest => rest.and_then(|rest| rest.as_mut().ok()?.next()).ok_or_else(|| ExecError::unknown(LOST_REPLY)),
+        };
+        let end_of = |request: &Request| {
+            Ended::Committed(match reads_remotely {
+                true => [next_of(parts[0].id())].into_iter().chain(failure.clone()).collect(),
+                false => request.plan.parts.iter().map(|part| next_of(part.id())).collect(),
+            })
+        };
+        Ok(requests.iter().map(end_of).collect())
+    }
+}
+
+/// The parts of a batch. With remote reads, its first shard gets all commands, which each request has in its own first part.
+fn merge(requests: &[Request]) -> Vec<Part> {
+    let mut groups: BTreeMap<GroupId, Vec<(Option<u64>, &Part)>> = BTreeMap::new();
+    for request in requests {
+        for part in &request.plan.parts {
+            groups.entry(part.id()).or_default().push((request.client, part));
+        }
+    }
+    let reads_remotely = requests[0].plan.reads_remotely;
+    let merged = |(nth, own): (usize, Vec<(Option<u64>, &Part)>)| {
+        let parts = || own.iter().map(|(_, part)| *part);
+        let mut slots: Vec<u16> = parts().flat_map(|part| part.slots.iter().flatten().copied()).collect();
+        slots.sort_unstable();
+        slots.dedup();
+        let unit = match (reads_remotely, nth) {
+            (false, _) => encode_batch(own.iter().map(|(client, part)| (*client, &part.unit[..]))),
+            (true, 0) => encode_batch(requests.iter().map(|one| (one.client, &one.plan.parts[0].unit[..]))),
+            (true, _) => Bytes::new(),
+        };
+        Part {
+            shard: own[0].1.shard.clone(),
+            unit,
+            slots: Some(slots),
+            buckets: parts().fold(0, |all, part| all | part.buckets),
+            keys: parts().filter(|_| reads_remotely).flat_map(|part| part.keys.iter().cloned()).collect(),
+        }
+    };
+    groups.into_values().enumerate().map(merged).collect()
+}
