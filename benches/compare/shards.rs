@@ -20,6 +20,10 @@ const WARM: Duration = Duration::from_millis(200);
 const ACROSS: [(&str, [&str; 2]); 2] =
     [("MSET on two shards", ["SET a @", "MSET a @ b @"]), ("MGET on two shards", ["GET a", "MGET a b"])];
 
+/// The workloads of plain clients on one shard and on four: clients, length of the pipelines, and `pipeline-order`.
+const PIPELINES: [(usize, usize, &str); 5] =
+    [(50, 1, "strict"), (1, 100, "strict"), (1, 100, "key"), (50, 16, "strict"), (50, 16, "key")];
+
 /// Runs a program, and returns what it has printed.
 fn run(program: impl AsRef<std::ffi::OsStr>, line: &str) -> anyhow::Result<String> {
     let output = Command::new(program).args(line.split(' ')).output()?;
@@ -75,8 +79,49 @@ fn start_redis(ports: &mut PortBlock) -> anyhow::Result<Vec<RedisServer>> {
     Ok(nodes)
 }
 
+/// Compares four shards with one, for plain clients of one member. Both clusters run throughout, and take turns.
+fn four_shards_and_one(options: &Options) -> anyhow::Result<String> {
+    let clusters = [(); 2].map(|()| Cluster::start(ClusterOptions::new(&options.binary).full_size()));
+    let [one, four] = clusters.each_ref().map(|cluster| &cluster.members[0]);
+    let split = format!("tenant set default --shards 4 --admin {}", four.admin_url());
+    wait_for(Duration::from_secs(60), || run(&options.binary, &split).ok()).context("the tenant gets no shards")?;
+    let mut out =
+        "\n| plain clients | pipeline | `pipeline-order` | command | one shard | four shards | ratio |\n".to_owned();
+    out += "|---:|---:|---|---|---:|---:|---:|\n";
+    for (clients, pipeline, order) in PIPELINES {
+        let reply = four.conn().cmd(&format!("CONFIG SET pipeline-order {order}"))?;
+        ensure!(reply.error().is_none(), "{reply:?}");
+        for (name, mix) in [("SET", load::SET), ("GET", load::GET)] {
+            let rate = |member: &Member| {
+                let plan = Plan { clients, pipeline, mix, wait: Wait::No, keys: Keys::Random(options.keys) };
+                let outcome = load::run(member.client, plan, WARM, Duration::from_secs_f64(options.seconds))?;
+                ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
+                Ok(outcome.per_second())
+            };
+            let rounds: Vec<[f64; 2]> =
+                (0..options.rounds).map(|_| Ok([rate(one)?, rate(four)?])).collect::<anyhow::Result<_>>()?;
+            let [one, four, ratio] = [|[a, _]: &[f64; 2]| *a, |[_, b]: &[f64; 2]| *b, |[a, b]: &[f64; 2]| b / a]
+                .map(|figure| quartiles(rounds.iter().map(figure))[1]);
+            println!("  {clients} clients, pipelines of {pipeline}, {order}, {name}: {ratio:.2}");
+            writeln!(out, "| {clients} | {pipeline} | {order} | {name} | {one:.0}/s | {four:.0}/s | {ratio:.2} |")?;
+        }
+    }
+    let pairs = (0..60).flat_map(|number| [format!("large:{number}"), "x".repeat(1 << 20)]);
+    let words = Vec::from_iter(["MSET".to_owned()].into_iter().chain(pairs));
+    let (mut conn, began) = (Conn::open_with(four.client, Duration::from_secs(60))?, Instant::now());
+    let reply = conn.call(&words)?;
+    writeln!(
+        out,
+        "\nAn MSET of 60 MB on four shards: {} after {:.1?}",
+        reply.error().unwrap_or("OK"),
+        began.elapsed()
+    )?;
+    Ok(out)
+}
+
 /// Returns tables.
 pub fn measure(options: &Options) -> anyhow::Result<String> {
+    let mut out = four_shards_and_one(options)?;
     let (mut cluster, mut block) =
         (Cluster::prepare(ClusterOptions::new(&options.binary).full_size()), PortBlock::take());
     let ours = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], cluster.ports.next_port())));
@@ -90,8 +135,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     let theirs: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();
     let median = |figures: &[[f64; 2]], figure: fn(&[f64; 2]) -> f64| quartiles(figures.iter().map(figure))[1];
 
-    let mut out =
-        "\n| one plain client, median latency | one key | two shards | ratio |\n|---|---:|---:|---:|\n".to_owned();
+    out += "\n| one plain client, median latency | one key | two shards | ratio |\n|---|---:|---:|---:|\n";
     for (name, templates) in ACROSS {
         let latency = |template| {
             let plan =

@@ -1,5 +1,6 @@
 //! The tests of the keyspace, in one executable: each further one would have to be linked and would run alone.
 
+mod batches;
 mod blocking;
 mod charges;
 mod chunking;

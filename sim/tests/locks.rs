@@ -1,4 +1,4 @@
-//! An exhaustive model of transactions across shards, while a bucket moves. The server has no shards yet; this is their specification.
+//! An exhaustive model of transactions across shards, while a bucket moves. It has two shards; `locks/parallel.rs` adds a third.
 //!
 //! 1. The client's member writes *Lock* to each shard, exactly once and in ascending order. The first shard is the *coordinator*.
 //! 2. If a Lock is rejected or late, or the locks do not cover all buckets of the command, the member writes *Abort*.
@@ -16,6 +16,9 @@
 //!
 //! The model compares the shards with one store, in which a transaction takes effect with its decision. That instant is between
 //! the request and the reply, so equality proves strict serializability.
+
+#[path = "locks/parallel.rs"]
+mod parallel;
 
 use std::collections::BTreeSet;
 

@@ -38,6 +38,7 @@ mod notifications;
 mod overview;
 mod panics;
 mod permissions;
+mod pipelines;
 mod placement;
 mod proxy;
 mod pubsub;

@@ -123,7 +123,7 @@ impl Queue {
     fn next_batch(&mut self) -> (Vec<Request>, Vec<oneshot::Sender<Turn>>) {
         let (mut requests, mut turns, mut bytes) = (Vec::<Request>::new(), Vec::new(), 0);
         self.wanted = self.running.clone();
-        for (request, turn) in std::mem::take(&mut self.waiting) {
+        for (request, turn) in std::mem::take(&mut self.waiting).into_iter().filter(|(_, turn)| !turn.is_closed()) {
             let fits = requests.len() < BATCH_REQUESTS
                 && bytes + request.bytes() <= BATCH_BYTES
                 && requests.first().is_none_or(|first| first.is_like(&request));
