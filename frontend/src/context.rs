@@ -10,6 +10,7 @@ use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::tenant::{Router, Tenant};
 
 use crate::connection::registry::{Client, Clients};
+use crate::masters::Masters;
 use crate::pubsub::PubSub;
 
 /// Redis' error for commands that need data while it is loading.
@@ -32,6 +33,8 @@ pub struct Shared {
     pub clients: Clients,
     /// Publishes messages.
     pub pubsub: PubSub,
+    /// What this member returns as a master.
+    pub masters: Arc<Masters>,
     /// Scripts that need the log.
     pub writing_scripts: WritingScripts,
     pub(crate) port: Port,
@@ -66,6 +69,7 @@ impl Shared {
         let shared = Arc::new(Self {
             clients: Clients::default(),
             pubsub: PubSub::of_process(tenant.clone()),
+            masters: Masters::new(tenant.clone()),
             writing_scripts: WritingScripts::default(),
             watched: if let Port::Sentinel(default) = &port { Some(default.clone()) } else { None },
             other_tenants: quorate_shard::tenants::Registry::beside(Some(&tenant)),

@@ -9,12 +9,14 @@
 //! | [`announce`] | Sentinel's events and maintenance notifications |
 //! | [`revocation`] | closing connections when users change |
 //! | [`pubsub`] | messages between members |
+//! | [`masters`] | what each master returns to Cluster clients |
 //! | [`migrate`] | MIGRATE |
 
 pub mod announce;
 pub mod connection;
 mod context;
 pub mod dispatch;
+pub mod masters;
 pub mod migrate;
 pub mod pubsub;
 pub mod revocation;

@@ -1,22 +1,14 @@
-//! The master of each shard and its address, as Cluster clients see them.
+//! Which clients see a cluster, and the addresses of the members for them.
 
 use quorate_common::config::FollowerMode;
 use quorate_raft::MemberId;
-use quorate_shard::shard::executor::Executor;
 
 use crate::connection::registry::Client;
 use crate::context::Shared;
 
-/// The leader of a shard. Without one, its first voter stands in, so that the slots always have an owner.
-pub(crate) fn master_of(shard: &Executor) -> MemberId {
-    let group = shard.group();
-    let stand_in = || group.voters().into_iter().find(|id| group.is_alive(*id));
-    group.leader().map(|(id, _)| id).or_else(stand_in).unwrap_or(group.member_id())
-}
-
 impl Shared {
     #[inline]
-    fn is_on_cluster_port(&self, client: &Client) -> bool {
+    pub(crate) fn is_on_cluster_port(&self, client: &Client) -> bool {
         self.settings.cluster_client_port().is_some_and(|port| port == client.local.port())
     }
 

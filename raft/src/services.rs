@@ -25,6 +25,8 @@ pub const CREDENTIALS: u8 = 6;
 pub const FEEDS: u8 = 7;
 /// Holds a state for a backup or a move.
 pub const STATES: u8 = 8;
+/// Exchanges what each master owes to Cluster clients.
+pub const MASTERS: u8 = 9;
 
 /// This crate reserves the numbers from here on.
 pub(crate) const RESERVED: u8 = LEADS;

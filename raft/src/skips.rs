@@ -68,6 +68,7 @@ pub struct Applying(Mutex<Position>);
 struct Position {
     group: GroupId,
     at: UnitId,
+    leader: MemberId,
     is_running: bool,
     /// The last entry that is known to be applied.
     applied: Option<u64>,
@@ -95,6 +96,11 @@ impl Applying {
     /// The index of the current entry.
     pub fn index(&self) -> u64 {
         self.0.lock().at.index
+    }
+
+    /// The member that has logged the current entry.
+    pub fn leader(&self) -> MemberId {
+        self.0.lock().leader
     }
 
     /// The unit that is being applied.
@@ -314,8 +320,9 @@ impl Skips {
     }
 
     /// Announces the entry that the state machine gets next.
-    pub(crate) fn before_entry(&self, term: u64, index: u64) {
-        self.applying.0.lock().at = UnitId { term, index, unit: 0 };
+    pub(crate) fn before_entry(&self, term: u64, leader: MemberId, index: u64) {
+        let mut position = self.applying.0.lock();
+        (position.at, position.leader) = (UnitId { term, index, unit: 0 }, leader);
     }
 
     /// Forgets the failures of an entry that is applied now.
@@ -355,7 +362,7 @@ mod tests {
     }
 
     fn begin(skips: &Skips) {
-        skips.before_entry(UNIT.term, UNIT.index);
+        skips.before_entry(UNIT.term, 1, UNIT.index);
         skips.applying().begin_unit(UNIT.unit);
     }
 

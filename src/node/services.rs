@@ -85,6 +85,7 @@ impl OpeningTenant {
             serve_admin(&served),
             Task::start(follow::run(links)),
             Task::start(tenant.hub.clone().run()),
+            Task::start(sessions.masters.clone().run()),
             Task::start(announce::transfers(sessions.clone())),
             Task::start(revocation::follow_users(sessions.clone())),
         ];

@@ -116,6 +116,28 @@ fn cluster_clients_follow_their_keys_through_splits_and_a_kill() {
 }
 
 #[test]
+fn redis_py_combines_the_replies_of_all_masters_while_leaders_move() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--notify-keyspace-events E$"));
+    let ports = [(); 3].map(|()| cluster.ports.next_port());
+    for port in ports {
+        // Leaders then move only on request.
+        cluster.grow(&format!("--leader-priority 0 --cluster-client-port {port}"));
+    }
+    let quorate = |line: String| format!("{BINARY} {line} --admin {}", cluster.members[0].admin_url());
+    let succeeds = |line: &str| Command::new("sh").args(["-c", line]).output().unwrap().status.success().then_some(());
+    wait_until("it has four shards", || succeeds(&quorate("tenant set default --shards 4".to_owned())));
+    let shards = cluster.wait_placed(0, |_, shards| shards.len() == 4);
+    let lead = |leaders: [u64; 4]| {
+        let names = shards.iter().map(|shard| shard["tenant"].as_str().unwrap());
+        let lines = names.zip(leaders).map(|(name, to)| quorate(format!("leader transfer {to} --tenant {name}")));
+        lines.collect::<Vec<_>>().join(" && ")
+    };
+    wait_until("two members lead", || succeeds(&lead([1, 1, 2, 2])));
+    let args = ["masters.py", &ports[0].to_string(), "sh", "-c", &lead([2, 3, 1, 1])].map(str::to_owned);
+    Program::spawn(&python(), args, &[], cluster.root().join("masters")).finish();
+}
+
+#[test]
 fn a_rolling_restart_causes_no_error_in_clients_that_follow_notifications() {
     // A member stops only after its clients have left.
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--announce-moving yes --shutdown-timeout 600"));

@@ -31,6 +31,7 @@ mod loading;
 mod log_lines;
 mod log_tools;
 mod malformed;
+mod masters;
 mod membership;
 mod memory;
 mod migrate;

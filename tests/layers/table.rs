@@ -103,7 +103,7 @@ pub const CRATES: &[Crate] = &[
         root: "frontend/src/lib.rs",
         crates: &["quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
         layers: &[
-            "connection migrate pubsub",
+            "connection masters migrate pubsub",
             "context",
             "steering",
             "dispatch revocation",

@@ -110,6 +110,9 @@ settings! {
     ["Sentinel and Cluster clients"]
     ClusterClientPort "cluster-client-port", Kind::Int(0, 65535), "0", PINNED,
         "Port for cluster clients, which go directly to the leader of each shard; with TLS if port is 0; 0: none";
+    ClusterPerMaster "cluster-per-master", Kind::Bool, "yes", REPLICATED,
+        "Whether each master sends only its own keyspace events and RDB file on cluster-client-port; no for tenants and \
+         clusters that were created before 0.4.0";
     SentinelPort "sentinel-port", Kind::Int(0, 65535), "0", PINNED, "Port for the Sentinel API; 0: none";
     AdvertiseSentinel "advertise-sentinel", Kind::Shaped(shapes::address), "", PINNED,
         "HOST:PORT at which clients reach the Sentinel port [default: the host of 'advertise-client']";

@@ -266,6 +266,11 @@ impl Settings {
         self.yes(Id::ClusterEnabled) || self.follower_mode() == FollowerMode::Redirect
     }
 
+    /// `cluster-per-master`.
+    pub fn cluster_per_master(&self) -> bool {
+        self.yes(Id::ClusterPerMaster)
+    }
+
     /// `announce-moving`.
     pub fn announce_moving(&self) -> bool {
         self.yes(Id::AnnounceMoving)

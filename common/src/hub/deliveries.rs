@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use parking_lot::Mutex;
 use quorate_keyspace::Effect;
-use quorate_raft::Signal;
+use quorate_raft::{MemberId, Signal};
 use tokio::sync::Notify;
 
 /// Maximum memory of the effects that wait. Above it, the effects of further entries are lost: entries cannot wait.
@@ -18,6 +18,8 @@ const EFFECT_BYTES: usize = 128;
 /// The effects of an entry.
 struct Batch {
     effects: Vec<Effect>,
+    /// The member that has logged it.
+    leader: Option<MemberId>,
     bytes: usize,
     /// The keyspace's revision after the entry, and after later entries without effects.
     revision: u64,
@@ -52,7 +54,7 @@ fn bytes(effect: &Effect) -> usize {
 impl Deliveries {
     /// Adds the effects of an entry, and the keyspace's revision after it. Returns how many effects are lost because too
     /// many wait.
-    pub(super) fn push(&self, mut effects: Vec<Effect>, revision: u64) -> usize {
+    pub(super) fn push(&self, mut effects: Vec<Effect>, revision: u64, leader: Option<MemberId>) -> usize {
         let bytes = effects.iter().map(bytes).sum();
         let mut queue = self.queue.lock();
         let mut lost = 0;
@@ -68,7 +70,7 @@ impl Deliveries {
             }
             _ => {
                 queue.bytes += bytes;
-                queue.batches.push_back(Batch { effects, bytes, revision });
+                queue.batches.push_back(Batch { effects, leader, bytes, revision });
                 drop(queue);
                 self.wake.notify_one();
             }
@@ -76,9 +78,9 @@ impl Deliveries {
         lost
     }
 
-    /// Takes the effects of the next entry. Call [`Deliveries::done`] once they are delivered.
-    pub(super) fn take(&self) -> Option<Vec<Effect>> {
-        self.queue.lock().batches.front_mut().map(|batch| std::mem::take(&mut batch.effects))
+    /// Takes the effects of the next entry, with its leader. Call [`Deliveries::done`] once they are delivered.
+    pub(super) fn take(&self) -> Option<(Vec<Effect>, Option<MemberId>)> {
+        self.queue.lock().batches.front_mut().map(|batch| (std::mem::take(&mut batch.effects), batch.leader))
     }
 
     /// The effects that [`Deliveries::take`] has returned are delivered.
@@ -111,14 +113,14 @@ mod tests {
         let (deliveries, message) = (Deliveries::default(), |bytes: usize| {
             vec![Effect::Message { sharded: false, channel: "c".into(), payload: vec![0; bytes].into() }]
         });
-        assert_eq!((deliveries.push(Vec::new(), 1), deliveries.delivered()), (0, 1));
-        assert_eq!(deliveries.push(message(WAITING_BYTES), 2), 0);
-        assert_eq!(deliveries.push(message(1), 3), 1);
-        assert_eq!(deliveries.take().map(|effects| effects.len()), Some(1));
-        assert_eq!((deliveries.push(Vec::new(), 4), deliveries.delivered()), (0, 1));
+        assert_eq!((deliveries.push(Vec::new(), 1, None), deliveries.delivered()), (0, 1));
+        assert_eq!(deliveries.push(message(WAITING_BYTES), 2, None), 0);
+        assert_eq!(deliveries.push(message(1), 3, None), 1);
+        assert_eq!(deliveries.take().map(|(effects, _)| effects.len()), Some(1));
+        assert_eq!((deliveries.push(Vec::new(), 4, None), deliveries.delivered()), (0, 1));
         deliveries.done();
         assert_eq!(deliveries.delivered(), 4);
         assert!(deliveries.take().is_none());
-        assert_eq!(deliveries.push(message(1), 5), 0);
+        assert_eq!(deliveries.push(message(1), 5, None), 0);
     }
 }

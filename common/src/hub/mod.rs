@@ -11,33 +11,39 @@
 
 pub mod caches;
 mod deliveries;
+mod flushes;
 mod mailbox;
 mod monitors;
+mod shares;
 #[cfg(test)]
 mod tests;
 mod unreported;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use bytes::Bytes;
 use caches::{Broadcast, CacheFacts, Caches, Key, NOT_CACHING, Post, Reading, STEP_KEYS, Tracking};
 use deliveries::Deliveries;
+use flushes::Flushes;
 use mailbox::encode_message;
 use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
-use quorate_keyspace::{Effect, Interests, View, glob};
-use quorate_raft::Signal;
+use quorate_keyspace::{Effect, Interests, View, bucket_of, glob, slot_of};
+use quorate_raft::{MemberId, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
+use shares::{Shares, Source};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 use unreported::Unreported;
 
 pub use mailbox::{Mailbox, Notice, Take};
+pub use shares::EventShare;
 pub use unreported::Changes;
 
 use crate::config::{BufferLimit, Settings};
@@ -184,6 +190,8 @@ impl Subscriptions {
 struct Place {
     /// Number of messages in the run; 0 before its first step.
     run: usize,
+    /// Set if they are events that some subscribers get from another master.
+    source: Option<Source>,
     /// Continue with the subscribers of this pattern. `None`: with those of the channel.
     pattern: Option<Bytes>,
     /// Continue with this client, or the first one after it.
@@ -196,6 +204,9 @@ struct Place {
 struct Table {
     topics: BTreeMap<Topic, Listeners>,
     clients: BTreeMap<u64, Subscriptions>,
+    shares: BTreeMap<Topic, Shares>,
+    /// `cluster-per-master`: whether the shares apply.
+    is_per_master: bool,
     /// Number of topics of each [`Kind`].
     kinds: [usize; 3],
     unreported: Unreported,
@@ -233,7 +244,7 @@ impl Table {
     /// there are more subscribers for the next step.
     fn send(
         &self,
-        listeners: &Listeners,
+        (topic, listeners): (&Topic, &Listeners),
         head: &[&[u8]],
         run: &[Message],
         place: &mut Place,
@@ -249,13 +260,17 @@ impl Table {
             [message] => Notice::Message(encode(message)),
             _ => Notice::Messages(run.iter().map(encode).collect()),
         };
+        let shares = place.source.and_then(|source| Some((self.shares.get(topic)?, source)));
         for (client, mailbox) in listeners.range(place.client..) {
             if *steps == 0 {
                 place.client = *client;
                 return false;
             }
-            mailbox.post(notice.clone(), self.limit);
             *steps -= 1;
+            if shares.is_some_and(|(all, source)| all.get(client).is_some_and(|share| !share.includes(source))) {
+                continue;
+            }
+            mailbox.post(notice.clone(), self.limit);
             place.receivers += 1;
         }
         *steps = steps.saturating_sub(bytes / STEP_BYTES);
@@ -270,7 +285,7 @@ impl Table {
                 true => (Kind::ShardChannel, &b"smessage"[..]),
                 false => (Kind::Channel, &b"message"[..]),
             };
-            if let Some(listeners) = self.topics.get(&kind.topic(channel.clone()))
+            if let Some(listeners) = self.topics.get_key_value(&kind.topic(channel.clone()))
                 && !self.send(listeners, &[word, channel], run, place, steps)
             {
                 return false;
@@ -289,7 +304,7 @@ impl Table {
                 return false;
             }
             let (fits, work) = fits(pattern, channel);
-            if fits && !self.send(listeners, &[b"pmessage", pattern, channel], run, place, steps) {
+            if fits && !self.send((topic, listeners), &[b"pmessage", pattern, channel], run, place, steps) {
                 return false;
             }
             // Check the limit only here, so that each step makes progress.
@@ -299,10 +314,12 @@ impl Table {
     }
 
     /// Returns the messages that announce effects. Events are messages on Redis' channels for keyspace notifications.
-    fn messages(&self, effects: &[Effect]) -> Vec<Message> {
-        let mut messages = Vec::with_capacity(effects.len());
-        let mut add = |sharded, channel, payload| messages.push(Message { sharded, channel, payload });
+    /// If subscribers have shares of the events of `leader`, also returns the source of each message.
+    fn messages(&self, effects: &[Effect], leader: Option<MemberId>) -> (Vec<Message>, Vec<Option<Source>>) {
+        let (mut messages, mut sources) = (Vec::with_capacity(effects.len()), Vec::new());
+        let leader = leader.filter(|_| self.is_per_master && !self.shares.is_empty());
         for effect in effects {
+            let mut add = |sharded, channel, payload| messages.push(Message { sharded, channel, payload });
             match effect {
                 Effect::Message { sharded, channel, payload } => add(*sharded, channel.clone(), payload.clone()),
                 Effect::Event { db, key, event } => {
@@ -316,16 +333,26 @@ impl Table {
                 }
                 _ => {}
             }
+            if let Some(leader) = leader {
+                let key = if let Effect::Event { key, .. } = effect { Some(key) } else { None };
+                sources.resize(messages.len(), key.map(|key| Source { leader, bucket: bucket_of(slot_of(key)) }));
+            }
         }
         #[cfg(madsim)]
         if mutants::on(Mutant::LastEffectFirst) {
             messages.reverse();
         }
-        messages
+        (messages, sources)
     }
 
     fn forget(&mut self, client: u64, topic: &Topic) {
         self.unreported.note(topic, self.topics.len());
+        if let Some(shares) = self.shares.get_mut(topic) {
+            shares.remove(&client);
+            if shares.is_empty() {
+                self.shares.remove(topic);
+            }
+        }
         if let Some(listeners) = self.topics.get_mut(topic) {
             listeners.remove(&client);
             if listeners.is_empty() {
@@ -342,6 +369,10 @@ pub struct Hub {
     table: RwLock<Table>,
     /// Lock it after the table.
     caches: Mutex<Caches>,
+    /// Lock it before the table.
+    flushes: Mutex<Flushes>,
+    /// Signals that they have changed.
+    flushed: Signal,
     monitors: Monitors,
     /// The interests of the table and of the caches, readable without a lock.
     interests: AtomicU32,
@@ -366,6 +397,8 @@ impl Hub {
             settings,
             table: RwLock::default(),
             caches: Mutex::default(),
+            flushes: Mutex::default(),
+            flushed: Signal::default(),
             monitors: Monitors::default(),
             interests: AtomicU32::new(0),
             announced: AtomicU32::new(0),
@@ -394,6 +427,7 @@ impl Hub {
         self.monitors.set_limit(limit);
         self.change(|table| {
             table.limit = limit;
+            table.is_per_master = self.settings.cluster_per_master();
             table.announced = Announced::parse(&self.settings.notify_keyspace_events());
             self.announced.store(table.announced.interest().bits(), SeqCst);
         });
@@ -522,15 +556,30 @@ impl Hub {
     /// Subscribes a client. Returns false if it was subscribed already. The caller must call [`Hub::leave`] when the
     /// client disconnects.
     pub fn subscribe(&self, client: u64, mailbox: &Arc<Mailbox>, topic: Topic) -> Result<bool, TooManyTopics> {
+        self.subscribe_with(client, mailbox, topic, None)
+    }
+
+    /// The same for a client that may get only a share of the keyspace events. It replaces the share of an existing subscription.
+    pub fn subscribe_with(
+        &self,
+        client: u64,
+        mailbox: &Arc<Mailbox>,
+        topic: Topic,
+        share: Option<Arc<EventShare>>,
+    ) -> Result<bool, TooManyTopics> {
         mailbox.open();
         self.change(|table| {
             let bytes = Subscriptions::bytes(&topic);
             let known = table.clients.get(&client);
-            if known.is_some_and(|known| known.topics.contains(&topic)) {
-                return Ok(false);
-            }
-            if known.map_or(0, |known| known.bytes) + bytes > SUBSCRIPTION_BYTES {
+            let exists = known.is_some_and(|known| known.topics.contains(&topic));
+            if !exists && known.map_or(0, |known| known.bytes) + bytes > SUBSCRIPTION_BYTES {
                 return Err(TooManyTopics);
+            }
+            if let Some(share) = share {
+                table.shares.entry(topic.clone()).or_default().insert(client, share);
+            }
+            if exists {
+                return Ok(false);
             }
             let subscriptions = table.clients.entry(client).or_default();
             subscriptions.bytes += bytes;
@@ -542,6 +591,16 @@ impl Hub {
             listeners.insert(client, mailbox.clone());
             Ok(true)
         })
+    }
+
+    /// Notes that a client at this host now gets a topic's events from that member too.
+    pub fn cede_events(&self, topic: &Topic, host: IpAddr, to: MemberId) {
+        let mut table = self.table.write();
+        for share in table.shares.get_mut(topic).into_iter().flat_map(Shares::values_mut) {
+            if share.host == host && !share.masters.contains(&to) {
+                Arc::make_mut(share).masters.push(to);
+            }
+        }
     }
 
     /// Ends a subscription. Returns false if there was none.
@@ -577,19 +636,34 @@ impl Hub {
 
     /// Delivers messages to the subscribers on this member. Returns the number of receivers of each.
     pub async fn deliver(&self, messages: &[Message]) -> Vec<usize> {
+        self.deliver_from(messages, &[]).await
+    }
+
+    /// `sources` is empty, or has one for each message.
+    async fn deliver_from(&self, messages: &[Message], sources: &[Option<Source>]) -> Vec<usize> {
         let (mut receivers, mut place) = (Vec::with_capacity(messages.len()), Place::default());
-        while !self.deliver_some(messages, &mut receivers, &mut place) {
+        while !self.deliver_some(messages, sources, &mut receivers, &mut place) {
             yield_now().await;
         }
         receivers
     }
 
     /// One step of a delivery. Returns whether it was the last one.
-    fn deliver_some(&self, messages: &[Message], receivers: &mut Vec<usize>, place: &mut Place) -> bool {
+    fn deliver_some(
+        &self,
+        messages: &[Message],
+        sources: &[Option<Source>],
+        receivers: &mut Vec<usize>,
+        place: &mut Place,
+    ) -> bool {
         let (table, mut steps) = (self.table.read(), DELIVERY_STEPS);
         while let rest @ [_, ..] = &messages[receivers.len()..] {
             if place.run == 0 {
                 place.run = table.run(rest);
+                if let Some(sources @ [first, ..]) = sources.get(receivers.len()..) {
+                    let alike = sources.iter().take(place.run).take_while(|source| *source == first).count();
+                    (place.run, place.source) = (alike, *first);
+                }
             }
             if steps == 0 || !table.deliver(&rest[..place.run], place, &mut steps) {
                 return false;
@@ -603,21 +677,28 @@ impl Hub {
 
     /// Delivers the queued effects of entries.
     async fn deliver_effects(&self) {
-        while let Some(effects) = self.deliveries.take() {
+        while let Some((effects, leader)) = self.deliveries.take() {
             for effects in effects.chunks(EFFECTS) {
-                let messages = self.table.read().messages(effects);
-                self.deliver(&messages).await;
+                let (messages, sources) = self.table.read().messages(effects, leader);
+                self.deliver_from(&messages, &sources).await;
             }
             self.deliveries.done();
             yield_now().await;
         }
     }
 
-    /// Delivers the messages and events of entries until the task is aborted.
+    /// Delivers the messages and events of entries, and late invalidations, until the task is aborted.
     pub async fn run(self: Arc<Self>) {
-        loop {
-            self.deliver_effects().await;
-            self.deliveries.wait().await;
+        let deliver = async {
+            loop {
+                self.deliver_effects().await;
+                self.deliveries.wait().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = deliver => {}
+            () = self.end_late_flushes() => {}
         }
     }
 
@@ -642,7 +723,7 @@ impl Hub {
 
     /// Marks the effects of entries up to this revision as delivered, because no listener needs them.
     pub fn skip(&self, revision: u64) {
-        self.deliveries.push(Vec::new(), revision);
+        self.deliveries.push(Vec::new(), revision, None);
     }
 
     /// Returns the subscriptions of a client, in their order.
@@ -703,13 +784,18 @@ impl Hub {
 
     /// Queues events and messages. See [`Hub::publish`]; `revision` is 0 if they belong to no entry of the tenant's first group.
     pub fn announce(&self, effects: &[Effect], revision: u64) -> usize {
+        self.announce_from(effects, revision, None)
+    }
+
+    /// The same for an entry that this leader has logged. Without one, no other member announces the events.
+    pub fn announce_from(&self, effects: &[Effect], revision: u64, leader: Option<MemberId>) -> usize {
         let is_queued = |effect: &&Effect| matches!(effect, Effect::Event { .. } | Effect::Message { .. });
-        self.deliveries.push(effects.iter().filter(is_queued).cloned().collect(), revision)
+        self.deliveries.push(effects.iter().filter(is_queued).cloned().collect(), revision, leader)
     }
 
     fn invalidate(&self, effects: &[Effect], revision: u64) {
         if effects.iter().any(|effect| matches!(effect, Effect::DatabaseChanged { .. })) {
-            return self.everything_changed();
+            return self.shard_flushed();
         }
         self.with_caches(|caches, post| {
             let mut broadcast = Broadcast::default();
@@ -727,15 +813,5 @@ impl Hub {
             }
             caches.broadcast(broadcast, post);
         });
-    }
-
-    /// Invalidates everything that clients have cached, because any key may have changed, or because this member may
-    /// miss changes.
-    pub fn everything_changed(&self) {
-        let flushed = self.with_caches(Caches::flush);
-        #[cfg(not(madsim))]
-        crate::background::discard(flushed);
-        #[cfg(madsim)]
-        drop(flushed);
     }
 }

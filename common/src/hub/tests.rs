@@ -26,6 +26,20 @@ impl Hub {
     }
 }
 
+#[test]
+fn a_flush_invalidates_after_its_last_shard() {
+    let (hub, mailbox) = (hub(&[]), Arc::<Mailbox>::default());
+    hub.set_shards(3);
+    hub.track(1, &mailbox, Arc::default());
+    let flush = || {
+        hub.publish_now(&[Effect::DatabaseChanged { db: 0 }], hub.interests(), 1);
+        (mailbox.size().0, hub.until_flushed().now_or_never().is_some())
+    };
+    assert_eq!([(); 4].map(|()| flush()), [(0, false), (0, false), (1, true), (1, false)]);
+    hub.end_flush();
+    assert_eq!(mailbox.size().0, 2);
+}
+
 fn channel(name: &'static str) -> Topic {
     Topic::Channel(name.into())
 }

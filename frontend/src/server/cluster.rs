@@ -5,6 +5,8 @@
 //! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like Redis without cluster support,
 //! because some plain clients probe with CLUSTER NODES.
 
+use std::sync::Arc;
+
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::buckets::slot_ranges;
 use quorate_keyspace::cx::ReadCx;
@@ -12,14 +14,15 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, slot_of};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, View, slot_of};
 use quorate_raft::GroupStatus;
+use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::{Listed, Presence};
 
 use crate::context::LOADING;
 use crate::dispatch::facts::{host_port, node_id, shard_id};
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
-use crate::steering::master_of;
+use crate::masters::master_of;
 
 /// The number of hash slots.
 const SLOTS: i64 = 16_384;
@@ -36,7 +39,12 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
         enabled(cx)?;
         let status = cx.group().await;
         let routes = cx.routes();
-        let has_leaders = routes.map_or(status.leader.is_some(), |routes| routes.have_leaders());
+        // GLIDE scans a master again if its epoch has changed, and otherwise assumes that its slots have not.
+        let changes =
+            |(shard, _): &(&Arc<Executor>, _)| shard.group().term() + shard.engine().known(View::layout).moves;
+        let shards = routes.as_ref().filter(|_| cx.redirects()).map(|routes| routes.shards()).unwrap_or_default();
+        let term = status.term + shards.iter().map(changes).sum::<u64>();
+        let has_leaders = routes.as_ref().map_or(status.leader.is_some(), |routes| routes.have_leaders());
         let nodes = Nodes::list(cx).await;
         let size = nodes.buckets.iter().filter(|buckets| **buckets != 0).count().max(1);
         let (state, served) = if has_leaders { ("ok", SLOTS) } else { ("fail", 0) };
@@ -47,7 +55,6 @@ fn info<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
              cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
             SLOTS - served,
             status.members.len().max(nodes.members.len()),
-            term = status.term,
         );
         out.verbatim("txt", text.as_bytes());
         Ok(())
@@ -82,7 +89,12 @@ impl Nodes {
     async fn of(cx: &ServerCx<'_>) -> Result<Self, CmdError> {
         enabled(cx)?;
         cx.caller.inspect(|client| client.update(|view| view.knows_cluster = true));
-        Ok(Self::list(cx).await)
+        let nodes = Self::list(cx).await;
+        if cx.redirects() && !nodes.members.is_empty() {
+            let ids = nodes.members.iter().map(|member| member.status.id);
+            cx.masters.note_list(ids.zip(nodes.buckets.iter().copied()).collect());
+        }
+        Ok(nodes)
     }
 
     async fn list(cx: &ServerCx<'_>) -> Self {

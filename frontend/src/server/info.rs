@@ -559,7 +559,14 @@ fn cluster(facts: &Facts<'_>, out: &mut String) {
 
 fn keyspace(facts: &Facts<'_>, out: &mut String) {
     let now_ms = facts.cx.clock.now_ms();
-    let keyspace = facts.cx.keyspace();
+    let mut keyspace = facts.cx.keyspace();
+    // Cluster clients add up the keys of all masters.
+    if let Some(routes) = facts.cx.routes().filter(|_| facts.cx.redirects()) {
+        keyspace = quorate_keyspace::Keyspace::new(keyspace.databases(), [0, 0]).view();
+        for (shard, _) in crate::masters::own_shards(&routes) {
+            shard.engine().known(|view| keyspace.add_totals(view));
+        }
+    }
     for db in 0..keyspace.databases() {
         let info = keyspace.keyspace_info(db, now_ms);
         if info.keys > 0 {

@@ -25,7 +25,10 @@ fn names<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: &'a mu
                 return Err(CmdError::subcommand_syntax("PUBSUB", args[1]));
             }
         };
-        let mut names = cx.pubsub.names(kind).await;
+        let mut names = match sees_one_node(cx) {
+            true => cx.hub.names(kind).into_iter().collect(),
+            false => cx.pubsub.names(kind).await,
+        };
         if let Some(pattern) = pattern {
             let (mut fitting, mut steps) = (BTreeSet::new(), 0);
             for name in names {
@@ -47,9 +50,15 @@ fn names<'a>(cx: &'a ServerCx<'_>, kind: Kind, args: &'a [&'a [u8]], out: &'a mu
     })
 }
 
+/// Whether the caller expects a node of Redis Cluster, which knows only its own subscribers.
+fn sees_one_node(cx: &ServerCx<'_>) -> bool {
+    cx.caller.is_some_and(|client| cx.is_on_cluster_port(client)) || cx.redirects() && cx.routes().is_some()
+}
+
 /// Whether the caller is a Cluster client that asks every member and adds up the replies.
 fn adds_up(cx: &ServerCx<'_>) -> bool {
-    cx.settings.cluster_enabled() && !cx.redirects() && cx.caller.is_some_and(|client| client.view().knows_cluster)
+    let knows_cluster = cx.caller.is_some_and(|client| client.view().knows_cluster);
+    sees_one_node(cx) || cx.settings.cluster_enabled() && !cx.redirects() && knows_cluster
 }
 
 /// PUBSUB NUMSUB and SHARDNUMSUB.

@@ -25,6 +25,7 @@ mod pipelines;
 mod replica;
 mod routing;
 mod runs;
+mod scan;
 mod scripts;
 mod sentinel;
 mod socket;

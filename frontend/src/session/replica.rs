@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_keyspace::ALL_BUCKETS;
 use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
@@ -34,7 +35,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.state.replica.user_revision = self.user_revision();
         let (shared, wants) = (self.shared.clone(), self.state.replica);
         let (executor, group) = (shared.groups().primary(), shared.facts().group.clone());
-        executor.check_replica()?;
+        let is_per_master = shared.is_on_cluster_port(&self.client)
+            && shared.settings.cluster_per_master()
+            && shared.groups().routes().is_some();
+        if !is_per_master {
+            executor.check_replica()?;
+        }
         let log = executor.engine().changes();
         executor.until_applied(executor.latest_revision().await?).await;
         let series = log.end().id;
@@ -55,13 +61,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return self.end_replica(ended);
         }
         let target = if wants.is_valkey { Target::Valkey } else { Target::Redis };
-        let export = Export::of(shared.groups(), target, !wants.only_functions).await?;
+        let pass = if is_per_master { Some(shared.masters.begin().await) } else { None };
+        let buckets = pass.as_ref().map_or(ALL_BUCKETS, |pass| shared.masters.covered(pass));
+        let export = Export::of_buckets(shared.groups(), target, !wants.only_functions, buckets).await?;
         let at = export.position;
         if !args.is_empty() {
             self.out.simple(&format!("FULLRESYNC {} {}", series_id(&group, at.id), at.offset));
         }
         tracing::info!(replica = %self.client.addr, offset = at.offset, "sending all data to a replica");
         let mut ended = self.send_file(export, wants, !args.is_empty() && !wants.only_file).await;
+        if let Some(pass) = pass {
+            // The client asks the next master now.
+            shared.masters.covered(&pass);
+        }
         if ended.is_ok() && !wants.only_file && at.id != 0 {
             ended = self.send_changes(executor, at.id, at.offset).await;
         }

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_common::hub::Take;
 use quorate_keyspace::args::is;
-use quorate_keyspace::base::buckets::slot_ranges;
+use quorate_keyspace::commands::scripting::has_libraries;
 use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{self, Join, Sharding, flag};
-use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, View};
 use quorate_raft::GroupId;
 use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
 use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
@@ -25,7 +25,7 @@ use super::Session;
 use super::pipelines::Order;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Class, Permit, Resolved, SessionOp, slices};
-use crate::steering::master_of;
+use crate::masters::own_shards;
 
 /// Maximum number of commands whose shards are looked up ahead.
 pub(super) const AHEAD: usize = 128;
@@ -77,6 +77,8 @@ pub(super) struct Route {
     pub(super) span: Option<Order>,
     /// So many of the next commands run shard by shard, because they could not span shards.
     pub(super) shard_by_shard: usize,
+    /// For KEYS of a Cluster client: the buckets that this master must list.
+    covered: Option<Buckets>,
 }
 
 impl Route {
@@ -146,7 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     fn aim(&mut self, target: Target) {
-        (self.route.target, self.route.span) = (target, None);
+        (self.route.target, self.route.span, self.route.covered) = (target, None, None);
         if self.route.routes.is_some() {
             // Each shard has its own revisions.
             self.state.written = self.route.group(&self.shared).acknowledged();
@@ -181,7 +183,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 Target::Shard(routes.owner(0))
             }
             Reach::Nothing => Target::Primary,
-            Reach::Around(_) if call.entry.meta.sharding == Sharding::Cursor && self.redirects() => Target::CrossShard,
+            Reach::Around(_) if call.entry.meta.sharding == Sharding::Cursor => Target::CrossShard,
             Reach::Slot(slot) | Reach::Around(slot) => Target::Shard(routes.owner(slot)),
             Reach::Slots => target_of(routes, slots.into_iter()),
             Reach::Database | Reach::Everything | Reach::Unknown => Target::CrossShard,
@@ -254,17 +256,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// The buckets that commands on whole databases read. Cluster clients send these to each master.
     fn own_buckets(&self, routes: &Routes) -> Buckets {
-        let is_own = |shard: &Executor| master_of(shard) == shard.group().member_id();
-        let own = routes.shards().into_iter().filter(|(shard, _)| is_own(shard));
-        if self.redirects() { own.fold(0, |all, (_, buckets)| all | buckets) } else { ALL_BUCKETS }
+        let own = || own_shards(routes).fold(0, |all, (_, buckets)| all | buckets);
+        if self.redirects() { self.route.covered.unwrap_or_else(own) } else { ALL_BUCKETS }
     }
 
     /// Runs one command that needs several shards.
     pub(super) async fn cross_shard(&mut self, call: Admitted<'_>) {
         let (permit, Some(routes)) = (call.first(), self.route.routes.clone()) else { return };
-        let is_whole = matches!(reach_of(routes.colocation(), &permit).0, Reach::Database | Reach::Around(_));
-        if is_whole && self.own_buckets(&routes) == 0 || permit.entry.meta.sharding == Sharding::Cursor {
-            return self.read_own_buckets(&routes, call).await;
+        match permit.entry.meta.sharding {
+            Sharding::Cursor => return self.scan(&routes, permit.request.args()).await,
+            Sharding::Database(Join::Union) if self.redirects() => {
+                self.route.covered = Some(self.shared.masters.covered_by_keys().await);
+            }
+            Sharding::Database(Join::Sum) if self.own_buckets(&routes) == 0 => return self.out.int(0),
+            Sharding::Database(_) if self.own_buckets(&routes) == 0 => return self.out.null(),
+            _ => {}
         }
         let (commands, notices) = (vec![(self.state.db, permit)], self.may_notify(Take::Nothing));
         match self.run_cross_shard(commands, &[], self.state.proto, notices).await {
@@ -275,34 +281,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.answer(vec![repeated.unwrap_or(reply)]).await;
             }
             Err(error) => self.fail(error, 1).await,
-        }
-    }
-
-    /// For a cluster client: SCAN, which skips the buckets of other masters, or any read of a database on a master without buckets.
-    async fn read_own_buckets(&mut self, routes: &Routes, call: Admitted<'_>) {
-        let permit = call.first();
-        let Reach::Around(slot) = reach_of(routes.colocation(), &permit).0 else {
-            return match permit.entry.meta.sharding {
-                Sharding::Database(Join::Sum) => self.out.int(0),
-                Sharding::Database(Join::Union) => self.out.array(0),
-                _ => self.out.null(),
-            };
-        };
-        match slot_ranges(self.own_buckets(routes)).find(|range| *range.end() >= slot) {
-            Some(range) if range.contains(&slot) => {
-                self.aim(Target::Shard(routes.owner(slot)));
-                self.reads_in_pieces(call).await;
-            }
-            next => {
-                self.out.array(2);
-                self.out.bulk_int(
-                    routes
-                        .colocation()
-                        .cursor_at(next.map_or(0, |range| u64::from(*range.start()) << 32))
-                        .cast_signed(),
-                );
-                self.out.array(0);
-            }
         }
     }
 
@@ -356,12 +334,17 @@ fn is_sort(call: &Call<'_>) -> bool {
     call.entry.meta.sharding == Sharding::Patterns
 }
 
-/// Cluster clients send FUNCTION LOAD and DELETE to every master, but the first has changed all shards. Returns the reply to such a
+/// Cluster clients send FUNCTION LOAD, RESTORE and DELETE to every master, but the first has changed all shards. Returns the reply to such a
 /// repetition.
 fn repeated_function_change(primary: &Executor, call: &Call<'_>, reply: &[u8]) -> Option<Bytes> {
     let error = CmdError::of_reply(reply)?;
     if call.entry.full_name == "function|delete" {
         return (error == CmdError::NO_LIBRARY).then(|| Bytes::from_static(b"+OK\r\n"));
+    }
+    if call.entry.full_name == "function|restore" {
+        let is_same =
+            error.is_library_conflict() && has_libraries(&primary.engine().known(View::clone), &call.request[2]);
+        return is_same.then(|| Bytes::from_static(b"+OK\r\n"));
     }
     let name = error.existing_library()?.as_bytes();
     let is_same =

@@ -1,9 +1,10 @@
 //! SUBSCRIBE and its variants, PUBLISH, and the restrictions on subscribed clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::hub::{Kind, Message, TooManyTopics};
+use quorate_common::hub::{EventShare, Kind, Message, TooManyTopics};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::reply::Proto;
@@ -71,10 +72,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 "ERR no event of the Sentinel port has so long a name; nothing was subscribed",
             ));
         }
+        let mut shared = None;
         for name in names {
+            let new_share = || Arc::new(self.shared.masters.event_share(self.client.addr.ip()));
+            let share = self.has_share(kind, name).then(|| shared.get_or_insert_with(new_share).clone());
             // A slice would keep the whole request in memory.
             let topic = kind.topic(Bytes::copy_from_slice(name));
-            match hub.subscribe(id, &self.client.mailbox, topic.clone()) {
+            match hub.subscribe_with(id, &self.client.mailbox, topic.clone(), share) {
                 Ok(true) => added.push(topic),
                 Ok(false) => {}
                 Err(error) => {
@@ -91,6 +95,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         self.show_subscriptions();
         Ok(())
+    }
+
+    /// Whether a subscription gets only this master's keyspace events while `cluster-per-master` is on.
+    fn has_share(&self, kind: Kind, name: &[u8]) -> bool {
+        kind != Kind::ShardChannel && self.shared.is_on_cluster_port(&self.client) && EventShare::concerns(name)
+    }
+
+    /// Call this after [`Session::subscribe`]: other masters may have sent the client this member's events so far.
+    pub(super) async fn take_over_events(&mut self, kind: Kind, names: &[Bytes]) {
+        let names: Vec<Bytes> = names.iter().filter(|name| self.has_share(kind, name)).cloned().collect();
+        if !names.is_empty() {
+            self.shared.masters.take_over_events(self.client.addr.ip(), kind, names).await;
+        }
     }
 
     /// UNSUBSCRIBE, PUNSUBSCRIBE and SUNSUBSCRIBE.

@@ -27,6 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         for group in self.shared.groups().groups() {
             self.socket.meanwhile(notices, group.until_applied(group.acknowledged())).await;
         }
+        self.socket.meanwhile(notices, self.shared.hub.until_flushed()).await;
     }
 
     /// The client's options, if it caches what its next command reads.

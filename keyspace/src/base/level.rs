@@ -85,6 +85,9 @@ pub const STATED_PROMISES: Level = 5;
 /// From this level on, a group has RESTORE-ASKING, and payloads have the versions of Redis 8.10 and later.
 pub(crate) const NEWER_PAYLOADS: Level = 5;
 
+/// From this level on, a group has `cluster-per-master`, and members exchange what each master owes to Cluster clients.
+pub const PER_MASTER: Level = 5;
+
 /// From this level on, the load of a link changes the script cache only when it commits.
 pub(crate) const STAGED_SCRIPTS: Level = 5;
 

@@ -27,7 +27,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 25] = [
+static SPECS: [Spec; 26] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -55,6 +55,8 @@ static SPECS: [Spec; 25] = [
     since(level::LINKS, spec("read-only", "", 0)),
     // 0 is `strict`, and 1 is `key`.
     since(level::SHARED_TRANSACTIONS, spec("pipeline-order", "", 0)),
+    // The configuration's default is 1, which a new group stores.
+    since(level::PER_MASTER, spec("cluster-per-master", "", 0)),
 ];
 
 /// The settings by name.
@@ -86,6 +88,7 @@ pub enum Setting {
     ChangeLog,
     ReadOnly,
     PipelineOrder,
+    ClusterPerMaster,
 }
 
 /// The values of all settings.

@@ -13,7 +13,8 @@ use crate::spec::{Arg, Command, Handler, Meta, Sharding, Work, flag};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
-const DEFAULT_COUNT: usize = 10;
+/// The COUNT of a scan without that option.
+pub const DEFAULT_COUNT: usize = 10;
 
 /// What a scan iterates over. It decides which options are valid.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +73,7 @@ impl<'a> Options<'a> {
 }
 
 /// Parses a cursor like C's `strtoul`, because clients send all kinds of cursors.
-pub(crate) fn cursor(text: &[u8]) -> Result<u64, CmdError> {
+pub fn cursor(text: &[u8]) -> Result<u64, CmdError> {
     // A C string ends at the first zero byte.
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let (negative, digits) = match text {

@@ -14,6 +14,7 @@ use crate::spec::{
     Arg, Command, Group, Handler, KeySpec, Meta, Record, Script, ScriptCode, Wakes, Work, acl, flag, key,
 };
 use crate::state::programs;
+use crate::state::view::View;
 
 /// Redis' type of a library in an RDB file.
 const RDB_LIBRARY: u8 = 245;
@@ -158,6 +159,19 @@ fn function_restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     install(cx, &libraries, policy)?;
     out.ok();
     Ok(())
+}
+
+/// Whether all libraries in a payload of FUNCTION DUMP exist with the same source.
+pub fn has_libraries(view: &View, payload: &[u8]) -> bool {
+    let Some(mut payload) = Payload::open(payload, PAYLOAD_BYTES, usize::MAX) else { return false };
+    let existing = view.libraries();
+    let sources: BTreeSet<&[u8]> = existing.iter().map(|source| &source[..]).collect();
+    while let Some(kind) = payload.byte() {
+        if kind != RDB_LIBRARY || !payload.string().is_some_and(|source| sources.contains(&source[..])) {
+            return false;
+        }
+    }
+    true
 }
 
 fn function_delete(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {

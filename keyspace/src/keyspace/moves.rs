@@ -6,7 +6,7 @@
 
 use std::mem::take;
 
-use crate::base::buckets::{Buckets, Obstacle, bucket_of};
+use crate::base::buckets::{ALL_BUCKETS, Buckets, Obstacle, bucket_of};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::ReplyBuf;
@@ -106,6 +106,14 @@ impl Keyspace {
     /// # Errors
     /// Unless each bucket is in exactly one view.
     pub fn join(views: &[View]) -> Result<View, Corrupt> {
+        Self::join_buckets(views, ALL_BUCKETS)
+    }
+
+    /// The same with only the keys of some buckets. The views of other shards may be missing.
+    ///
+    /// # Errors
+    /// Unless each of these buckets is in exactly one view.
+    pub fn join_buckets(views: &[View], buckets: Buckets) -> Result<View, Corrupt> {
         let incomplete = Corrupt::Bytes { what: "backup", why: "the shards of a tenant do not fit together" };
         let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete)?;
         let mut joined = KeyspaceState::of(home);
@@ -122,8 +130,11 @@ impl Keyspace {
             let parts = shard.take_buckets(view.layout.buckets);
             joined.put_buckets(view.layout.buckets, [shard.revision, shard.now_ms, shard.script_us], parts);
         }
-        if joined.layout.is_sharded() {
+        if joined.layout.buckets & buckets != buckets {
             return Err(incomplete);
+        }
+        if buckets != ALL_BUCKETS {
+            joined.take_buckets(joined.layout.buckets & !buckets);
         }
         let (layout, released, lock_items, locks) = Default::default();
         Ok(View { layout, released, lock_items, locks, ..joined.view })

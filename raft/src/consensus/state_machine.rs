@@ -387,7 +387,8 @@ impl StateMachineAdapter {
         let replies = match payload {
             Payload::Normal(Data::App(bytes)) => {
                 let (start, index, skips) = (Instant::now(), log_id.index(), shared.skips.get());
-                skips.inspect(|skips| skips.before_entry(log_id.committed_leader_id().term, index));
+                let leader = log_id.committed_leader_id();
+                skips.inspect(|skips| skips.before_entry(leader.term, leader.node_id, index));
                 shared.begun.store(index, SeqCst);
                 let Some(applied) = apply(bytes) else { return Ok(None) };
                 let replies = applied.map_err(|error| match error {

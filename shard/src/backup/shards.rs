@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use quorate_keyspace::{Keyspace, View};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Keyspace, View};
 use quorate_raft::blocking;
 
 use super::remote::{APPLY_TIMEOUT, HeldState};
@@ -77,12 +77,17 @@ fn unavailable(why: &str) -> ExecError {
     ExecError::NotDone(Refusal::Unavailable(why.to_owned()))
 }
 
-/// All keys of a tenant with several shards in one view. This copies the shards of which this member has no replica.
+/// The keys of some buckets of a tenant with several shards, in one view. This copies the shards of which this member has no replica.
 ///
 /// # Errors
 /// If a shard does not respond, or the copies would exceed `maxmemory`.
-pub async fn joined(router: &Router) -> Result<Option<View>, ExecError> {
-    let Some(states) = states(router).await? else { return Ok(None) };
+pub async fn joined(router: &Router, buckets: Buckets) -> Result<Option<View>, ExecError> {
+    let Some(mut states) = states(router).await? else { return Ok(None) };
+    if buckets != ALL_BUCKETS {
+        states.retain(|(shard, _)| {
+            shard.engine().is_primary() || shard.engine().known(View::layout).buckets & buckets != 0
+        });
+    }
     let copied = states.iter().filter(|(_, state)| matches!(state, State::Elsewhere(_)));
     if !router
         .primary()
@@ -101,6 +106,6 @@ pub async fn joined(router: &Router) -> Result<Option<View>, ExecError> {
         };
         views.push(view.ok_or_else(|| unavailable("A member has failed that held one of the shards; try again"))?);
     }
-    let joined = blocking(move || Keyspace::join(&views)).await.ok().and_then(Result::ok);
+    let joined = blocking(move || Keyspace::join_buckets(&views, buckets)).await.ok().and_then(Result::ok);
     joined.map(Some).ok_or_else(|| unavailable("The shards have changed meanwhile; try again"))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 pub use quorate_keyspace::export::Target;
 use quorate_keyspace::rdb::Sink;
-use quorate_keyspace::{ChangePosition, View, export};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, View, export};
 use quorate_raft::{blocking, spawn};
 use tokio::sync::mpsc;
 
@@ -41,10 +41,23 @@ impl Export {
     /// # Errors
     /// If no leader confirms it in time, or too many exports are running.
     pub async fn of(router: &Router, target: Target, has_keys: bool) -> Result<Self, ExecError> {
+        Self::of_buckets(router, target, has_keys, ALL_BUCKETS).await
+    }
+
+    /// The same with only the keys of some buckets, if the tenant has several shards.
+    ///
+    /// # Errors
+    /// Like [`Export::of`].
+    pub async fn of_buckets(
+        router: &Router,
+        target: Target,
+        has_keys: bool,
+        buckets: Buckets,
+    ) -> Result<Self, ExecError> {
         let executor = router.primary();
         let unavailable = |why: String| ExecError::NotDone(Refusal::Unavailable(why));
         let turn = Arc::new(executor.export_turn().await?);
-        if let Some(view) = Box::pin(joined(router)).await? {
+        if let Some(view) = Box::pin(joined(router, buckets)).await? {
             executor.check_data()?;
             return Ok(Self { view: state_of(view), target, has_keys, position: ChangePosition::default(), turn });
         }

@@ -211,7 +211,13 @@ impl Tenant {
         let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();
         let unknown = listed.iter().copied().find(|id| self.shard(*id).is_none()).unwrap_or(next_group);
         router.follow(sharding, open, unknown);
+        self.hub.set_shards(router.routes().map_or(1, |routes| routes.with_metadata().len()));
         self.shards_changed.notify();
+    }
+
+    /// Signals that a shard was opened or closed, or that the routes may have changed.
+    pub fn shards_changed(&self) -> &Signal {
+        &self.shards_changed
     }
 
     /// The members in a status of the primary shard, with their profiles.

@@ -54,6 +54,11 @@ impl CmdError {
         Self::new(format!("ERR Library '{}' already exists", Self::shown(name)))
     }
 
+    /// Whether FUNCTION RESTORE has failed because a library exists.
+    pub fn is_library_conflict(&self) -> bool {
+        self.text().starts_with("ERR Library ") && self.text().ends_with(" already exists")
+    }
+
     /// The name of the library, if FUNCTION LOAD has failed because it exists.
     pub fn existing_library(&self) -> Option<&str> {
         self.text().strip_prefix("ERR Library '")?.strip_suffix("' already exists")

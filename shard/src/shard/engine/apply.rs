@@ -170,6 +170,7 @@ impl Engine {
                 self.share_settings(false);
             }
             self.report(&applied.effects, wanted, effects.meets(Interests::ALL_OWNERS).then_some(replies), revision);
+            new_moves.inspect(|_| self.report_move());
         }
         drop(source);
         if applied.panicked > 0 {
@@ -210,7 +211,9 @@ impl Engine {
         if let Some(hub) = self.hub.get() {
             self.calls.apply(effects, revision);
             hub.invalidate_changes(effects, wanted, revision);
-            self.metrics.messages_lost.add(hub.announce(effects, if self.is_primary { revision } else { 0 }) as u64);
+            let (revision, leader) =
+                (if self.is_primary { revision } else { 0 }, effects.first().map(|_| self.author()));
+            self.metrics.messages_lost.add(hub.announce_from(effects, revision, leader) as u64);
         }
     }
 }

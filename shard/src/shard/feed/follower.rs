@@ -213,6 +213,7 @@ impl Executor {
         let Some(update) = update.filter(|update| from.is_none_or(|from| update.to.index >= from.index)) else {
             return Polled::Failed;
         };
+        engine.feed.leader.store(group.leader().map_or(source, |(leader, _)| leader), SeqCst);
         engine.update(from, update);
         // A client may have given up waiting meanwhile.
         let _ = self.follower().confirmed.compare_exchange(confirmed.bits(), interests.bits(), SeqCst, SeqCst);

@@ -57,6 +57,8 @@ pub(crate) struct Feed {
     /// While this member is fed: how far its listeners have got. `None` before the first update.
     position: Mutex<Option<Position>>,
     is_fed: AtomicBool,
+    /// The leader at the time of the last update.
+    leader: AtomicU64,
     summary: RwLock<Option<Summary>>,
     /// Lock it after the position.
     history: Mutex<History>,

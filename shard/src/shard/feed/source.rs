@@ -34,6 +34,16 @@ impl Engine {
         self.with(look)
     }
 
+    /// The member that has logged the entry whose effects are reported now. A feed does not name it, so its leader stands in.
+    pub(in crate::shard) fn author(&self) -> MemberId {
+        if self.is_fed() { self.feed.leader.load(SeqCst) } else { self.applying().leader() }
+    }
+
+    /// Call this after the effects of a move. It invalidates all cached values, but unlike a flush, only in its source.
+    pub(in crate::shard) fn report_move(&self) {
+        self.hub.get().inspect(|hub| hub.end_flush());
+    }
+
     /// This member's epoch in the group's state, if that is known now.
     pub(crate) fn own_epoch(&self) -> Option<CallOwner> {
         if let Some(summary) = &*self.feed.summary.read() {
@@ -160,6 +170,7 @@ impl Engine {
         if !self.is_fed() || *position != from {
             return;
         }
+        let has_moved = self.known(|view| view.layout().moves) != summary.outline.layout().moves;
         let definitions = |view: &View| (view.settings().clone(), view.users().version);
         let is_older = |known: &Summary| known.outline.revision() > summary.outline.revision();
         if !self.feed.summary.read().as_ref().is_some_and(is_older) {
@@ -181,6 +192,9 @@ impl Engine {
             self.calls.skipped(report, KEPT_OUTCOMES);
         }
         self.deliver(entries, lacks_changes || restart.is_some());
+        if has_moved {
+            self.report_move();
+        }
         *position = Some(to);
         self.reached(to.revision);
     }

@@ -34,7 +34,7 @@ pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, sett
         proven = proven.max(hub.listeners_changed().find(|| hub.tracking_since()).await);
         let began = Instant::now();
         let left = (proven + limit).saturating_duration_since(began);
-        if timeout(left, catch_up(&executor)).await.is_ok() {
+        if timeout(left, catch_up(&executor, &hub)).await.is_ok() {
             proven = began;
         } else {
             // Values that clients cache from now on are current, because they come from the leader.
@@ -45,8 +45,8 @@ pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, sett
     }
 }
 
-/// Returns when this member has applied all writes that were acknowledged before the call.
-async fn catch_up(executor: &Executor) {
+/// Returns when this member has invalidated all writes that were acknowledged before the call.
+async fn catch_up(executor: &Executor, hub: &Hub) {
     let revision = loop {
         match executor.latest_revision().await {
             Ok(revision) => break revision,
@@ -55,4 +55,5 @@ async fn catch_up(executor: &Executor) {
     };
     executor.engine().ask_for(revision);
     executor.engine().progress().until(|| executor.engine().applied() >= revision).await;
+    hub.until_flushed().await;
 }

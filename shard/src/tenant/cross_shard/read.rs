@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
-use quorate_keyspace::{ALL_BUCKETS, Admission, Buckets, Moment, Probe, Proto, ReplyBuf, View};
+use quorate_keyspace::{Admission, Buckets, Moment, Probe, Proto, ReplyBuf, View};
 use quorate_raft::GroupId;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -51,7 +51,7 @@ impl Plan {
             if self.is_whole {
                 let owned =
                     first.iter().try_fold(0, |all, (_, one)| (all & one.buckets == 0).then_some(all | one.buckets));
-                let is_covered = buckets != ALL_BUCKETS || owned == Some(ALL_BUCKETS);
+                let is_covered = owned.is_some_and(|owned| owned & buckets == buckets);
                 return if is_covered { Ok(Some(first)) } else { Err(ExecError::MOVED) };
             }
             let between = round(&inner, mode, |part| part.unit.clone()).await?;

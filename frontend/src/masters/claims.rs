@@ -1,0 +1,197 @@
+//! Which buckets each master must list for scans of all masters. Pure state; times are group time in milliseconds.
+//!
+//! A *claim* obliges a member to list some buckets until a time, even if it no longer leads them. There are two sources:
+//!
+//! * A scan that begins claims each bucket for its present master. So the first scan of a client fixes a division of all buckets,
+//!   which the client's scans of the other masters still cover.
+//! * When a member becomes a master that the last list of masters lacks, that list becomes claims. Its clients do not scan the new one.
+//!
+//! Claims for the present masters change nothing, so a calm cluster lists each key once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_keyspace::{ALL_BUCKETS, Buckets};
+use quorate_raft::MemberId;
+
+/// The buckets of each master.
+pub(crate) type Assignment = BTreeMap<MemberId, Buckets>;
+/// Members with buckets, and a time for each pair.
+pub(super) type Times = BTreeMap<(MemberId, Buckets), u64>;
+
+/// The lifetime of the claims of SCAN, of a file, and of an outdated list. Half of it is for the pauses of the client.
+pub(super) const LIFETIME_MS: u64 = 10 * 60_000;
+/// Maximum number of claims for one member. More become one.
+const MEMBER_CLAIMS: usize = 16;
+/// Maximum number of scans whose [`Pass`] is kept between two pages.
+const CURSORS: usize = 256;
+
+/// A scan of one master. Its claims do not age while it runs, because the scans of other masters may follow.
+pub(crate) struct Pass {
+    /// The claims at its start, each with the time that it keeps.
+    left: Times,
+}
+
+/// See the module's documentation.
+#[derive(Default)]
+pub(super) struct Claims {
+    /// With the time at which each ends.
+    until: Times,
+    /// The last list that a client has got, until it is outdated.
+    listed: Option<Assignment>,
+    /// By the cursor of the next page, each with the time of the last one.
+    passes: BTreeMap<u64, (u64, Arc<Pass>)>,
+}
+
+impl Claims {
+    /// Whether a client has got a list or begun a scan lately.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.listed.is_some() || !self.until.is_empty()
+    }
+
+    /// The claims that have not ended.
+    pub(super) fn current(&mut self, now: u64) -> &Times {
+        self.until.retain(|_, until| *until > now);
+        &self.until
+    }
+
+    /// Adds claims. Returns whether one is new, or ends later than before.
+    pub(super) fn merge(&mut self, claims: impl IntoIterator<Item = ((MemberId, Buckets), u64)>, now: u64) -> bool {
+        self.current(now);
+        let mut has_grown = false;
+        for ((member, buckets), until) in claims.into_iter().filter(|(_, until)| *until > now) {
+            let own = || self.until.range((member, 0)..=(member, ALL_BUCKETS));
+            if own().any(|((_, known), ends)| known & buckets == buckets && *ends >= until) {
+                continue;
+            }
+            let mut claim = (buckets, until);
+            if own().count() >= MEMBER_CLAIMS {
+                claim = own().fold(claim, |(all, last), ((_, known), ends)| (all | known, last.max(*ends)));
+                self.until.retain(|(id, _), _| *id != member);
+            }
+            self.until.insert((member, claim.0), claim.1);
+            has_grown = true;
+        }
+        has_grown
+    }
+
+    /// Claims each bucket for its master.
+    pub(super) fn claim(&mut self, masters: &Assignment, lifetime: u64, now: u64) {
+        self.merge(masters.iter().map(|(id, buckets)| ((*id, *buckets), now + lifetime)), now);
+    }
+
+    /// Turns the last list into claims if it lacks one of these masters. Returns whether it does.
+    pub(super) fn compare(&mut self, masters: &Assignment, now: u64) -> bool {
+        let lacks_one = |listed: &&Assignment| masters.keys().any(|id| !listed.contains_key(id));
+        let Some(outdated) = self.listed.as_ref().filter(lacks_one).cloned() else { return false };
+        self.claim(&outdated, LIFETIME_MS, now);
+        true
+    }
+
+    /// The same for the masters that this member sees. An outdated list is then forgotten, so that its claims end.
+    pub(super) fn observe(&mut self, masters: &Assignment, now: u64) -> bool {
+        let is_outdated = self.compare(masters, now);
+        if is_outdated {
+            self.listed = None;
+        }
+        is_outdated
+    }
+
+    /// Records a list that a client has got. Returns whether it is new. It stands for earlier lists that have all its masters.
+    pub(super) fn list(&mut self, masters: &Assignment, now: u64) -> bool {
+        self.compare(masters, now);
+        self.listed.replace(masters.clone()).as_ref() != Some(masters)
+    }
+
+    /// The buckets that a member must list now.
+    pub(super) fn covered(&mut self, me: MemberId, masters: &Assignment, now: u64) -> Buckets {
+        // The client's list is outdated, and may be older than any claim.
+        let Some(own) = masters.get(&me) else { return ALL_BUCKETS };
+        // A client that gets a new list between two scans omits a former master, and may have scanned its successor already.
+        let is_mine = |id: &MemberId| *id == me || !masters.contains_key(id);
+        self.current(now).keys().filter(|(id, _)| is_mine(id)).fold(*own, |all, (_, buckets)| all | buckets)
+    }
+
+    /// Begins a scan of one of this many masters. Each scan costs a claim some time, so that scans without a pause cannot keep it
+    /// indefinitely. The scans of all masters together cost half of [`LIFETIME_MS`].
+    pub(super) fn begin(&mut self, masters: usize, now: u64) -> Arc<Pass> {
+        let cost = LIFETIME_MS / 2 / masters.max(1) as u64;
+        let left = self.current(now).iter().map(|(claim, until)| (*claim, (until - now).saturating_sub(cost)));
+        Arc::new(Pass { left: left.collect() })
+    }
+
+    /// Notes that a scan still runs. Returns whether that extends a claim.
+    pub(super) fn renew(&mut self, pass: &Pass, now: u64) -> bool {
+        self.merge(pass.left.iter().map(|(claim, left)| (*claim, now + left)), now)
+    }
+
+    /// Keeps a scan until its next page. One that is dropped begins anew, with the claims that it has renewed.
+    pub(super) fn suspend(&mut self, cursor: u64, pass: Arc<Pass>, now: u64) {
+        if self.passes.len() >= CURSORS
+            && let Some(oldest) = self.passes.iter().min_by_key(|(_, (at, _))| *at).map(|(cursor, _)| *cursor)
+        {
+            self.passes.remove(&oldest);
+        }
+        self.passes.insert(cursor, (now, pass));
+    }
+
+    /// The scan that has returned this cursor, if it is known.
+    pub(super) fn resume(&mut self, cursor: u64) -> Option<Arc<Pass>> {
+        self.passes.remove(&cursor).map(|(_, pass)| pass)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+
+    fn masters(buckets: &[Buckets]) -> Assignment {
+        (1..).zip(buckets.iter().copied()).filter(|(_, buckets)| *buckets != 0).collect()
+    }
+
+    #[test]
+    fn claims_outlast_long_scans_of_all_masters_but_not_an_endless_series() {
+        let (mut claims, mut now) = (Claims::default(), 0);
+        let (before, after) = (masters(&[1, 2, 4 | 8]), masters(&[1 | 8, 2, 4]));
+        claims.claim(&before, LIFETIME_MS, now);
+        let mut scan = |claims: &mut Claims, pause: u64| {
+            let (pass, covered) = (claims.begin(3, now), claims.covered(3, &after, now));
+            now += HOUR;
+            claims.renew(&pass, now);
+            now += pause;
+            covered
+        };
+        assert_eq!([(); 3].map(|()| scan(&mut claims, LIFETIME_MS / 4)), [4 | 8; 3]);
+        assert_eq!([(); 3].map(|()| scan(&mut claims, 0))[2], 4);
+    }
+
+    #[test]
+    fn a_list_becomes_claims_only_when_it_lacks_a_master() {
+        let (mut claims, listed) = (Claims::default(), masters(&[1 | 2, 4 | 8]));
+        assert!(claims.list(&listed, 0) && !claims.list(&listed, 0));
+        let (swapped, grown) = (masters(&[1, 2 | 4 | 8]), masters(&[1, 4 | 8, 2]));
+        assert!(!claims.observe(&swapped, HOUR));
+        assert_eq!(claims.covered(1, &swapped, HOUR), 1);
+        assert!(claims.observe(&grown, 2 * HOUR));
+        assert_eq!([1, 2, 3].map(|id| claims.covered(id, &grown, 2 * HOUR)), [1 | 2, 4 | 8, 2]);
+        assert!(!claims.observe(&grown, 3 * HOUR));
+        assert_eq!(claims.covered(1, &grown, 3 * HOUR), 1);
+    }
+
+    #[test]
+    fn all_masters_cover_a_former_one_and_that_covers_everything() {
+        let (mut claims, after) = (Claims::default(), masters(&[1 | 4, 2]));
+        claims.claim(&masters(&[1, 2, 4]), LIFETIME_MS, 0);
+        assert_eq!([1, 2, 3].map(|id| claims.covered(id, &after, 1)), [1 | 4, 2 | 4, ALL_BUCKETS]);
+    }
+
+    #[test]
+    fn many_claims_become_one_that_covers_them() {
+        let mut claims = Claims::default();
+        (0..100).for_each(|bucket| claims.claim(&masters(&[1 << bucket]), LIFETIME_MS, bucket));
+        assert!(claims.current(100).len() <= MEMBER_CLAIMS);
+        assert_eq!(claims.covered(1, &masters(&[1]), 100), (1 << 100) - 1);
+    }
+}

@@ -1,0 +1,129 @@
+//! The messages about masters. `docs/formats.md` describes them.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_common::hub::Kind;
+use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
+use quorate_raft::Pieces;
+use quorate_raft::services::{MASTERS, PeerRequest, PeerResponse};
+
+use super::claims::{Assignment, Times};
+
+const CLAIMS: u8 = 0;
+const LISTED: u8 = 1;
+const SUBSCRIBED: u8 = 2;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    /// The masters that the sender sees, and its claims.
+    Claims(Assignment, Times),
+    /// A client has got this list of masters.
+    Listed(Assignment),
+    /// A client at this host has subscribed to the sender's keyspace events.
+    Subscribed(std::net::IpAddr, Kind, Vec<Bytes>),
+}
+
+/// The claims of the receiver.
+pub(super) struct Response(pub(super) Times);
+
+fn put_masters(out: &mut BytesMut, masters: &Assignment) {
+    out.put_u32(masters.len() as u32);
+    for (id, buckets) in masters {
+        out.put_u64(*id);
+        out.put_u128(*buckets);
+    }
+}
+
+fn get_masters(from: &mut Bytes) -> Option<Assignment> {
+    (0..from.try_get_u32().ok()?).map(|_| Some((from.try_get_u64().ok()?, from.try_get_u128().ok()?))).collect()
+}
+
+fn put_claims(out: &mut BytesMut, claims: &Times) {
+    out.put_u32(claims.len() as u32);
+    for ((id, buckets), until) in claims {
+        out.put_u64(*id);
+        out.put_u128(*buckets);
+        out.put_u64(*until);
+    }
+}
+
+fn get_claims(from: &mut Bytes) -> Option<Times> {
+    let count = from.try_get_u32().ok()?;
+    (0..count)
+        .map(|_| Some(((from.try_get_u64().ok()?, from.try_get_u128().ok()?), from.try_get_u64().ok()?)))
+        .collect()
+}
+
+fn get_request(mut from: Bytes) -> Option<Request> {
+    Some(match from.try_get_u8().ok()? {
+        CLAIMS => Request::Claims(get_masters(&mut from)?, get_claims(&mut from)?),
+        LISTED => Request::Listed(get_masters(&mut from)?),
+        SUBSCRIBED => {
+            let host = std::str::from_utf8(&get_bytes(&mut from).ok()?).ok()?.parse().ok()?;
+            let kind = *Kind::ALL.get(usize::from(from.try_get_u8().ok()?))?;
+            Request::Subscribed(host, kind, get_all(from).ok()?)
+        }
+        _ => return None,
+    })
+}
+
+impl PeerRequest for Request {
+    const SERVICE: u8 = MASTERS;
+    type Response = Response;
+
+    fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        match self {
+            Self::Claims(masters, claims) => {
+                out.put_u8(CLAIMS);
+                put_masters(&mut out, masters);
+                put_claims(&mut out, claims);
+            }
+            Self::Listed(masters) => {
+                out.put_u8(LISTED);
+                put_masters(&mut out, masters);
+            }
+            Self::Subscribed(host, kind, names) => {
+                out.put_u8(SUBSCRIBED);
+                put_bytes(&mut out, host.to_string().as_bytes());
+                out.put_u8(*kind as u8);
+                names.iter().for_each(|name| put_bytes(&mut out, name));
+            }
+        }
+        out.freeze()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+        get_request(bytes).ok_or(Malformed)
+    }
+}
+
+impl PeerResponse for Response {
+    fn encode(self) -> Pieces {
+        let mut out = BytesMut::new();
+        put_claims(&mut out, &self.0);
+        vec![out.freeze()]
+    }
+
+    fn decode(pieces: Pieces) -> Result<Self, Malformed> {
+        get_claims(&mut pieces.concat().into()).map(Self).ok_or(Malformed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_decoded_and_truncated_ones_are_rejected() {
+        let masters = Assignment::from([(1, 3), (7, 1 << 127)]);
+        for request in [
+            Request::Claims(masters.clone(), [((2, 5), 9)].into()),
+            Request::Listed(masters),
+            Request::Subscribed([10, 0, 0, 1].into(), Kind::Pattern, vec!["__key*".into()]),
+        ] {
+            let bytes = request.encode();
+            assert!(Request::decode(bytes.slice(..bytes.len() - 1)).is_err());
+            assert_eq!(Request::decode(bytes).unwrap(), request);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! SCAN in a tenant with several shards. A shard ends its page where its buckets end, and the session continues in the next one.
+
+use bytes::Bytes;
+use quorate_common::config::ReadMode;
+use quorate_common::hub::Take;
+use quorate_keyspace::args::is;
+use quorate_keyspace::base::buckets::slot_ranges;
+use quorate_keyspace::commands::scan::{DEFAULT_COUNT, cursor};
+use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
+use quorate_keyspace::number::parse_int;
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Moment, ReplyBuf, View};
+use quorate_raft::Pieces;
+use quorate_shard::shard::executor::{ExecError, Executor, Unit};
+use quorate_shard::tenant::Routes;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Session;
+
+/// Maximum size of a page that is joined from several shards. Joining copies it.
+const JOINED_BYTES: usize = 16 << 20;
+
+/// A *position* is a cursor without the version of the colocation rules.
+fn slot_at(position: u64) -> u16 {
+    (position >> 32) as u16
+}
+
+/// The first position from this one on that lies in the buckets.
+fn next_within(position: u64, buckets: Buckets) -> Option<u64> {
+    let slot = slot_at(position);
+    let range = slot_ranges(buckets).find(|range| *range.end() >= slot)?;
+    Some(if range.contains(&slot) { position } else { u64::from(*range.start()) << 32 })
+}
+
+/// The COUNT among valid options.
+fn count_of(options: &[Bytes]) -> usize {
+    let given = options.chunks_exact(2).rfind(|pair| is(&pair[0], "count")).and_then(|pair| parse_int(&pair[1]));
+    given.and_then(|count| usize::try_from(count).ok()).unwrap_or(DEFAULT_COUNT)
+}
+
+/// The cursor of a reply, the number of its keys, and their encoding. `None` for an error.
+fn split_page(reply: &[u8]) -> Option<(u64, usize, &[u8])> {
+    let mut lines = reply.strip_prefix(b"*2\r\n")?.splitn(4, |byte| *byte == b'\n').skip(1);
+    let next = cursor(lines.next()?.trim_ascii_end()).ok()?;
+    let keys = parse_int(lines.next()?.strip_prefix(b"*")?.trim_ascii_end())?;
+    Some((next, usize::try_from(keys).ok()?, lines.next()?))
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+    /// Runs a SCAN whose cursor is valid. A Cluster client gets the keys of one master.
+    pub(super) async fn scan(&mut self, routes: &Routes, args: &[Bytes]) {
+        let (from, masters) = (cursor(&args[1]).unwrap_or(0), self.shared.masters.clone());
+        let pass = if self.redirects() { Some(masters.resume(from).await) } else { None };
+        let buckets = pass.as_ref().map_or(ALL_BUCKETS, |pass| masters.covered(pass));
+        let next = self.scan_buckets(routes, args, from, buckets).await;
+        if let Some(pass) = pass {
+            masters.suspend(next, pass);
+        }
+    }
+
+    /// Replies with one page. Returns the cursor that the client will send next, or 0 if that is not known.
+    async fn scan_buckets(&mut self, routes: &Routes, args: &[Bytes], from: u64, buckets: Buckets) -> u64 {
+        let colocation = routes.colocation();
+        let (wanted, mut next) = (count_of(&args[2..]), next_within(colocation.position_of(from), buckets));
+        let (mut found, mut keys, mut is_first) = (0, Vec::new(), true);
+        while let Some(at) = next {
+            let (shard, mut line) = (routes.of_slot(slot_at(at)), args.to_vec());
+            line[1] = colocation.cursor_at(at).to_string().into();
+            if found > 0 {
+                // The last COUNT applies.
+                line.extend([Bytes::from_static(b"COUNT"), (wanted - found).to_string().into()]);
+            }
+            // After a failure in a later shard, the client gets the keys so far. The next page fails again.
+            let pieces = match self.scan_shard(shard, &line).await {
+                Ok(pieces) => pieces,
+                Err(_) if !is_first => break,
+                Err(error) => {
+                    self.fail(error, 1).await;
+                    return from;
+                }
+            };
+            let fits = keys.len() + pieces.iter().map(Bytes::len).sum::<usize>() <= JOINED_BYTES;
+            let reply = if fits { pieces.concat() } else { Vec::new() };
+            let Some((after, count, more)) = split_page(&reply) else {
+                if !is_first {
+                    break;
+                }
+                self.answer(pieces).await;
+                return 0;
+            };
+            let after = colocation.position_of(after);
+            keys.extend_from_slice(more);
+            (found, is_first) = (found + count, false);
+            next = Some(after).filter(|after| *after != 0).and_then(|after| next_within(after, buckets));
+            // With MATCH, a shard may have visited COUNT keys and found none.
+            if found >= wanted || routes.owner(slot_at(after)) == shard.group().id() {
+                break;
+            }
+        }
+        let (next, mut head) = (colocation.cursor_at(next.unwrap_or(0)), ReplyBuf::new(self.state.proto));
+        head.array(2);
+        head.bulk_int(next.cast_signed());
+        head.array(found);
+        self.answer(vec![head.take(), keys.into()]).await;
+        next
+    }
+
+    /// The reply of one shard. The command differs from the admitted one only in its cursor and its COUNT.
+    async fn scan_shard(&mut self, shard: &Executor, args: &[Bytes]) -> Result<Pieces, ExecError> {
+        let (mode, proto) = (self.read_mode(), self.state.proto);
+        if mode == ReadMode::Local {
+            self.state.written = shard.acknowledged();
+            self.state.see_writes(shard).await;
+        }
+        let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
+        let unit = encode_admitted_unit(head, &self.state.admission(), std::iter::once((self.state.db, args)));
+        let run = |view: &View, moment: &Moment, budget, out: &mut ReplyBuf| {
+            view.read_unit_into(moment, &unit, budget, out).unwrap_or(0)
+        };
+        let (notices, mut out) = (self.may_notify(Take::BeforeInvalidation), ReplyBuf::new(proto));
+        let reading = shard.read(mode, &mut out, run, || Unit::of_member(unit.clone()));
+        let answer = self.socket.meanwhile(notices, reading).await?;
+        Ok(if answer.replies.is_empty() { vec![out.take()] } else { answer.replies })
+    }
+}
