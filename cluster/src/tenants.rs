@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_common::acl::digest;
 use quorate_common::config::Settings;
+use quorate_common::metrics::cross_slot::BLOCKING_COMMAND;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{View, encode_setting_unit, level};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
@@ -218,8 +219,13 @@ impl Cluster {
                 Ok(Value::Null)
             }
             TenantRequest::CrossSlot { name } => {
-                let tenant = member.tenants.get(&name);
-                Ok(json!(tenant.map(|tenant| tenant.metrics.cross_slot.recent(member.env.wall_ms()))))
+                let Some(tenant) = member.tenants.get(&name) else { return Ok(Value::Null) };
+                let mut counts = tenant.metrics.cross_slot.recent(member.env.wall_ms());
+                // The member may have counted these during an upgrade.
+                if tenant.ready().is_some_and(|router| router.level() >= level::CROSS_SLOT_CALLS) {
+                    counts.remove(BLOCKING_COMMAND);
+                }
+                Ok(json!(counts))
             }
             // The admin service answers this.
             TenantRequest::Activity { name } => Err(no_such_tenant(&name)),

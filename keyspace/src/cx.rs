@@ -418,6 +418,7 @@ impl<'a> WriteCx<'a> {
         if event.wakes_readers() {
             self.state.waiters.signal(self.db, key);
         }
+        self.state.waiters.notifiers.signal(self.db, key);
         Ok(result)
     }
 

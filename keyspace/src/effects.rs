@@ -266,6 +266,8 @@ pub enum Outcome {
     },
     /// The call no longer waits, because its member has cancelled it.
     Cancelled,
+    /// A key of a call that only notifies has something for its client. The call keeps waiting.
+    Ready,
 }
 
 /// The effects of the entry that is being applied.

@@ -80,6 +80,8 @@ const EVICT: u8 = 17;
 const SUBSCRIBERS: u8 = 18;
 const LINK: u8 = 19;
 const PING: u8 = 20;
+const ATTEMPT: u8 = 23;
+const NOTIFY: u8 = 24;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
 
@@ -206,20 +208,45 @@ pub fn encode_admitted_call_unit<A: AsRef<[u8]>>(
     db: u16,
     args: &[A],
 ) -> Bytes {
-    let mut out = begin(CALL, id.owner);
+    with_command(begin_call(CALL, id), proto, admission, db, args)
+}
+
+/// The same for a call that does not wait, at feature level [`level::CROSS_SLOT_CALLS`] or higher.
+pub fn encode_attempt_unit(id: CallId, proto: Proto, admission: &Admission<'_>, db: u16, args: &[Bytes]) -> Bytes {
+    with_command(begin_call(ATTEMPT, id), proto, admission, db, args)
+}
+
+fn begin_call(kind: u8, id: CallId) -> BytesMut {
+    let mut out = begin(kind, id.owner);
     wire::put_u64(&mut out, id.epoch);
     wire::put_u64(&mut out, id.number);
+    out
+}
+
+fn with_command<A: AsRef<[u8]>>(
+    mut out: BytesMut,
+    proto: Proto,
+    admission: &Admission<'_>,
+    db: u16,
+    args: &[A],
+) -> Bytes {
     let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
     put_commands(&mut out, head, admission, std::iter::once((db, args)));
     out.freeze()
 }
 
-/// The same for a call that has waited before ([`Outcome::Waiting`]). `$` of XREAD keeps the meaning that it had at first.
+/// A unit with a call that has waited before ([`Outcome::Waiting`]), or that only notifies. `$` of XREAD keeps the meaning that it had
+/// at first.
 ///
 /// # Errors
 /// If `call` is none.
 pub fn encode_waiting_call_unit(id: CallId, call: &[u8]) -> Result<Bytes, Corrupt> {
-    let call = Call::read(call)?;
+    let (bytes, call) = (call, Call::read(call)?);
+    if call.notifies {
+        let mut out = begin_call(NOTIFY, id);
+        wire::put_bytes(&mut out, bytes);
+        return Ok(out.freeze());
+    }
     Ok(encode_admitted_call_unit(id, call.proto, &call.admission, call.db, &call.args))
 }
 
@@ -362,7 +389,7 @@ impl CallReply {
         match outcome {
             Outcome::Done { reply, .. } => Self::Done(reply.clone()),
             Outcome::Waiting { timeout_ms, .. } => Self::Waiting { timeout_ms: *timeout_ms },
-            Outcome::Held | Outcome::Cancelled => Self::Stale,
+            Outcome::Held | Outcome::Cancelled | Outcome::Ready => Self::Stale,
         }
     }
 
@@ -614,9 +641,16 @@ impl<'a> Unit<'a> {
                 let bug = [Bug::Panic, Bug::Crash, Bug::Hang].into_iter().find(|bug| bug.on_purpose() == text);
                 Unit::Bug(bug.ok_or_else(|| reader.corrupt("unknown kind"))?, key)
             }
-            CALL => {
+            CALL | ATTEMPT => {
                 let (owner, epoch, number) = (reader.u128_le()?, reader.u64()?, reader.u64()?);
-                Unit::Call(CallId { owner, epoch, number }, Commands::open(false, reader)?)
+                Unit::Call(CallId { owner, epoch, number }, Commands::open(kind == ATTEMPT, reader)?)
+            }
+            NOTIFY => {
+                let (owner, epoch, number) = (reader.u128_le()?, reader.u64()?, reader.u64()?);
+                let call = Some(Call::read(reader.bytes()?)?).filter(|call| call.notifies);
+                reader.end()?;
+                let call = call.ok_or_else(|| reader.corrupt("a call that does not notify"))?;
+                Unit::Notify(CallId { owner, epoch, number }, Box::new(call))
             }
             OPEN => {
                 let (owner, epoch, keep) = (reader.u128_le()?, reader.u64()?, reader.u8()? != 0);
@@ -675,8 +709,9 @@ pub(crate) enum Unit<'a> {
     Create(u16, [u64; 2]),
     Level(Level),
     Bug(Bug, &'a [u8]),
-    /// A blocking command.
+    /// A blocking command. If the commands count as a transaction, it does not wait.
     Call(CallId, Commands<'a>),
+    Notify(CallId, Box<Call<'a>>),
     Open {
         owner: u128,
         epoch: u64,

@@ -113,6 +113,9 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             let command = read_commands(commands)?.pop();
             command.map(|command| UnitFacts::Call(id.owner, id.number, command)).ok_or(NO_COMMAND)
         }
+        Unit::Notify(id, call) => {
+            Ok(UnitFacts::Call(id.owner, id.number, (call.db, call.args.iter().map(|arg| arg.to_vec()).collect())))
+        }
         Unit::Open { owner, epoch, .. } => Ok(UnitFacts::OpenEpoch(owner, epoch)),
         Unit::Cancel { owner, numbers } => Ok(UnitFacts::Cancel(owner, numbers)),
         Unit::Close { owner, epoch } => Ok(UnitFacts::CloseEpoch(owner, epoch)),

@@ -199,6 +199,7 @@ impl Keyspace {
         }
         self.replies = out.into_inner();
         state.release_if_free()?;
+        state.notify_calls();
         let is_on = state.settings.get(Setting::ChangeLog) != 0;
         let recorded = std::mem::take(&mut state.effects.recorder);
         let changes = state.change_position.advance(recorded, is_on, options.index, entry.stamp.seed);
@@ -391,6 +392,7 @@ impl KeyspaceState {
             }
             Unit::Evict(chosen_at, keys) => return self.run_evict(chosen_at, keys, out),
             Unit::Call(id, commands) => return self.run_call(id, commands, args, out),
+            Unit::Notify(id, call) => return self.add_notifying_call(id, &call, out),
             Unit::Expire(keys) => return self.run_expire(keys, out),
             Unit::Open { owner, epoch, keep } => self.run_open(owner, epoch, keep)?,
             Unit::Cancel { owner, numbers } => self.cancel_calls(owner, &numbers)?,

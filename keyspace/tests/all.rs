@@ -19,6 +19,7 @@ mod limits;
 mod links;
 mod lists;
 mod moves;
+mod notifying;
 mod once;
 mod options;
 mod panics;

@@ -11,6 +11,7 @@ mod changes;
 mod check;
 mod clients;
 mod compat;
+mod cross_slot_calls;
 mod disabled_commands;
 mod durability;
 mod entries;

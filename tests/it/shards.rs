@@ -245,10 +245,11 @@ fn a_split_says_first_what_it_would_break() {
     });
     assert!(try_reshard(member, "default 2").unwrap_err().contains("has a change log"));
     ok(&mut conn, "CONFIG SET change-log no");
-    conn.cmd("BLPOP a b 0.01").unwrap();
-    assert!(try_reshard(member, "default 2").unwrap_err().contains("a blocking command with keys of several slots"));
+    ["BLPOP a b 0.01", "SORT a BY weight_*"].iter().for_each(|line| drop(conn.cmd(line).unwrap()));
+    let refusal = try_reshard(member, "default 2").unwrap_err();
+    assert!(refusal.contains("SORT with patterns") && !refusal.contains("blocking"), "{refusal}");
     reshard(member, "default 2 --force");
-    fails(&mut conn, "BLPOP a b 0.01", "CROSSSLOT");
+    fails(&mut conn, "SORT a BY weight_*", "CROSSSLOT");
     assert!(shown(&mut conn, "CONFIG SET change-log yes").contains("needs a tenant with one shard"));
 }
 

@@ -7,6 +7,9 @@ use parking_lot::Mutex;
 /// A kind of request is forgotten when none has run for a day.
 const RECENT_MS: u64 = 24 * 3600 * 1000;
 
+/// A kind of request that fails only below feature level 5.
+pub const BLOCKING_COMMAND: &str = "a blocking command with keys of several slots";
+
 /// For each kind of request: how many have run since the last day without any, and when the last one did.
 #[derive(Debug, Default)]
 pub struct CrossSlot(Mutex<BTreeMap<String, (u64, u64)>>);

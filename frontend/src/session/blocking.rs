@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::hub::Take;
-use quorate_keyspace::commands::Reach;
+use quorate_keyspace::commands::{DividedCommand, Reach};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::{Admission, CallId};
@@ -27,17 +27,18 @@ use crate::connection::registry::Client;
 use crate::dispatch::{Admitted, Class, Permit, ServerCx};
 
 /// Effectively no limit, but safe to add to the current time.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+pub(super) const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The reply after CLIENT UNBLOCK ... ERROR.
-const UNBLOCKED: CmdError = CmdError::fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+pub(super) const UNBLOCKED: CmdError = CmdError::fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
 /// How a blocking command ended.
-enum End {
+pub(super) enum End {
     Reply(Pieces),
     Timeout,
-    /// CLIENT UNBLOCK ... ERROR
-    Unblocked,
+    Error(CmdError),
+    /// The tenant's first split has removed this waiting call, whose keys have several slots.
+    Split(Bytes),
     /// The member stops, and the call has taken nothing.
     Dismissed,
     Failed(ExecError),
@@ -64,21 +65,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if let Reach::Slot(slot) = reach_of(&shared.groups().colocation(), &permit).0 { Some(slot) } else { None }
         };
         let owner = || slot().map(|slot| shared.groups().of_slot(slot));
-        let end = self.unless_closed(follow_moves(group.clone(), owner, &client, reads, unit)).await;
+        let began = Instant::now();
+        let end = self.unless_closed(follow_moves(group.clone(), owner, began, &client, reads, unit)).await;
+        if let Some(End::Split(waited)) = &end
+            && self.has_cross_slot_calls()
+        {
+            self.end_read(cached, None);
+            // Boxed, to keep the future of every session small.
+            return Box::pin(self.divided_call(permit, DividedCommand::of_waiting(waited), Some(began))).await;
+        }
         self.state.written = group.acknowledged();
         let end = end.map(|end| match end {
             End::Reply(reply) => ExecError::unless_outdated(reply).map_or_else(End::Failed, End::Reply),
             end => end,
         });
         let seen = matches!(end, Some(End::Reply(_))).then_some(None);
+        self.end_blocking(end).await;
+        self.end_read(cached, seen);
+    }
+
+    /// Writes the reply to a blocking command. `None`: the client has gone.
+    pub(super) async fn end_blocking(&mut self, end: Option<End>) {
         match end {
             None | Some(End::Dismissed) => self.state.closing = true,
             Some(End::Reply(reply)) => self.answer(reply).await,
             Some(End::Timeout) => self.out.null_array(),
-            Some(End::Unblocked) => self.out.fail(&UNBLOCKED),
+            Some(End::Error(error)) => self.out.fail(&error),
+            Some(End::Split(_)) => self.fail(ExecError::MOVED, 1).await,
             Some(End::Failed(error)) => self.fail(error, 1).await,
         }
-        self.end_read(cached, seen);
     }
 
     /// Runs a read without waiting. Returns whether it has found nothing, and then drops its reply.
@@ -166,11 +181,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 async fn follow_moves(
     mut group: Arc<Executor>,
     owner: impl Fn() -> Option<Arc<Executor>>,
+    began: Instant,
     client: &Client,
     reads: bool,
     unit: impl Fn(CallId) -> Unit,
 ) -> End {
-    let (began, mut waited, mut retries) = (Instant::now(), None::<Bytes>, Retries::default());
+    let (mut waited, mut retries) = (None::<Bytes>, Retries::default());
     loop {
         let ticket = group.engine().calls().enter(reads);
         waited.iter().for_each(|call| ticket.resume(call.clone()));
@@ -181,9 +197,10 @@ async fn follow_moves(
         }
         waited = ticket.call().cloned();
         drop(ticket);
-        // The session dispatches a call again that has not waited yet, or that several shards refuse.
+        // The session dispatches a call again that has not waited yet.
         let may_go_on = waited.is_some() && retries.pause(group.write_timeout()).await;
-        let Some(next) = owner().filter(|_| may_go_on) else { return End::Failed(ExecError::MOVED) };
+        let Some(call) = waited.as_ref().filter(|_| may_go_on) else { return End::Failed(ExecError::MOVED) };
+        let Some(next) = owner() else { return End::Split(call.clone()) };
         group = next;
     }
 }
@@ -227,7 +244,7 @@ async fn run(
         // The group may have served the call, and this member does not know it yet. So do not reply as after a timeout,
         // which would mean that the call took nothing.
         None if !reads && !was_moved && !ticket.has_not_run() => End::Failed(ExecError::unsettled()),
-        None if with_error => End::Unblocked,
+        None if with_error => End::Error(UNBLOCKED),
         None if client.must_leave() => End::Dismissed,
         None => End::Timeout,
     }

@@ -13,6 +13,7 @@
 
 mod account;
 mod blocking;
+mod cross_slot;
 mod gate;
 mod idempotency;
 mod input;
@@ -493,6 +494,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         if let Some(order) = self.route.span {
             Box::pin(self.run_span(run, order)).await;
+        } else if self.route.target == Target::CrossShard && self.is_cross_slot_call(run) {
+            Box::pin(self.cross_slot_call(run)).await;
+            if may_block(&run.first()) {
+                began = Instant::now();
+            }
         } else if self.route.target == Target::CrossShard {
             Box::pin(self.cross_shard(run)).await;
         } else if has_key {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_common::hub::Take;
+use quorate_common::metrics::cross_slot::BLOCKING_COMMAND;
 use quorate_keyspace::args::is;
 use quorate_keyspace::commands::scripting::has_libraries;
 use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS};
@@ -38,7 +39,7 @@ const DIGEST: CmdError = CmdError::fixed("ERR With several shards, use DEBUG DIG
 type CrossSlot = (&'static str, CmdError);
 
 const BLOCKING: CrossSlot = (
-    "a blocking command with keys of several slots",
+    BLOCKING_COMMAND,
     CmdError::fixed(
         "CROSSSLOT With several shards, the keys of a blocking command need one hash tag, as in {queue}high and {queue}low",
     ),
@@ -159,7 +160,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let is_once = self.state.idempotency_key.is_some() && call.entry.class == Class::Write;
         match reach {
             Reach::Unknown => Some(SORT),
-            Reach::Slots if may_block(call) => Some(BLOCKING),
+            Reach::Slots if may_block(call) && !self.has_cross_slot_calls() => Some(BLOCKING),
             Reach::Slots if call.entry.session_op() == Some(SessionOp::Migrate) => Some(MIGRATE),
             Reach::Slots | Reach::Everything if is_once => Some(IDEMPOTENT),
             _ => None,
@@ -185,6 +186,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             Reach::Nothing => Target::Primary,
             Reach::Around(_) if call.entry.meta.sharding == Sharding::Cursor => Target::CrossShard,
             Reach::Slot(slot) | Reach::Around(slot) => Target::Shard(routes.owner(slot)),
+            // A shard serves a waiting call only if its keys share a slot.
+            Reach::Slots if may_block(call) => Target::CrossShard,
             Reach::Slots => target_of(routes, slots.into_iter()),
             Reach::Database | Reach::Everything | Reach::Unknown => Target::CrossShard,
         }

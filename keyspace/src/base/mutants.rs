@@ -15,6 +15,10 @@ pub enum Mutant {
     FirstAdmissionForAll,
     /// The writes of a pipeline run in parallel, although `pipeline-order` is `strict`. Sessions have this fault.
     StrictRunsInParallel,
+    /// A key notifies one call, however many elements it has.
+    OnlyOneCallNotified,
+    /// The removal of a notified call does not notify the next one.
+    NoCheckAfterCancel,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -19,7 +19,7 @@ use crate::types::list::commands::ends::{
 use crate::types::zset::commands::pop as zpop;
 
 /// Parses a timeout in seconds. Returns milliseconds; 0 stands for no limit.
-fn timeout(text: &[u8], now_ms: u64) -> Result<u64, CmdError> {
+pub(super) fn timeout(text: &[u8], now_ms: u64) -> Result<u64, CmdError> {
     const NOT_FLOAT: CmdError = CmdError::fixed("ERR timeout is not a float or out of range");
     let ms = (number::parse_double(text).ok_or(NOT_FLOAT)? * 1000.0).ceil();
     if ms >= i64::MAX as f64 || (ms as i64).checked_add_unsigned(now_ms).is_none() {

@@ -29,6 +29,7 @@
 //! * Followers discard replies: skip an expensive one if `out.is_muted()`.
 
 mod blocking;
+mod divided;
 pub mod expire;
 pub mod generic;
 pub(crate) mod load;
@@ -44,6 +45,7 @@ pub mod sort;
 mod table;
 mod undo_pop;
 
+pub use self::divided::{DividedCommand, Operation};
 pub(crate) use self::reach::only_key;
 pub use self::reach::{Reach, SORT_SPANS_SLOTS, named_keys, reach};
 pub(crate) use self::table::is_known;

@@ -163,6 +163,9 @@ impl KeyspaceState {
         for item in self.waiters.all_calls() {
             let bytes = waiters::encoded(&item);
             let call = Call::read(&bytes)?;
+            if call.notifies && self.obstacle_to_notifying(&call).is_none() {
+                continue;
+            }
             let reach = commands::lookup_full(&call.args)
                 .map_or(Reach::Nothing, |(row, _)| self.colocation.reach(row, &call.args));
             if !matches!(reach, Reach::Slot(slot) if bucket_of(slot) & self.layout.closing() == 0) {

@@ -8,6 +8,7 @@ use crate::base::error::Corrupt;
 use crate::commands::{self, Reach};
 use crate::entry::{Commands, Unit};
 use crate::state::view::View;
+use crate::state::waiters::Call;
 
 impl View {
     /// Why a unit of the log cannot run now.
@@ -15,9 +16,19 @@ impl View {
         match unit {
             Unit::Commands(commands) => self.obstacle_to_commands(commands.clone(), false, args),
             Unit::Call(_, commands) => self.obstacle_to_commands(commands.clone(), true, args),
+            Unit::Notify(_, call) => Ok(self.obstacle_to_notifying(call)),
             Unit::Users(..) | Unit::Setting(..) | Unit::Link { .. } => Ok(self.obstacle_to_all()),
             _ => Ok(None),
         }
+    }
+
+    /// Locks do not matter to a call that only notifies.
+    pub(super) fn obstacle_to_notifying(&self, call: &Call<'_>) -> Option<Obstacle> {
+        let buckets = call.conditions().fold(0, |all, (key, _)| all | bucket_of(self.slot_of(key)));
+        if buckets & !self.layout.buckets != 0 {
+            return Some(Obstacle::Moved(self.layout.moves));
+        }
+        (buckets & self.layout.closing() != 0).then_some(Obstacle::Locked)
     }
 
     fn obstacle_to_commands<'e>(

@@ -51,7 +51,7 @@ impl KeyspaceState {
             return Ok(());
         }
         if self.waiting_call(id).is_none()
-            && let Some(wait) = self.attempt(db, args, &mut reply)?
+            && let Some(wait) = self.attempt(db, args, &mut reply, !commands.transaction)?
             && let Err(error) = self.begin_waiting(id, &call, &wait)
         {
             reply.fail(&error);
@@ -77,6 +77,31 @@ impl KeyspaceState {
         self.serve_ready()
     }
 
+    /// Adds a call that only notifies. It has no user, because its client learns nothing from it.
+    pub(super) fn add_notifying_call(
+        &mut self,
+        id: CallId,
+        call: &Call<'_>,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
+        out.bound(usize::MAX);
+        if self.waiters.epoch(id.owner) != Some(id.epoch) {
+            out.raw(&CallReply::Stale.encode());
+            return Ok(());
+        }
+        self.suspend_calls(id.owner, id.epoch, false);
+        let added = if self.waiting_call(id).is_some() { Ok(()) } else { self.add_call(id, call) };
+        let outcome = match added {
+            Ok(()) => Outcome::Waiting { timeout_ms: 0, call: call.encode().into() },
+            Err(error) => Outcome::Done { reply: format!("-{}\r\n", error.text()).into(), call: Default::default() },
+        };
+        out.raw(&CallReply::of(&outcome).encode());
+        if self.effects.is_owner(id.owner) {
+            self.effects.call(id.owner, id.number, outcome);
+        }
+        self.serve_ready()
+    }
+
     /// Whether the user of a call may still make it. A change of other rules must not cost a call its place.
     fn permits(&self, call: &Call<'_>) -> bool {
         match self.user_of(&call.admission) {
@@ -93,12 +118,18 @@ impl KeyspaceState {
             && commands::lookup_full(args).is_ok_and(|(command, _)| matches!(command.handler, Handler::Write(_)))
     }
 
-    /// Runs a blocking command. Returns what it waits for if it has found nothing.
-    fn attempt(&mut self, db: u16, args: &[&[u8]], reply: &mut ReplyBuf) -> Result<Option<Wait>, Corrupt> {
+    /// Runs a blocking command. Returns what it waits for if it has found nothing and may wait.
+    fn attempt(
+        &mut self,
+        db: u16,
+        args: &[&[u8]],
+        reply: &mut ReplyBuf,
+        may_wait: bool,
+    ) -> Result<Option<Wait>, Corrupt> {
         let (ready, memory_left) = (self.waiters.ready(), self.memory_left);
         self.wait = None;
         self.answer(db, args, reply, true)?;
-        let wait = self.wait.take();
+        let wait = self.wait.take().filter(|_| may_wait);
         if wait.is_some() {
             reply.clear();
             self.memory_left = memory_left;
@@ -154,7 +185,7 @@ impl KeyspaceState {
         if !self.permits(&call) {
             reply.raw(USERS_CHANGED);
             self.served(item, reply, false);
-        } else if self.attempt(call.db, &call.args, &mut reply)?.is_none() {
+        } else if self.attempt(call.db, &call.args, &mut reply, true)?.is_none() {
             self.served(item, reply, keeps);
         }
         Ok(())

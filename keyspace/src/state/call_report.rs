@@ -15,6 +15,7 @@ use crate::trie::Keyed;
 const WAITING: u8 = 0;
 const HELD: u8 = 1;
 const DONE: u8 = 2;
+const READY: u8 = 3;
 
 /// The blocking calls of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +26,7 @@ pub struct CallReport {
     pub epoch: Option<u64>,
     /// Its calls are suspended.
     pub is_suspended: bool,
-    /// Revision, number and outcome of each call, the oldest first. A held call also appears as a waiting one before.
+    /// Revision, number and outcome of each call, the oldest first. A held or ready call also appears as a waiting one before.
     pub calls: Vec<(u64, u64, Outcome)>,
 }
 
@@ -34,13 +35,13 @@ impl CallReport {
     pub fn of(view: &View, owner: u128, seen: u64) -> Self {
         let mut report = Self { revision: view.revision, ..Self::default() };
         for (_, item) in view.waiting.iter().filter(|(_, item)| item.key().starts_with(&waiters::owner_key(owner))) {
-            report.add(owner, item, seen).expect("an item that was checked when it was restored");
+            report.add(view, owner, item, seen).expect("an item that was checked when it was restored");
         }
         report.calls.sort_by_key(|(revision, ..)| *revision);
         report
     }
 
-    fn add(&mut self, owner: u128, item: &Item, seen: u64) -> Result<(), Corrupt> {
+    fn add(&mut self, view: &View, owner: u128, item: &Item, seen: u64) -> Result<(), Corrupt> {
         let mut add = |number, outcome| self.calls.push((item.revision(), number, outcome));
         match OutcomeKey::of(item) {
             Some(OutcomeKey { number, is_held: true, .. }) => {
@@ -57,7 +58,15 @@ impl CallReport {
                 let owner = CallOwner::read(owner, &waiters::encoded(item))?;
                 (self.epoch, self.is_suspended) = (Some(owner.epoch), owner.is_suspended);
             }
-            None => add(waiters::id_of(item).1, waiting(waiters::encoded(item).into())?),
+            None => {
+                let (number, bytes) = (waiters::id_of(item).1, Bytes::from(waiters::encoded(item)));
+                let call = Call::read(&bytes)?;
+                add(number, Outcome::Waiting { timeout_ms: call.timeout_ms, call: bytes.clone() });
+                // A view has no index of the calls before this one, so it may notify too many.
+                if call.conditions().any(|(key, condition)| view.available(call.db, key, condition) > 0) {
+                    add(number, Outcome::Ready);
+                }
+            }
         }
         Ok(())
     }
@@ -73,6 +82,7 @@ impl CallReport {
             Outcome::Waiting { call, .. } => Some((revision, number, WAITING, &call[..], &[][..])),
             Outcome::Held => Some((revision, number, HELD, &[][..], &[][..])),
             Outcome::Done { reply, call } => Some((revision, number, DONE, &call[..], &reply[..])),
+            Outcome::Ready => Some((revision, number, READY, &[][..], &[][..])),
             Outcome::Cancelled => None,
         });
         wire::put_len(&mut out, calls.clone().count());
@@ -100,6 +110,7 @@ impl CallReport {
             let outcome = match kind {
                 WAITING => waiting(call)?,
                 HELD => Outcome::Held,
+                READY => Outcome::Ready,
                 DONE => Outcome::Done { reply, call },
                 _ => return Err(reader.corrupt("unknown outcome")),
             };

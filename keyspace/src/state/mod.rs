@@ -10,6 +10,7 @@ pub(crate) mod layout;
 pub(crate) mod link;
 mod lock_items;
 pub(crate) mod locks;
+pub(crate) mod notifiers;
 pub(crate) mod outcomes;
 pub(crate) mod prefetch;
 pub(crate) mod programs;

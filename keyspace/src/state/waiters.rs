@@ -21,6 +21,7 @@ use crate::base::wire::{self, Reader};
 use crate::effects::event;
 use crate::item::Item;
 use crate::state::db::Slot;
+use crate::state::notifiers::Notifiers;
 use crate::state::outcomes::{KeptOutcome, OutcomeKey, Outcomes};
 use crate::state::view::View;
 use crate::trie::Keyed;
@@ -114,6 +115,8 @@ pub(crate) struct Call<'a> {
     pub(crate) admission: Admission<'a>,
     pub(crate) kind: u16,
     pub(crate) on_removal: bool,
+    /// It never runs, and a condition follows each key ([`crate::state::notifiers`]).
+    pub(crate) notifies: bool,
     pub(crate) timeout_ms: u64,
     /// The arguments that are keys to wait for.
     pub(crate) keys: Vec<usize>,
@@ -123,7 +126,8 @@ pub(crate) struct Call<'a> {
 impl<'a> Call<'a> {
     /// A call that does not wait.
     pub(crate) fn new(db: u16, proto: Proto, admission: Admission<'a>, args: &[&'a [u8]]) -> Self {
-        Self { db, proto, admission, kind: 0, on_removal: false, timeout_ms: 0, keys: Vec::new(), args: args.to_vec() }
+        let (keys, args) = (Vec::new(), args.to_vec());
+        Self { db, proto, admission, kind: 0, on_removal: false, notifies: false, timeout_ms: 0, keys, args }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -131,7 +135,7 @@ impl<'a> Call<'a> {
         wire::put_u64(&mut out, u64::from(self.db));
         self.admission.put(self.proto, &mut out);
         wire::put_u64(&mut out, u64::from(self.kind));
-        out.put_u8(u8::from(self.on_removal));
+        out.put_u8(u8::from(self.on_removal) | u8::from(self.notifies) << 1);
         wire::put_u64(&mut out, self.timeout_ms);
         wire::put_len(&mut out, self.keys.len());
         self.keys.iter().for_each(|at| wire::put_len(&mut out, *at));
@@ -145,18 +149,23 @@ impl<'a> Call<'a> {
         let db = reader.u16()?;
         let (proto, admission) = Admission::read(&mut reader)?;
         let kind = reader.u16()?;
-        let on_removal = match reader.u8()? {
-            flag @ (0 | 1) => flag == 1,
+        let (on_removal, notifies) = match reader.u8()? {
+            flags @ 0..4 => (flags & 1 != 0, flags & 2 != 0),
             _ => return Err(reader.corrupt("unknown flags")),
         };
         let timeout_ms = reader.u64()?;
         let keys = (0..reader.count(1)?).map(|_| reader.u64().map(|at| at as usize)).collect::<Result<Vec<_>, _>>()?;
         let args = (0..reader.count(1)?).map(|_| reader.bytes()).collect::<Result<Vec<_>, _>>()?;
         reader.end()?;
-        if keys.iter().any(|at| *at >= args.len()) {
+        if keys.iter().any(|at| *at >= args.len().saturating_sub(usize::from(notifies))) {
             return Err(reader.corrupt("a key outside the arguments"));
         }
-        Ok(Self { db, proto, admission, kind, on_removal, timeout_ms, keys, args })
+        Ok(Self { db, proto, admission, kind, on_removal, notifies, timeout_ms, keys, args })
+    }
+
+    /// The keys of a notifying call, each with its condition. None for other calls.
+    pub(crate) fn conditions(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        self.keys.iter().filter(|_| self.notifies).map(|at| (self.args[*at], self.args[at + 1]))
     }
 
     /// The keys to wait for, each once.
@@ -244,12 +253,19 @@ pub(crate) struct Waiters {
     /// Keys whose calls have to run again, in the order in which they became ready.
     ready: VecDeque<(u16, Box<[u8]>)>,
     pub(crate) outcomes: Outcomes,
+    /// These calls are in no queue above.
+    pub(crate) notifiers: Notifiers,
 }
 
 impl Waiters {
     /// All calls, in their order of arrival.
     pub(crate) fn all_calls(&self) -> Vec<Item> {
         self.calls.values().cloned().collect()
+    }
+
+    /// Owner and number of the call at a position in the order of arrival.
+    pub(super) fn id_at(&self, order: u64) -> Option<(u128, u64)> {
+        self.calls.get(&order).map(id_of)
     }
 
     /// Builds the index.
@@ -316,6 +332,9 @@ impl Waiters {
     }
 
     fn enqueue(&mut self, call: &Call<'_>, order: u64) {
+        if call.notifies {
+            return self.notifiers.add(call, order);
+        }
         for key in call.distinct_keys() {
             let queues = self.queues.entry(call.db).or_default();
             let queue = match queues.get_mut(key) {
@@ -328,6 +347,9 @@ impl Waiters {
     }
 
     fn dequeue(&mut self, call: &Call<'_>, order: u64) {
+        if call.notifies {
+            return self.notifiers.remove(call, order);
+        }
         let Some(queues) = self.queues.get_mut(&call.db) else { return };
         for key in call.distinct_keys() {
             if let Some(queue) = queues.get_mut(key)
@@ -408,6 +430,7 @@ impl Waiters {
 
     #[cold]
     fn mark(&mut self, db: u16, key: &[u8], removed: bool) {
+        self.notifiers.signal(db, key);
         let queue = self.queues.get_mut(&db).and_then(|queues| queues.get_mut(key));
         if let Some(queue) = queue.filter(|queue| !queue.is_ready && (!removed || queue.next(ANY, 0).is_some())) {
             queue.is_ready = true;
@@ -417,6 +440,7 @@ impl Waiters {
 
     /// Any key of a database may have changed.
     pub(crate) fn signal_database(&mut self, db: u16) {
+        self.notifiers.signal_database(db);
         for (key, queue) in self.queues.get_mut(&db).into_iter().flatten().filter(|(_, queue)| !queue.is_ready) {
             queue.is_ready = true;
             self.ready.push_back((db, key.clone()));

@@ -2,9 +2,10 @@
 //!
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
 //! runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the commands of a pipeline.
-//! `recovery` ends the transactions of members that have died.
+//! `recovery` ends the transactions of members that have died. `blocking` waits for keys of several slots.
 
 mod batches;
+mod blocking;
 mod commit;
 mod pipeline;
 mod plan;
@@ -22,6 +23,7 @@ use quorate_raft::{GroupId, Pieces};
 
 pub(super) use self::batches::Batches;
 use self::batches::Request;
+pub use self::blocking::{Caller, CrossSlotCall};
 pub(crate) use self::commit::Locked;
 use self::commit::{Attempt, Ended, Transaction};
 use self::plan::Plan;

@@ -38,7 +38,7 @@ use quorate_common::metrics::Metrics;
 use quorate_keyspace::{View, level};
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
 
-pub use self::cross_shard::{CrossShardReply, CrossShardRequest};
+pub use self::cross_shard::{Caller, CrossShardReply, CrossShardRequest, CrossSlotCall};
 pub use self::facts::{ServerFacts, node_id};
 pub use self::open::OpenShard;
 pub use self::router::{Retries, Router, Routes};

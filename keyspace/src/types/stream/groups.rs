@@ -172,6 +172,20 @@ impl Stream {
         })
     }
 
+    /// The number of entries that a group has not delivered yet. `None` if the group does not exist.
+    pub(crate) fn undelivered(&self, hasher: &Hasher, name: &[u8]) -> Option<usize> {
+        self.find::<Group>(hasher, GROUPS, name).map(|(_, group)| self.count_after(group.last_id))
+    }
+
+    /// Whether XREAD finds an entry with this id. `+` finds any.
+    pub(crate) fn has_entry_after(&self, id: &[u8]) -> bool {
+        self.count_after(Id::parse(id, 0).unwrap_or(Id::MIN)) > 0
+    }
+
+    fn count_after(&self, id: Id) -> usize {
+        id.next().map_or(0, |from| self.entries(from, Id::MAX).len())
+    }
+
     /// A group or a consumer by its number.
     pub fn member<T: Member>(&self, directory: u64, number: u64) -> Option<Listed<'_, T>> {
         listed(self.get(member(directory, number))?)

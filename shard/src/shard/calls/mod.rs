@@ -8,11 +8,12 @@
 //! a report of its calls (`reports.rs`).
 //!
 //! [`Calls`] has all state. `proposals.rs` puts calls into the log, `outcomes.rs` acknowledges their outcomes, and `sweep.rs` removes
-//! those of lost members. `once.rs` uses the same epochs for ordinary writes.
+//! those of lost members. `once.rs` uses the same epochs for ordinary writes. `notifying.rs` serves commands with keys of several slots.
 //!
 //! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements back.
 
 mod connections;
+mod notifying;
 mod once;
 mod outcomes;
 mod proposals;
@@ -35,6 +36,7 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{Notify, oneshot};
 
 use connections::Connections;
+pub(crate) use notifying::Notifier;
 pub use writes::{Fate, SentWrite};
 
 /// Pause before a member retries a proposal for its clients.
@@ -119,6 +121,8 @@ struct Slot {
     waited_by: AtomicU64,
     /// The group may no longer put its elements back, because this member has seen them or has cancelled the call.
     may_be_final: AtomicBool,
+    /// The call only notifies, and has done so.
+    is_ready: AtomicBool,
     changed: Notify,
 }
 
@@ -263,8 +267,8 @@ impl Calls {
     /// Begins a call. `is_read`: it changes nothing.
     pub fn enter(self: &Arc<Self>, is_read: bool) -> Ticket {
         let (phase, waited_by, may_be_final) = (Mutex::new(Phase::New), AtomicU64::new(0), AtomicBool::new(false));
-        let (call, changed) = (OnceLock::new(), Notify::new());
-        let slot = Arc::new(Slot { phase, call, is_read, waited_by, may_be_final, changed });
+        let (call, is_ready, changed) = (OnceLock::new(), AtomicBool::new(false), Notify::new());
+        let slot = Arc::new(Slot { phase, call, is_read, waited_by, may_be_final, is_ready, changed });
         let mut state = self.state.lock();
         state.last_number += 1;
         let number = state.last_number;
@@ -318,7 +322,7 @@ impl Calls {
         match outcome {
             Outcome::Held => state.is_held = true,
             Outcome::Done { reply, call } => state.unacknowledged += reply.len() + call.len(),
-            Outcome::Waiting { .. } | Outcome::Cancelled => {}
+            Outcome::Waiting { .. } | Outcome::Cancelled | Outcome::Ready => {}
         }
         if state.is_held || state.unacknowledged > 0 {
             self.on_outcome.notify_one();
@@ -333,6 +337,10 @@ impl Calls {
         let slot = state.slots.get(&number).cloned();
         let Some(slot) = slot else { return self.unclaimed(state, number, outcome) };
         slot.may_be_final.fetch_or(matches!(outcome, Outcome::Held), SeqCst);
+        if matches!(outcome, Outcome::Ready) {
+            slot.is_ready.store(true, SeqCst);
+            return slot.changed.notify_waiters();
+        }
         let mut phase = slot.phase.lock();
         *phase = match (&*phase, outcome) {
             (Phase::New | Phase::Proposed { .. }, Outcome::Waiting { timeout_ms, call }) => {
@@ -360,7 +368,7 @@ impl Calls {
             Outcome::Done { reply, call } => {
                 state.undelivered.push(UndeliveredReply { reply: reply.clone(), call: call.clone() });
             }
-            Outcome::Held => return,
+            Outcome::Held | Outcome::Ready => return,
             Outcome::Cancelled => {
                 state.cancelling.remove(&number);
                 return self.on_finish.notify();

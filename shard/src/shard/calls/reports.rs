@@ -56,7 +56,7 @@ impl Calls {
                 continue;
             }
             present.insert(*number);
-            if *revision > seen || matches!(outcome, Outcome::Waiting { .. }) {
+            if *revision > seen || matches!(outcome, Outcome::Waiting { .. } | Outcome::Ready) {
                 self.settle(state, *number, outcome);
             }
         }

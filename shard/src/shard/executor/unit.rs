@@ -1,7 +1,7 @@
 //! Units: the commands that the log applies atomically.
 
 use bytes::Bytes;
-use quorate_keyspace::entry::{UnitHead, encode_admitted_call_unit, encode_admitted_unit};
+use quorate_keyspace::entry::{UnitHead, encode_admitted_call_unit, encode_admitted_unit, encode_attempt_unit};
 use quorate_keyspace::{Admission, CallId, Origin, Proto, encode_waiting_call_unit};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -12,7 +12,8 @@ pub trait ClientCommand<'a> {
     fn args(&self) -> &'a [Bytes];
 }
 
-/// A command that has passed the permission check. Only the permits of `quorate_frontend::dispatch` implement this.
+/// A command that has passed the permission check. Only the permits of `quorate_frontend::dispatch` implement this, and the
+/// parts into which a tenant divides such a command.
 pub trait Permitted<'a>: ClientCommand<'a> {}
 
 /// A unit of the log (`quorate_keyspace::entry`). A client's command needs its permit to become part of a unit.
@@ -70,6 +71,17 @@ impl Unit {
         args: &[A],
     ) -> Self {
         Self { is_call: true, ..Self::of_member(encode_admitted_call_unit(id, proto, admission, db, args)) }
+    }
+
+    /// The same, for a call that does not wait.
+    pub(in crate::shard) fn of_attempt(
+        id: CallId,
+        proto: Proto,
+        admission: &Admission<'_>,
+        db: u16,
+        args: &[Bytes],
+    ) -> Self {
+        Self { is_call: true, ..Self::of_member(encode_attempt_unit(id, proto, admission, db, args)) }
     }
 
     /// The same, for a call that has waited before.

@@ -215,6 +215,7 @@ fn put_effect(out: &mut BytesMut, effect: &Effect) {
             Outcome::Held => put(7, 0, Some(*number), &[]),
             Outcome::Done { reply, call } => put(8, 0, Some(*number), &[reply, call]),
             Outcome::Cancelled => put(9, 0, Some(*number), &[]),
+            Outcome::Ready => put(14, 0, Some(*number), &[]),
         },
         Effect::Reply { number, reply } => put(10, 0, Some(*number), &[reply]),
         Effect::Epoch(epoch) => put(11, 0, *epoch, &[]),
@@ -245,6 +246,7 @@ fn read_effect(from: &mut Reader) -> Result<Effect, Malformed> {
         11 => Effect::Epoch(given),
         12 => Effect::Owner(from.bytes()?.try_get_u128().map_err(|_| Malformed)?),
         13 => Effect::Script(Box::new(read_script(from)?)),
+        14 => call(Outcome::Ready),
         _ => return Err(Malformed),
     })
 }
@@ -303,6 +305,7 @@ mod tests {
             Outcome::Held,
             Outcome::Done { reply: Bytes::new(), call: key.clone() },
             Outcome::Cancelled,
+            Outcome::Ready,
         ];
         let mut effects = vec![
             Effect::Changed { db: 1, key: key.clone(), by: Some(0) },

@@ -295,7 +295,7 @@ pub(super) fn first_error_or_reply<R: AsRef<[u8]>>(replies: &[R]) -> &R {
 }
 
 /// The elements of a reply, if it is an array.
-fn elements_of(reply: &[u8]) -> Option<Vec<&[u8]>> {
+pub(super) fn elements_of(reply: &[u8]) -> Option<Vec<&[u8]>> {
     let head = reply.strip_prefix(b"*").filter(|rest| !rest.starts_with(b"-"))?;
     let mut rest = &head[head.iter().position(|byte| *byte == b'\n')? + 1..];
     Some(std::iter::from_fn(|| rest.split_off(..skip_reply(rest)?)).collect())

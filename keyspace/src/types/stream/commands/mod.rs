@@ -4,7 +4,7 @@ mod changes;
 mod groups;
 mod info;
 mod pending;
-mod read;
+pub(crate) mod read;
 mod release;
 mod table;
 

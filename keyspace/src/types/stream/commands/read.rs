@@ -22,6 +22,8 @@ use crate::types::stream::groups::{Consumer, GROUPS, Group, PENDING_BYTES, Pendi
 use crate::types::stream::id::Id;
 use crate::types::stream::records::Record;
 
+const MISSING_GROUP: CmdError = CmdError::fixed("ERR Missing GROUP option for XREADGROUP");
+
 /// The arguments of both commands.
 struct Request<'a> {
     /// The names of a group and of a consumer.
@@ -106,6 +108,33 @@ impl<'a> Request<'a> {
     fn streams(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         self.keys.iter().copied().zip(self.after.iter().copied())
     }
+}
+
+/// What a member needs to know to divide XREAD or XREADGROUP by stream.
+pub(crate) struct StreamRead<'a> {
+    pub(crate) streams: usize,
+    pub(crate) block_ms: Option<u64>,
+    pub(crate) min_idle_ms: Option<u64>,
+    /// The first stream of XREADGROUP with an invalid id.
+    pub(crate) invalid_id: Option<usize>,
+    /// Empty for XREAD.
+    pub(crate) group: &'a [u8],
+}
+
+pub(crate) fn parse_stream_read<'a>(
+    args: &mut Args<'a>,
+    for_group: bool,
+    now_ms: u64,
+    level: Level,
+) -> Result<StreamRead<'a>, CmdError> {
+    let request = Request::parse(args, for_group, now_ms, level)?;
+    Ok(StreamRead {
+        streams: request.keys.len(),
+        block_ms: request.block_ms,
+        min_idle_ms: request.min_idle_ms.map(i64::unsigned_abs),
+        invalid_id: request.after.iter().position(|id| for_group && history_start(id).is_err()),
+        group: if for_group { request.group.ok_or(MISSING_GROUP)?.0 } else { &[] },
+    })
 }
 
 fn unbalanced(for_group: bool) -> CmdError {
@@ -349,7 +378,7 @@ fn history_start(id: &[u8]) -> Result<Option<Id>, CmdError> {
 pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
     let request = Request::parse(args, true, now_ms, level)?;
-    let (group, consumer) = request.group.ok_or(CmdError::fixed("ERR Missing GROUP option for XREADGROUP"))?;
+    let (group, consumer) = request.group.ok_or(MISSING_GROUP)?;
     let mut starts = Vec::with_capacity(request.keys.len());
     let (mut entries, mut bytes, mut read) = (0, 0, BTreeMap::new());
     let mut block_ms = request.block_ms;

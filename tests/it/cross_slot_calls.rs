@@ -1,0 +1,147 @@
+//! Blocking commands whose keys are in several slots and shards. With four shards, `a`, `b`, `c` and `d` are in different ones,
+//! and `a` and `e` share one.
+
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+
+use crate::blocking::block;
+use crate::shards::reshard;
+use crate::tenants::shown;
+use crate::{BINARY, fails, ok, three_members};
+
+fn four_shards() -> Cluster {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    reshard(&cluster.members[0], "default 4");
+    cluster
+}
+
+/// The strings, numbers and errors of a reply.
+fn brief(reply: &[u8]) -> String {
+    let text = String::from_utf8_lossy(reply);
+    let words = text.lines().filter(|line| !line.starts_with(['$', '*']) || line.ends_with("-1"));
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// Runs commands, each with the start of its reply after `=>`.
+#[track_caller]
+fn script(conn: &mut Conn, lines: &str) {
+    for line in lines.lines().map(str::trim) {
+        let (command, expected) = line.split_once(" => ").unwrap_or((line, ""));
+        let reply = brief(shown(conn, command).as_bytes());
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
+}
+
+#[track_caller]
+fn gets(conn: &mut Conn, expected: &str) {
+    assert_eq!(brief(&conn.read_raw().unwrap()), expected);
+}
+
+fn until_no_call_waits(conn: &mut Conn) {
+    wait_until("the calls are cancelled", || (conn.info("clients", "total_blocking_keys") == "0").then_some(()));
+}
+
+#[test]
+fn commands_that_need_not_wait_reply_as_with_one_shard() {
+    let cluster = four_shards();
+    script(
+        &mut cluster.members[0].conn(),
+        "RPUSH b 1 2 3 4 5
+         RPUSH c 6
+         ZADD d 1 x 2 y
+         BRPOP a c b 0 => c 6
+         BLMPOP 0 3 a b d LEFT COUNT 2 => b 1 2
+         BZPOPMAX a d 0 => d y 2
+         BLPOP a d b 0 => -WRONGTYPE
+         BLPOP a b -1 => -ERR timeout is negative
+         BZMPOP 0 2 a d UP => -ERR syntax error
+         BLPOP a e c 0.01 => *-1
+         BLMOVE b d LEFT LEFT 0 => -WRONGTYPE
+         BRPOPLPUSH b a 0 => 5
+         BLMOVE a e LEFT LEFT 0 => 5
+         BLMOVE a b LEFT LEFT 0.01 => *-1
+         MULTI
+         BLPOP a c 0
+         BLPOP a e b 0
+         EXEC => *-1 e 5
+         FLUSHALL
+         XGROUP CREATE a g 0 MKSTREAM
+         XADD a 1 f v
+         XADD b 2 f w
+         XREAD BLOCK 0 STREAMS b c a 0 0 0 => b 2-0 f w a 1-0 f v
+         XREAD STREAMS a b $ 0 => b 2-0 f w
+         XREADGROUP GROUP g c BLOCK 0 STREAMS a b > > => -NOGROUP No such key 'b'
+         XGROUP CREATE b g 0
+         XREADGROUP GROUP g c BLOCK 0 STREAMS a b > x => -ERR Invalid stream ID
+         XREADGROUP GROUP g c BLOCK 0 STREAMS a b > > => a 1-0 f v b 2-0 f w
+         XREADGROUP GROUP g c STREAMS a b > > => *-1
+         HELLO 3
+         XREAD BLOCK 0 STREAMS a b 0 0 => %2 a 1-0 f v b 2-0 f w
+         XREAD BLOCK 10 STREAMS a b $ $ => _",
+    );
+}
+
+#[test]
+fn blocked_clients_are_served_in_order_and_can_leave() {
+    let cluster = four_shards();
+    let mut conn = cluster.members[0].conn();
+    let [gone, mut first, mut second] = [(); 3].map(|()| block(&cluster, 0, "BLPOP a b 0"));
+    drop(gone);
+    wait_until("it has gone", || (conn.info("clients", "blocked_clients") == "2").then_some(()));
+    script(&mut conn, "SET a other\nRPUSH b 1");
+    gets(&mut first, "b 1");
+    script(&mut conn, "DEL a\nRPUSH a 2");
+    gets(&mut second, "a 2");
+
+    let id = first.cmd("CLIENT ID").unwrap().as_int().unwrap();
+    for (mode, reply) in [("TIMEOUT", "*-1"), ("ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK")] {
+        first.send(&["BZPOPMIN", "a", "b", "0"]).unwrap();
+        wait_until("it is unblocked", || {
+            conn.cmd(&format!("CLIENT UNBLOCK {id} {mode}")).unwrap().as_int().filter(|n| *n == 1)
+        });
+        gets(&mut first, reply);
+    }
+
+    let mut consumer = {
+        script(&mut conn, "XGROUP CREATE a g 0 MKSTREAM\nXGROUP CREATE b g 0 MKSTREAM");
+        block(&cluster, 0, "XREADGROUP GROUP g c BLOCK 0 STREAMS a b > >")
+    };
+    script(&mut conn, "DEL b");
+    assert!(brief(&consumer.read_raw().unwrap()).starts_with("-NOGROUP"));
+    until_no_call_waits(&mut conn);
+}
+
+#[test]
+fn a_blocked_client_is_checked_again_after_its_user_has_changed() {
+    let cluster = four_shards();
+    let (mut conn, mut reader) = (cluster.members[0].conn(), cluster.members[0].conn());
+    ok(&mut conn, "ACL SETUSER reader on >pw +@all ~*");
+    ok(&mut reader, "AUTH reader pw");
+    for (rule, id, reply) in [("-get", 1, "b 1-0 f v"), ("-xread", 2, "-NOPERM")] {
+        reader.send(&["XREAD", "BLOCK", "0", "STREAMS", "a", "b", "$", "$"]).unwrap();
+        wait_until("it is blocked", || (conn.info("clients", "blocked_clients") == "1").then_some(()));
+        script(&mut conn, &format!("ACL SETUSER reader {rule} => +OK\nXADD b {id} f v"));
+        assert!(brief(&reader.read_raw().unwrap()).starts_with(reply), "{rule}");
+    }
+    fails(&mut reader, "XREAD STREAMS a b 0 0", "NOPERM");
+}
+
+#[test]
+fn blocked_clients_outlast_the_first_split_a_kill_and_a_merge() {
+    let mut cluster = three_members();
+    let lines = ["BRPOP a b 0", "BLMOVE c d LEFT LEFT 0", "XREAD BLOCK 0 STREAMS f g $ $"];
+    for (round, shards) in [(1, 4), (2, 1)] {
+        let mut clients = lines.map(|line| block(&cluster, 0, line));
+        reshard(&cluster.members[0], &format!("default {shards}"));
+        cluster.members[round].kill();
+        let mut conn = cluster.members[0].conn();
+        for line in [format!("RPUSH b {round}"), format!("RPUSH c {round}"), format!("XADD g {round} f v")] {
+            wait_until("the write succeeds", || conn.cmd(&line).unwrap().error().is_none().then_some(()));
+        }
+        gets(&mut clients[0], &format!("b {round}"));
+        gets(&mut clients[1], &round.to_string());
+        gets(&mut clients[2], &format!("g {round}-0 f v"));
+        assert_eq!(conn.cmd("LLEN d").unwrap(), Value::Int(round as i64));
+        cluster.members[round].start();
+        cluster.members[round].wait_ready();
+    }
+}
