@@ -8,6 +8,7 @@ mod claims;
 mod eviction;
 mod idempotency;
 mod link;
+mod list_ends;
 mod moves;
 mod obstacles;
 mod scripts;

@@ -120,6 +120,7 @@ impl KeyspaceState {
         let records = |slots: Option<&Slots>| 10 * slots.map_or(0, Slots::len);
         let of_key = |key: &&[u8]| (0..self.databases()).map(|db| self.steps_of_value(db, key)).sum::<u64>();
         match step {
+            Step::Lock(_, Lock { list_ends: Some(ends), .. }, keys) => 20 * u64::from(*ends) * keys.len() as u64,
             Step::Lock(_, lock, keys) => keys.iter().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16,
             // Commands can do much more with a value than to decode it.
             Step::Decide(.., values) => values.iter().map(|values| values.len() as u64).sum(),

@@ -111,6 +111,58 @@ fn blocked_clients_are_served_in_order_and_can_leave() {
 }
 
 #[test]
+fn moves_between_shards_copy_only_the_ends_of_lists() {
+    let cluster = four_shards();
+    let (mut conn, large) = (cluster.members[0].conn(), "x".repeat(17 << 20));
+    for key in ["a", "b"] {
+        conn.call(&["RPUSH", key, "1", "2", "3", &large, "4", "5", "6"]).unwrap();
+    }
+    conn.call(&["SET", "c", &large]).unwrap();
+    script(
+        &mut conn,
+        "PEXPIRE a 1000000
+         PEXPIRE b 1000000
+         LMOVE a b LEFT RIGHT => 1
+         BRPOPLPUSH b a 0 => 1
+         MULTI
+         LMOVE b a LEFT LEFT
+         LMOVE b a LEFT RIGHT
+         RPOPLPUSH a d
+         EXEC => 1 2 2
+         LMOVE a c LEFT LEFT => -WRONGTYPE
+         LMOVE c b LEFT LEFT => -WRONGTYPE
+         LRANGE a 0 3 => 1 1 2 3
+         LRANGE a 5 -1 => 4 5 6
+         LPOP b => 3
+         LRANGE b 1 -1 => 4 5 6
+         LRANGE d 0 -1 => 2
+         PERSIST a => :1
+         PERSIST b => :1
+         DBSIZE => :4",
+    );
+}
+
+#[test]
+fn workers_that_move_jobs_across_shards_get_each_once_and_in_order() {
+    let cluster = four_shards();
+    let jobs: Vec<String> = (0..200).map(|n| n.to_string()).collect();
+    let mut conn = cluster.members[0].conn();
+    for [from, to] in [["a", "b"], ["b", "a"]] {
+        let mut workers = [(); 20].map(|()| block(&cluster, 0, &format!("BLMOVE {from} {to} LEFT RIGHT 0")));
+        workers
+            .iter_mut()
+            .for_each(|worker| (1..10).for_each(|_| worker.send(&["LMOVE", from, to, "LEFT", "RIGHT"]).unwrap()));
+        conn.cmd(&format!("RPUSH {from} {}", jobs.join(" "))).unwrap();
+        let ten =
+            |worker: &mut Conn| [(); 10].map(|()| worker.read().unwrap().as_text().unwrap().parse::<u32>().unwrap());
+        let mut got: Vec<u32> = workers.iter_mut().flat_map(ten).collect();
+        got.sort_unstable();
+        assert!(got.into_iter().eq(0..200));
+        assert_eq!(brief(shown(&mut conn, &format!("LPOP {to} 1000")).as_bytes()), jobs.join(" "));
+    }
+}
+
+#[test]
 fn a_blocked_client_is_checked_again_after_its_user_has_changed() {
     let cluster = four_shards();
     let (mut conn, mut reader) = (cluster.members[0].conn(), cluster.members[0].conn());

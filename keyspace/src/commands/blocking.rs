@@ -10,7 +10,7 @@ use crate::base::{level, number};
 use crate::cx::{Wait, WriteCx};
 use crate::effects::event;
 use crate::spec::{
-    Arg, Begin, Command, Deprecated, Find, Group, Handler, KeySpec, Meta, Pop, Record, Work, acl, flag, key,
+    Arg, Begin, Command, Deprecated, Find, Group, Handler, KeySpec, Meta, Pop, Record, Sharding, Work, acl, flag, key,
 };
 use crate::types::list::End;
 use crate::types::list::commands::ends::{
@@ -174,6 +174,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             work: Work::Of(move_steps),
             flags: flag::DENYOOM,
             keys: MOVED,
+            sharding: Sharding::ListEnds,
             args: &[
                 Arg::key("source", 0),
                 Arg::key("destination", 1),
@@ -255,6 +256,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             work: Work::Of(move_steps),
             flags: flag::DENYOOM,
             keys: MOVED,
+            sharding: Sharding::ListEnds,
             args: &[Arg::key("source", 0), Arg::key("destination", 1), TIMEOUT],
             history: AS_DOUBLE,
             deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`BLMOVE` with `RIGHT` and `LEFT`" }),

@@ -64,7 +64,7 @@ impl KeyspaceState {
         let buffer = |_| if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
         let mut replies: Vec<ReplyBuf> = units.iter().map(buffer).collect();
         match values {
-            None if lock.gathers => self.install(lock, &decision.changes)?,
+            None if lock.gathers => self.install(id, lock, &decision.changes)?,
             Some(values) if lock.gathers => {
                 decision.changes = self.run_gathered(lock, &units, values, &mut replies)?.into();
                 decision.revision = self.revision;

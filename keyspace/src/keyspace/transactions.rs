@@ -17,6 +17,7 @@ use crate::commands;
 use crate::cx::Moment;
 use crate::entry::{Commands, Unit};
 use crate::item::Item;
+use crate::keyspace::list_ends::excerpt;
 use crate::keyspace::units::Sender;
 use crate::spec::Handler;
 use crate::state::keyspace_state::KeyspaceState;
@@ -83,9 +84,14 @@ impl KeyspaceState {
             self.add_lock(id, lock);
         }
         if !out.is_muted() {
-            let values = match commits_load {
-                true => Some(self.use_of_databases().into()),
-                false => self.pack_keys(keys.iter().flat_map(|key| self.items_named(key))).map(Into::into),
+            let items = keys.iter().flat_map(|key| self.items_named(key));
+            let values = match lock.list_ends {
+                _ if commits_load => Some(self.use_of_databases().into()),
+                Some(ends) => {
+                    let copies = Vec::from_iter(items.map(|(db, item)| (db, excerpt(item, id, ends.into()))));
+                    self.pack_keys(copies.iter().map(|(db, item)| (*db, item))).map(Into::into)
+                }
+                None => self.pack_keys(items).map(Into::into),
             };
             let (clocks, buckets) = ([self.revision, self.now_ms], self.layout.buckets);
             out.raw(&StepReply::Granted { clocks, buckets, values }.encode());
@@ -166,7 +172,7 @@ impl KeyspaceState {
             if lock.is_batch {
                 self.run_batch((id, &lock), &mut decision, values, sender, &mut replies)?;
             } else {
-                self.run_part(&lock, &mut decision, values, sender, &mut replies)?;
+                self.run_part((id, &lock), &mut decision, values, sender, &mut replies)?;
             }
             match values {
                 Some(_) if !decision.participants.is_empty() => self.add_decision(id, &decision),
@@ -185,7 +191,7 @@ impl KeyspaceState {
 
     fn run_part(
         &mut self,
-        lock: &Lock<'_>,
+        (id, lock): (TransactionId, &Lock<'_>),
         decision: &mut Decision,
         values: Option<&[&[u8]]>,
         sender: Sender,
@@ -199,7 +205,7 @@ impl KeyspaceState {
         self.revision = self.revision.max(decision.revision);
         let own_now_ms = std::mem::replace(&mut self.now_ms, decision.now_ms);
         let done = match (part, values) {
-            (_, None) if lock.gathers => self.install(lock, &decision.changes),
+            (_, None) if lock.gathers => self.install(id, lock, &decision.changes),
             (Unit::Commands(mut commands), values) => {
                 commands.skip_watches()?;
                 if let Some(values) = values.filter(|_| lock.gathers) {
@@ -289,7 +295,7 @@ impl KeyspaceState {
     }
 
     /// Applies the changes that the coordinator has made to this shard's keys. It has announced their events.
-    pub(super) fn install(&mut self, lock: &Lock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
+    pub(super) fn install(&mut self, id: TransactionId, lock: &Lock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -302,6 +308,9 @@ impl KeyspaceState {
         for (db, key, item) in changed.chain(removed) {
             let (place, revision, now_ms) = (self.place(key), self.revision, self.now_ms);
             if db >= self.databases() || !lock.covers(place.slot) {
+                continue;
+            }
+            if item.zip(lock.list_ends).is_some_and(|(item, ends)| self.install_ends(db, item, id, ends.into())) {
                 continue;
             }
             let new = item.map(|item| item.rekeyed(key, revision, item.head().expire_at, now_ms));

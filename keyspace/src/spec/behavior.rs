@@ -36,6 +36,8 @@ pub enum Sharding {
     Split(usize, Join),
     /// Split in that way only in the stream of a link, whose source has already checked the command's condition.
     SplitInLinks(usize),
+    /// Like `Keys`, but it moves one element between two lists, so a copy of their ends is enough.
+    ListEnds,
     /// It reads a whole database, so each shard runs it.
     Database(Join),
     /// In the shard that the cursor in its first argument names.

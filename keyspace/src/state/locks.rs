@@ -25,6 +25,7 @@ const WHOLE: u8 = 1 << 1;
 const HAS_LIFETIME: u8 = 1 << 2;
 const PARALLEL: u8 = 1 << 3;
 const BATCH: u8 = 1 << 4;
+const LIST_ENDS: u8 = 1 << 5;
 
 /// The id of one attempt of a transaction: a random number.
 pub type TransactionId = u128;
@@ -46,6 +47,8 @@ pub struct Lock<'a> {
     pub is_parallel: bool,
     /// `part` holds any number of units ([`encode_batch`](crate::steps::encode_batch)).
     pub is_batch: bool,
+    /// If all commands move an element between lists: their number. Copies then have only so many elements of each end.
+    pub list_ends: Option<u16>,
 }
 
 /// A unit of a lock, with its client if it names one.
@@ -73,12 +76,14 @@ impl<'a> Lock<'a> {
             (self.lifetime_ms.is_some(), HAS_LIFETIME),
             (self.is_parallel, PARALLEL),
             (self.is_batch, BATCH),
+            (self.list_ends.is_some(), LIST_ENDS),
         ];
         out.push(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
         wire::put_len(out, self.slots.as_ref().map_or(0, Vec::len));
         self.slots.iter().flatten().for_each(|slot| wire::put_u64(out, u64::from(*slot)));
         wire::put_bytes(out, self.part);
         self.lifetime_ms.inspect(|lifetime_ms| wire::put_u64(out, *lifetime_ms));
+        self.list_ends.inspect(|ends| wire::put_u64(out, u64::from(*ends)));
     }
 
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Corrupt> {
@@ -96,12 +101,14 @@ impl<'a> Lock<'a> {
             lifetime_ms: has(HAS_LIFETIME).then(|| reader.u64()).transpose()?,
             is_parallel: has(PARALLEL),
             is_batch: has(BATCH),
+            list_ends: has(LIST_ENDS).then(|| reader.u16()).transpose()?,
         })
     }
 
     /// The feature level that it needs beyond that of shards, or 0.
     pub(crate) fn level(&self) -> Level {
-        if self.lifetime_ms.is_some() || self.is_parallel || self.is_batch { level::SHARED_TRANSACTIONS } else { 0 }
+        let is_newer = self.lifetime_ms.is_some() || self.is_parallel || self.is_batch || self.list_ends.is_some();
+        if is_newer { level::SHARED_TRANSACTIONS } else { 0 }
     }
 
     /// The units that the shard runs at the commit.

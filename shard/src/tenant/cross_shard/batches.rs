@@ -54,7 +54,8 @@ impl Request {
 
     /// Whether the same locks suit both.
     fn is_like(&self, other: &Self) -> bool {
-        self.plan.reads_remotely == other.plan.reads_remotely
+        let kind = |plan: &Plan| (plan.reads_remotely, plan.list_ends.is_some());
+        kind(&self.plan) == kind(&other.plan)
     }
 }
 
@@ -205,9 +206,10 @@ impl Routes {
         if request.plan.is_pipeline {
             return Ok(self.commit_batch(&[request], deadline).await?.remove(0));
         }
-        let Plan { parts, reads_remotely, .. } = &*request.plan;
-        let transaction = Transaction::new(self, parts);
-        Transaction { reads_remotely: *reads_remotely, client: request.client, ..transaction }.run(deadline).await
+        let Plan { ref parts, reads_remotely, list_ends, .. } = *request.plan;
+        Transaction { reads_remotely, list_ends, client: request.client, ..Transaction::new(self, parts) }
+            .run(deadline)
+            .await
     }
 
     /// Runs a batch, and passes on the outcomes. Returns that of its first request.
@@ -240,7 +242,9 @@ impl Routes {
         let (parts, reads_remotely) = (merge(requests), requests[0].plan.reads_remotely);
         // If a step names any client, the log names this member, to which all clients of the batch belong.
         let client = requests.iter().find_map(|request| request.client);
-        let transaction = Transaction { reads_remotely, client, is_batch: true, ..Transaction::new(self, &parts) };
+        let list_ends = requests.iter().map(|request| request.plan.list_ends).sum();
+        let transaction =
+            Transaction { reads_remotely, list_ends, client, is_batch: true, ..Transaction::new(self, &parts) };
         let replies = match transaction.run(deadline).await? {
             Ended::Committed(replies) => replies,
             Ended::Refused(reply) => return Ok(requests.iter().map(|_| Ended::Refused(reply.clone())).collect()),

@@ -45,6 +45,8 @@ pub(super) struct Transaction<'a> {
     pub(super) client: Option<u64>,
     /// See [`Lock::is_batch`].
     pub(super) is_batch: bool,
+    /// See [`Lock::list_ends`].
+    pub(super) list_ends: Option<u16>,
     pub(super) level: Level,
 }
 
@@ -78,7 +80,7 @@ pub(crate) struct Locked {
 impl<'a> Transaction<'a> {
     /// A transaction of the member itself, without remote reads.
     pub(super) fn new(routes: &Routes, parts: &'a [Part]) -> Self {
-        Self { parts, reads_remotely: false, client: None, is_batch: false, level: routes.level() }
+        Self { parts, reads_remotely: false, client: None, is_batch: false, list_ends: None, level: routes.level() }
     }
 
     /// Makes one attempt, and more until the deadline.
@@ -189,6 +191,7 @@ impl<'a> Transaction<'a> {
             lifetime_ms,
             is_parallel,
             is_batch: self.is_batch,
+            list_ends: self.list_ends,
         };
         let wanted = part.keys.iter().filter(|_| gathers && part.id() != coordinator);
         let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();

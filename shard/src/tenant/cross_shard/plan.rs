@@ -11,6 +11,7 @@ use quorate_common::resp::skip_reply;
 use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::spec::{Handler, Join, Sharding};
 use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of};
@@ -24,6 +25,9 @@ const CANNOT_READ_REMOTELY: CmdError = CmdError::fixed(
     "CROSSSLOT A transaction cannot have both a command that combines keys of several shards and one that uses keys without \
      naming them; nothing was done. Send them separately, or give the keys one hash tag",
 );
+
+/// A request with more moves between lists copies them whole. The moves of a full batch must fit into a `u16`.
+const MOST_MOVES: u16 = 1000;
 
 /// What one shard does for a request.
 pub(super) struct Part {
@@ -57,6 +61,8 @@ pub(super) struct Plan {
     /// In the order of their groups.
     pub(super) parts: Vec<Part>,
     pub(super) reads_remotely: bool,
+    /// See [`Lock::list_ends`](quorate_keyspace::Lock::list_ends).
+    pub(super) list_ends: Option<u16>,
     /// A command reads or changes whole databases, and whether that is all that the request does.
     pub(super) is_whole: bool,
     /// The commands are independent, and the units are no transactions.
@@ -108,6 +114,7 @@ impl Plan {
         let mut plan = Self {
             parts,
             reads_remotely: false,
+            list_ends: None,
             is_whole: false,
             is_pipeline: kind == UnitKind::Batch,
             runs_alone: !request.head.watches.is_empty(),
@@ -117,7 +124,7 @@ impl Plan {
             proto,
         };
         let (mut drafts, mut whole) = (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::new());
-        let mut cannot_read_remotely = false;
+        let (mut cannot_read_remotely, mut only_moves) = (false, true);
         for watch in request.head.watches {
             let draft = drafts.entry(owner(routes.slot_of(&watch.key))).or_default();
             draft.slots.insert(routes.slot_of(&watch.key));
@@ -139,6 +146,7 @@ impl Plan {
             plan.looks_around |= matches!(reach, Reach::Around(_)) || matches!(command.handler, Handler::Script(_));
             cannot_read_remotely |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
             plan.is_whole |= matches!(reach, Reach::Database | Reach::Everything);
+            only_moves &= command.meta.sharding == Sharding::ListEnds;
             let (mut join, mut owners) = (Join::First, Vec::new());
             match reach {
                 Reach::Unknown => return Err(SORT_SPANS_SLOTS),
@@ -227,6 +235,10 @@ impl Plan {
                 buckets,
                 keys: draft.keys,
             }));
+        }
+        let is_current = |part: &Part| part.shard.engine().level() >= SHARED_TRANSACTIONS;
+        if plan.reads_remotely && only_moves && plan.parts.iter().all(is_current) {
+            plan.list_ends = u16::try_from(request.commands.len()).ok().filter(|moves| *moves <= MOST_MOVES);
         }
         Ok(plan)
     }

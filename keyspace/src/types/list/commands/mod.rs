@@ -9,7 +9,7 @@ use self::elements::{lindex, linsert, llen, lpos, lrange, lrange_steps, lrem, ls
 use self::ends::{lmove, lmpop, lmpop_steps, move_steps, pop_command, pop_steps, push, rpoplpush};
 use crate::base::level;
 use crate::effects::{Event, event};
-use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeySpec, Meta, Work, acl, flag, key};
+use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeySpec, Meta, Sharding, Work, acl, flag, key};
 use crate::state::view::View;
 use crate::types::list::{End, List, ListRef};
 use crate::types::value::Variant;
@@ -114,6 +114,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             work: Work::Of(move_steps),
             flags: flag::DENYOOM | flag::RETURNS_VALUE | flag::REPEATABLE,
             keys: MOVED,
+            sharding: Sharding::ListEnds,
             args: &[
                 Arg::key("source", 0),
                 Arg::key("destination", 1),
@@ -264,6 +265,7 @@ pub static COMMANDS: &[Command<Handler>] = &[
             work: Work::Of(move_steps),
             flags: flag::DENYOOM | flag::RETURNS_VALUE | flag::REPEATABLE,
             keys: MOVED,
+            sharding: Sharding::ListEnds,
             args: &[Arg::key("source", 0), Arg::key("destination", 1)],
             deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`LMOVE` from `RIGHT` to `LEFT`" }),
             ..Meta::BASE
