@@ -2,6 +2,7 @@
 
 import logging
 import os
+import random
 import sys
 
 import run
@@ -9,6 +10,8 @@ from celery import Celery
 
 # Celery takes jobs with BRPOP. As with Redis, the job that is on its way to the worker when a member dies is lost.
 KILLS = 0 if run.STRICT else 10
+
+QUEUES = run.queue_names()
 
 SENTINELS = ";".join(f"sentinel://{address}/0" for address in os.environ.get("SENTINELS", "").split())
 
@@ -30,7 +33,7 @@ def main():
     run.watch_stdin()
     worker = run.Worker(__file__)
     run.start(run.report)
-    acknowledged = run.produce(lambda job: work.apply_async((job,), retry=False))
+    acknowledged = run.produce(lambda job: work.apply_async((job,), queue=random.choice(QUEUES), retry=False))
     try:
         run.check(acknowledged, may_lose=KILLS)
     finally:
@@ -44,6 +47,6 @@ elif "worker" in sys.argv:
     for name in ("celery.worker.consumer.consumer", "celery.app.trace"):
         logging.getLogger(name).setLevel(logging.WARNING)
         logging.getLogger(name).addFilter(lambda record: run.tolerate(record.getMessage()) or True)
-    app.worker_main(["worker", "--pool=threads", "--concurrency=4", "--loglevel=ERROR"])
+    app.worker_main(["worker", "--pool=threads", "--concurrency=4", "--loglevel=ERROR", "--queues", ",".join(QUEUES)])
 else:
     main()

@@ -6,6 +6,7 @@
 
 mod balancer;
 mod modes;
+mod sharded_queues;
 mod tls;
 
 use std::fs::{File, read_to_string};

@@ -1,5 +1,6 @@
 """A queue of RQ: every job whose addition was acknowledged is done."""
 
+import random
 import sys
 
 import run
@@ -18,10 +19,10 @@ def main():
     run.watch_stdin()
     workers = [run.Worker(__file__) for _ in range(2)]
     run.start(run.report)
-    queue = Queue("jobs", connection=run.client())
-    acknowledged = run.produce(lambda job: queue.enqueue("rq_jobs.work", job))
+    queues = [Queue(name, connection=run.client()) for name in run.queue_names()]
+    acknowledged = run.produce(lambda job: random.choice(queues).enqueue("rq_jobs.work", job))
 
-    def repair():
+    def repair(queue):
         # Workers that ended have left jobs here. RQ reports them as failed after some minutes, and operators requeue those.
         for job in queue.intermediate_queue.get_job_ids():
             queue.intermediate_queue.remove(job)
@@ -32,14 +33,14 @@ def main():
                 queue.push_job_id(job)
 
     try:
-        run.check(acknowledged, repair)
+        run.check(acknowledged, lambda: run.STRICT or [repair(queue) for queue in queues])
     finally:
         [worker.stop() for worker in workers]
 
 
 if __name__ != "__main__":
     pass
-elif sys.argv[3:] == ["worker"]:
-    Worker(["jobs"], connection=run.client()).work(logging_level="ERROR")
+elif "worker" in sys.argv:
+    Worker(run.queue_names(), connection=run.client()).work(logging_level="ERROR")
 else:
     main()

@@ -22,6 +22,11 @@ stopped = threading.Event()
 finished = 0
 
 
+def queue_names():
+    """The queues on which the workers wait."""
+    return ["high", "low"] if "--two-queues" in sys.argv else ["jobs"]
+
+
 def start(function):
     """Runs a function on a thread that ends with the program."""
     threading.Thread(target=function, daemon=True).start()
