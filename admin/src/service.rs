@@ -339,9 +339,10 @@ impl AdminService {
         }
         let answer = cluster.answer_tenants(request.clone()).await?;
         if let TenantRequest::Set { name, options } = request {
-            // The catalog has neither of these, so the other members record no event.
+            // The catalog has none of these, so the other members record no event.
             let policy = options.maxmemory_policy.map(|policy| format!("eviction policy {policy}"));
-            for change in policy.into_iter().chain(options.password.map(|_| "new password".to_owned())) {
+            let rules = options.colocate.map(|rules| format!("colocation rules {rules:?}"));
+            for change in policy.into_iter().chain(rules).chain(options.password.map(|_| "new password".to_owned())) {
                 self.activity.tenant_events.record(
                     cluster.member.env.wall_ms(),
                     &name,

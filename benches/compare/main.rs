@@ -4,6 +4,7 @@
 //! writes. Quorate is three `quorate serve` processes with default settings. Only the ratios matter: absolute figures depend
 //! on the machine.
 
+mod bullmq;
 mod checkpoint;
 mod eviction;
 mod failover;
@@ -91,6 +92,7 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "shards") {
         report.tenants += &shards::measure(&options)?;
+        report.tenants += &bullmq::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

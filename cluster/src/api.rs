@@ -668,6 +668,9 @@ pub struct TenantOptions {
     pub shards: Option<usize>,
     /// Add shards even if recent requests would then fail.
     pub force: Option<bool>,
+    /// All its colocation rules. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub colocate: Option<Vec<String>>,
 }
 
 /// One tenant, as the answering member sees it.
@@ -703,6 +706,9 @@ pub struct TenantView {
     /// The number of shards that it has, or is getting.
     #[serde(default)]
     pub shards: usize,
+    /// Its colocation rules.
+    #[serde(default)]
+    pub colocate: Vec<String>,
 }
 
 /// A request about tenants.

@@ -15,6 +15,7 @@
 
 pub mod api;
 mod cluster;
+mod colocation;
 pub mod forming;
 pub mod join;
 pub mod leave;

@@ -12,8 +12,9 @@ use quorate_shard::shard::executor::Executor;
 use quorate_storage::mutants::{self, Mutant};
 use serde_json::{Value, json};
 
-use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantRequest};
+use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantOptions, TenantRequest};
 use crate::cluster::Cluster;
+use crate::colocation::check_recent;
 use crate::placer::Placer;
 use crate::resharder::{Resharder, Step};
 use crate::shards::Survey;
@@ -223,9 +224,15 @@ impl Cluster {
         Ok(json!(target.group().compact(target.engine().moved_at()).await?))
     }
 
-    /// Checks that a tenant with one shard can get more. `force`: whatever its clients have sent lately.
-    pub(crate) async fn check_split(&self, primary: GroupId, name: &str, force: bool) -> Result<(), ApiError> {
-        let settings = self.executor_of(primary)?.engine().known(|view| view.settings().clone());
+    /// Checks that a tenant with one shard can get more.
+    pub(crate) async fn check_split(
+        &self,
+        primary: GroupId,
+        name: &str,
+        options: &TenantOptions,
+    ) -> Result<(), ApiError> {
+        let (settings, colocation) =
+            self.executor_of(primary)?.engine().known(|view| (view.settings().clone(), view.colocation().clone()));
         if settings.get(quorate_keyspace::Setting::ChangeLog) != 0 {
             let message = format!(
                 "{name} has a change log, which several shards cannot continue: its replicas, its readers and its archive would stop"
@@ -243,19 +250,10 @@ impl Cluster {
             let counts: BTreeMap<String, u64> = serde_json::from_value(answer).unwrap_or_default();
             counts.into_iter().for_each(|(kind, count)| *recent.entry(kind).or_default() += count);
         }
-        if recent.is_empty() || force {
+        if options.force == Some(true) {
             return Ok(());
         }
-        let listed: Vec<String> = recent.iter().map(|(kind, count)| format!("{kind} ({count} times)")).collect();
-        let message = format!(
-            "with several shards, these recent requests to {name} would fail with -CROSSSLOT: {}",
-            listed.join("; ")
-        );
-        Err(ApiError::new(
-            409,
-            "cross_slot",
-            message,
-            "nothing was changed: give their keys one hash tag, or pass --force",
-        ))
+        let rules = options.colocate.as_deref().unwrap_or(colocation.rules());
+        check_recent(name, rules, options.shards.unwrap_or_default(), &recent)
     }
 }

@@ -8,6 +8,7 @@ use futures_util::future::{BoxFuture, join_all};
 use quorate_common::acl::digest;
 use quorate_common::config::Settings;
 use quorate_common::metrics::cross_slot::BLOCKING_COMMAND;
+use quorate_keyspace::colocation::check_rules;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{View, encode_setting_unit, level};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
@@ -98,6 +99,7 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
     if options.shards.is_some_and(|shards| !(1..=MAX_SHARDS).contains(&shards)) {
         return invalid(format!("a tenant has 1 to {MAX_SHARDS} shards"));
     }
+    check_rules(options.colocate.as_deref().unwrap_or_default()).map_err(|why| refused(400, "bad_request", why))?;
     Ok(TenantRecord {
         sharding: Sharding { wanted: options.shards.unwrap_or(tenant.sharding.wanted), ..tenant.sharding },
         replicas: options.replicas.unwrap_or(tenant.replicas),
@@ -164,6 +166,7 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         voters: executor.map(|executor| executor.group().settled_voters()).unwrap_or_default(),
         keys: total(View::keys),
         shards: tenant.sharding.wanted,
+        colocate: router.map(|router| router.colocation().rules().to_vec()).unwrap_or_default(),
         used_memory: total(View::footprint),
         maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
@@ -205,6 +208,7 @@ impl Cluster {
     /// Answers a request on this member.
     pub async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
         let (member, meta) = (&self.member, self.meta()?);
+        self.supports_rules_in(&request)?;
         match request {
             TenantRequest::List => Ok(json!({ "tenants": self.tenants() })),
             TenantRequest::Probe { tenant, is_new } => {
@@ -234,6 +238,14 @@ impl Cluster {
                 let generated = options.password.is_none().then(|| generate_password(member));
                 let options = TenantOptions { password: options.password.or(generated.clone()), ..options };
                 self.configure(&name, &options).await?;
+                if let Some(colocate) = options.colocate {
+                    let options =
+                        TenantOptions { colocate: Some(colocate), shards: options.shards, ..TenantOptions::default() };
+                    let hint =
+                        format!("the tenant exists: run 'quorate tenant set {name}' with these options, or delete it");
+                    let set = self.answer_tenants_here(TenantRequest::Set { name: name.clone(), options }).await;
+                    set.map_err(|error| ApiError { hint, ..error })?;
+                }
                 self.report(&name, generated).await
             }
             TenantRequest::Reserve { name, options, member: id } => {
@@ -254,11 +266,13 @@ impl Cluster {
                 let (primary, before) = find_for(&meta.group().catalog(), meta.group().id(), &name, &options)?;
                 let wanted = amend(before.clone(), &options)?;
                 if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
-                    self.check_split(primary, &name, options.force == Some(true)).await?;
+                    self.check_split(primary, &name, &options).await?;
                 }
                 if (wanted.port, wanted.tls) != (before.port, before.tls) {
                     self.check_port(&wanted, wanted.port != before.port).await?;
                 }
+                // Before the catalog, because the rules cannot change once buckets move.
+                self.colocate(&name, &options).await?;
                 self.change_catalog(|catalog, voters| {
                     check_replicas(&options, catalog, &voters)?;
                     let (id, tenant) = find_for(catalog, meta.group().id(), &name, &options)?;
@@ -266,7 +280,14 @@ impl Cluster {
                     check_groups(catalog, &tenant)?;
                     check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
                 })
-                .await?;
+                .await
+                .map_err(|error| match options.colocate {
+                    Some(_) => ApiError {
+                        hint: error.hint.replace("nothing was changed", "only the colocation rules were set"),
+                        ..error
+                    },
+                    None => error,
+                })?;
                 self.configure(&name, &options).await?;
                 self.report(&name, None).await
             }
@@ -320,7 +341,9 @@ impl Cluster {
                 return Err(ChangeError::Busy.into());
             }
             founders.retain(|_| restoring_on.is_none());
-            Ok(CatalogChange::Create(TenantRecord { founders, placement, ..tenant.clone() }.encode()))
+            // Rules can be set only while it has one shard.
+            let sharding = if options.colocate.is_some() { Sharding::default() } else { tenant.sharding.clone() };
+            Ok(CatalogChange::Create(TenantRecord { founders, placement, sharding, ..tenant.clone() }.encode()))
         });
         let group = before.await?.next_id();
         tracing::info!(tenant = name, group, "tenant created on request");

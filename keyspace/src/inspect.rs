@@ -145,6 +145,7 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             Step::Adopt(of) => {
                 format!("move {}: adopt {} buckets of group {}", of.number, of.buckets.count_ones(), of.from)
             }
+            Step::Colocate(rules) => format!("set the colocation rules {rules:?}"),
             Step::Drop(number) => format!("move {number}: drop the released buckets"),
             Step::Lock(id, lock, _) => match lock.slots {
                 Some(slots) => format!("transaction {id:032x}: lock {} slots", slots.len()),

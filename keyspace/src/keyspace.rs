@@ -5,6 +5,7 @@
 
 mod batches;
 mod claims;
+mod colocation;
 mod eviction;
 mod idempotency;
 mod link;

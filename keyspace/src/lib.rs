@@ -54,7 +54,7 @@ pub use base::hasher::slot_of;
 pub use base::level::{LEVEL, Level};
 pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
-pub use base::{args, error, eviction, glob, level, number, reply, settings};
+pub use base::{args, colocation, error, eviction, glob, level, number, reply, settings};
 pub use commands::{is_pop, undo_pop};
 pub use cx::{Moment, Probe, ScriptSwitch};
 pub use effects::{ChangePosition, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};

@@ -189,7 +189,7 @@ impl<'a> Invocation<'a> {
         let reply = ReplyBuf::new(Proto::Resp2);
         let no_memory = runner.has_no_memory() && !self.flags.is_some_and(|flags| flags.allow_oom);
         let (user, read_only) = (runner.user(), self.is_read_only());
-        let scope = Scope::new(self.keys, runner.gathers());
+        let scope = Scope::new(self.keys, self.argv, runner.gathers());
         let mut host =
             ScriptHost { runner, user, scope, db, read_only, no_memory, left: budget, checks: 0, reply, end: None };
         let start = out.len();
@@ -327,10 +327,13 @@ impl ScriptHost<'_> {
             return Err(CmdError::new(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
         }
         if !self.scope.allows(self.runner.view().colocation(), command, args) {
-            if self.runner.view().layout.is_sharded() {
-                return Err(scope::UNDECLARED);
+            let (view, prefix) = (self.runner.view(), self.scope.shared_prefix(command, args));
+            if view.layout.is_sharded() {
+                // The error lists the rules.
+                self.checks += view.colocation().rules().len() as u64;
+                return Err(scope::refusal(view, prefix));
             }
-            self.runner.calls().note_undeclared();
+            self.runner.calls().note_undeclared(prefix);
         }
         // As in Redis, a full memory does not leave a script half done.
         self.no_memory &= flags & flag::WRITE == 0;

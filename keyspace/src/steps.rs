@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::base::buckets::Buckets;
+use crate::base::colocation::{put_rules, read_rules};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level::Level;
 use crate::base::wire::{self, Reader};
@@ -29,6 +30,8 @@ pub enum Step<'a> {
     Release(Move),
     /// Takes the buckets that the source of a move has released.
     Adopt(Adoption<'a>),
+    /// On the primary shard: replaces the colocation rules, and moves the keys to their new slots.
+    Colocate(Vec<String>),
     /// Deletes the released buckets of this move.
     Drop(u64),
     /// Takes a lock, and returns the values of these keys in all databases.
@@ -81,6 +84,10 @@ impl<'a> Step<'a> {
                 [number, from].into_iter().chain(clocks).for_each(|field| wire::put_u64(&mut out, *field));
                 wire::put_bytes(&mut out, definitions);
             }
+            Self::Colocate(rules) => {
+                begin(9, None);
+                put_rules(rules, &mut out);
+            }
             Self::Drop(number) => {
                 begin(3, None);
                 wire::put_u64(&mut out, *number);
@@ -132,6 +139,7 @@ impl<'a> Step<'a> {
             6 => Self::Commit(from.u128_le()?, Decision::read(from)?),
             7 => Self::Abort(from.u128_le()?),
             8 => Self::Forget(from.rest(Reader::u128_le)?),
+            9 => Self::Colocate(read_rules(from)?),
             _ => return Err(from.corrupt("unknown step of a shard")),
         };
         reader.end().map(|()| step)

@@ -4,6 +4,7 @@ mod batches;
 mod blocking;
 mod charges;
 mod chunking;
+mod colocation;
 mod common;
 mod determinism;
 mod effects;

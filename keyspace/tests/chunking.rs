@@ -11,7 +11,7 @@ use quorate_keyspace::{Garbage, Keyspace, UnitKind, View};
 /// A checkpoint as the raft crate maintains it: writes chunks with a new revision, removes missing ones, and reads
 /// nothing else.
 #[derive(Default)]
-struct Checkpoint {
+pub struct Checkpoint {
     header: Vec<u8>,
     /// The revision of the last written view, and of each of its chunks.
     revision: Option<u64>,
@@ -21,7 +21,7 @@ struct Checkpoint {
 
 /// The cost of a checkpoint.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Cost {
+pub struct Cost {
     chunks: usize,
     bytes: usize,
     removed: usize,
@@ -30,7 +30,7 @@ struct Cost {
 }
 
 impl Checkpoint {
-    fn take(&mut self, view: &View) -> Cost {
+    pub fn take(&mut self, view: &View) -> Cost {
         let book: BTreeMap<u128, u64> = view.chunks().collect();
         assert!(view.chunks().map(|(id, _)| id).eq(book.keys().copied()), "ids ascend, and each comes once");
         let changes: Vec<Change> = match self.revision {
@@ -66,7 +66,7 @@ impl Checkpoint {
         cost
     }
 
-    fn load(&self) -> Result<View, quorate_keyspace::Corrupt> {
+    pub fn load(&self) -> Result<View, quorate_keyspace::Corrupt> {
         self.load_without(|_| false)
     }
 

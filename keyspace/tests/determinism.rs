@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use crate::chunking::Checkpoint;
+use crate::colocation::colocate;
 use crate::common::{Member, fingerprint, shown};
 use proptest::prelude::*;
 use quorate_keyspace::commands;
+use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::spec::{Arg, ArgKind, Command, Group, Handler, ScriptCode, flag};
-use quorate_keyspace::{LEVEL, encode_level_unit};
+use quorate_keyspace::{Keyspace, LEVEL, encode_level_unit};
 use quorate_lua::Program;
 
 /// A sequence of choices that depends on one number (SplitMix64).
@@ -283,6 +286,65 @@ proptest! {
         let (one, other) = (member.keyspace.view(), restored.keyspace.view());
         prop_assert_eq!(one.header(), other.header());
         prop_assert!(fingerprint(&one) == fingerprint(&other), "the chunks differ after {:#?}", lines);
+    }
+}
+
+/// Rules that divide the keys of [`Call::key`] in different ways.
+const RULES: [&str; 8] = ["s", "set", "list1", "*t", "h*1", "*0", "st*g", "sorted"];
+
+/// The keys of all databases, in an order that does not depend on their slots.
+fn contents(member: &Member) -> Vec<String> {
+    let describe = |db: u16, key: &[u8]| {
+        let stored = member.keyspace.stored(db, key).expect("the key is in its slot");
+        format!("{db} {} {:?} {:?}", shown(key), stored.outline(), stored.digest())
+    };
+    let keys = |db: u16| member.keyspace.stored_keys(db, 0, 1000).0.into_iter().map(move |key| describe(db, &key));
+    (0..16).flat_map(keys).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn colocation_rules_change_no_reply(
+        focus in 0..GROUPS.len(),
+        low in any::<bool>(),
+        rounds in prop::collection::vec(
+            (prop::collection::vec(0..RULES.len(), 0..4), prop::collection::vec(any::<u64>(), 0..60), any::<bool>()),
+            1..8,
+        ),
+    ) {
+        let (all, mut plain, mut checkpoint, mut lines) = (callables(), newest(), Checkpoint::default(), Vec::new());
+        if low {
+            lower_limits(&mut plain);
+        }
+        let mut ruled = plain.restored();
+        for (rules, numbers, restarts) in rounds {
+            let rules: Vec<&str> = rules.into_iter().map(|at| RULES[at]).collect();
+            lines.push(format!("{rules:?}"));
+            prop_assert_eq!(colocate(&mut ruled, &rules), plain.apply(encode_ping_unit()));
+            checkpoint.take(&ruled.keyspace.view());
+            let loaded = checkpoint.load().expect("a complete checkpoint");
+            prop_assert!(fingerprint(&loaded) == fingerprint(&ruled.keyspace), "the checkpoint differs after {:#?}", lines);
+            if restarts {
+                (ruled.keyspace, checkpoint) = (Keyspace::from_view(&loaded), Checkpoint::default());
+                checkpoint.take(&ruled.keyspace.view());
+            }
+            for number in numbers {
+                let (_, words) = call(&all, GROUPS[focus], number, &plain);
+                // Their replies follow the order of the slots.
+                if words.iter().any(|word| matches!(&word[..], b"keys" | b"scan" | b"randomkey")) {
+                    continue;
+                }
+                lines.push(line(&words));
+                plain.now_ms += number % 60;
+                ruled.now_ms = plain.now_ms;
+                prop_assert_eq!(run(&mut ruled, &words), run(&mut plain, &words), "after {:#?}", lines);
+            }
+            prop_assert_eq!(ruled.expire_due(1000), plain.expire_due(1000));
+            prop_assert_eq!(contents(&ruled), contents(&plain), "after {:#?}", lines);
+            prop_assert_eq!(ruled.keyspace.next_due_ms(), plain.keyspace.next_due_ms());
+        }
     }
 }
 

@@ -23,6 +23,7 @@ const VIEW_V2_SET: &str = include_str!("../../tests/formats/view-v2-set.hex");
 const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.hex");
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
+const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
@@ -305,6 +306,21 @@ fn users_records_and_evictions_are_written_unchanged() {
     }
     for view in [member.keyspace.view(), member.restored().keyspace.view()] {
         golden::check("users and records", USERS_V6, &[files.clone(), view_files(&view)].concat());
+    }
+}
+
+#[test]
+fn colocation_rules_are_written_unchanged() {
+    let mut member = Member::at_level(5);
+    member.run("SET bull:mail:7 job");
+    let step = quorate_keyspace::steps::Step::Colocate(vec!["bull:*:".to_owned(), "dramatiq".to_owned()]).encode();
+    member.apply(step.clone());
+    for view in [member.keyspace.view(), member.restored().keyspace.view()] {
+        golden::check(
+            "colocation",
+            COLOCATION_V7,
+            &[vec![("step".to_owned(), step.to_vec())], view_files(&view)].concat(),
+        );
     }
 }
 

@@ -8,6 +8,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use quorate_cluster::api::{TenantOptions, TenantView};
 use quorate_common::config::{parse_size, read_secret};
+use quorate_keyspace::colocation::advice::quoted;
 use serde_json::{Value, json};
 
 use super::Target;
@@ -80,6 +81,12 @@ struct Change {
     /// Add shards even if recent requests would then fail with -CROSSSLOT
     #[arg(long, requires = "shards")]
     force: bool,
+    /// Keep keys with this prefix in one slot, such as 'bull:*:'; repeat it for each rule. Replaces all rules, and needs one shard
+    #[arg(long, value_name = "RULE")]
+    colocate: Vec<String>,
+    /// Remove all colocation rules
+    #[arg(long, conflicts_with = "colocate")]
+    no_colocate: bool,
 }
 
 /// What only the operator can change.
@@ -127,6 +134,7 @@ impl Change {
         Ok(TenantOptions {
             password,
             force: self.force.then_some(true),
+            colocate: (self.no_colocate || !self.colocate.is_empty()).then(|| self.colocate.clone()),
             maxmemory_policy: self.maxmemory_policy.clone(),
             ..self.limits.options()
         })
@@ -259,4 +267,13 @@ fn tenants_table(tenants: &[TenantView]) -> String {
     };
     let rows: Vec<_> = tenants.iter().map(row).collect();
     table(&["name", "state", "leader", "port", "keys", "data", "quota", "eviction", "shards"], &rows)
+        + &rules_text(tenants)
+}
+
+fn rules_text(tenants: &[TenantView]) -> String {
+    let line = |tenant: &TenantView| {
+        let rules: Vec<String> = tenant.colocate.iter().map(|rule| quoted(rule)).collect();
+        format!("\nColocation rules of {}: {}\n", tenant.name, rules.join(" "))
+    };
+    tenants.iter().filter(|tenant| !tenant.colocate.is_empty()).map(line).collect()
 }

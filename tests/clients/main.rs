@@ -5,6 +5,7 @@
 //! request: `cargo test --test clients`.
 
 mod balancer;
+mod colocation;
 mod modes;
 mod sharded_queues;
 mod tls;

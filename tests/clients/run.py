@@ -15,6 +15,9 @@ HOST, PORT = sys.argv[1], int(sys.argv[2])
 # The program's own member stays, so no error is tolerated.
 STRICT = "--strict" in sys.argv
 
+# The set of the finished jobs.
+DONE = "done"
+
 # Producers wait while this many jobs are open.
 MAX_OPEN = 100
 
@@ -100,7 +103,7 @@ def report():
     global finished
     redis = client()
     while True:
-        count = redis.scard("done")
+        count = redis.scard(DONE)
         print("\n" * (count - finished), end="", flush=True)
         finished = count
         time.sleep(0.05)
@@ -111,7 +114,7 @@ def check(acknowledged, repair=lambda: None, may_lose=0):
     redis, lost = client(), set(acknowledged)
     assert lost, "no job was acknowledged"
     end = time.monotonic() + 45
-    while len(lost := lost - {job.decode() for job in redis.smembers("done")}) > may_lose:
+    while len(lost := lost - {job.decode() for job in redis.smembers(DONE)}) > may_lose:
         if time.monotonic() > end:
             sys.exit(f"{len(lost)} of {len(acknowledged)} jobs are lost: {sorted(lost)[:10]}")
         repair()

@@ -10,6 +10,7 @@ mod blocking;
 mod changes;
 mod check;
 mod clients;
+mod colocation;
 mod compat;
 mod cross_slot_calls;
 mod disabled_commands;

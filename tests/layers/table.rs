@@ -142,7 +142,7 @@ pub const CRATES: &[Crate] = &[
             "api placer resharder",
             "join peers",
             "cluster forming leave moved waiting",
-            "resharding shards tenants",
+            "colocation resharding shards tenants",
         ],
     },
     Crate {

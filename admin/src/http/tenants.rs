@@ -116,6 +116,7 @@ pub(super) async fn delete(
 /// In a task of its own: a change must not end half done when its client disconnects.
 async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
     app.service.cluster()?.supports_tenants()?;
+    app.service.cluster()?.supports_rules_in(&request)?;
     let service = app.service.clone();
     detached(async move { service.handle(Request::Tenant(request)).await }).await
 }

@@ -32,7 +32,7 @@ use mailbox::encode_message;
 use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
-use quorate_keyspace::{Effect, Interests, View, bucket_of, glob, slot_of};
+use quorate_keyspace::{Colocation, Effect, Interests, View, bucket_of, glob};
 use quorate_raft::{MemberId, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -207,6 +207,8 @@ struct Table {
     shares: BTreeMap<Topic, Shares>,
     /// `cluster-per-master`: whether the shares apply.
     is_per_master: bool,
+    /// Decides the bucket of an event.
+    colocation: Colocation,
     /// Number of topics of each [`Kind`].
     kinds: [usize; 3],
     unreported: Unreported,
@@ -335,7 +337,10 @@ impl Table {
             }
             if let Some(leader) = leader {
                 let key = if let Effect::Event { key, .. } = effect { Some(key) } else { None };
-                sources.resize(messages.len(), key.map(|key| Source { leader, bucket: bucket_of(slot_of(key)) }));
+                sources.resize(
+                    messages.len(),
+                    key.map(|key| Source { leader, bucket: bucket_of(self.colocation.slot_of(key)) }),
+                );
             }
         }
         #[cfg(madsim)]
@@ -714,6 +719,9 @@ impl Hub {
 
     /// Copies the group's settings into those of this process.
     pub fn adopt_settings(&self, keyspace: &View) {
+        if keyspace.colocation().version() > 0 {
+            self.change(|table| table.colocation = keyspace.colocation().clone());
+        }
         for (name, _) in self.settings.replicated() {
             if let Some(value) = keyspace.get_setting(name) {
                 self.settings.set_replicated(name, &self.settings.replicated_text(name, value));

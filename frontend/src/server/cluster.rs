@@ -14,10 +14,11 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, View, slot_of};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, View};
 use quorate_raft::GroupStatus;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::{Listed, Presence};
+use quorate_shard::tenant::Router;
 
 use crate::context::LOADING;
 use crate::dispatch::facts::{host_port, node_id, shard_id};
@@ -275,7 +276,8 @@ fn links(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
 
 fn keyslot(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     enabled(cx)?;
-    out.int(i64::from(slot_of(args.next()?)));
+    let colocation = cx.router().map(Router::colocation).unwrap_or_default();
+    out.int(i64::from(colocation.slot_of(args.next()?)));
     Ok(())
 }
 

@@ -2,9 +2,10 @@
 
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
+use quorate_keyspace::commands::lookup_full;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, flag};
-use quorate_keyspace::{LEVEL, View};
+use quorate_keyspace::{Colocation, LEVEL, View};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -191,10 +192,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Replies with `-MOVED` to each command that names a key. Returns false if none does, or during an election or
-    /// a transfer of the leadership: then the run is forwarded, and waits for the leader.
+    /// a transfer of the leadership: then the run is forwarded, and waits for the leader. So is a run with a key under a
+    /// colocation rule, because the client computes another slot for it.
     pub(super) fn redirect(&mut self, run: Admitted<'_>) -> bool {
         let group = self.route.group(&self.shared).group();
         let Some((id, leader)) = group.leader().filter(|(id, _)| *id != group.member_id()) else { return false };
+        if self
+            .route
+            .routes
+            .as_ref()
+            .is_some_and(|routes| run.iter().any(|permit| is_colocated(routes.colocation(), &permit)))
+        {
+            return false;
+        }
         let slot = |permit: Permit<'_>| {
             let args = slices(permit.request);
             let (first, _) = *spec::keys_of(permit.entry.meta, &args)?.first()?;
@@ -253,6 +263,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.out.clear();
         self.state.closing = true;
     }
+}
+
+/// Whether a colocation rule decides where a call runs.
+fn is_colocated(colocation: &Colocation, call: &Call<'_>) -> bool {
+    if colocation.rules().is_empty() {
+        return false;
+    }
+    let args = slices(call.request);
+    let keys = match lookup_full(&args) {
+        Ok((command, _)) => colocation.keys(command, &args),
+        Err(_) => spec::keys_of(call.entry.meta, &args).into_iter().flatten().map(|(at, _)| args[at]).collect(),
+    };
+    keys.iter().any(|key| colocation.matched(key).is_some())
 }
 
 /// Words that begin a line of an HTTP request. GET is a Redis command, but an HTTP request continues with a Host line.

@@ -87,6 +87,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.answer(pieces).await;
                 return 0;
             };
+            if !colocation.has_cursor(after) {
+                // This member does not know the shard's rules yet, so the shard has restarted the scan.
+                self.fail(ExecError::MOVED, 1).await;
+                return from;
+            }
             let after = colocation.position_of(after);
             keys.extend_from_slice(more);
             (found, is_first) = (found + count, false);

@@ -29,6 +29,11 @@ pub fn is_all(pattern: &[u8]) -> bool {
     pattern == b"*"
 }
 
+/// The bytes with which every text starts that matches a pattern.
+pub(crate) fn literal_prefix(pattern: &[u8]) -> &[u8] {
+    pattern.split(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\')).next().unwrap_or_default()
+}
+
 fn run(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8, steps: &mut usize) -> bool {
     let (mut at, mut seen) = (0, 0);
     // Where to continue after a mismatch: the pattern after the last star, and the next byte that the star can match.

@@ -39,8 +39,14 @@ fn keys(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
     let pattern = args.next()?;
     let all = glob::is_all(pattern);
     let meter = out.meter();
-    meter.charge_each(cx.len() as usize, cost::VISIT)?;
-    let found: Vec<&[u8]> = cx.iter().map(Keyed::key).filter(|key| all || meter.matches(pattern, key)).collect();
+    // A script may use only its own slot. The command of a client goes to every shard instead.
+    let found: Vec<&[u8]> = if let Some(slot) = cx.colocation().slot_of_pattern(pattern).filter(|_| cx.in_script()) {
+        meter.charge_each(cx.len_of_slot(slot), cost::VISIT)?;
+        cx.iter_slot(slot).map(Keyed::key).filter(|key| meter.matches(pattern, key)).collect()
+    } else {
+        meter.charge_each(cx.len() as usize, cost::VISIT)?;
+        cx.iter().map(Keyed::key).filter(|key| all || meter.matches(pattern, key)).collect()
+    };
     out.array(found.len());
     found.iter().for_each(|key| out.bulk(key));
     Ok(())

@@ -3,9 +3,10 @@
 use crate::base::args::is;
 use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
+use crate::base::glob;
 use crate::base::hasher::SLOTS;
 use crate::commands::scan::cursor;
-use crate::spec::{Command, Handler, Keywords, Sharding, keys_of};
+use crate::spec::{Command, Handler, Join, Keywords, Sharding, keys_of};
 
 /// The error of a SORT whose patterns may name keys of any slot.
 pub const SORT_SPANS_SLOTS: CmdError = CmdError::fixed(
@@ -28,7 +29,7 @@ pub enum Reach {
     Database,
     /// It changes whole databases, or definitions.
     Everything,
-    /// Any key: SORT with patterns that have no common hash tag.
+    /// Any key: SORT with patterns that have no common hash tag or colocation rule.
     Unknown,
 }
 
@@ -58,6 +59,12 @@ impl Colocation {
             (Handler::Script(_), [_, _, _, argv @ ..]) if !self.rules().is_empty() => self.keys_of_script(&named, argv),
             _ => named,
         }
+    }
+
+    /// The slot of all keys that match a pattern, if a rule gives them the same one.
+    pub(crate) fn slot_of_pattern(&self, pattern: &[u8]) -> Option<u16> {
+        let start = glob::literal_prefix(pattern);
+        self.covers(start).then(|| self.slot_of(start))
     }
 
     /// See [`Reach`]. `args` begins with the name of the command, and has a valid length.
@@ -90,6 +97,18 @@ impl Colocation {
             true => Reach::Unknown,
         }
     }
+}
+
+/// The keys that a call names, and the fixed start of each pattern by which it finds others.
+pub(crate) fn prefixes<'a>(command: &Command<Handler>, args: &'a [&'a [u8]]) -> Vec<&'a [u8]> {
+    let mut prefixes = named_keys(command, args);
+    prefixes.extend(sort_patterns(command, args).chain(keys_pattern(command, args).map(glob::literal_prefix)));
+    prefixes
+}
+
+/// The pattern of the command KEYS.
+pub(crate) fn keys_pattern<'a>(command: &Command<Handler>, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+    matches!(command.meta.sharding, Sharding::Database(Join::Union)).then(|| args[1])
 }
 
 /// The key of a command whose first argument is its only one, like most.

@@ -417,6 +417,11 @@ impl<'a> ReadCx<'a> {
         self.slots().len()
     }
 
+    /// The same for one slot.
+    pub(crate) fn len_of_slot(&self, slot: u16) -> usize {
+        self.slots().slot(slot).map_or(0, |keys| keys.len())
+    }
+
     /// Whether the database has no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -46,7 +46,7 @@ pub struct ScriptCalls {
     pub messages: Vec<(u8, String)>,
     /// The calls that were denied.
     pub denied: Vec<DeniedCall>,
-    has_undeclared_keys: bool,
+    undeclared_prefix: Option<Vec<u8>>,
     is_wanted: bool,
     is_monitored: bool,
     room: usize,
@@ -71,13 +71,21 @@ impl ScriptCalls {
         size_of::<Self>() + nodes.next_multiple_of(11) * SHOWN_HEAD + texts
     }
 
-    pub(crate) fn note_undeclared(&mut self) {
-        self.has_undeclared_keys = self.is_wanted;
+    /// Within one script, each prefix is a start of the previous one.
+    pub(crate) fn note_undeclared(&mut self, prefix: &[u8]) {
+        if self.is_wanted {
+            self.undeclared_prefix.get_or_insert_with(|| prefix.to_vec()).truncate(prefix.len());
+        }
     }
 
     /// Whether the script has used a key that it could not use in a tenant with several shards.
     pub fn has_undeclared_keys(&self) -> bool {
-        self.has_undeclared_keys
+        self.undeclared_prefix.is_some()
+    }
+
+    /// If it has: the common prefix of these keys and the declared ones.
+    pub fn undeclared_prefix(&self) -> Option<&[u8]> {
+        self.undeclared_prefix.as_deref()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

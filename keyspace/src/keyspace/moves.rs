@@ -24,6 +24,8 @@ use crate::trie::Keyed;
 
 const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on");
 const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
+const HAS_OLD_RECORDS: CmdError =
+    CmdError::fixed("ERR idempotency keys from before its last change of colocation rules have not expired yet");
 
 /// The keys and records of the buckets of a move, ready for the target.
 pub struct Parcel {
@@ -69,6 +71,9 @@ impl View {
     pub fn why_unsplittable(&self) -> Option<CmdError> {
         if self.settings.get(Setting::ChangeLog) != 0 {
             return Some(HAS_CHANGE_LOG);
+        }
+        if self.now_ms < self.colocation.old_records_until_ms() {
+            return Some(HAS_OLD_RECORDS);
         }
         (!self.may_evict()).then_some(HAS_LINK)
     }
@@ -118,7 +123,8 @@ impl Keyspace {
         let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete)?;
         let mut joined = KeyspaceState::of(home);
         for view in &views[1..] {
-            let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases());
+            let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases())
+                && (view.layout.buckets == 0 || view.colocation == home.colocation);
             if !is_alike || view.layout.buckets & joined.layout.buckets != 0 {
                 return Err(incomplete);
             }
@@ -267,6 +273,7 @@ impl KeyspaceState {
         }
         let source = self.next_outline(adoption.definitions)?;
         (self.view.settings, self.view.link) = (source.settings.clone(), source.link.clone());
+        self.view.colocation = source.colocation.clone();
         self.level = self.level.max(source.level);
         self.copy_users(&source.users)?;
         let old: Vec<Vec<u8>> = self.scripts.iter().map(|(_, item)| item.key().to_vec()).collect();

@@ -44,6 +44,10 @@ impl KeyspaceState {
                 return Ok(());
             }
             Step::Adopt(adoption) => self.adopt(adoption)?,
+            Step::Colocate(rules) => {
+                self.colocate(rules, out);
+                return Ok(());
+            }
             Step::Drop(number) => self.drop_released(number),
             Step::Lock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
             Step::Decide(id, decision, values) => {
@@ -60,6 +64,11 @@ impl KeyspaceState {
     fn lock(&mut self, id: TransactionId, lock: &Lock<'_>, keys: &[&[u8]], out: &mut ReplyBuf) -> Result<(), Corrupt> {
         if lock.level() > self.level {
             return Err(Corrupt::Bytes { what: "lock", why: "it needs a higher feature level" });
+        }
+        if lock.colocation != self.colocation.version() {
+            // Its slots may not be those of its keys.
+            Obstacle::Moved(self.layout.moves).put(out);
+            return Ok(());
         }
         let parts = lock.units()?.into_iter().map(|(_, unit)| Unit::read(unit)).collect::<Result<Vec<_>, _>>()?;
         if let Some(obstacle) = self.obstacle_to_lock(id, lock, &parts)? {

@@ -5,7 +5,6 @@
 
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
-use crate::base::hasher::slot_of;
 use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
@@ -51,10 +50,10 @@ fn memory_usage(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     Ok(())
 }
 
-fn keyslot(_: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+fn keyslot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let key = args.next()?;
     out.meter().charge(cost::key(key.len()))?;
-    out.int(slot_of(key).into());
+    out.int(cx.colocation().slot_of(key).into());
     Ok(())
 }
 

@@ -68,10 +68,11 @@ impl View {
             wire::put_u64(&mut out, self.records.len());
         }
         let has_layout = self.level >= level::SHARDS && (self.layout != Layout::default() || self.has_obstacles());
-        if self.link.is_some() || self.change_position.id != 0 || has_layout {
+        if self.link.is_some() || self.change_position.id != 0 || has_layout || self.colocation.version() > 0 {
             let ChangePosition { id, index, offset, checksum } = self.change_position;
             [id, index, offset, checksum].into_iter().for_each(|field| wire::put_u64(&mut out, field));
         }
+        self.colocation.put(&mut out);
         if has_layout {
             self.layout.put(&mut out);
             wire::put_len(&mut out, self.lock_items.len());

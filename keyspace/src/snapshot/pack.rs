@@ -1,6 +1,7 @@
 //! A small view in one piece: its header, and then the id and the bytes of each chunk.
 
 use super::Restore;
+use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
@@ -21,12 +22,13 @@ impl View {
         }
     }
 
-    /// The same with these items, each in its database.
+    /// The same with these items, each in its database. It has no colocation rules, because the receiver places each item again.
     pub(crate) fn with_only<'v>(&self, items: impl Iterator<Item = (u16, &'v Item)>) -> Self {
-        let (mut view, due) = (self.blank(), &mut Expiries::default());
+        let (mut view, due) = (Self { colocation: Colocation::NONE, ..self.blank() }, &mut Expiries::default());
         for (db, item) in items {
+            let place = view.place(item.key());
             let mut database = Database { slots: &mut view.dbs[usize::from(db)], due, former: None, frequency: None };
-            database.upsert(self.place(item.key()), self.revision, |_| Some(item.clone()));
+            database.upsert(place, self.revision, |_| Some(item.clone()));
         }
         view
     }

@@ -91,6 +91,9 @@ impl Restore {
             let (id, index, offset, checksum) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
             view.change_position = ChangePosition { id, index, offset, checksum };
         }
+        if level >= level::COLOCATION {
+            view.colocation = Colocation::read(&mut reader)?;
+        }
         let (mut link_items, mut lock_items) = (0, 0);
         if level >= level::SHARDS && reader.clone().u8().is_ok_and(|first| first >= LAYOUT) {
             (view.layout, lock_items) = (Layout::read(&mut reader)?, reader.u64()?);

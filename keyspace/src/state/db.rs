@@ -346,6 +346,12 @@ impl Slots {
         self.floor = revision;
     }
 
+    /// The same for the bucket of a slot.
+    pub(crate) fn moved_bucket(&mut self, slot: u16, revision: u64) {
+        let floors = Arc::make_mut(&mut self.root).floors.get_or_insert_with(|| Arc::new([0; WIDTH]));
+        Arc::make_mut(floors)[usize::from(slot) % SLOTS / WIDTH] = revision;
+    }
+
     /// Inserts a restored slot.
     pub(crate) fn restore_slot(&mut self, number: u16, slot: Slot) {
         self.counted(number, slot.len() as isize);

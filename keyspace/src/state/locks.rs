@@ -26,6 +26,7 @@ const HAS_LIFETIME: u8 = 1 << 2;
 const PARALLEL: u8 = 1 << 3;
 const BATCH: u8 = 1 << 4;
 const LIST_ENDS: u8 = 1 << 5;
+const HAS_COLOCATION: u8 = 1 << 6;
 
 /// The id of one attempt of a transaction: a random number.
 pub type TransactionId = u128;
@@ -49,6 +50,8 @@ pub struct Lock<'a> {
     pub is_batch: bool,
     /// If all commands move an element between lists: their number. Copies then have only so many elements of each end.
     pub list_ends: Option<u16>,
+    /// The version of the colocation rules by which the member has divided the transaction.
+    pub colocation: u64,
 }
 
 /// A unit of a lock, with its client if it names one.
@@ -77,6 +80,7 @@ impl<'a> Lock<'a> {
             (self.is_parallel, PARALLEL),
             (self.is_batch, BATCH),
             (self.list_ends.is_some(), LIST_ENDS),
+            (self.colocation > 0, HAS_COLOCATION),
         ];
         out.push(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
         wire::put_len(out, self.slots.as_ref().map_or(0, Vec::len));
@@ -84,6 +88,9 @@ impl<'a> Lock<'a> {
         wire::put_bytes(out, self.part);
         self.lifetime_ms.inspect(|lifetime_ms| wire::put_u64(out, *lifetime_ms));
         self.list_ends.inspect(|ends| wire::put_u64(out, u64::from(*ends)));
+        if self.colocation > 0 {
+            wire::put_u64(out, self.colocation);
+        }
     }
 
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, Corrupt> {
@@ -102,6 +109,7 @@ impl<'a> Lock<'a> {
             is_parallel: has(PARALLEL),
             is_batch: has(BATCH),
             list_ends: has(LIST_ENDS).then(|| reader.u16()).transpose()?,
+            colocation: if has(HAS_COLOCATION) { reader.u64()? } else { 0 },
         })
     }
 

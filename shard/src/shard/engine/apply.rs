@@ -87,6 +87,7 @@ impl Engine {
         let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
         let settings = (keyspace.is_created(), keyspace.settings().clone());
         let (moves, unlocks) = (keyspace.layout().moves, keyspace.unlocks());
+        let rules = keyspace.colocation().version();
         let had_released = keyspace.layout().released().is_some();
         let writing = work.runs_script.then(|| self.scripts.write());
         let before_unit = |unit| {
@@ -123,8 +124,9 @@ impl Engine {
         self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
-        let has_new_settings =
-            (settings.0, &settings.1, users) != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
+        let has_new_settings = rules != keyspace.colocation().version()
+            || (settings.0, &settings.1, users)
+                != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
         let (new_moves, has_unlocked) =
             (Some(keyspace.layout().moves).filter(|now| *now != moves), keyspace.unlocks() != unlocks);
         new_moves.inspect(|_| self.note_moved_at(index));

@@ -56,8 +56,8 @@ impl Engine {
     /// Counts the commands that a script has called, sends them to monitors, and logs the script's messages.
     pub(super) fn report_script(&self, script: &ScriptCalls) {
         self.metrics.count_script(script);
-        if script.has_undeclared_keys() {
-            self.metrics.cross_slot.count("a script that uses undeclared keys of other slots", self.env.wall_ms());
+        if let Some(prefix) = script.undeclared_prefix() {
+            self.metrics.cross_slot.count_script(prefix, self.env.wall_ms());
         }
         for (users, DeniedCall { user, reason, object }) in self.users.iter().cycle().zip(&script.denied) {
             // The connection is unknown here, and may be one of another member.

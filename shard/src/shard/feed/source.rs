@@ -171,7 +171,7 @@ impl Engine {
             return;
         }
         let has_moved = self.known(|view| view.layout().moves) != summary.outline.layout().moves;
-        let definitions = |view: &View| (view.settings().clone(), view.users().version);
+        let definitions = |view: &View| (view.settings().clone(), view.users().version, view.colocation().version());
         let is_older = |known: &Summary| known.outline.revision() > summary.outline.revision();
         if !self.feed.summary.read().as_ref().is_some_and(is_older) {
             let redefines = from.is_none() || self.known(definitions) != definitions(&summary.outline);

@@ -54,7 +54,7 @@ impl Request {
 
     /// Whether the same locks suit both.
     fn is_like(&self, other: &Self) -> bool {
-        let kind = |plan: &Plan| (plan.reads_remotely, plan.list_ends.is_some());
+        let kind = |plan: &Plan| (plan.reads_remotely, plan.list_ends.is_some(), plan.parts[0].colocation);
         kind(&self.plan) == kind(&other.plan)
     }
 }
@@ -289,6 +289,7 @@ fn merge(requests: &[Request]) -> Vec<Part> {
             shard: own[0].1.shard.clone(),
             unit,
             slots: Some(slots),
+            colocation: own[0].1.colocation,
             buckets: parts().fold(0, |all, part| all | part.buckets),
             keys: parts().filter(|_| reads_remotely).flat_map(|part| part.keys.iter().cloned()).collect(),
         }

@@ -192,6 +192,7 @@ impl<'a> Transaction<'a> {
             is_parallel,
             is_batch: self.is_batch,
             list_ends: self.list_ends,
+            colocation: part.colocation,
         };
         let wanted = part.keys.iter().filter(|_| gathers && part.id() != coordinator);
         let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();

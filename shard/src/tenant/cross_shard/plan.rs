@@ -35,6 +35,8 @@ pub(super) struct Part {
     pub(super) unit: Bytes,
     /// The slots to lock; `None` for the whole shard.
     pub(super) slots: Option<Vec<u16>>,
+    /// The version of the colocation rules that has decided its keys and slots.
+    pub(super) colocation: u64,
     /// The buckets that the shard must own.
     pub(super) buckets: Buckets,
     /// The keys that the request names or watches in this shard, each with its database.
@@ -83,6 +85,7 @@ pub(super) fn everywhere(routes: &Routes, unit: &Bytes) -> Vec<Part> {
         shard: shard.clone(),
         unit: unit.clone(),
         slots: None,
+        colocation: routes.colocation().version(),
         buckets: 0,
         keys: Vec::new(),
     };
@@ -232,6 +235,7 @@ impl Plan {
                 shard: shard.clone(),
                 unit,
                 slots,
+                colocation: routes.colocation().version(),
                 buckets,
                 keys: draft.keys,
             }));

@@ -1,0 +1,111 @@
+//! Sets the colocation rules of a tenant, and derives the rules that its recent scripts need.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_common::metrics::cross_slot::SCRIPT_WITH_PREFIX;
+use quorate_keyspace::colocation::advice;
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::steps::{Step, StepReply};
+use quorate_keyspace::{Colocation, level};
+use quorate_shard::shard::executor::ExecError;
+use tokio::time::timeout;
+
+use crate::api::{ApiError, TenantOptions, TenantRequest};
+use crate::cluster::Cluster;
+
+/// How long the leader waits for a tenant's group to start, and to reach the feature level of the cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(12);
+
+impl Cluster {
+    /// Like [`Cluster::supports_tenants`], for a request that has colocation rules.
+    pub fn supports_rules_in(&self, request: &TenantRequest) -> Result<(), ApiError> {
+        let (TenantRequest::Create { options, .. } | TenantRequest::Set { options, .. }) = request else {
+            return Ok(());
+        };
+        if options.colocate.is_none() || self.meta()?.engine().level() >= level::COLOCATION {
+            return Ok(());
+        }
+        let message =
+            format!("colocation rules need version {} on all members", level::required_version(level::COLOCATION));
+        Err(ApiError::new(
+            409,
+            "too_old",
+            message,
+            "nothing was changed: upgrade all members, and check that all of them run",
+        ))
+    }
+
+    /// Replaces the rules of a tenant, if the options have any. Returns when this member knows them.
+    pub(crate) async fn colocate(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
+        let Some(rules) = &options.colocate else { return Ok(()) };
+        let (member, meta) = (&self.member, self.meta()?);
+        let not_changed = |status, code, why: &str, hint: &str| {
+            let message = format!("cannot change the colocation rules of {name}: {why}");
+            ApiError::new(status, code, message, format!("nothing was changed: {hint}"))
+        };
+        let started = async {
+            member.tenants.until_followed(meta.group().catalog().version, "").await;
+            let primary = member.tenants.get(name)?.router()?.primary().clone();
+            primary.engine().progress().until(|| primary.engine().level() >= level::COLOCATION).await;
+            Some(primary)
+        };
+        let primary = timeout(START_TIMEOUT, started).await.ok().flatten();
+        let primary = primary.ok_or_else(|| not_changed(503, "loading", "its group has not started", "try again"))?;
+        let reply = match primary.step(&Step::Colocate(rules.clone())).await {
+            Ok(reply) => reply,
+            Err(ExecError::NotDone(why)) => return Err(not_changed(503, "refused", &why.to_string(), "try again")),
+            Err(ExecError::Unknown(_)) => {
+                let message = format!("the colocation rules of {name} may or may not have changed");
+                return Err(ApiError::new(504, "unknown_outcome", message, "repeat the request"));
+            }
+        };
+        if let StepReply::Refused(reply) = reply
+            && let Some(error) = CmdError::of_reply(&reply)
+        {
+            let hint = if error == Colocation::HAS_SHARDS {
+                format!("merge the shards first, with 'quorate tenant set {name} --shards 1'")
+            } else {
+                "try again when the copy is complete".to_owned()
+            };
+            return Err(not_changed(409, "refused", error.reason(), &hint));
+        }
+        primary.until_applied(primary.acknowledged()).await;
+        Ok(())
+    }
+}
+
+/// Checks that the `recent` kinds of requests would work with these rules and this number of shards.
+pub(crate) fn check_recent(
+    name: &str,
+    rules: &[String],
+    shards: usize,
+    recent: &BTreeMap<String, u64>,
+) -> Result<(), ApiError> {
+    let colocation = Colocation::NONE.changed_to(rules.to_vec(), 0);
+    let (mut listed, mut needed) = (Vec::new(), Vec::new());
+    for (kind, count) in recent {
+        match kind.strip_prefix(SCRIPT_WITH_PREFIX) {
+            Some(prefix) if colocation.covers(prefix.as_bytes()) => {}
+            Some(prefix) => {
+                listed.push(format!("{SCRIPT_WITH_PREFIX}{prefix:?} ({count} times)"));
+                needed.extend(advice::rule_for(prefix.as_bytes()));
+            }
+            None => listed.push(format!("{kind} ({count} times)")),
+        }
+    }
+    if listed.is_empty() {
+        return Ok(());
+    }
+    let command = advice::command(name, &needed, rules, &shards.to_string());
+    let hint = match needed.len() {
+        0 => "give their keys one hash tag, or pass --force".to_owned(),
+        all if all == listed.len() => format!("to keep the keys of each script in one slot, run: {command}"),
+        _ => format!("give their keys one hash tag, or pass --force. For the scripts with a prefix, run: {command}"),
+    };
+    let message = format!(
+        "with several shards, these recent requests to {name} would fail with -CROSSSLOT: {}",
+        listed.join("; ")
+    );
+    Err(ApiError::new(409, "cross_slot", message, format!("nothing was changed: {hint}")))
+}

@@ -1,0 +1,59 @@
+//! Changes a tenant's colocation rules, and moves its keys to their new slots.
+//!
+//! Invariant: the rules change only while the primary shard has all buckets, and no lock or hidden database depends on a slot.
+//! Other shards get the rules with their first buckets.
+//!
+//! Keys keep their revisions, so WATCH notices nothing. Waiting calls are indexed by key, and stay as they are. An idempotency
+//! record does not know its key, so it keeps its slot, and the next split waits until it has expired.
+
+use crate::base::buckets::Obstacle;
+use crate::base::colocation::Colocation;
+use crate::base::error::CmdError;
+use crate::base::reply::ReplyBuf;
+use crate::item::Item;
+use crate::state::db::{Database, Place};
+use crate::state::keyspace_state::KeyspaceState;
+use crate::trie::Keyed;
+
+const IS_LOADING: CmdError = CmdError::fixed("ERR it imports data or copies its source");
+
+impl KeyspaceState {
+    pub(super) fn colocate(&mut self, rules: Vec<String>, out: &mut ReplyBuf) {
+        if rules == self.colocation.rules() {
+            out.ok();
+        } else if self.layout.is_sharded() || self.layout.outgoing.is_some() || !self.layout.is_home {
+            out.fail(&Colocation::HAS_SHARDS);
+        } else if self.link().is_some_and(|link| link.is_loading) {
+            out.fail(&IS_LOADING);
+        } else if !self.locks.is_empty() {
+            Obstacle::Locked.put(out);
+        } else {
+            let last_expiry = self.records.iter().filter_map(Item::expire_at).max();
+            self.view.colocation = self.colocation.changed_to(rules, last_expiry.unwrap_or(0));
+            self.revision += 1;
+            (0..self.dbs.len()).for_each(|db| self.move_keys(db));
+            out.ok();
+        }
+    }
+
+    fn move_keys(&mut self, db: usize) {
+        let (before, revision, colocation) = (self.dbs[db].clone(), self.revision, self.colocation.clone());
+        // Without a frequency, the move does not count as a use of the keys.
+        let mut database =
+            Database { slots: &mut self.view.dbs[db], due: &mut self.due[db], former: None, frequency: None };
+        for (slot, keys) in before.filled() {
+            for (hash, item) in keys.iter() {
+                let new = Place { key: item.key(), slot: colocation.slot_of(item.key()), hash };
+                if new.slot == slot {
+                    continue;
+                }
+                database.remove(Place { slot, ..new }, revision);
+                database.upsert(new, revision, |_| Some(item.clone()));
+                if item.split().is_some() {
+                    // The chunks of its value have new ids, but old revisions.
+                    database.slots.moved_bucket(new.slot, revision);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Colocation rules: the command line, the check before a split, Cluster clients, and files.
+
+use std::collections::BTreeSet;
+
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
+use serde_json::{Value as Json, json};
+
+use crate::shards::reshard;
+use crate::tenants::{create, has, log_in, log_in_with, run, shown, try_run};
+use crate::{BINARY, fails, ok};
+
+const QUEUES: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+
+/// Adds a job like BullMQ: the script builds the name of its key. Returns the reply.
+fn add_job(conn: &mut Conn, queue: &str) -> Value {
+    let script = "local id = redis.call('incr', KEYS[1]) redis.call('set', ARGV[1] .. id, 'job') return id";
+    conn.call(&["EVAL", script, "1", &format!("bull:{queue}:id"), &format!("bull:{queue}:")]).unwrap()
+}
+
+#[track_caller]
+fn add_jobs(conn: &mut Conn, id: i64) {
+    for queue in QUEUES {
+        assert_eq!(add_job(conn, queue).as_int(), Some(id), "{queue}");
+        has(conn, &format!("bull:{queue}:1"), "job");
+    }
+}
+
+fn rules_of(member: &Member, name: &str) -> Json {
+    let all = member.ask("/v1/tenants").unwrap().json();
+    all["tenants"].as_array().unwrap().iter().find(|tenant| tenant["name"] == name).unwrap()["colocate"].clone()
+}
+
+fn wait_for_level(member: &Member) {
+    wait_until("the cluster supports rules", || try_run(member, "tenant set default --no-colocate").ok());
+}
+
+fn scan(conn: &mut Conn) -> BTreeSet<String> {
+    let (mut cursor, mut keys) = ("0".to_owned(), BTreeSet::new());
+    loop {
+        let reply = conn.cmd(&format!("SCAN {cursor} COUNT 2")).unwrap().items();
+        keys.extend(reply[1].items().iter().map(|key| key.as_text().unwrap()));
+        cursor = reply[0].as_text().unwrap();
+        if cursor == "0" {
+            return keys;
+        }
+    }
+}
+
+#[test]
+fn the_check_before_a_split_prints_the_command_that_scripts_need() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
+    wait_for_level(member);
+    add_jobs(&mut conn, 1);
+    let without_keys = "EVAL \"return redis.call('incr', ARGV[1] .. '$inflight')\" 0 asgispecific.7!";
+    assert_eq!(conn.cmd(without_keys).unwrap().as_int(), Some(1));
+
+    let refusal = try_run(member, "tenant set default --colocate other --shards 4").unwrap_err();
+    assert_eq!(rules_of(member, "default"), json!([]), "{refusal}");
+    let command = refusal.split("run: quorate ").nth(1).unwrap().lines().next().unwrap();
+    assert_eq!(
+        command,
+        "tenant set default --colocate 'asgispecific' --colocate 'bull:*:' --colocate 'other' --shards 4"
+    );
+    assert!(run(member, &command.replace('\'', "")).contains("rules of default: 'asgispecific' 'bull:*:' 'other'"));
+    add_jobs(&mut conn, 2);
+    assert_eq!(conn.cmd(without_keys).unwrap().as_int(), Some(2));
+    assert_eq!(scan(&mut conn).len(), 3 * QUEUES.len() + 1);
+    ok(&mut conn, "MULTI");
+    for line in ["RENAME bull:a:2 bull:b:moved", "RENAME bull:c:2 bull:d:moved", "RENAME bull:e:2 bull:f:moved"] {
+        conn.cmd(line).unwrap();
+    }
+    assert_eq!(shown(&mut conn, "EXEC"), "*3\r\n+OK\r\n+OK\r\n+OK\r\n");
+    has(&mut conn, "bull:f:moved", "job");
+
+    assert!(try_run(member, "tenant set default --no-colocate").unwrap_err().contains("merge the shards first"));
+    assert!(try_run(member, "tenant set default --colocate bull*").unwrap_err().contains("needs no * at its end"));
+    ok(&mut conn, "SAVE");
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    cluster.members[0].wait_ready();
+    let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
+    wait_until("the shards are loaded", || conn.cmd("DBSIZE").unwrap().as_int());
+    add_jobs(&mut conn, 3);
+
+    reshard(member, "default 1");
+    run(member, "tenant set default --no-colocate --shards 2 --force");
+    has(&mut conn, "bull:a:3", "job");
+    let error = add_job(&mut conn, "a");
+    assert!(error.error().unwrap().contains("tenant set TENANT --colocate 'bull:*:' --shards N"), "{error:?}");
+}
+
+#[test]
+fn backups_keep_the_rules_and_imports_follow_them() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let (member, root) = (&cluster.members[0], cluster.root().display().to_string());
+    wait_for_level(member);
+    add_jobs(&mut member.conn(), 1);
+    run(member, &format!("export {root}/plain.rdb"));
+    create(member, "shop --colocate bull:*: --shards 3");
+    run(member, &format!("import {root}/plain.rdb --tenant shop"));
+    add_jobs(&mut log_in(member, "shop"), 2);
+    run(member, &format!("backup {root}/shop.backup --tenant shop"));
+    run(member, &format!("tenant restore copy {root}/shop.backup --shards 2"));
+    assert_eq!(rules_of(member, "copy"), json!(["bull:*:"]));
+    add_jobs(&mut log_in_with(member, "copy", "shop"), 3);
+}
+
+/// One of the four members has no replica of the tenant's primary shard.
+#[test]
+fn every_member_forwards_the_keys_under_a_rule_for_cluster_clients() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4).args("--follower-mode redirect"));
+    wait_for_level(&cluster.members[0]);
+    create(&cluster.members[0], "shop --colocate bull:*: --shards 2");
+    let mut conns: Vec<Conn> = cluster.members.iter().map(|member| log_in(member, "shop")).collect();
+    for (id, conn) in (1..).zip(&mut conns) {
+        add_jobs(conn, id);
+        assert_eq!(shown(conn, "CLUSTER KEYSLOT bull:a:7"), shown(conn, "CLUSTER KEYSLOT bull:a:"));
+        fails(conn, "SORT bull:a:ids BY bull:*", "CROSSSLOT");
+        assert_eq!(shown(conn, "SORT bull:a:ids BY bull:a:*"), "*0\r\n");
+    }
+    assert!(conns.iter_mut().any(|conn| shown(conn, "GET other").starts_with("-MOVED")));
+}
