@@ -1,4 +1,7 @@
-"""Checks with redis-py's Cluster client what all masters return together. Arguments: a Cluster port, then a command that moves leaders."""
+"""Checks with redis-py's Cluster client what all masters return together.
+
+Arguments: a Cluster port, then a command that moves leaders.
+"""
 
 import subprocess
 import sys

@@ -487,6 +487,10 @@ impl Hub {
     /// CLIENT TRACKING ON. Call [`Hub::untrack`] when the client disconnects.
     pub fn track(&self, client: u64, mailbox: &Arc<Mailbox>, options: Arc<Tracking>) {
         mailbox.open();
+        if !self.has_caches() {
+            // Shards report no flush while nobody tracks, so one may have remained incomplete.
+            self.end_flush();
+        }
         self.with_caches(|caches, _| {
             if caches.is_empty() {
                 *self.tracking_began.lock() = Instant::now();

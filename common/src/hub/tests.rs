@@ -38,6 +38,11 @@ fn a_flush_invalidates_after_its_last_shard() {
     assert_eq!([(); 4].map(|()| flush()), [(0, false), (0, false), (1, true), (1, false)]);
     hub.end_flush();
     assert_eq!(mailbox.size().0, 2);
+
+    flush();
+    assert!(hub.untrack(1));
+    hub.track(2, &mailbox, Arc::default());
+    assert!(hub.until_flushed().now_or_never().is_some() && mailbox.size().0 == 2);
 }
 
 fn channel(name: &'static str) -> Topic {
