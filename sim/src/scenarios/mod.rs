@@ -161,6 +161,11 @@ pub const ALL: &[Scenario] = &[
         plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
         plan.use_no_extras();
     }),
+    scenario!(shards::a_bank_keeps_its_total_while_its_colocation_rules_change, |plan| {
+        with_random_faults(plan);
+        plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
+        plan.use_no_extras();
+    }),
     scenario!(shards::blackouts_leave_no_lock_and_no_half_transaction, |plan| plan.latency_ms = (1, 8)),
     scenario!(shards::a_transaction_on_all_shards_misses_no_moving_bucket),
     scenario!(shards::transactions_on_one_hot_key_take_turns, |plan| {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
 use madsim::net::NetSim;
-use quorate::cluster::api::{Request, ShardRequest};
+use quorate::cluster::api::{Request, ShardRequest, TenantOptions, TenantRequest};
 use quorate::resp::Reply;
 use quorate_keyspace::slot_of;
 use tokio::task::JoinHandle;
@@ -83,6 +83,41 @@ pub async fn a_bank_keeps_its_total_while_shards_come_and_go(s: Stage) -> Scenar
         bank.inspect(&s).await?;
     }
     Ok(())
+}
+
+/// The same while the bank merges its shards, changes its rules, and splits again. The rules move the tokens and the counter.
+pub async fn a_bank_keeps_its_total_while_its_colocation_rules_change(s: Stage) -> ScenarioResult {
+    let mut bank = Bank::open(&s, 1).await?;
+    let stage = s.clone();
+    let changes = tokio::spawn(async move {
+        let mut client = stage.caller();
+        while !stage.run.is_healed() && client.goes_on(3000).await {
+            let (number, rule) = (*client.chance.pick(&stage.numbers()), *client.chance.pick(&["t", "tr", "*-"]));
+            if stage.admin(number, split_with_rule(rule)).await.is_ok() {
+                stage.run.cover("changes of colocation rules");
+            } else {
+                let _ = stage.admin(number, with_shards(BANK, 1)).await;
+            }
+        }
+    });
+    s.random_faults().await;
+    changes.await.map_err(|error| error.to_string())?;
+    for rule in ["tran", "token"] {
+        reshard(&s, BANK, 1).await?;
+        let deadline = s.deadline();
+        while let Err(error) = s.admin(s.leader().await?, split_with_rule(rule)).await {
+            expect(s.run.trace.now() < deadline, format!("the rules do not change: {error}"))?;
+            s.wait(200).await;
+        }
+        reshard(&s, BANK, 3).await?;
+    }
+    bank.stop_clients().await?;
+    bank.inspect(&s).await
+}
+
+fn split_with_rule(rule: &str) -> Request {
+    let options = TenantOptions { colocate: Some(vec![rule.to_owned()]), shards: Some(3), ..TenantOptions::default() };
+    Request::Tenant(TenantRequest::Set { name: BANK.to_owned(), options })
 }
 
 /// All members lose their power, each time at another step of a transaction. Chance alone seldom hits the moment at which a
