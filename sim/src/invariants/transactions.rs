@@ -4,7 +4,8 @@
 //! The value of an append-only key shows the order of its writes, so no search is needed. The oracle builds a graph
 //! with an edge for each order that is known: write before write, write before the read that shows it, read before the
 //! write that it does not show, reply before a later call. A cycle means that no order explains the history. A
-//! transaction after WATCH has also read what it watched.
+//! transaction after WATCH has also read what it watched. The operations of a pipeline must also take effect in the order in
+//! which they were sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,8 +23,15 @@ pub struct Anomaly {
     pub ops: Vec<usize>,
 }
 
-pub fn check(ops: &[Op], trace: &Trace) {
-    if let Err(anomaly) = judge(ops) {
+/// The operations of a pipeline that keep their order: the values of `pipeline-order`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PipelineOrder {
+    Strict,
+    Key,
+}
+
+pub fn check(ops: &[Op], order: PipelineOrder, trace: &Trace) {
+    if let Err(anomaly) = judge_under(order, ops) {
         let mut text = anomaly.text;
         for at in anomaly.ops.iter().take(12) {
             text.push_str(&format!("\n    client {:<2} {}", ops[*at].client, ops[*at]));
@@ -166,6 +174,23 @@ fn arrows(ops: &[Op], reads: &[(Key, &str, usize)], versions: &BTreeMap<Key, Ver
     arrows
 }
 
+/// Adds the order within pipelines, whose operations have the same client and call time, and follow each other in the history. One
+/// with an unknown outcome may take effect after later ones.
+fn add_pipelines(ops: &[Op], order: PipelineOrder, arrows: &mut Arrows) {
+    let mut last_done = BTreeMap::new();
+    for (at, op) in ops.iter().enumerate() {
+        for cmd in &op.cmds {
+            let sequence = (op.client, op.call, (order == PipelineOrder::Key).then_some((op.object, cmd.key)));
+            if let Some(before) = last_done.get(&sequence) {
+                arrows.add(*before, at);
+            }
+            if matches!(op.outcome, Outcome::Done(_)) {
+                last_done.insert(sequence, at);
+            }
+        }
+    }
+}
+
 /// The nodes of a cycle in order; empty if there is none.
 fn circle(arrows: &Arrows) -> Vec<usize> {
     let mut before = vec![0usize; arrows.0.len()];
@@ -200,8 +225,8 @@ fn circle(arrows: &Arrows) -> Vec<usize> {
     }
 }
 
-/// Whether one order of all transactions explains all reads and respects real time.
-pub fn judge(ops: &[Op]) -> Result<(), Anomaly> {
+/// Whether one order of all transactions explains all reads, and respects real time and the order of pipelines.
+pub fn judge_under(order: PipelineOrder, ops: &[Op]) -> Result<(), Anomaly> {
     let keys = appended(ops);
     let touches = |op: &Op| op.cmds.iter().any(|cmd| keys.contains(&(op.object, cmd.key)));
     // Indexes of the relevant operations in the given history.
@@ -212,8 +237,9 @@ pub fn judge(ops: &[Op]) -> Result<(), Anomaly> {
     let back = |anomaly: Anomaly| Anomaly { ops: anomaly.ops.iter().map(|at| places[*at]).collect(), ..anomaly };
     let reads = reads(&mine, &keys);
     let versions = versions(&mine, &keys, &reads).map_err(back)?;
-    let found: Vec<usize> =
-        circle(&arrows(&mine, &reads, &versions)).into_iter().filter(|at| *at < mine.len()).collect();
+    let mut arrows = arrows(&mine, &reads, &versions);
+    add_pipelines(&mine, order, &mut arrows);
+    let found: Vec<usize> = circle(&arrows).into_iter().filter(|at| *at < mine.len()).collect();
     if found.is_empty() {
         return Ok(());
     }

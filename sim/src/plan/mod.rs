@@ -139,6 +139,8 @@ pub struct Plan {
     pub has_tenant: bool,
     /// An operator keeps changing the number of that tenant's shards.
     pub has_shards: bool,
+    /// That tenant has `pipeline-order key`.
+    pub has_key_order: bool,
     /// The eviction policy. With one, a further client fills the memory.
     pub eviction: Option<&'static str>,
     /// Whether clients also send operations as scripts.
@@ -237,6 +239,7 @@ impl Plan {
         (self.workers, self.caches, self.messengers, self.scripts) = (0, 0, 0, false);
         (self.retriers, self.admins, self.eviction) = (0, 0, None);
         (self.has_tenant, self.has_shards, self.tuning.load_ms) = (false, false, 0);
+        self.has_key_order = false;
         self.faults.retain(|fault| *fault != Fault::Drain);
     }
 
@@ -353,6 +356,7 @@ impl Plan {
             admins: *more.pick(&[0, 0, 0, 2]),
             has_tenant: false,
             has_shards: false,
+            has_key_order: false,
             eviction: None,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
@@ -383,6 +387,7 @@ impl Plan {
             let drains = plan.faults.len().div_ceil(4);
             plan.faults.extend([Fault::Drain].repeat(drains));
             plan.has_shards = Chance::new(seed.rotate_left(28)).one_in(2);
+            plan.has_key_order = plan.has_shards && Chance::new(seed.rotate_left(20)).one_in(3);
         }
         // Without faults no write may time out, so the log must take more than a few in each round trip.
         if plan.faults.is_empty() {

@@ -29,6 +29,7 @@ pub const REPEATED: &str = "writes repeated after their reply";
 pub const DENIED: &str = "commands after a revocation";
 pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const MOVES: &str = "moves of buckets";
+pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -43,6 +44,7 @@ const CHIEF: &[(u64, &str)] = &[
     (40, HEARD),
     (40, TENANT_LEADERS),
     (80, MOVES),
+    (80, LONG_PIPELINES),
     (30, REPEATED),
     (50, DENIED),
     (200, FULL),

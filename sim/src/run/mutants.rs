@@ -631,6 +631,20 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::CommitWithoutAllBuckets), "a transaction overlooks moving buckets", |plan| {
         play(plan, "a_transaction_on_all_shards_misses_no_moving_bucket");
     }),
+    scripted(Mutant::Inside(Inside::CoordinatorLockedInParallel), "the coordinator is not locked first", |plan| {
+        play(plan, "a_transaction_waits_out_the_lifetime_of_a_lock");
+    }),
+    scripted(Mutant::InKeyspace(InKeyspace::FirstAdmissionForAll), "a batch runs as its first user", |plan| {
+        play(plan, "requests_that_share_a_transaction_keep_their_users");
+    }),
+    MutantSpec {
+        mutant: Mutant::InKeyspace(InKeyspace::StrictRunsInParallel),
+        words: "the writes of a strict pipeline run in parallel",
+        within: 5,
+        oracles: &[transactions::NAME],
+        faults: &[],
+        needs: with_shards,
+    },
     scripted(Mutant::Inside(Inside::GapMeansNotRun), "after a gap in its feed, a member repeats its writes", |plan| {
         play(plan, "a_write_is_not_repeated_after_a_gap_in_the_feed");
     }),

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_raft::{Group, GroupStatus, Role};
 use tokio::time::sleep;
 
+use crate::invariants::transactions::PipelineOrder;
 use crate::invariants::{
     cached_values, calm, definite_errors, durability, expiry, linearizability, memory, queues, read_freshness,
     transactions,
@@ -100,7 +101,8 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     cached_values::check(&run.looks.lock(), caches::limit(&run.plan).as_nanos() as u64, &run.trace);
     let served = queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), calm_since, &run.trace);
     (0..served).for_each(|_| run.cover(coverage::SERVED));
-    transactions::check(&ops, &run.trace);
+    let order = if run.plan.has_key_order { PipelineOrder::Key } else { PipelineOrder::Strict };
+    transactions::check(&ops, order, &run.trace);
     let not_judged = linearizability::check(&ops, &run.trace);
     for group in [&run.oracles.main, &run.oracles.tenant] {
         group.members.lock().check(&group.elections.leader_ids(), &run.trace);

@@ -13,6 +13,7 @@ mod crashes;
 mod disks;
 mod leaders;
 mod links;
+mod locks;
 mod members;
 mod panics;
 mod partitions;
@@ -28,7 +29,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_keyspace::LEVEL;
+use quorate_keyspace::{LEVEL, level};
 
 use crate::plan::{Fault, LONG_STEP_US, Plan, ScenarioName};
 use crate::world::run::Run;
@@ -183,6 +184,21 @@ pub const ALL: &[Scenario] = &[
         (plan.has_tenant, plan.latency_ms, plan.tuning.sync_us) = (true, (0, 0), 100);
         (plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (500, 2000);
     }),
+    scenario!(locks::pipelines_keep_their_order_through_moves_and_failovers, with_pipelines),
+    scenario!(locks::pipelines_keep_the_order_of_each_key_through_moves_and_failovers, |plan| {
+        with_pipelines(plan);
+        plan.has_key_order = true;
+    }),
+    scenario!(locks::transactions_on_many_shards_commit_with_slow_disks, |plan| {
+        (plan.tuning.heartbeat_ms, plan.tuning.election_ms, plan.tuning.write_timeout_ms) = (200, 1000, 5000);
+    }),
+    scenario!(locks::a_transaction_waits_out_the_lifetime_of_a_lock, |plan| {
+        (plan.has_tenant, plan.tuning.write_timeout_ms) = (true, 5000);
+    }),
+    scenario!(locks::requests_that_share_a_transaction_keep_their_users, |plan| plan.has_tenant = true),
+    scenario!(upgrades::shards_use_new_locks_only_after_the_last_upgrade, |plan| {
+        (plan.has_tenant, plan.has_shards, plan.clients, plan.tuning.known_level) = (true, true, 4, level::SHARDS);
+    }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
@@ -230,11 +246,20 @@ fn with_snapshots(plan: &mut Plan) {
 
 /// The plan of the seed, with few clients, a short log, and always the most common faults.
 fn with_random_faults(plan: &mut Plan) {
-    *plan = Plan { has_tenant: false, has_shards: false, ..Plan::of(plan.seed) };
+    *plan = Plan { has_tenant: false, has_shards: false, has_key_order: false, ..Plan::of(plan.seed) };
     (plan.machines, plan.clients, plan.padding) = (plan.machines.max(3), 2, 0);
     (plan.tuning.known_level, plan.tuning.forms) = (LEVEL, false);
     plan.use_small_log();
     plan.faults.extend([Fault::Kill, Fault::PowerCut, Fault::Partition, Fault::Pause]);
+}
+
+/// Random faults, and clients on a tenant whose shards come and go.
+fn with_pipelines(plan: &mut Plan) {
+    with_random_faults(plan);
+    plan.use_no_extras();
+    plan.use_tenant();
+    (plan.has_shards, plan.clients, plan.preload) = (true, 6, 0);
+    (plan.tuning.follower_mode, plan.tuning.step_us) = ("proxy", 0);
 }
 
 impl Scenario {

@@ -207,7 +207,8 @@ async fn take_turns(s: Stage, transactions: i64) -> ScenarioResult {
             expect(reply.error().is_none(), format!("a read has returned {reply:?}"))?;
             counts.extend(number_in(&reply));
         }
-        let overtaken = counts.windows(2).any(|pair| pair[1] > pair[0] + 3);
+        // The clients of one machine may share a transaction.
+        let overtaken = counts.windows(2).any(|pair| pair[1] > pair[0] + 3 * (CLIENTS / s.numbers().len()) as u64);
         expect(!overtaken, format!("transactions starve reads on machine {machine}: {counts:?}"))?;
     }
     let mut shares = Vec::new();
@@ -319,7 +320,7 @@ async fn insist(s: &Stage, client: &mut Caller, command: &str) -> Result<Reply, 
 }
 
 /// Returns when a tenant has this many shards.
-async fn reshard(s: &Stage, tenant: &str, shards: usize) -> ScenarioResult {
+pub(super) async fn reshard(s: &Stage, tenant: &str, shards: usize) -> ScenarioResult {
     let (deadline, mut is_set) = (s.deadline() + Duration::from_secs(120), false);
     loop {
         let request = if is_set { Request::Shards(ShardRequest::List) } else { with_shards(tenant, shards) };

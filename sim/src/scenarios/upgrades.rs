@@ -6,6 +6,9 @@ use quorate::resp::Reply;
 use quorate_keyspace::{LEVEL, Level};
 
 use super::script::{NOTES, ScenarioResult, Stage, expect, say};
+use super::shards::reshard;
+use crate::plan::TENANT;
+use crate::record::coverage;
 
 /// Members are upgraded one by one while clients write. New features become available after the last upgrade, and then
 /// no older version may return.
@@ -45,6 +48,36 @@ pub async fn an_upgrade_member_by_member_uses_new_features_at_its_end(s: Stage) 
     restart_with(&s, 3, LEVEL).await?;
     s.serves(3).await?;
     s.client(3).must_find(NOTES, &kept).await
+}
+
+/// Clients send pipelines and transactions across shards throughout. A shard below level 5 stops at a lock that needs that level.
+pub async fn shards_use_new_locks_only_after_the_last_upgrade(s: Stage) -> ScenarioResult {
+    reshard(&s, TENANT, 4).await?;
+    for number in s.numbers() {
+        pipelines_go_on(&s).await?;
+        expect(!sets_order(&s).await?, "pipeline-order was set before every member was upgraded")?;
+        restart_with(&s, number, LEVEL).await?;
+        s.serves(number).await?;
+    }
+    let deadline = s.deadline();
+    while !sets_order(&s).await? {
+        expect(s.run.trace.now() < deadline, "the level of the shards does not rise")?;
+        s.wait(100).await;
+    }
+    pipelines_go_on(&s).await
+}
+
+async fn sets_order(s: &Stage) -> Result<bool, String> {
+    let reply = say(&mut s.connection(1).await?, &["CONFIG", "SET", "pipeline-order", "strict"]).await?;
+    Ok(reply.error().is_none())
+}
+
+async fn pipelines_go_on(s: &Stage) -> ScenarioResult {
+    let pipelines = || s.run.seen.lock().counts().get(coverage::LONG_PIPELINES).copied().unwrap_or(0);
+    let before = pipelines();
+    s.until("clients send pipelines", || pipelines() > before + 20).await?;
+    let failure = s.run.machines().iter().find_map(|machine| machine.failure());
+    expect(failure.is_none(), format!("a member has stopped: {failure:?}"))
 }
 
 /// Restarts a machine with a program that supports feature levels up to this one.

@@ -183,6 +183,7 @@ impl Client {
             let only_reads = may != Allowed::All;
             match self.chance.below(10) {
                 _ if may == Allowed::Nothing => {}
+                0 if !only_reads && self.run.plan.has_shards => self.long_pipeline().await,
                 0 | 1 if !only_reads => self.pipeline().await,
                 2 if !only_reads => self.watched().await,
                 3 => {
@@ -494,14 +495,29 @@ impl Client {
         for _ in 0..count {
             let draft = operations::draw(&mut self.chance, &mut self.written, self.number, &self.run.plan);
             let script = self.script(&draft);
-            ops.push((self.begin(draft, script), self.chance.next()));
+            ops.push((self.begin(draft, script), Some(self.chance.next())));
         }
+        self.send_pipeline(ops).await;
+    }
+
+    /// Sends a pipeline without ECHO, so that its commands can run together although their shards differ.
+    async fn long_pipeline(&mut self) {
+        let drafts = operations::draw_pipeline(&mut self.chance, &mut self.written, self.number);
+        let ops = drafts.into_iter().map(|draft| (self.begin(draft, None), None)).collect();
+        self.send_pipeline(ops).await;
+        if self.connection.is_some() {
+            self.run.cover(coverage::LONG_PIPELINES);
+        }
+    }
+
+    /// Sends operations at once, each with the number for the ECHO after it, if any.
+    async fn send_pipeline(&mut self, ops: Vec<(Op, Option<u64>)>) {
         let timeout = self.timeout();
         let Some(mut connection) = self.connection.take() else { return };
         let mut commands = Vec::new();
         for (op, echo) in &ops {
             commands.extend(Self::commands(op));
-            commands.push(vec!["ECHO".into(), echo.to_string()]);
+            commands.extend(echo.map(|echo| vec!["ECHO".into(), echo.to_string()]));
         }
         let mut lost = connection.send(&commands).await.err();
         let last = ops.last().map(|(op, _)| op.clone());
@@ -517,7 +533,7 @@ impl Client {
             }
             let asked = op.call;
             self.end(op, outcome);
-            if lost.is_none() {
+            if let Some(echo) = echo.filter(|_| lost.is_none()) {
                 let has_users = self.run.plan.admins > 0 || self.run.plan.has_tenant;
                 match connection.reply(timeout).await {
                     // A member that cannot confirm its users rejects every command.

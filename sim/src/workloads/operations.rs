@@ -145,6 +145,16 @@ pub fn draw_local(chance: &mut Chance) -> (usize, u8) {
     if chance.one_in(2) { (WIDE, chance.below(WIDE_KEYS.into()) as u8) } else { (2, chance.below(3) as u8) }
 }
 
+/// Single commands on keys that change their shard often: appends, reads, or both.
+pub fn draw_pipeline(chance: &mut Chance, written: &mut u64, client: usize) -> Vec<Draft> {
+    let (count, reads_of_4) = (chance.between(6, 14), *chance.pick(&[0, 1, 4]));
+    let draw = |_| {
+        let act = if chance.below(4) < reads_of_4 { Act::Get } else { Act::Append(token(client, written)) };
+        Draft { object: WIDE, cmds: vec![Cmd { key: chance.below(WIDE_KEYS.into()) as u8, act }], transaction: false }
+    };
+    (0..count).map(draw).collect()
+}
+
 /// Reads and appends on several keys of an object.
 fn lists(chance: &mut Chance, written: &mut u64, client: usize, object: usize, keys: u8) -> Draft {
     let first = chance.below(keys.into()) as u8;

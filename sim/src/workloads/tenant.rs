@@ -32,8 +32,9 @@ pub async fn create(run: &Arc<Run>) {
         for machine in asker.machines() {
             let mut connection = Connection::open(&asker.plan, machine.number, TIMEOUT).await.ok_or("no connection")?;
             // The first machine changes the user, and the others apply that before they list the users.
-            for line in ["AUTH default x", if machine.number == 1 { "ACL SETUSER default nopass" } else { "ACL USERS" }]
-            {
+            let users = if machine.number == 1 { "ACL SETUSER default nopass" } else { "ACL USERS" };
+            let order = (machine.number == 1 && asker.plan.has_key_order).then_some("CONFIG SET pipeline-order key");
+            for line in ["AUTH default x", users].into_iter().chain(order) {
                 connection.send(&[line.split(' ').map(str::to_owned).collect()]).await?;
                 let reply = connection.reply(TIMEOUT).await?;
                 reply.error().map_or(Ok(()), |_| Err(format!("{line} on machine {}: {reply:?}", machine.number)))?;

@@ -153,7 +153,7 @@ fn both_searches_agree_on_every_history() {
         prop_assert_ne!(&found, &Verdict::GaveUp);
         prop_assert_eq!(found == Verdict::Fine, expected, "stateright says {}, and ours {:?}", expected, found);
         count(if expected { &fine } else { &broken });
-        if let Err(anomaly) = transactions::judge(&ops) {
+        if let Err(anomaly) = transactions::judge_under(transactions::PipelineOrder::Strict, &ops) {
             prop_assert!(!expected, "it has an order, and a circle: {:?}", anomaly);
             count(&circles);
         }

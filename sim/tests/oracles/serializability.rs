@@ -1,8 +1,29 @@
 //! Examples for the serializability check: histories to reject and to accept.
 
-use crate::invariants::transactions::judge;
-use crate::record::history::{Act, Outcome, Ret};
+use crate::invariants::transactions::{Anomaly, PipelineOrder, judge_under};
+use crate::record::history::{Act, Op, Outcome, Ret};
 use crate::{append, done, op, text};
+
+fn judge(ops: &[Op]) -> Result<(), Anomaly> {
+    judge_under(PipelineOrder::Strict, ops)
+}
+
+#[test]
+fn a_pipeline_must_take_effect_in_order() {
+    let first = |key, outcome| op(1, 0, 20, &[(key, append("a;"))], outcome);
+    let rest = [
+        done(1, 0, 20, &[(1, append("b;"))], &[Ret::Int(2)]),
+        done(2, 5, 10, &[(1, Act::Get)], &[text("b;")]),
+        done(2, 11, 15, &[(0, Act::Get)], &[Ret::Nil]),
+    ];
+    let history = |first: Op| [&[first][..], &rest].concat();
+    let overtaken = history(first(0, Outcome::Done(vec![Ret::Int(2)])));
+    assert!(judge(&overtaken).is_err());
+    assert_eq!(judge_under(PipelineOrder::Key, &overtaken), Ok(()));
+    assert_eq!(judge(&history(first(0, Outcome::Unknown("lost".into())))), Ok(()));
+    let on_one_key = history(first(1, Outcome::Done(vec![Ret::Int(4)])));
+    assert!(judge_under(PipelineOrder::Key, &on_one_key).is_err());
+}
 
 #[test]
 fn a_serializable_history_has_no_cycle() {
