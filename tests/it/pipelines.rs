@@ -85,8 +85,6 @@ fn a_pipeline_takes_few_proposals_and_leaves_blocked_clients_their_turn() {
         ok(&mut conn, &format!("CONFIG SET pipeline-order {order}"));
         worker.send(&["BLPOP", "queue", "0"]).unwrap();
         wait_until("the worker waits", || (conn.info("clients", "blocked_clients") == "1").then_some(()));
-        // Units of one shard follow each other, so the call is applied after this.
-        conn.cmd("DEL queue").unwrap();
         let before = proposals(member);
         assert_eq!(pipeline(&mut conn, &lines)[101].as_text(), None, "{order}: LPOP has overtaken the worker");
         let taken = proposals(member) - before;

@@ -1,7 +1,7 @@
 //! Lets the requests of one member share a transaction if they want the same slots.
 //!
 //! A request starts at once, unless it shares a slot with one that runs or waits. The requests that have waited then form a *batch*,
-//! in the order of their arrival, and the session of the first runs it. Only speed depends on this queue: the shards' locks keep
+//! in the order of their arrival, and the first of them starts it. Only speed depends on this queue: the shards' locks keep
 //! transactions apart, so any request may also run alone.
 
 use std::collections::BTreeMap;
@@ -84,9 +84,9 @@ impl SlotSet {
 
 /// How the wait of a request ends.
 enum Turn {
-    /// It runs these requests, of which it is the first. The senders belong to the others.
-    Run(Running, Vec<oneshot::Sender<Turn>>),
-    /// Another session has run it.
+    /// It runs these requests, of which it is the first.
+    Run(Running),
+    /// It has run in a batch.
     Done(Result<Ended, ExecError>),
     /// It runs outside the queue.
     Alone,
@@ -108,6 +108,8 @@ struct Queue {
 struct Running {
     batches: Arc<Batches>,
     requests: Vec<Request>,
+    /// The requests after the first, until the batch begins.
+    others: Vec<oneshot::Sender<Turn>>,
 }
 
 impl Drop for Running {
@@ -115,6 +117,9 @@ impl Drop for Running {
         let mut queue = self.batches.0.lock();
         self.requests.iter().for_each(|request| queue.running.remove(request));
         drop(queue);
+        for other in self.others.drain(..) {
+            let _ = other.send(Turn::Alone);
+        }
         self.batches.start_ready();
     }
 }
@@ -153,7 +158,7 @@ impl Batches {
                 return;
             }
             let first = turns.remove(0);
-            let _ = first.send(Turn::Run(Running { batches: self.clone(), requests }, turns));
+            let _ = first.send(Turn::Run(Running { batches: self.clone(), requests, others: turns }));
         }
     }
 
@@ -166,7 +171,11 @@ impl Batches {
             queue.wanted.add(request);
             if !must_wait {
                 queue.running.add(request);
-                return Turn::Run(Running { batches: self.clone(), requests: vec![request.clone()] }, Vec::new());
+                return Turn::Run(Running {
+                    batches: self.clone(),
+                    requests: vec![request.clone()],
+                    others: Vec::new(),
+                });
             }
             queue.waiting.push((request.clone(), sender));
         }
@@ -175,7 +184,7 @@ impl Batches {
             Err(_) if self.leave(request) => return Turn::Alone,
             Err(_) => turn.await,
         };
-        turn.unwrap_or_else(|_| Turn::Done(Err(ExecError::unknown("this member is shutting down"))))
+        turn.unwrap_or_else(interrupted)
     }
 
     /// Returns false if the request is in a batch already.
@@ -184,6 +193,10 @@ impl Batches {
         self.start_ready();
         left > 0
     }
+}
+
+fn interrupted(_: oneshot::error::RecvError) -> Turn {
+    Turn::Done(Err(ExecError::unknown("this member is shutting down")))
 }
 
 impl Routes {
@@ -195,7 +208,12 @@ impl Routes {
             false => Turn::Alone,
         };
         let turn = match turn {
-            Turn::Run(running, others) if !others.is_empty() => self.lead(running, others, deadline).await,
+            Turn::Run(running) if !running.others.is_empty() => {
+                // In a task, because a blocking command ends when its client disconnects.
+                let (routes, (own, turn)) = (self.clone(), oneshot::channel());
+                quorate_raft::spawn(async move { _ = own.send(routes.lead(running, deadline).await) });
+                turn.await.unwrap_or_else(interrupted)
+            }
             turn => turn,
         };
         // A request that has its turn keeps it until it ends.
@@ -213,7 +231,8 @@ impl Routes {
     }
 
     /// Runs a batch, and passes on the outcomes. Returns that of its first request.
-    async fn lead(&self, running: Running, others: Vec<oneshot::Sender<Turn>>, deadline: Instant) -> Turn {
+    async fn lead(&self, mut running: Running, deadline: Instant) -> Turn {
+        let others = std::mem::take(&mut running.others);
         let outcomes = match self.commit_batch(&running.requests, deadline).await {
             Ok(all) => all.into_iter().map(Ok).collect(),
             Err(error) => Vec::from_iter(running.requests.iter().map(|_| Err(error.clone()))),
