@@ -155,7 +155,7 @@ async fn until_a_decision_is_deleted(s: &Stage) -> ScenarioResult {
     }
 }
 
-/// A transaction locks the shards one after the other, so buckets can leave one that it has yet to lock.
+/// A transaction does not lock all shards at one instant, so buckets can leave one that it has yet to lock.
 pub async fn a_transaction_on_all_shards_misses_no_moving_bucket(s: Stage) -> ScenarioResult {
     let mut bank = Bank::open(&s, 1).await?;
     bank.stop_clients().await?;
