@@ -84,7 +84,7 @@ pub const CRATES: &[Crate] = &[
             "shard::engine",
             "shard::feed::source",
             "shard::executor",
-            "shard::calls::once shard::calls::outcomes shard::calls::proposals shard::calls::sweep",
+            "shard::calls::notifying shard::calls::once shard::calls::outcomes shard::calls::proposals shard::calls::sweep",
             "shard::feed::follower shard::feed::leader shard::roster",
             "shard",
             // A tenant. It knows no other tenant, and not its member.

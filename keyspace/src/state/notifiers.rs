@@ -7,11 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::effects::Outcome;
 use crate::item::Item;
-use crate::state::keyspace_state::KeyspaceState;
 use crate::state::view::View;
-use crate::state::waiters::Call;
 use crate::types::value::ValueRef;
 
 /// The first byte of a *condition*, the argument after each key of a notifying call.
@@ -38,17 +35,17 @@ pub(crate) struct Notifiers {
 }
 
 impl Notifiers {
-    pub(super) fn add(&mut self, call: &Call<'_>, order: u64) {
-        for (key, condition) in call.conditions() {
-            let queues = self.keys.entry(call.db).or_default().entry(key.into()).or_default();
+    pub(super) fn add<'a>(&mut self, db: u16, conditions: impl Iterator<Item = (&'a [u8], &'a [u8])>, order: u64) {
+        for (key, condition) in conditions {
+            let queues = self.keys.entry(db).or_default().entry(key.into()).or_default();
             queues.entry(condition.into()).or_default().insert(order);
-            self.changed.insert((call.db, key.into()));
+            self.changed.insert((db, key.into()));
         }
     }
 
-    pub(super) fn remove(&mut self, call: &Call<'_>, order: u64) {
-        let Some(keys) = self.keys.get_mut(&call.db) else { return };
-        for (key, condition) in call.conditions() {
+    pub(super) fn remove<'a>(&mut self, db: u16, conditions: impl Iterator<Item = (&'a [u8], &'a [u8])>, order: u64) {
+        let Some(keys) = self.keys.get_mut(&db) else { return };
+        for (key, condition) in conditions {
             let Some(queues) = keys.get_mut(key) else { continue };
             if queues.get_mut(condition).is_some_and(|queue| queue.remove(&order) && queue.is_empty()) {
                 queues.remove(condition);
@@ -62,10 +59,10 @@ impl Notifiers {
                 continue;
             }
             // Its client may have left an element for which it was notified.
-            self.changed.insert((call.db, key.into()));
+            self.changed.insert((db, key.into()));
         }
         if keys.is_empty() {
-            self.keys.remove(&call.db);
+            self.keys.remove(&db);
         }
     }
 
@@ -82,8 +79,14 @@ impl Notifiers {
         self.changed.extend(self.keys.get(&db).into_iter().flat_map(BTreeMap::keys).map(|key| (db, key.clone())));
     }
 
+    /// Whether any key has to be checked.
+    #[inline]
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
     /// Returns the positions of the calls to notify.
-    fn take_ready(&mut self, view: &View) -> BTreeSet<u64> {
+    pub(super) fn take_ready(&mut self, view: &View) -> BTreeSet<u64> {
         let mut ready = BTreeSet::new();
         for (db, key) in std::mem::take(&mut self.changed) {
             for (condition, queue) in self.keys.get(&db).and_then(|keys| keys.get(&key)).into_iter().flatten() {
@@ -115,22 +118,6 @@ impl View {
             }
             ([condition::GROUP, ..], _) => usize::MAX,
             _ => 0,
-        }
-    }
-}
-
-impl KeyspaceState {
-    /// Notifies the calls whose keys have something for them. Call it at the end of each entry.
-    #[inline]
-    pub(crate) fn notify_calls(&mut self) {
-        if self.waiters.notifiers.changed.is_empty() {
-            return;
-        }
-        for order in self.waiters.notifiers.take_ready(&self.view) {
-            if let Some((owner, number)) = self.waiters.id_at(order).filter(|(owner, _)| self.effects.is_owner(*owner))
-            {
-                self.effects.call(owner, number, Outcome::Ready);
-            }
         }
     }
 }

@@ -333,7 +333,7 @@ impl Waiters {
 
     fn enqueue(&mut self, call: &Call<'_>, order: u64) {
         if call.notifies {
-            return self.notifiers.add(call, order);
+            return self.notifiers.add(call.db, call.conditions(), order);
         }
         for key in call.distinct_keys() {
             let queues = self.queues.entry(call.db).or_default();
@@ -348,7 +348,7 @@ impl Waiters {
 
     fn dequeue(&mut self, call: &Call<'_>, order: u64) {
         if call.notifies {
-            return self.notifiers.remove(call, order);
+            return self.notifiers.remove(call.db, call.conditions(), order);
         }
         let Some(queues) = self.queues.get_mut(&call.db) else { return };
         for key in call.distinct_keys() {

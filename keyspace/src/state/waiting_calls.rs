@@ -1,6 +1,7 @@
 //! Changes to the waiting calls, in their items and in the index together.
 
 use crate::base::error::{CmdError, Corrupt};
+use crate::effects::Outcome;
 use crate::item::Item;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::outcomes::{KeptOutcome, OutcomeKey};
@@ -37,6 +38,20 @@ impl KeyspaceState {
             self.waiters.remove(item);
         }
         item.is_some()
+    }
+
+    /// Notifies the calls whose keys have something for them. Call it at the end of each entry.
+    #[inline]
+    pub(crate) fn notify_calls(&mut self) {
+        if !self.waiters.notifiers.has_changes() {
+            return;
+        }
+        for order in self.waiters.notifiers.take_ready(&self.view) {
+            if let Some((owner, number)) = self.waiters.id_at(order).filter(|(owner, _)| self.effects.is_owner(*owner))
+            {
+                self.effects.call(owner, number, Outcome::Ready);
+            }
+        }
     }
 
     /// Keeps the outcome of a call, after all others.

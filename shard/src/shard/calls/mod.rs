@@ -13,7 +13,7 @@
 //! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements back.
 
 mod connections;
-mod notifying;
+pub(crate) mod notifying;
 mod once;
 mod outcomes;
 mod proposals;
@@ -36,7 +36,6 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{Notify, oneshot};
 
 use connections::Connections;
-pub(crate) use notifying::Notifier;
 pub use writes::{Fate, SentWrite};
 
 /// Pause before a member retries a proposal for its clients.

@@ -21,7 +21,8 @@ use tokio::time::{sleep, timeout};
 
 use super::CrossShardRequest;
 use super::plan::elements_of;
-use crate::shard::calls::{Notifier, PAUSE};
+use crate::shard::calls::PAUSE;
+use crate::shard::calls::notifying::Notifier;
 use crate::shard::executor::{ClientCommand, ExecError, Executor, Permitted, Refusal, Unit};
 use crate::tenant::router::{Retries, Router};
 
