@@ -143,6 +143,19 @@ fn moves_between_shards_copy_only_the_ends_of_lists() {
 }
 
 #[test]
+fn a_transaction_leaves_no_copy_of_a_watched_key_in_another_shard() {
+    script(
+        &mut four_shards().members[0].conn(),
+        "MSET a 1 b 1 c 1 d 1
+         WATCH a b c d
+         MULTI
+         RENAME b e
+         EXEC => +OK
+         DBSIZE => :4",
+    );
+}
+
+#[test]
 fn workers_that_move_jobs_across_shards_get_each_once_and_in_order() {
     let cluster = four_shards();
     let jobs: Vec<String> = (0..200).map(|n| n.to_string()).collect();

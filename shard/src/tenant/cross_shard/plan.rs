@@ -39,7 +39,7 @@ pub(super) struct Part {
     pub(super) colocation: u64,
     /// The buckets that the shard must own.
     pub(super) buckets: Buckets,
-    /// The keys that the request names or watches in this shard, each with its database.
+    /// The keys that the request names in this shard, each with its database. Without remote reads, also those that it watches.
     pub(super) keys: Vec<(u16, Bytes)>,
 }
 
@@ -220,6 +220,8 @@ impl Plan {
         for (group, mut draft) in drafts {
             if plan.reads_remotely {
                 draft.commands = std::mem::take(&mut whole);
+                // The coordinator removes only the copies of keys that a command names, so it must get no others.
+                draft.keys.drain(..draft.watches.len());
             }
             let head = UnitHead { kind, proto, watches: &draft.watches };
             let unit = encode_admitted_unit(
