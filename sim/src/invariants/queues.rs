@@ -14,6 +14,9 @@ use crate::record::trace::Trace;
 
 pub const NAME: &str = "queues are fair and lose nothing";
 
+/// The names of queues whose keys are in several shards begin with this text. `spread_queues.rs` checks their order.
+const SPREAD: &str = "queue:spread";
+
 /// The part of its timeout, in percent, that a client certainly waits by any allowed clock.
 const CERTAIN: u64 = 90;
 
@@ -55,7 +58,7 @@ impl std::fmt::Display for Job {
 
 impl Job {
     /// The elements that the client got; `None` if there was no result.
-    fn got(&self) -> Option<Vec<&str>> {
+    pub(super) fn got(&self) -> Option<Vec<&str>> {
         let Outcome::Done(rets) = &self.outcome else { return None };
         Some(rets.iter().filter_map(|ret| if let Ret::Text(text) = ret { Some(text.as_str()) } else { None }).collect())
     }
@@ -123,6 +126,11 @@ impl Log {
         !is_put_back && job.texts.iter().any(|name| self.places.contains_key(name))
     }
 
+    /// Whether the group may have held an element for a member whose calls it has then removed.
+    pub(super) fn may_have_put_back(&self, element: &str) -> bool {
+        self.closed.iter().any(|(at, owner)| owner.is_some() && *at > self.first(element))
+    }
+
     fn first(&self, text: &str) -> usize {
         self.places.get(text).map_or(usize::MAX, |(first, _)| *first)
     }
@@ -163,26 +171,36 @@ impl Log {
 /// Checks all queues, and returns how many clients got an element that they had waited for. `calm_since`: from this time
 /// on there are no faults, and no client waits.
 pub fn check(jobs: &[Job], log: &Log, calm_since: u64, trace: &Trace) -> usize {
-    let mut queues: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
-    jobs.iter().for_each(|job| queues.entry(job.queue).or_default().push(job));
-    for jobs in queues.values() {
-        if let Err((text, proof)) = judge(jobs, log, calm_since) {
-            let lines: String = proof.iter().map(|job| format!("\n    client {:<2} {job}", job.client)).collect();
-            trace.violation_by(NAME, text + &lines, proof.iter().map(|job| (job.client, job.call)).collect());
-        }
-    }
+    check_each(jobs, trace, |jobs| judge(jobs, log, calm_since));
     let waited = |job: &&Job| log.waiting(job).is_some() && job.got().is_some_and(|elements| !elements.is_empty());
     jobs.iter().filter(waited).count()
 }
 
-type Verdict<'a> = Result<(), (String, Vec<&'a Job>)>;
+/// Reports the violation that `judge` finds in the operations on each queue.
+pub(super) fn check_each<'a>(jobs: &'a [Job], trace: &Trace, judge: impl Fn(&[&'a Job]) -> Verdict<'a>) {
+    let mut queues: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
+    jobs.iter().for_each(|job| queues.entry(job.queue).or_default().push(job));
+    for jobs in queues.values() {
+        if let Err((text, proof)) = judge(jobs) {
+            let lines: String = proof.iter().map(|job| format!("\n    client {:<2} {job}", job.client)).collect();
+            trace.violation_by(NAME, text + &lines, proof.iter().map(|job| (job.client, job.call)).collect());
+        }
+    }
+}
+
+/// A violation, with the operations that prove it.
+pub type Verdict<'a> = Result<(), (String, Vec<&'a Job>)>;
 
 /// Checks the operations on one queue.
 pub fn judge<'a>(jobs: &[&'a Job], log: &Log, calm_since: u64) -> Verdict<'a> {
     let pushed = pushed(jobs)?;
     let taken = taken(jobs, &pushed)?;
     nothing_is_lost(jobs, log, &pushed, &taken, calm_since)?;
-    the_first_comes_first(jobs, log)
+    if is_spread(jobs) { Ok(()) } else { the_first_comes_first(jobs, log) }
+}
+
+pub(super) fn is_spread(jobs: &[&Job]) -> bool {
+    jobs.first().is_some_and(|job| job.queue.starts_with(SPREAD))
 }
 
 /// The push of each element. Everything that clients got was pushed, and no failed push has had an effect.

@@ -52,6 +52,10 @@ fn blackouts(plan: &mut Plan) {
     play(plan, "blackouts_leave_no_lock_and_no_half_transaction");
 }
 
+fn notifications(plan: &mut Plan) {
+    play(plan, "a_notified_client_keeps_no_element_from_the_next");
+}
+
 /// Replaces the drawn plan with that of a scenario.
 fn play(plan: &mut Plan, name: &str) {
     *plan = Plan { mutant: plan.mutant, ..scenarios::named(name).plan(1) };
@@ -591,6 +595,12 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::NoSecondRound), "a read of several shards asks each only once", blackouts),
     scripted(Mutant::Inside(Inside::DecisionForgottenEarly), "a decision is gone before all shards have it", blackouts),
     scripted(Mutant::InKeyspace(InKeyspace::ReadsIgnoreLocks), "reads see keys that are locked", blackouts),
+    scripted(Mutant::InKeyspace(InKeyspace::OnlyOneCallNotified), "two elements notify only one call", notifications),
+    scripted(
+        Mutant::InKeyspace(InKeyspace::NoCheckAfterCancel),
+        "a cancelled call keeps its notification",
+        notifications,
+    ),
     MutantSpec {
         mutant: Mutant::InKeyspace(InKeyspace::OwnershipUnchecked),
         words: "a shard serves keys that it has released",

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use crate::invariants::transactions::PipelineOrder;
 use crate::invariants::{
     cached_values, calm, definite_errors, durability, expiry, linearizability, memory, queues, read_freshness,
-    transactions,
+    spread_queues, transactions,
 };
 use crate::plan::Fault;
 use crate::record::coverage;
@@ -99,6 +99,8 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     read_freshness::check_local(&local_reads, &ops, &run.trace);
     durability::check(&ops, &run.trace);
     cached_values::check(&run.looks.lock(), caches::limit(&run.plan).as_nanos() as u64, &run.trace);
+    let is_calm = run.plan.faults.is_empty() && run.plan.scenario.is_none() && run.plan.tuning.step_us == 0;
+    spread_queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), is_calm, &run.trace);
     let served = queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), calm_since, &run.trace);
     (0..served).for_each(|_| run.cover(coverage::SERVED));
     let order = if run.plan.has_key_order { PipelineOrder::Key } else { PipelineOrder::Strict };

@@ -118,7 +118,7 @@ pub async fn a_timeout_without_a_leader_is_an_unknown_outcome(s: Stage) -> Scena
 }
 
 /// Blocks clients of a machine, three for each queue.
-async fn block(s: &Stage, machine: usize, queues: &[&'static Queue]) -> Vec<JoinHandle<Job>> {
+pub(super) async fn block(s: &Stage, machine: usize, queues: &[&'static Queue]) -> Vec<JoinHandle<Job>> {
     let mut waiting = Vec::new();
     for queue in queues.repeat(3) {
         let mut worker = s.worker(machine);
@@ -129,7 +129,7 @@ async fn block(s: &Stage, machine: usize, queues: &[&'static Queue]) -> Vec<Join
 }
 
 /// Adds an element for each client of [`block`].
-async fn push(s: &Stage, machine: usize, queues: &[&'static Queue]) -> ScenarioResult {
+pub(super) async fn push(s: &Stage, machine: usize, queues: &[&'static Queue]) -> ScenarioResult {
     let mut producer = s.worker(machine);
     for queue in queues.repeat(3) {
         let push = producer.push(queue).await;
@@ -138,7 +138,7 @@ async fn push(s: &Stage, machine: usize, queues: &[&'static Queue]) -> ScenarioR
     Ok(())
 }
 
-async fn all_are_served(clients: Vec<JoinHandle<Job>>) -> ScenarioResult {
+pub(super) async fn all_are_served(clients: Vec<JoinHandle<Job>>) -> ScenarioResult {
     for client in clients {
         let taken = client.await.map_err(|error| error.to_string())?;
         expect(element(&taken).is_some(), format!("no element: {taken}"))?;

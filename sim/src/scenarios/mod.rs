@@ -21,6 +21,7 @@ mod placement;
 mod reads;
 mod script;
 mod shards;
+mod spread_queues;
 mod tenants;
 mod upgrades;
 
@@ -198,6 +199,13 @@ pub const ALL: &[Scenario] = &[
     scenario!(locks::requests_that_share_a_transaction_keep_their_users, |plan| plan.has_tenant = true),
     scenario!(upgrades::shards_use_new_locks_only_after_the_last_upgrade, |plan| {
         (plan.has_tenant, plan.has_shards, plan.clients, plan.tuning.known_level) = (true, true, 4, level::SHARDS);
+    }),
+    scenario!(spread_queues::clients_blocked_on_several_shards_outlast_moves_and_failovers, Plan::use_tenant),
+    scenario!(spread_queues::clients_blocked_on_several_shards_are_notified_through_another_member, |plan| {
+        plan.has_tenant = true;
+    }),
+    scenario!(spread_queues::a_notified_client_keeps_no_element_from_the_next, |plan| {
+        (plan.has_tenant, plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (true, 500, 2000);
     }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),

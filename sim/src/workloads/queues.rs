@@ -1,6 +1,6 @@
 //! Workers on queues: producers, and consumers that block until there is an element. Some of them leave before.
 //!
-//! To add a queue or a command, add it to [`QUEUES`]. `invariants/queues.rs` judges what the workers got.
+//! To add a queue or a command, add it to [`QUEUES`] or [`SPREAD`]. `invariants/queues.rs` judges what the workers got.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub struct Queue {
     /// All keys of queues begin with [`crate::invariants::queue_entries::PREFIX`].
     key: &'static str,
     /// Prepares the queue if a consumer gets an error because something is missing.
-    prepare: &'static str,
+    prepare: &'static [&'static str],
     push: &'static [&'static str],
     take: &'static [&'static str],
     /// Commands that return the elements that nobody has taken.
@@ -37,7 +37,7 @@ pub struct Queue {
 
 pub const LIST: &Queue = &Queue {
     key: "queue:list",
-    prepare: "",
+    prepare: &[],
     push: &["RPUSH queue:list @", "LPUSH queue:list @", "RPUSH queue:list @ @ @"],
     take: &["BLPOP queue:list ~", "BRPOP queue:list ~", "BLMPOP ~ 1 queue:list LEFT"],
     look: &["LRANGE queue:list 0 -1"],
@@ -47,7 +47,7 @@ pub const LIST: &Queue = &Queue {
 
 pub const JOBS: &Queue = &Queue {
     key: "queue:{jobs}",
-    prepare: "",
+    prepare: &[],
     push: &["LPUSH queue:{jobs} @", "LPUSH queue:{jobs} @ @"],
     take: &["BLMOVE queue:{jobs} queue:{jobs}taken RIGHT LEFT ~", "BRPOPLPUSH queue:{jobs} queue:{jobs}taken ~"],
     look: &["LRANGE queue:{jobs} 0 -1"],
@@ -60,7 +60,7 @@ pub const QUEUES: &[&Queue] = &[
     JOBS,
     &Queue {
         key: "queue:sorted",
-        prepare: "",
+        prepare: &[],
         push: &["ZADD queue:sorted 1 @", "ZADD queue:sorted 3 @ 2 @"],
         take: &["BZPOPMIN queue:sorted ~", "BZPOPMAX queue:sorted ~", "BZMPOP ~ 1 queue:sorted MIN"],
         look: &["ZRANGE queue:sorted 0 -1"],
@@ -69,11 +69,64 @@ pub const QUEUES: &[&Queue] = &[
     },
     &Queue {
         key: "queue:stream",
-        prepare: "XGROUP CREATE queue:stream workers 0 MKSTREAM",
+        prepare: &["XGROUP CREATE queue:stream workers 0 MKSTREAM"],
         push: &["XADD queue:stream * job @"],
         take: &["XREADGROUP GROUP workers ~ COUNT 1 BLOCK % STREAMS queue:stream >"],
         look: &[],
         rest: &["XRANGE queue:stream - +"],
+        keeps: true,
+    },
+];
+
+/// Queues with two keys each, which are in different shards if there are several.
+pub const SPREAD: &[&Queue] = &[
+    &Queue {
+        key: "queue:spread-list",
+        prepare: &[],
+        push: &["RPUSH queue:spread{b}low @", "LPUSH queue:spread{a}high @", "RPUSH queue:spread{a}high @ @"],
+        take: &[
+            "BLPOP queue:spread{a}high queue:spread{b}low ~",
+            "BRPOP queue:spread{b}low queue:spread{a}high ~",
+            "BLMPOP ~ 2 queue:spread{a}high queue:spread{b}low LEFT",
+        ],
+        look: &[],
+        rest: &["LRANGE queue:spread{a}high 0 -1", "LRANGE queue:spread{b}low 0 -1"],
+        keeps: false,
+    },
+    &Queue {
+        key: "queue:spread-sorted",
+        prepare: &[],
+        push: &["ZADD queue:spread{b}late 1 @", "ZADD queue:spread{a}early 3 @ 2 @"],
+        take: &[
+            "BZPOPMIN queue:spread{a}early queue:spread{b}late ~",
+            "BZMPOP ~ 2 queue:spread{a}early queue:spread{b}late MAX",
+        ],
+        look: &[],
+        rest: &["ZRANGE queue:spread{a}early 0 -1", "ZRANGE queue:spread{b}late 0 -1"],
+        keeps: false,
+    },
+    &Queue {
+        key: "queue:spread-jobs",
+        prepare: &[],
+        push: &["LPUSH queue:spread{b}jobs @", "LPUSH queue:spread{b}jobs @ @"],
+        take: &[
+            "BLMOVE queue:spread{b}jobs queue:spread{a}taken RIGHT LEFT ~",
+            "BRPOPLPUSH queue:spread{b}jobs queue:spread{a}taken ~",
+        ],
+        look: &[],
+        rest: &["LRANGE queue:spread{b}jobs 0 -1", "LRANGE queue:spread{a}taken 0 -1"],
+        keeps: true,
+    },
+    &Queue {
+        key: "queue:spread-streams",
+        prepare: &[
+            "XGROUP CREATE queue:spread{a}stream workers 0 MKSTREAM",
+            "XGROUP CREATE queue:spread{b}stream workers 0 MKSTREAM",
+        ],
+        push: &["XADD queue:spread{b}stream * job @", "XADD queue:spread{a}stream * job @"],
+        take: &["XREADGROUP GROUP workers ~ COUNT 1 BLOCK % STREAMS queue:spread{a}stream queue:spread{b}stream > >"],
+        look: &[],
+        rest: &["XRANGE queue:spread{a}stream - +", "XRANGE queue:spread{b}stream - +"],
         keeps: true,
     },
 ];
@@ -88,8 +141,9 @@ fn queues_of(plan: &Plan) -> &'static [&'static Queue] {
     if plan.scenario.is_some() {
         return QUEUES;
     }
-    let first = plan.seed as usize % QUEUES.len();
-    &QUEUES[first..QUEUES.len().min(first + 1 + plan.seed as usize / QUEUES.len() % 2)]
+    let all = if plan.has_shards && !plan.seed.is_multiple_of(3) { SPREAD } else { QUEUES };
+    let first = plan.seed as usize % all.len();
+    &all[first..all.len().min(first + 1 + plan.seed as usize / all.len() % 2)]
 }
 
 /// The elements in a reply. They end with a semicolon.
@@ -165,12 +219,17 @@ impl Worker {
         self.connection = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await;
     }
 
-    async fn prepare(&mut self, queue: &Queue) {
-        let Some(mut connection) = self.connection.take() else { return };
-        let words = queue.prepare.split(' ').map(str::to_owned).collect();
-        // The next consumer tries again if this fails.
-        if connection.send(&[words]).await.is_ok() && connection.reply(TIMEOUT).await.is_ok() {
-            self.connection = Some(connection);
+    /// Creates the consumer groups of a queue. The next consumer tries again if this fails.
+    pub async fn prepare(&mut self, queue: &Queue) {
+        for command in queue.prepare {
+            if self.connection.is_none() {
+                self.connect().await;
+            }
+            let Some(mut connection) = self.connection.take() else { return };
+            let words = command.split(' ').map(str::to_owned).collect();
+            if connection.send(&[words]).await.is_ok() && connection.reply(TIMEOUT).await.is_ok() {
+                self.connection = Some(connection);
+            }
         }
     }
 
@@ -263,6 +322,8 @@ impl Worker {
                 None => false,
             },
             (Reply::Int(_) | Reply::Bulk(_), Kind::Push) | (Reply::Null, Kind::Take { .. }) => true,
+            // One entry of each stream.
+            (Reply::Array(streams), Kind::Take { .. }) if job.command.ends_with("> >") => found.len() == streams.len(),
             (_, Kind::Take { .. }) => found.len() == 1,
             (Reply::Array(parts), Kind::Look | Kind::Rest { .. }) => found.len() == parts.len(),
             _ => false,
@@ -290,7 +351,7 @@ impl Worker {
 
     /// After all other operations: adds elements that no client waits for, and reads what is left of each queue. Returns
     /// the time from which on nothing may be lost.
-    async fn close(&mut self, queues: &'static [&'static Queue]) -> u64 {
+    async fn close(&mut self, queues: Vec<&'static Queue>) -> u64 {
         sleep(SETTLED).await;
         let calm_since = self.run.trace.now();
         let deadline = calm_since + Duration::from_secs(5);
@@ -315,7 +376,9 @@ impl Worker {
 
 /// Reads the rest of all queues after a run. Returns the time from which on nothing may be lost.
 pub async fn close(run: &Arc<Run>) -> u64 {
-    let queues = queues_of(&run.plan);
+    let mut queues = queues_of(&run.plan).to_vec();
+    let is_used = |queue: &&Queue| run.jobs.lock().iter().any(|job| job.queue == queue.key);
+    queues.extend(SPREAD.iter().copied().filter(|_| run.plan.scenario.is_some()).filter(is_used));
     if run.jobs.lock().is_empty() {
         return u64::MAX;
     }

@@ -1,6 +1,7 @@
 //! Histories of queues with blocked clients.
 
 use crate::invariants::queues::{Job, Kind, Log, judge};
+use crate::invariants::spread_queues;
 use crate::record::history::{Outcome, Ret};
 
 const SECOND: u64 = 1_000_000_000;
@@ -54,6 +55,17 @@ impl Queue {
     fn closed(mut self) -> Self {
         self.log.closed(7);
         self
+    }
+
+    /// Sets the command of the last operation.
+    fn sent(mut self, command: &str) -> Self {
+        self.jobs.last_mut().unwrap().command = command.to_owned();
+        self
+    }
+
+    fn judged_as_spread(&self, is_calm: bool) -> String {
+        let jobs: Vec<&Job> = self.jobs.iter().collect();
+        spread_queues::judge(&jobs, &self.log, is_calm).map_or_else(|(text, _)| text, |()| "fair".into())
     }
 
     fn judged(&self) -> String {
@@ -137,4 +149,25 @@ fn a_timeout_does_not_end_early() {
     let take = |ret| Queue::default().take("t1", 1, ret, done(&[])).judged();
     assert_eq!(take(11), "fair");
     assert_eq!(take(9), "a timeout of 10000 ms ended too early");
+}
+
+#[test]
+fn a_pop_on_several_shards_passes_over_no_element() {
+    let queue =
+        || Queue::default().push("a", 1, done(&[])).sent("RPUSH high").push("b", 1, done(&[])).sent("RPUSH low");
+    let popped = |queue: Queue, got: &[&str]| queue.take("t1", 5, 6, done(got)).sent("BLPOP high low");
+    assert_eq!(popped(queue(), &["a"]).judged_as_spread(true), "fair");
+    assert_eq!(popped(queue(), &["b"]).judged_as_spread(true), "a command has passed over a");
+    assert_eq!(popped(queue(), &[]).judged_as_spread(true), "a command has passed over a");
+    for outcome in [done(&["a"]), unknown()] {
+        assert_eq!(popped(queue().take("t2", 4, 5, outcome), &["b"]).judged_as_spread(true), "fair");
+    }
+}
+
+#[test]
+fn without_faults_no_client_waits_beside_an_element() {
+    let served_at = |ret| Queue::default().take("t1", 1, ret, done(&["a"])).push("a", 3, done(&[]));
+    assert_eq!(served_at(5).judged_as_spread(true), "fair");
+    assert_eq!(served_at(7).judged_as_spread(true), "a client has waited although a was there");
+    assert_eq!(served_at(7).judged_as_spread(false), "fair");
 }
