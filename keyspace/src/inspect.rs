@@ -5,8 +5,10 @@
 
 use crate::base::error::Corrupt;
 use crate::base::level;
+use crate::compat::Lock;
 use crate::entry::{Commands, Entry, KeyList, NO_COMMAND, Stamp, Unit};
 use crate::state::link::LinkStep;
+use crate::state::locks::ShardLock;
 use crate::steps::Step;
 
 /// A command and its database.
@@ -147,7 +149,7 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             }
             Step::Colocate(rules) => format!("set the colocation rules {rules:?}"),
             Step::Drop(number) => format!("move {number}: drop the released buckets"),
-            Step::Lock(id, lock, _) => match lock.slots {
+            Step::TakeLock(id, ShardLock { slots, .. }, _) | Step::Lock(id, Lock { slots, .. }, _) => match slots {
                 Some(slots) => format!("transaction {id:032x}: lock {} slots", slots.len()),
                 None => format!("transaction {id:032x}: lock the shard"),
             },

@@ -7,8 +7,9 @@ use crate::base::colocation::{put_rules, read_rules};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level::Level;
 use crate::base::wire::{self, Reader};
+use crate::compat::Lock;
 use crate::state::layout::Move;
-use crate::state::locks::{Decision, Lock, TransactionId};
+use crate::state::locks::{Decision, ShardLock, TransactionId};
 
 /// The kind of these units.
 pub(crate) const STEP: u8 = 21;
@@ -35,6 +36,8 @@ pub enum Step<'a> {
     /// Deletes the released buckets of this move.
     Drop(u64),
     /// Takes a lock, and returns the values of these keys in all databases.
+    TakeLock(TransactionId, ShardLock<'a>, Vec<&'a [u8]>),
+    /// [`Step::TakeLock`] as version 0.3.0 has it. Both have the same bytes, so no step is decoded as this one.
     Lock(TransactionId, Lock<'a>, Vec<&'a [u8]>),
     /// On the coordinator: commits a transaction if it still has its lock. Holds the values of the other shards.
     Decide(TransactionId, Decision, Vec<&'a [u8]>),
@@ -92,11 +95,12 @@ impl<'a> Step<'a> {
                 begin(3, None);
                 wire::put_u64(&mut out, *number);
             }
-            Self::Lock(id, lock, keys) => {
+            Self::TakeLock(id, lock, keys) => {
                 begin(4, Some(id));
                 lock.put(&mut out);
                 keys.iter().for_each(|key| wire::put_bytes(&mut out, key));
             }
+            Self::Lock(id, lock, keys) => return Self::TakeLock(*id, lock.clone().into(), keys.clone()).encode(),
             Self::Decide(id, decision, values) => {
                 begin(5, Some(id));
                 decision.put(&mut out);
@@ -134,7 +138,7 @@ impl<'a> Step<'a> {
                 definitions: from.bytes()?,
             }),
             3 => Self::Drop(from.u64()?),
-            4 => Self::Lock(from.u128_le()?, Lock::read(from)?, from.rest(Reader::bytes)?),
+            4 => Self::TakeLock(from.u128_le()?, ShardLock::read(from)?, from.rest(Reader::bytes)?),
             5 => Self::Decide(from.u128_le()?, Decision::read(from)?, from.rest(Reader::bytes)?),
             6 => Self::Commit(from.u128_le()?, Decision::read(from)?),
             7 => Self::Abort(from.u128_le()?),
@@ -146,7 +150,7 @@ impl<'a> Step<'a> {
     }
 }
 
-/// Encodes the part of a [`Lock`] with a batch: units of commands, each with its client if the log must name it.
+/// Encodes the part of a [`ShardLock`] with a batch: units of commands, each with its client if the log must name it.
 pub fn encode_batch<'u>(units: impl Iterator<Item = (Option<u64>, &'u [u8])>) -> Bytes {
     let mut out = Vec::new();
     for (client, unit) in units {

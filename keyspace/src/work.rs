@@ -20,7 +20,7 @@ use crate::spec::{self, Command, Group, Handler, Wakes, Work, key};
 use crate::state::db::Slots;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
-use crate::state::locks::Lock;
+use crate::state::locks::ShardLock;
 use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
 use crate::state::view::View;
@@ -120,8 +120,10 @@ impl KeyspaceState {
         let records = |slots: Option<&Slots>| 10 * slots.map_or(0, Slots::len);
         let of_key = |key: &&[u8]| (0..self.databases()).map(|db| self.steps_of_value(db, key)).sum::<u64>();
         match step {
-            Step::Lock(_, Lock { list_ends: Some(ends), .. }, keys) => 20 * u64::from(*ends) * keys.len() as u64,
-            Step::Lock(_, lock, keys) => keys.iter().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16,
+            Step::TakeLock(_, ShardLock { list_ends: Some(ends), .. }, keys) => {
+                20 * u64::from(*ends) * keys.len() as u64
+            }
+            Step::TakeLock(_, lock, keys) => keys.iter().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16,
             // Commands can do much more with a value than to decode it.
             Step::Decide(.., values) => values.iter().map(|values| values.len() as u64).sum(),
             Step::Commit(_, decision) => decision.changes.len() as u64 / 8,
@@ -131,7 +133,7 @@ impl KeyspaceState {
                 let incoming = self.parcel.iter().flat_map(|(_, parts)| parts).last().map(|(records, _)| records);
                 records(incoming) + adoption.definitions.len() as u64
             }
-            Step::Found(..) | Step::Drop(_) | Step::Abort(_) | Step::Forget(_) => 0,
+            Step::Found(..) | Step::Drop(_) | Step::Lock(..) | Step::Abort(_) | Step::Forget(_) => 0,
         }
     }
 
@@ -192,7 +194,7 @@ impl KeyspaceState {
                 work.steps = work.steps.saturating_add(self.steps_of_step(&step));
                 let (Step::Decide(id, ..) | Step::Commit(id, _)) = *step else { continue };
                 let Some(bytes) = self.lock_of(id) else { continue };
-                let (units, mut alone) = (Lock::read(&mut Reader::new("lock", &bytes))?.units()?, BytesMut::new());
+                let (units, mut alone) = (ShardLock::read(&mut Reader::new("lock", &bytes))?.units()?, BytesMut::new());
                 let units: Vec<Bytes> = units.into_iter().map(|(_, unit)| Bytes::copy_from_slice(unit)).collect();
                 encode_entry_at(self.level, entry.stamp, &units, &mut alone);
                 work.add(self.work_of_entry(&alone, &|_| has_reader(origin))?);

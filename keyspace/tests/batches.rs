@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_keyspace::entry::{UnitKind, encode_ping_unit};
 use quorate_keyspace::steps::{Step, StepReply, batch_replies, encode_batch};
-use quorate_keyspace::{CallId, Decision, Lock, Proto, encode_call_unit, encode_open_unit, level, slot_of};
+use quorate_keyspace::{CallId, Decision, Proto, ShardLock, encode_call_unit, encode_open_unit, level, slot_of};
 
 use crate::common::{Member, admitted_unit, fingerprint, shown, user_unit, words};
 
@@ -15,8 +15,8 @@ fn step(shard: &mut Member, step: &Step<'_>) -> StepReply {
 /// Locks a key for a batch. With `gathers`, a lock without units returns the key's value.
 fn lock(shard: &mut Member, key: &str, gathers: bool, units: &[Bytes]) -> StepReply {
     let (part, slots) = (encode_batch(units.iter().map(|unit| (None, &unit[..]))), Some(vec![slot_of(key.as_bytes())]));
-    let lock = Lock { coordinator: 1, slots, gathers, part: &part, is_batch: true, ..Lock::default() };
-    step(shard, &Step::Lock(9, lock, Vec::from_iter(units.is_empty().then_some(key.as_bytes()))))
+    let lock = ShardLock { coordinator: 1, slots, gathers, part: &part, is_batch: true, ..ShardLock::default() };
+    step(shard, &Step::TakeLock(9, lock, Vec::from_iter(units.is_empty().then_some(key.as_bytes()))))
 }
 
 fn decide(shard: &mut Member, values: &[&[u8]]) -> (Decision, Vec<String>) {
@@ -34,8 +34,8 @@ fn block(shard: &mut Member, line: &str) {
 
 #[test]
 fn a_lifetime_survives_a_snapshot_and_needs_level_5() {
-    let lock = Lock { coordinator: 1, part: &encode_ping_unit(), lifetime_ms: Some(7000), ..Lock::default() };
-    let unit = Step::Lock(9, lock, Vec::new()).encode();
+    let lock = ShardLock { coordinator: 1, part: &encode_ping_unit(), lifetime_ms: Some(7000), ..ShardLock::default() };
+    let unit = Step::TakeLock(9, lock, Vec::new()).encode();
     let mut shard = Member::newest();
     shard.apply(unit.clone());
     assert_eq!(shard.restored().keyspace.lock_lifetime_ms(9), Some(7000));

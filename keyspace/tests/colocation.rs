@@ -7,8 +7,8 @@ use quorate_keyspace::base::resp::put_command;
 use quorate_keyspace::entry::{encode_call_unit, encode_link_unit, encode_open_unit, encode_ping_unit};
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
-    ALL_BUCKETS, Admission, CallId, Decision, Keyspace, Link, LinkPosition, LinkStep, Lock, Move, Obstacle, Parcel,
-    Proto, UnitKind, bucket_of, slot_of,
+    ALL_BUCKETS, Admission, CallId, Decision, Keyspace, Link, LinkPosition, LinkStep, Move, Obstacle, Parcel, Proto,
+    ShardLock, UnitKind, bucket_of, slot_of,
 };
 
 use crate::chunking::Checkpoint;
@@ -95,8 +95,8 @@ fn rules_do_not_change_during_a_load_a_lock_or_a_move() {
     step(&mut member, &LinkStep::Set(loading));
     assert!(colocate(&mut member, &["a"]).starts_with("-ERR it imports"));
     step(&mut member, &LinkStep::End);
-    let lock = Lock { coordinator: 1, part: &encode_ping_unit(), ..Lock::default() };
-    member.apply(Step::Lock(9, lock, Vec::new()).encode());
+    let lock = ShardLock { coordinator: 1, part: &encode_ping_unit(), ..ShardLock::default() };
+    member.apply(Step::TakeLock(9, lock, Vec::new()).encode());
     assert_eq!(colocate(&mut member, &["a"]), "-LOCKED");
     member.apply(Step::Abort(9).encode());
     assert_eq!(colocate(&mut member, &["q:"]), OK);
@@ -115,8 +115,8 @@ fn a_shard_refuses_a_lock_that_was_planned_under_other_rules() {
     let part = member.unit(UnitKind::Transaction, &[], &["INCR q:1"]);
     for (colocation, hashed, is_granted) in [(0, "q:1", false), (2, "q", false), (1, "q:", true)] {
         let slots = Some(vec![slot_of(hashed.as_bytes())]);
-        let lock = Lock { coordinator: 1, slots, part: &part, colocation, ..Lock::default() };
-        assert_eq!(member.apply(Step::Lock(9, lock, Vec::new()).encode()) != "-MOVED0", is_granted);
+        let lock = ShardLock { coordinator: 1, slots, part: &part, colocation, ..ShardLock::default() };
+        assert_eq!(member.apply(Step::TakeLock(9, lock, Vec::new()).encode()) != "-MOVED0", is_granted);
         assert_eq!(obstacle_to(&mut member.restored(), "INCR q:2"), is_granted.then_some(Obstacle::Locked));
     }
 }
@@ -183,8 +183,8 @@ fn one_shard_applies_the_commands_of_a_link_under_a_rule() {
         let parts = [LinkStep::Set(following()), LinkStep::Commands { shard: 0, is_partial: false, bytes: &commands }];
         for (version, part) in (0..).zip(parts) {
             let (id, part) = (u128::from(version), encode_link_unit(7, version, &part));
-            let lock = Lock { coordinator: 1, part: &part, colocation: 1, ..Lock::default() };
-            shard.apply(Step::Lock(id, lock, Vec::new()).encode());
+            let lock = ShardLock { coordinator: 1, part: &part, colocation: 1, ..ShardLock::default() };
+            shard.apply(Step::TakeLock(id, lock, Vec::new()).encode());
             let decision = Decision { now_ms: shard.now_ms, ..Decision::default() };
             shard.apply(Step::Commit(id, decision).encode());
         }

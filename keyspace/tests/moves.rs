@@ -27,7 +27,7 @@ fn adopt(source: &Member, target: &mut Member) -> String {
 fn lock(shard: &mut Member, key: Option<&str>, part: &[u8]) -> Option<Obstacle> {
     let slots = key.map(|key| vec![slot_of(key.as_bytes())]);
     let entry =
-        shard.entry(&[Step::Lock(9, Lock { coordinator: 1, slots, part, ..Lock::default() }, Vec::new()).encode()]);
+        shard.entry(&[Step::Lock(9, Lock { coordinator: 1, slots, gathers: false, part }, Vec::new()).encode()]);
     assert!(has_steps(&entry), "it would not be synced");
     Obstacle::of(&shard.keyspace.apply(&entry, true).unwrap()[0])
 }

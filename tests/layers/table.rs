@@ -48,7 +48,7 @@ pub const CRATES: &[Crate] = &[
             "acl chunking rdb sequence",
             "types item",
             "state",
-            "cx",
+            "compat cx",
             "spec",
             "commands types::*::commands",
             "entry export keyspace inspect panics portable read scripts snapshot steps work",

@@ -12,7 +12,7 @@ use crate::entry::{Commands, Unit};
 use crate::keyspace::transactions::runs_script;
 use crate::keyspace::units::Sender;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::locks::{Decision, Lock, TransactionId};
+use crate::state::locks::{Decision, ShardLock, TransactionId};
 
 /// No client sees it, because the member then runs each request alone.
 const HAS_WAITING_CALLS: CmdError = CmdError::fixed("ERR a call waits for a key of the batch");
@@ -32,7 +32,7 @@ impl KeyspaceState {
     /// Ends a lock with a batch, and runs its units. The coordinator also gets the values of the other shards.
     pub(super) fn run_batch(
         &mut self,
-        (id, lock): (TransactionId, &Lock<'_>),
+        (id, lock): (TransactionId, &ShardLock<'_>),
         decision: &mut Decision,
         values: Option<&[&[u8]]>,
         sender: Sender,

@@ -40,7 +40,7 @@ impl Claim {
         let (slots, coordinator) = match Unit::read_with_origin(unit).ok()?.1 {
             Unit::Commands(commands) => (slots_of(colocation, commands).ok()?, None),
             Unit::Step(step) => match *step {
-                Step::Lock(id, lock, _) => {
+                Step::TakeLock(id, lock, _) => {
                     (whole, is_parallel) = (lock.slots.is_none().then_some(id), lock.is_parallel);
                     (lock.slots.unwrap_or_default(), Some(lock.coordinator))
                 }
@@ -63,7 +63,7 @@ impl Claim {
         self.whole.is_some()
     }
 
-    /// See [`Lock::is_parallel`](crate::Lock::is_parallel).
+    /// See [`ShardLock::is_parallel`](crate::ShardLock::is_parallel).
     pub fn is_parallel(&self) -> bool {
         self.is_parallel
     }

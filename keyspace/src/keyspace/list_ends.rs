@@ -1,7 +1,7 @@
 //! Moves elements between lists of different shards without copying the lists.
 //!
-//! N moves can reach only N elements at each end of a list. So a lock with [`Lock::list_ends`] returns an *excerpt* of a longer list:
-//! these elements, with a marker between them. The coordinator runs the commands on it as on any copy. At the commit, the list's own
+//! N moves can reach only N elements at each end of a list. So a lock with [`ShardLock::list_ends`] returns an *excerpt* of a longer
+//! list: these elements, with a marker between them. The coordinator runs the commands on it as on any copy. At the commit, the list's own
 //! shard replaces its ends by the elements on each side of the marker.
 //!
 //! The marker is the id of the transaction: a random number that is drawn after all elements were stored.
@@ -12,7 +12,7 @@ use crate::item::{Head, Item};
 use crate::sequence::Text;
 use crate::state::keyspace_state::KeyspaceState;
 #[cfg(doc)]
-use crate::state::locks::Lock;
+use crate::state::locks::ShardLock;
 use crate::state::locks::TransactionId;
 use crate::trie::Keyed;
 use crate::types::list::{End, List, ListLimits};

@@ -23,7 +23,7 @@ use crate::spec::Handler;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::Layout;
 use crate::state::link::LinkStep;
-use crate::state::locks::{Decision, Lock, TransactionId};
+use crate::state::locks::{Decision, ShardLock, TransactionId};
 use crate::state::view::View;
 use crate::steps::{GATHERED_BYTES, Step, StepReply};
 use crate::trie::Keyed;
@@ -49,7 +49,8 @@ impl KeyspaceState {
                 return Ok(());
             }
             Step::Drop(number) => self.drop_released(number),
-            Step::Lock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
+            Step::TakeLock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
+            Step::Lock(id, lock, keys) => return self.lock(id, &lock.into(), &keys, out),
             Step::Decide(id, decision, values) => {
                 return self.end_lock(id, Some((decision, Some(&values))), sender, out);
             }
@@ -61,7 +62,13 @@ impl KeyspaceState {
         Ok(())
     }
 
-    fn lock(&mut self, id: TransactionId, lock: &Lock<'_>, keys: &[&[u8]], out: &mut ReplyBuf) -> Result<(), Corrupt> {
+    fn lock(
+        &mut self,
+        id: TransactionId,
+        lock: &ShardLock<'_>,
+        keys: &[&[u8]],
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
         if lock.level() > self.level {
             return Err(Corrupt::Bytes { what: "lock", why: "it needs a higher feature level" });
         }
@@ -111,7 +118,7 @@ impl KeyspaceState {
     fn obstacle_to_lock(
         &self,
         id: TransactionId,
-        lock: &Lock<'_>,
+        lock: &ShardLock<'_>,
         parts: &[Unit<'_>],
     ) -> Result<Option<Obstacle>, Corrupt> {
         // An element that is put back would change a key after its value or its revision was taken.
@@ -175,7 +182,7 @@ impl KeyspaceState {
             out.raw(&decided.unwrap_or(StepReply::Unknown).encode());
             return Ok(());
         };
-        let (lock, mut reply) = (Lock::read(&mut Reader::new("lock", &bytes))?, StepReply::Unknown);
+        let (lock, mut reply) = (ShardLock::read(&mut Reader::new("lock", &bytes))?, StepReply::Unknown);
         if let Some((mut decision, values)) = commit {
             let mut replies = if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
             if lock.is_batch {
@@ -200,7 +207,7 @@ impl KeyspaceState {
 
     fn run_part(
         &mut self,
-        (id, lock): (TransactionId, &Lock<'_>),
+        (id, lock): (TransactionId, &ShardLock<'_>),
         decision: &mut Decision,
         values: Option<&[&[u8]]>,
         sender: Sender,
@@ -248,7 +255,7 @@ impl KeyspaceState {
     /// Runs transactions on this shard's keys and on copies of the others. Returns what they have changed of those.
     pub(super) fn run_gathered(
         &mut self,
-        lock: &Lock<'_>,
+        lock: &ShardLock<'_>,
         units: &[(Commands<'_>, Sender)],
         values: &[&[u8]],
         replies: &mut [ReplyBuf],
@@ -304,7 +311,7 @@ impl KeyspaceState {
     }
 
     /// Applies the changes that the coordinator has made to this shard's keys. It has announced their events.
-    pub(super) fn install(&mut self, id: TransactionId, lock: &Lock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
+    pub(super) fn install(&mut self, id: TransactionId, lock: &ShardLock<'_>, changes: &[u8]) -> Result<(), Corrupt> {
         if changes.is_empty() {
             return Ok(());
         }

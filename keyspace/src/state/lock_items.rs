@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::base::wire::Reader;
 use crate::item::Item;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::locks::{DECISION, Decision, LOCK, Lock, TransactionId, key_of};
+use crate::state::locks::{DECISION, Decision, LOCK, ShardLock, TransactionId, key_of};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -32,7 +32,7 @@ impl View {
         Some(self.lock_items.get(self.hasher.hash(&key), &key)?.as_str()?.whole().into_owned())
     }
 
-    /// The bytes of a transaction's [`Lock`].
+    /// The bytes of a transaction's [`ShardLock`].
     pub(crate) fn lock_of(&self, id: TransactionId) -> Option<Vec<u8>> {
         self.lock_item(LOCK, id)
     }
@@ -44,14 +44,14 @@ impl View {
 }
 
 impl KeyspaceState {
-    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
+    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
         let mut bytes = Vec::new();
         lock.put(&mut bytes);
         self.put_system_item(|view| &mut view.lock_items, &key_of(LOCK, id), &bytes);
         Arc::make_mut(&mut self.view.locks).add(id, lock);
     }
 
-    pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &Lock<'_>) {
+    pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
         let item = self.take_system_item(|view| &mut view.lock_items, &key_of(LOCK, id));
         self.garbage.item(item);
         let locks = Arc::make_mut(&mut self.view.locks);

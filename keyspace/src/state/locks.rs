@@ -33,7 +33,7 @@ pub type TransactionId = u128;
 
 /// A transaction's claim on one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lock<'a> {
+pub struct ShardLock<'a> {
     /// The group that decides the transaction.
     pub coordinator: u64,
     /// The slots; `None` for the whole shard.
@@ -70,7 +70,7 @@ pub struct Decision {
     pub changes: Bytes,
 }
 
-impl<'a> Lock<'a> {
+impl<'a> ShardLock<'a> {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         wire::put_u64(out, self.coordinator);
         let flags = [
@@ -171,7 +171,7 @@ impl Locks {
         let mut locks = Self::default();
         for (_, item) in items.iter() {
             match parts_of(item) {
-                Some((LOCK, id, bytes)) => locks.add(id, &Lock::read(&mut Reader::new("lock", &bytes))?),
+                Some((LOCK, id, bytes)) => locks.add(id, &ShardLock::read(&mut Reader::new("lock", &bytes))?),
                 Some((DECISION, _, bytes)) => drop(Decision::read(&mut Reader::new("decision", &bytes))?),
                 _ => return Err(Corrupt::Bytes { what: "lock", why: "unknown kind" }),
             }
@@ -179,7 +179,7 @@ impl Locks {
         Ok(locks)
     }
 
-    pub(super) fn add(&mut self, id: TransactionId, lock: &Lock<'_>) {
+    pub(super) fn add(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
         self.holders.insert(id, (lock.coordinator, lock.lifetime_ms));
         match &lock.slots {
             Some(slots) => self.slots.extend(slots),

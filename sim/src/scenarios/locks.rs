@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate::resp::Reply;
 use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::steps::Step;
-use quorate_keyspace::{Lock, slot_of};
+use quorate_keyspace::{ShardLock, slot_of};
 use tokio::task::JoinHandle;
 
 use super::script::{ScenarioResult, Stage, expect, number_in, say};
@@ -78,8 +78,8 @@ pub async fn a_transaction_waits_out_the_lifetime_of_a_lock(s: Stage) -> Scenari
     let locked = node.spawn(async move {
         let (shard, part) = (router.of_slot(slot), encode_ping_unit());
         let (coordinator, slots, lifetime_ms) = (shard.group().id(), Some(vec![slot]), Some(LIFETIME_MS));
-        let lock = Lock { coordinator, slots, part: &part, lifetime_ms, ..Lock::default() };
-        shard.step(&Step::Lock(1, lock, Vec::new())).await.is_ok()
+        let lock = ShardLock { coordinator, slots, part: &part, lifetime_ms, ..ShardLock::default() };
+        shard.step(&Step::TakeLock(1, lock, Vec::new())).await.is_ok()
     });
     expect(locked.await.unwrap_or(false), "the lock was not taken")?;
     run(&mut client, "MSET a 1 b 1").await?;

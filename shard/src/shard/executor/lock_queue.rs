@@ -203,15 +203,15 @@ mod tests {
     use futures_util::FutureExt;
     use quorate_keyspace::entry::{UnitHead, UnitKind, encode_call_unit, encode_ping_unit, encode_unit};
     use quorate_keyspace::steps::Step;
-    use quorate_keyspace::{CallId, Lock, Proto, slot_of};
+    use quorate_keyspace::{CallId, Proto, ShardLock, slot_of};
 
     use super::*;
 
     fn lock(keys: &[&str]) -> Claim {
         let mut slots: Vec<u16> = keys.iter().map(|key| slot_of(key.as_bytes())).collect();
         slots.sort_unstable();
-        let lock = Lock { coordinator: 2, slots: Some(slots), part: &encode_ping_unit(), ..Lock::default() };
-        Claim::of(&Step::Lock(1, lock, Vec::new()).encode()).unwrap()
+        let lock = ShardLock { coordinator: 2, slots: Some(slots), part: &encode_ping_unit(), ..ShardLock::default() };
+        Claim::of(&Step::TakeLock(1, lock, Vec::new()).encode()).unwrap()
     }
 
     fn set(key: &str) -> Claim {

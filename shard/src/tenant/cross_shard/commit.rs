@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::steps::{GATHERED_BYTES, Step, StepReply, TOO_MUCH_TO_GATHER};
-use quorate_keyspace::{ALL_BUCKETS, Decision, Level, Lock, TransactionId};
+use quorate_keyspace::{ALL_BUCKETS, Decision, Level, ShardLock, TransactionId};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -43,9 +43,9 @@ pub(super) struct Transaction<'a> {
     pub(super) reads_remotely: bool,
     /// See [`Unit::sent_by`](crate::shard::executor::Unit::sent_by).
     pub(super) client: Option<u64>,
-    /// See [`Lock::is_batch`].
+    /// See [`ShardLock::is_batch`].
     pub(super) is_batch: bool,
-    /// See [`Lock::list_ends`].
+    /// See [`ShardLock::list_ends`].
     pub(super) list_ends: Option<u16>,
     pub(super) level: Level,
 }
@@ -183,7 +183,7 @@ impl<'a> Transaction<'a> {
         is_parallel: bool,
     ) -> Result<StepReply, ExecError> {
         let (coordinator, gathers) = (self.parts[0].id(), self.reads_remotely);
-        let lock = Lock {
+        let lock = ShardLock {
             coordinator,
             slots: part.slots.clone(),
             gathers,
@@ -196,7 +196,7 @@ impl<'a> Transaction<'a> {
         };
         let wanted = part.keys.iter().filter(|_| gathers && part.id() != coordinator);
         let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();
-        part.shard.step(&Step::Lock(id, lock, keys.into_iter().collect())).await
+        part.shard.step(&Step::TakeLock(id, lock, keys.into_iter().collect())).await
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) struct Plan {
     /// In the order of their groups.
     pub(super) parts: Vec<Part>,
     pub(super) reads_remotely: bool,
-    /// See [`Lock::list_ends`](quorate_keyspace::Lock::list_ends).
+    /// See [`ShardLock::list_ends`](quorate_keyspace::ShardLock::list_ends).
     pub(super) list_ends: Option<u16>,
     /// A command reads or changes whole databases, and whether that is all that the request does.
     pub(super) is_whole: bool,
