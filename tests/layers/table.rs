@@ -89,7 +89,8 @@ pub const CRATES: &[Crate] = &[
             "shard",
             // A tenant. It knows no other tenant, and not its member.
             "catalog",
-            "tenant::cross_shard tenant::router",
+            "tenant::router",
+            "tenant::cross_shard",
             "backup::archive backup::changes backup::file backup::remote backup::shards backup::source backup::state",
             "tenant",
             // The member.

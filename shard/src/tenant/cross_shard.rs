@@ -21,7 +21,6 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{Admission, Buckets};
 use quorate_raft::{GroupId, Pieces};
 
-pub(super) use self::batches::Batches;
 use self::batches::Request;
 pub use self::blocking::{Caller, CrossSlotCall};
 pub(crate) use self::commit::Locked;

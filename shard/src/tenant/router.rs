@@ -13,7 +13,6 @@ use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, Level, View, bucket_of,
 use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
-use super::cross_shard::Batches;
 use crate::catalog::{MAX_SHARDS, Sharding};
 #[cfg(doc)]
 use crate::shard::executor::ExecError;
@@ -29,7 +28,6 @@ struct Table {
     has_routes: AtomicBool,
     /// With the id of the first group that did not exist when they were set.
     routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
-    batches: Arc<Batches>,
 }
 
 /// A router that its shards can hold without a cycle.
@@ -45,8 +43,7 @@ impl WeakRouter {
 impl Router {
     /// The router of a tenant that has only this shard so far.
     pub(crate) fn of(primary: Arc<Executor>) -> Self {
-        let (has_routes, routes, batches) = Default::default();
-        Self(Arc::new(Table { primary, has_routes, routes, batches }))
+        Self(Arc::new(Table { primary, has_routes: AtomicBool::new(false), routes: RwLock::default() }))
     }
 
     pub(super) fn downgrade(&self) -> WeakRouter {
@@ -136,9 +133,7 @@ impl Router {
         }
         let (mut held, colocation) = (self.0.routes.write(), self.colocation());
         self.0.has_routes.store(has_routes, Relaxed);
-        let batches = self.0.batches.clone();
-        *held =
-            (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving, colocation, batches })), next_group);
+        *held = (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving, colocation })), next_group);
         true
     }
 
@@ -175,8 +170,6 @@ pub struct Routes {
     owners: [GroupId; MAX_SHARDS],
     /// The number, the source, the target and the buckets of the open move.
     moving: Option<(u64, GroupId, GroupId, Buckets)>,
-    /// The same for all routes of the tenant.
-    pub(super) batches: Arc<Batches>,
     colocation: Colocation,
 }
 

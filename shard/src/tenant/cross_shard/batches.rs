@@ -92,9 +92,10 @@ enum Turn {
     Alone,
 }
 
-/// The queue of one tenant. Each session has at most one request in it, of at most [`BATCH_BYTES`].
+/// The queue of one tenant, attached to its primary shard while it has requests. Each session has at most one request in it, of at
+/// most [`BATCH_BYTES`].
 #[derive(Default)]
-pub(in crate::tenant) struct Batches(Mutex<Queue>);
+struct Batches(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
@@ -204,7 +205,10 @@ impl Routes {
     pub(super) async fn commit(&self, request: Request) -> Result<Ended, ExecError> {
         let deadline = self.primary().deadline();
         let turn = match self.level() >= SHARED_TRANSACTIONS && request.may_share() {
-            true => self.batches.turn_of(&request, self.primary().write_timeout() / 2).await,
+            true => {
+                let batches = self.primary().attachments.get_or_default::<Batches>();
+                batches.turn_of(&request, self.primary().write_timeout() / 2).await
+            }
             false => Turn::Alone,
         };
         let turn = match turn {
