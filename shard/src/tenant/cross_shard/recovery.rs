@@ -17,9 +17,12 @@ use crate::shard::calls::PAUSE;
 use crate::shard::executor::{Executor, Rounds};
 use crate::tenant::router::Router;
 
-/// A decided transaction is committed for its member this long after a leader has first seen the decision. Its client then gets
-/// `-UNKNOWN`.
+/// A shard whose lock has outlived its lifetime commits for the member this long after it has learned of the decision. The client
+/// then gets `-UNKNOWN`.
 const COMMIT_AFTER: Duration = Duration::from_secs(1);
+/// The coordinator commits in all shards this long after it has first seen its decision. It should not overtake a member that only
+/// waits for an election in one of them.
+const SPREAD_AFTER: Duration = Duration::from_secs(2);
 /// A shard without a leader delays the other transactions of a round for this time.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of transactions that are finished at the same time.
@@ -49,7 +52,7 @@ pub(in crate::tenant) async fn finish_transactions(router: Router, shard: Arc<Ex
         let found: Vec<_> = engine.with(|view| {
             let lifetime = |id| Duration::from_millis(view.lock_lifetime_ms(id).unwrap_or(LIFETIME_MS));
             let locks = view.lock_holders().map(|(id, coordinator)| ((id, Some(coordinator)), lifetime(id)));
-            locks.chain(view.decided().map(|id| ((id, None), COMMIT_AFTER))).collect()
+            locks.chain(view.decided().map(|id| ((id, None), SPREAD_AFTER))).collect()
         });
         let now = Instant::now();
         let open = |(one, wait)| (one, seen.get(&one).copied().unwrap_or(Open { due: now + wait, is_decided: false }));
