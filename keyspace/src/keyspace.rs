@@ -345,6 +345,13 @@ impl KeyspaceState {
         self.due = self.dbs.iter().map(|_| Expiries::default()).collect();
     }
 
+    fn raise_level(&mut self, new: Level) {
+        if self.level < level::ONLY_OWN_KEYS && new >= level::ONLY_OWN_KEYS {
+            self.drop_foreign_keys();
+        }
+        self.level = self.level.max(new);
+    }
+
     /// Whether the member that has sent a unit has opened a later epoch. Then it may have sent the unit again.
     fn is_stale(&self, origin: Origin) -> bool {
         origin.once.is_some_and(|(epoch, _)| self.waiters.epoch(origin.owner) != Some(epoch))
@@ -414,7 +421,7 @@ impl KeyspaceState {
             }
             Unit::Setting(name, value) => self.settings.set(name, value)?,
             Unit::Create(databases, seed) => self.create(databases, seed),
-            Unit::Level(level) => self.level = self.level.max(level),
+            Unit::Level(level) => self.raise_level(level),
             Unit::Bug(bug, key) => {
                 WriteCx::new(self, self.now_ms, 0).set_string(key, b"half done", Ttl::Clear, Event::NONE);
                 panics::trigger(bug);

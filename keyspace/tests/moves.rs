@@ -1,14 +1,19 @@
 //! The steps of moves and of transactions across shards, between two keyspaces.
 
-use quorate_keyspace::entry::{UnitKind, encode_ping_unit, has_steps};
-use quorate_keyspace::steps::Step;
-use quorate_keyspace::{Decision, Keyspace, Lock, Move, Obstacle, Parcel, bucket_of, slot_of};
+use quorate_keyspace::entry::{UnitKind, encode_level_unit, encode_ping_unit, has_steps};
+use quorate_keyspace::steps::{Step, StepReply};
+use quorate_keyspace::{Decision, Keyspace, LEVEL, Level, Lock, Move, Obstacle, Parcel, bucket_of, level, slot_of};
 
-use crate::common::{Member, shown};
+use crate::common::{Member, fingerprint, shown};
 
 /// A source with the keys `a` and `b`, and a new shard.
 fn shards() -> (Member, Member) {
-    let (mut source, mut target) = (Member::newest(), Member::over(Keyspace::new(16, [7, 11]).without_buckets()));
+    shards_at(LEVEL)
+}
+
+fn shards_at(level: Level) -> (Member, Member) {
+    let (mut source, mut target) =
+        (Member::at_level(level), Member::over(Keyspace::new(16, [7, 11]).without_buckets()));
     source.run("MSET a 1 b 2");
     target.apply(source.keyspace.founding().unwrap().encode());
     (source, target)
@@ -106,4 +111,34 @@ fn a_new_shard_takes_no_lock_that_would_keep_it_from_adopting() {
     assert_eq!(lock(&mut target, None, &encode_ping_unit()), Some(Obstacle::Moved(0)));
     release(&mut source);
     assert_eq!(adopt(&source, &mut target), shown(b"+OK\r\n"));
+}
+
+#[test]
+fn level_5_and_restores_drop_the_copies_of_watched_keys_that_level_4_has_left() {
+    let (mut source, mut target) = shards_at(level::SHARDS);
+    source.run("EXPIRE a 1000");
+    release(&mut source);
+    adopt(&source, &mut target);
+    source.apply(Step::Drop(1).encode());
+    // Version 0.3.0 also requested `a` if the transaction only watched it.
+    let part = source.unit(UnitKind::Transaction, &[], &["INCR b"]);
+    let lock_of = |key: &[u8]| Lock { coordinator: 1, slots: Some(vec![slot_of(key)]), gathers: true, part: &part };
+    source.apply(Step::Lock(9, lock_of(b"b"), Vec::new()).encode());
+    let entry = target.entry(&[Step::Lock(9, lock_of(b"a"), vec![&b"a"[..]]).encode()]);
+    let reply = StepReply::decode(target.keyspace.apply(&entry, true).unwrap().remove(0));
+    let StepReply::Granted { values: Some(values), .. } = reply else { panic!("no lock") };
+    let decision = Decision { now_ms: source.now_ms, ..Decision::default() };
+    source.apply(Step::Decide(9, decision.clone(), vec![&values[..]]).encode());
+    target.apply(Step::Commit(9, decision).encode());
+    target.expect("DEL a", ":1\r\n");
+    assert_eq!(source.keyspace.keys(), 2, "level 4 must keep the copy");
+    assert_eq!(Keyspace::join(&[source.keyspace.view(), target.keyspace.view()]).unwrap().keys(), 1);
+
+    let mut follower = source.restored();
+    for replica in [&mut source, &mut follower] {
+        replica.apply(encode_level_unit(LEVEL));
+        assert_eq!((replica.keyspace.keys(), replica.keyspace.next_due_ms()), (1, None));
+    }
+    assert_eq!(fingerprint(&source.keyspace), fingerprint(&follower.keyspace));
+    source.expect("INCR b", ":4\r\n");
 }

@@ -106,5 +106,8 @@ pub const DISABLED_COMMANDS: Level = 5;
 /// From this level on, a lock states its lifetime, and can hold the units of several clients. A group has `pipeline-order`.
 pub const SHARED_TRANSACTIONS: Level = 5;
 
+/// From this level on, a shard has no keys of other shards between entries. Version 0.3.0 has left copies of watched keys.
+pub(crate) const ONLY_OWN_KEYS: Level = 5;
+
 /// From this level on, a blocking call can only notify, or not wait. Commands with keys of several slots need both.
 pub const CROSS_SLOT_CALLS: Level = 5;

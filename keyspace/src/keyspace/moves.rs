@@ -122,6 +122,7 @@ impl Keyspace {
         let incomplete = Corrupt::Bytes { what: "backup", why: "the shards of a tenant do not fit together" };
         let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete)?;
         let mut joined = KeyspaceState::of(home);
+        joined.drop_foreign_keys();
         for view in &views[1..] {
             let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases())
                 && (view.layout.buckets == 0 || view.colocation == home.colocation);
@@ -236,6 +237,21 @@ impl KeyspaceState {
         parts
     }
 
+    /// Deletes the keys in buckets of other shards ([`level::ONLY_OWN_KEYS`]). After their owner has deleted them, a move or a
+    /// transaction with remote reads would bring them back.
+    pub(super) fn drop_foreign_keys(&mut self) {
+        let filled = self.dbs.iter().flat_map(Slots::filled).fold(0, |all, (slot, _)| all | bucket_of(slot));
+        let foreign = filled & !self.layout.buckets;
+        if foreign == 0 {
+            return;
+        }
+        self.revision += 1;
+        let revision = self.revision;
+        for (slots, due) in self.view.dbs.iter_mut().zip(&mut self.due) {
+            self.garbage.database((slots.take_buckets(foreign, revision), due.take_buckets(foreign)));
+        }
+    }
+
     fn put_buckets(
         &mut self,
         buckets: Buckets,
@@ -274,7 +290,7 @@ impl KeyspaceState {
         let source = self.next_outline(adoption.definitions)?;
         (self.view.settings, self.view.link) = (source.settings.clone(), source.link.clone());
         self.view.colocation = source.colocation.clone();
-        self.level = self.level.max(source.level);
+        self.raise_level(source.level);
         self.copy_users(&source.users)?;
         let old: Vec<Vec<u8>> = self.scripts.iter().map(|(_, item)| item.key().to_vec()).collect();
         old.iter().for_each(|key| drop(self.take_system_item(|view| &mut view.scripts, key)));
