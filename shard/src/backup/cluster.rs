@@ -44,7 +44,7 @@ impl Cut {
         let Some(meta) = member.meta() else { return Ok(None) };
         let mut attempts = 0;
         while !meta.group().catalog().records.is_empty() {
-            let taken = Self::attempt(member, meta).await;
+            let taken = Self::attempt(member, meta, attempts).await;
             attempts += 1;
             match taken {
                 Ok(cut) => return Ok(Some(cut)),
@@ -82,7 +82,7 @@ impl Cut {
         Ok(Some(Self { main, tenants: states.map(|(shard, state)| (record_of(&shard, router), state)).collect() }))
     }
 
-    async fn attempt(member: &Member, meta: &Executor) -> Result<Self, String> {
+    async fn attempt(member: &Member, meta: &Executor, failures: u32) -> Result<Self, String> {
         let (catalog, mut routers) = (meta.group().catalog(), Vec::new());
         let all =
             [(meta.group().id(), TenantRecord::of_default(&catalog))].into_iter().chain(TenantRecord::all(&catalog));
@@ -93,7 +93,8 @@ impl Cut {
             let router = router.ok_or_else(|| format!("this member has not loaded {}", tenant.name))?;
             routers.push((tenant, router));
         }
-        let locks = join_all(routers.iter().map(|(_, router)| Frozen::take(router)).collect::<Vec<_>>()).await;
+        let locks =
+            join_all(routers.iter().map(|(_, router)| Frozen::take(router, failures)).collect::<Vec<_>>()).await;
         let (mut listed, mut frozen, mut is_frozen) = (Vec::new(), Vec::new(), Vec::new());
         for ((tenant, router), locks) in routers.into_iter().zip(locks) {
             let locks = locks.map_err(|error| format!("{}: {error}", tenant.name))?;

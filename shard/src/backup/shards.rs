@@ -17,16 +17,19 @@ use crate::shard::executor::{ExecError, Executor, Refusal};
 use crate::tenant::cross_shard::Locked;
 use crate::tenant::router::{Retries, Router};
 
+/// Maximum number of transactions for the views of one tenant.
+const ATTEMPTS: u32 = 3;
+
 /// The shards of a tenant, while none changes.
 pub(super) struct Frozen(Locked);
 
 impl Frozen {
-    /// `None` if the tenant has one shard.
-    pub(super) async fn take(router: &Router) -> Result<Option<Self>, ExecError> {
+    /// `None` if the tenant has one shard. The locks last longer after `failures` of the same backup.
+    pub(super) async fn take(router: &Router, failures: u32) -> Result<Option<Self>, ExecError> {
         let mut retries = Retries::default();
         loop {
             let Some(routes) = router.routes() else { return Ok(None) };
-            match routes.freeze().await {
+            match routes.freeze(failures).await {
                 Err(error) if error == ExecError::MOVED && retries.pause(router.primary().write_timeout()).await => {}
                 locked => return locked.map(|locked| Some(Self(locked))),
             }
@@ -55,22 +58,25 @@ pub(super) fn record_of(shard: &Executor, router: &Router) -> TenantRecord {
 
 /// The states of all groups of a tenant at one instant, the primary one first. `None` if it has one shard.
 pub(super) async fn states(router: &Router) -> Result<Option<Vec<(Arc<Executor>, State)>>, ExecError> {
-    let Some(frozen) = Frozen::take(router).await? else { return Ok(None) };
-    let state_of = async |(shard, revision): &(Arc<Executor>, u64)| {
-        let state = if shard.engine().is_fed() {
-            State::Elsewhere(HeldState::take(shard.clone(), 0).await?)
-        } else {
-            shard.until_applied(*revision).await;
-            State::Here(shard.group().capture(None, APPLY_TIMEOUT).await.ok()?)
-        };
-        (state.revision() >= *revision).then(|| (shard.clone(), state))
-    };
-    let states: Option<Vec<_>> =
-        join_all(frozen.groups().iter().map(state_of).collect::<Vec<_>>()).await.into_iter().collect();
-    match states {
-        Some(states) if frozen.thaw().await => Ok(Some(states)),
-        _ => Err(unavailable("Not all shards have responded in time; try again")),
+    for failures in 0..ATTEMPTS {
+        let Some(frozen) = Frozen::take(router, failures).await? else { return Ok(None) };
+        let states = join_all(frozen.groups().iter().map(state_of).collect::<Vec<_>>()).await;
+        let Some(states) = states.into_iter().collect::<Option<Vec<_>>>() else { break };
+        if frozen.thaw().await {
+            return Ok(Some(states));
+        }
     }
+    Err(unavailable("Not all shards have responded in time; try again"))
+}
+
+async fn state_of((shard, revision): &(Arc<Executor>, u64)) -> Option<(Arc<Executor>, State)> {
+    let state = if shard.engine().is_fed() {
+        State::Elsewhere(HeldState::take(shard.clone(), 0).await?)
+    } else {
+        shard.until_applied(*revision).await;
+        State::Here(shard.group().capture(None, APPLY_TIMEOUT).await.ok()?)
+    };
+    (state.revision() >= *revision).then(|| (shard.clone(), state))
 }
 
 fn unavailable(why: &str) -> ExecError {

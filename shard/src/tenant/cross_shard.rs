@@ -91,10 +91,11 @@ impl Routes {
         Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered: plan.reads_remotely })
     }
 
-    /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most.
-    pub(crate) async fn freeze(&self) -> Result<Locked, ExecError> {
+    /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most. Each of the
+    /// caller's `failures` doubles that.
+    pub(crate) async fn freeze(&self, failures: u32) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
-        let mut attempt = Attempt { doublings: 1, ..Attempt::default() };
+        let mut attempt = Attempt { doublings: 1 + failures, ..Attempt::default() };
         let locked = Transaction::new(self, &parts).lock(&mut attempt, self.primary().deadline()).await?;
         locked.map_err(|_| ExecError::unavailable("A shard has refused its lock"))
     }
