@@ -54,6 +54,9 @@ impl Colocation {
     /// The keys that decide where a call runs, and which slots it locks. They are [`named_keys`], except for some scripts: one
     /// without KEYS has its first argument that matches a rule.
     pub fn keys<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+        if let Some(key) = (args.len() > 1).then(|| only_key(command, args)).flatten() {
+            return vec![key];
+        }
         let named = named_keys(command, args);
         match (command.handler, args) {
             (Handler::Script(_), [_, _, _, argv @ ..]) if !self.rules().is_empty() => self.keys_of_script(&named, argv),

@@ -123,7 +123,8 @@ impl Router {
         let (primary, has_routes) = (self.primary().group().id(), !shards.is_empty());
         let groups: BTreeMap<_, _> =
             shards.into_iter().chain([self.primary().clone()]).map(|group| (group.group().id(), group)).collect();
-        let owners = std::array::from_fn(|bucket| sharding.owners.get(bucket).copied().unwrap_or(primary));
+        let owners: [GroupId; MAX_SHARDS] =
+            std::array::from_fn(|bucket| sharding.owners.get(bucket).copied().unwrap_or(primary));
         let moving = sharding.moving.as_ref().map(|open| (sharding.moves, open.from, open.to, open.set()));
         if !owners.iter().chain(moving.iter().map(|(_, _, to, _)| to)).all(|id| groups.contains_key(id)) {
             return false;
@@ -131,9 +132,15 @@ impl Router {
         if let Some((_, from, to, _)) = &moving {
             prepare_target(groups.get(from), &groups[to]);
         }
+        let buckets_of = |id: &GroupId| {
+            let owned = (0..).zip(&owners).filter(|(_, owner)| *owner == id);
+            owned.fold(0, |all, (bucket, _): (u16, _)| all | bucket_of(bucket * BUCKET_SLOTS))
+        };
+        let buckets = groups.keys().map(buckets_of).collect();
         let (mut held, colocation) = (self.0.routes.write(), self.colocation());
         self.0.has_routes.store(has_routes, Relaxed);
-        *held = (has_routes.then(|| Arc::new(Routes { primary, groups, owners, moving, colocation })), next_group);
+        *held =
+            (has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation })), next_group);
         true
     }
 
@@ -168,6 +175,8 @@ pub struct Routes {
     primary: GroupId,
     groups: BTreeMap<GroupId, Arc<Executor>>,
     owners: [GroupId; MAX_SHARDS],
+    /// The same as `owners`, in the order of `groups`.
+    buckets: Vec<Buckets>,
     /// The number, the source, the target and the buckets of the open move.
     moving: Option<(u64, GroupId, GroupId, Buckets)>,
     colocation: Colocation,
@@ -225,11 +234,11 @@ impl Routes {
 
     /// The groups that own buckets, in the order of their ids.
     pub fn shards(&self) -> Vec<(&Arc<Executor>, Buckets)> {
-        let mut owned: BTreeMap<GroupId, Buckets> = BTreeMap::new();
-        for slot in (0..MAX_SHARDS as u16).map(|bucket| bucket * BUCKET_SLOTS) {
-            *owned.entry(self.owner(slot)).or_default() |= bucket_of(slot);
-        }
-        owned.into_iter().map(|(id, buckets)| (&self.groups[&id], buckets)).collect()
+        let released = self.moving.filter(|(number, from, ..)| self.groups[from].moves() >= *number);
+        let (target, moved) = released.map_or((self.primary, 0), |(_, _, to, buckets)| (to, buckets));
+        let now = |id: GroupId, buckets: Buckets| if id == target { buckets | moved } else { buckets & !moved };
+        let all = self.groups.iter().zip(&self.buckets).map(|((id, group), buckets)| (group, now(*id, *buckets)));
+        all.filter(|(_, buckets)| *buckets != 0).collect()
     }
 
     /// The same groups, and the primary before them: all that have the metadata.

@@ -3,6 +3,8 @@
 //! A request starts at once, unless it shares a slot with one that runs or waits. The requests that have waited then form a *batch*,
 //! in the order of their arrival, and the first of them starts it. Only speed depends on this queue: the shards' locks keep
 //! transactions apart, so any request may also run alone.
+//!
+//! A pipeline also waits for the previous batch of pipelines, because a few large transactions cost far less than many small ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +29,8 @@ use crate::tenant::router::Routes;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of its requests. A shard holds all their replies at once.
 const BATCH_REQUESTS: usize = 64;
+/// How long a batch of pipelines holds back those with other slots. It may wait for a shard that they do not need.
+const HOLD_PIPELINES: Duration = Duration::from_millis(100);
 
 /// What a client wants to commit.
 #[derive(Clone)]
@@ -103,6 +107,8 @@ struct Queue {
     /// The slots of the requests that run or wait.
     wanted: SlotSet,
     waiting: Vec<(Request, oneshot::Sender<Turn>)>,
+    /// When the last batch of pipelines began, unless one has ended since.
+    pipelines_since: Option<Instant>,
 }
 
 /// Requests that have their turn. Dropping them starts the next ones.
@@ -117,6 +123,9 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut queue = self.batches.0.lock();
         self.requests.iter().for_each(|request| queue.running.remove(request));
+        if self.requests.iter().any(|request| request.plan.is_pipeline) {
+            queue.pipelines_since = None;
+        }
         drop(queue);
         for other in self.others.drain(..) {
             let _ = other.send(Turn::Alone);
@@ -126,13 +135,27 @@ impl Drop for Running {
 }
 
 impl Queue {
+    fn holds_pipelines(&self) -> bool {
+        self.waiting.len() < BATCH_REQUESTS && self.pipelines_since.is_some_and(|at| at.elapsed() < HOLD_PIPELINES)
+    }
+
+    fn start(&mut self, request: &Request) {
+        self.running.add(request);
+        self.wanted.add(request);
+        if request.plan.is_pipeline {
+            self.pipelines_since = Some(Instant::now());
+        }
+    }
+
     /// Takes waiting requests that share no slot with one that runs, or with an earlier one that stays.
     fn next_batch(&mut self) -> (Vec<Request>, Vec<oneshot::Sender<Turn>>) {
         let (mut requests, mut turns, mut bytes) = (Vec::<Request>::new(), Vec::new(), 0);
+        let holds_pipelines = self.holds_pipelines();
         self.wanted = self.running.clone();
         for (request, turn) in std::mem::take(&mut self.waiting).into_iter().filter(|(_, turn)| !turn.is_closed()) {
             let fits = requests.len() < BATCH_REQUESTS
                 && bytes + request.bytes() <= BATCH_BYTES
+                && !(holds_pipelines && request.plan.is_pipeline)
                 && requests.first().is_none_or(|first| first.is_like(&request));
             if fits && !self.wanted.meets(&request) {
                 bytes += request.bytes();
@@ -143,10 +166,7 @@ impl Queue {
                 self.waiting.push((request, turn));
             }
         }
-        for request in &requests {
-            self.running.add(request);
-            self.wanted.add(request);
-        }
+        requests.iter().for_each(|request| self.start(request));
         (requests, turns)
     }
 }
@@ -168,22 +188,27 @@ impl Batches {
         let (sender, mut turn) = oneshot::channel();
         {
             let mut queue = self.0.lock();
-            let must_wait = queue.wanted.meets(request);
-            queue.wanted.add(request);
-            if !must_wait {
-                queue.running.add(request);
+            let is_held = request.plan.is_pipeline && queue.holds_pipelines();
+            if !is_held && !queue.wanted.meets(request) {
+                queue.start(request);
                 return Turn::Run(Running {
                     batches: self.clone(),
                     requests: vec![request.clone()],
                     others: Vec::new(),
                 });
             }
+            queue.wanted.add(request);
             queue.waiting.push((request.clone(), sender));
         }
-        let turn = match timeout(limit, &mut turn).await {
-            Ok(turn) => turn,
-            Err(_) if self.leave(request) => return Turn::Alone,
-            Err(_) => turn.await,
+        let ends = Instant::now() + limit;
+        let turn = loop {
+            let left = ends.saturating_duration_since(Instant::now());
+            match timeout(if request.plan.is_pipeline { left.min(HOLD_PIPELINES) } else { left }, &mut turn).await {
+                Ok(turn) => break turn,
+                Err(_) if Instant::now() < ends => self.start_ready(),
+                Err(_) if self.leave(request) => return Turn::Alone,
+                Err(_) => break turn.await,
+            }
         };
         turn.unwrap_or_else(interrupted)
     }

@@ -3,7 +3,7 @@
 //! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan has
 //! *remote reads*: the first shard runs all commands, on copies of the other shards' values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use quorate_keyspace::number::parse_int;
 use quorate_keyspace::spec::{Handler, Join, Sharding};
 use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of};
 use quorate_raft::GroupId;
+use smallvec::{SmallVec, smallvec};
 
 use super::CrossShardRequest;
 use crate::shard::executor::{Executor, Permitted};
@@ -49,12 +50,16 @@ impl Part {
     }
 }
 
+/// The words of a command, and the groups that run it. Most commands need no allocation for them.
+type Words<'a> = SmallVec<[&'a [u8]; 4]>;
+type Groups = SmallVec<[GroupId; 2]>;
+
 /// A part while commands are added.
 #[derive(Default)]
 struct Draft<'a> {
-    commands: Vec<(u16, Vec<&'a [u8]>)>,
+    commands: Vec<(u16, Words<'a>)>,
     watches: Vec<Watch>,
-    slots: BTreeSet<u16>,
+    slots: Vec<u16>,
     keys: Vec<(u16, Bytes)>,
 }
 
@@ -75,7 +80,7 @@ pub(super) struct Plan {
     /// A command may look at keys that it does not name.
     looks_around: bool,
     /// For each command, the groups that run it, and the group of each key if it is split.
-    joins: Vec<(Vec<GroupId>, Join, Vec<GroupId>)>,
+    joins: Vec<(Groups, Join, Vec<GroupId>)>,
     proto: Proto,
 }
 
@@ -113,9 +118,8 @@ impl Plan {
         };
         let (proto, is_one_command) =
             (request.head.proto, request.commands.len() == 1 && request.head.watches.is_empty());
-        let (parts, joins) = Default::default();
         let mut plan = Self {
-            parts,
+            parts: Vec::new(),
             reads_remotely: false,
             list_ends: None,
             is_whole: false,
@@ -123,28 +127,30 @@ impl Plan {
             runs_alone: !request.head.watches.is_empty(),
             is_one_command,
             looks_around: false,
-            joins,
+            joins: Vec::with_capacity(request.commands.len()),
             proto,
         };
-        let (mut drafts, mut whole) = (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::new());
+        let (mut drafts, mut whole) =
+            (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::with_capacity(request.commands.len()));
         let (mut cannot_read_remotely, mut only_moves) = (false, true);
         for watch in request.head.watches {
             let draft = drafts.entry(owner(routes.slot_of(&watch.key))).or_default();
-            draft.slots.insert(routes.slot_of(&watch.key));
+            draft.slots.push(routes.slot_of(&watch.key));
             draft.keys.push((watch.db, watch.key.clone()));
             draft.watches.push(watch.clone());
         }
         for (db, permit) in &request.commands {
-            let args: Vec<&'a [u8]> = permit.args().iter().map(|arg| &arg[..]).collect();
+            let args: Words<'a> = permit.args().iter().map(|arg| &arg[..]).collect();
             let (command, _) = lookup_full(&args)?;
             let reach = routes.colocation().reach(command, &args);
-            let mut groups = BTreeSet::new();
+            let mut groups = Groups::new();
             for key in routes.colocation().keys(command, &args) {
-                let (slot, group) = (routes.slot_of(key), owner(routes.slot_of(key)));
+                let slot = if let Reach::Slot(slot) = reach { slot } else { routes.slot_of(key) };
+                let group = owner(slot);
                 let draft = drafts.entry(group).or_default();
-                draft.slots.insert(slot);
+                draft.slots.push(slot);
                 draft.keys.push((*db, Bytes::copy_from_slice(key)));
-                groups.insert(group);
+                groups.push(group);
             }
             plan.looks_around |= matches!(reach, Reach::Around(_)) || matches!(command.handler, Handler::Script(_));
             cannot_read_remotely |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
@@ -154,8 +160,8 @@ impl Plan {
             match reach {
                 Reach::Unknown => return Err(SORT_SPANS_SLOTS),
                 Reach::Around(slot) => {
-                    drafts.entry(owner(slot)).or_default().slots.insert(slot);
-                    groups.insert(owner(slot));
+                    drafts.entry(owner(slot)).or_default().slots.push(slot);
+                    groups.push(owner(slot));
                 }
                 Reach::Everything => groups.extend(
                     shards.iter().map(|(shard, _)| shard).chain([&routes.primary()]).map(|one| one.group().id()),
@@ -166,6 +172,8 @@ impl Plan {
                 }
                 Reach::Nothing | Reach::Slot(_) | Reach::Slots => {}
             }
+            groups.sort_unstable();
+            groups.dedup();
             let mut split = None;
             match command.meta.sharding {
                 Sharding::Database(how) => join = how,
@@ -176,14 +184,14 @@ impl Plan {
             if groups.is_empty() {
                 // Any part can run it. The primary group of several shards has no buckets.
                 let any = drafts.keys().next().copied().filter(|_| reach == Reach::Nothing);
-                groups.insert(any.unwrap_or_else(|| routes.primary().group().id()));
+                groups.push(any.unwrap_or_else(|| routes.primary().group().id()));
             }
             match split {
                 // With an odd number of arguments, MSET fails.
                 Some((width, how)) if (args.len() - 1).is_multiple_of(width) => {
                     groups
                         .iter()
-                        .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, vec![args[0]])));
+                        .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, smallvec![args[0]])));
                     owners = args[1..].chunks(width).map(|one| owner(routes.slot_of(one[0]))).collect();
                     for (one, group) in args[1..].chunks(width).zip(&owners) {
                         drafts
@@ -192,20 +200,21 @@ impl Plan {
                             .commands
                             .last_mut()
                             .into_iter()
-                            .for_each(|(_, line)| line.extend(one));
+                            .for_each(|(_, line)| line.extend_from_slice(one));
                     }
                     join = how;
                 }
                 _ => {
                     if reach == Reach::Slots {
-                        groups = groups.into_iter().take(1).collect();
+                        groups.truncate(1);
                     }
                     groups
                         .iter()
                         .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, args.clone())));
                 }
             }
-            plan.joins.push((groups.into_iter().collect(), join, owners));
+            groups.shrink_to_fit();
+            plan.joins.push((groups, join, owners));
             whole.push((*db, args));
         }
         if plan.reads_remotely && cannot_read_remotely {
@@ -232,7 +241,9 @@ impl Plan {
             let planned = shards.iter().find(|(shard, _)| plan.is_whole && shard.group().id() == group);
             let buckets =
                 draft.slots.iter().fold(planned.map_or(0, |(_, all)| *all), |all, slot| all | bucket_of(*slot));
-            let slots = (!plan.is_whole).then(|| draft.slots.into_iter().collect());
+            draft.slots.sort_unstable();
+            draft.slots.dedup();
+            let slots = (!plan.is_whole).then_some(draft.slots);
             plan.parts.extend(routes.group(group).map(|shard| Part {
                 shard: shard.clone(),
                 unit,
@@ -274,7 +285,8 @@ impl Plan {
     /// Writes the reply to each command, until a group has no `next` reply. Returns their number.
     pub(super) fn join_each<'r>(&self, mut next: impl FnMut(GroupId) -> Option<&'r [u8]>, out: &mut ReplyBuf) -> usize {
         for (nth, (groups, join, owners)) in self.joins.iter().enumerate() {
-            let Some(replies) = groups.iter().map(|group| next(*group)).collect::<Option<Vec<_>>>() else { return nth };
+            let replies: Option<SmallVec<[&[u8]; 2]>> = groups.iter().map(|group| next(*group)).collect();
+            let Some(replies) = replies else { return nth };
             let first = *first_error_or_reply(&replies);
             let arrays = || replies.iter().map(|reply| elements_of(reply).unwrap_or_default());
             match join {
