@@ -155,9 +155,15 @@ impl Item {
 
     /// Whether the key has expired, by itself or with the last of its elements.
     pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        let elements = self.fixed().value.as_ref().map_or(NEVER, |value| value.last_expiry());
         // As in Redis, a key with 0 ms left has expired.
-        self.end().min(elements) <= now_ms
+        self.last_expiry() <= now_ms
+    }
+
+    /// When the key or the last of its elements expires.
+    #[inline]
+    pub(crate) fn last_expiry(&self) -> u64 {
+        let elements = self.fixed().value.as_ref().map_or(NEVER, |value| value.last_expiry());
+        self.end().min(elements)
     }
 
     /// When the key or the next of its elements expires.

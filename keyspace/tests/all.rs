@@ -18,6 +18,7 @@ mod idempotency;
 mod keys;
 mod limits;
 mod links;
+mod list_ends;
 mod lists;
 mod moves;
 mod notifying;

@@ -20,7 +20,7 @@ use crate::types::value::ValueRef;
 
 /// The copy of an item for a transaction whose moves reach `ends` elements.
 pub(super) fn excerpt(item: &Item, id: TransactionId, ends: usize) -> Item {
-    let head = Head { note: 0, ..item.head() };
+    let head = Head { note: 0, expire_at: item.last_expiry(), ..item.head() };
     let ValueRef::List(list) = item.value() else {
         // A move only fails on another type.
         return Item::string(head, item.key(), b"");
@@ -52,6 +52,8 @@ impl KeyspaceState {
                 list.push(end, new, limits);
             }
         };
-        matches!(cx.edit(copy.key(), Event::NONE, replace_ends), Ok(Some(())))
+        // The list exists: it is locked, and the coordinator has found it unexpired at the same time.
+        _ = cx.edit(copy.key(), Event::NONE, replace_ends);
+        true
     }
 }
