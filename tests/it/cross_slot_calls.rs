@@ -59,6 +59,10 @@ fn commands_that_need_not_wait_reply_as_with_one_shard() {
          BRPOPLPUSH b a 0 => 5
          BLMOVE a e LEFT LEFT 0 => 5
          BLMOVE a b LEFT LEFT 0.01 => *-1
+         CONFIG SET read-only yes
+         BLPOP a c 0.01 => -READONLY
+         BLMOVE a b LEFT LEFT 0.01 => -READONLY
+         CONFIG SET read-only no
          MULTI
          BLPOP a c 0
          BLPOP a e b 0
@@ -78,6 +82,15 @@ fn commands_that_need_not_wait_reply_as_with_one_shard() {
          XREAD BLOCK 0 STREAMS a b 0 0 => %2 a 1-0 f v b 2-0 f w
          XREAD BLOCK 10 STREAMS a b $ $ => _",
     );
+}
+
+#[test]
+fn a_tracking_client_learns_that_a_null_reply_is_out_of_date() {
+    let cluster = four_shards();
+    let mut conn = cluster.members[0].conn();
+    script(&mut conn, "HELLO 3\nCLIENT TRACKING on\nXREAD STREAMS a b 0 0 => _");
+    script(&mut cluster.members[0].conn(), "XADD a 1 f v");
+    assert!(brief(&conn.read_raw().unwrap()).contains("invalidate"));
 }
 
 #[test]

@@ -49,8 +49,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         };
         self.state.written = self.route.group(&self.shared).acknowledged();
         let cached = self.begin_read(self.shared.groups().primary(), std::iter::once((self.state.db, permit)));
-        // The shards have not tracked these reads, and revision 0 invalidates them at once.
-        let seen = matches!(end, Some(End::Reply(_))).then_some(Some(0));
+        // The shards have not tracked these reads, and revision 0 invalidates them at once. A client may cache a null reply too.
+        let seen = matches!(end, Some(End::Reply(_) | End::Timeout)).then_some(Some(0));
         self.end_blocking(end).await;
         self.end_read(cached, seen);
     }

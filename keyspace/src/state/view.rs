@@ -190,7 +190,7 @@ impl View {
 
     /// The error for writes of clients, if the group rejects them.
     #[inline]
-    pub(crate) fn read_only(&self) -> Option<CmdError> {
+    pub fn read_only(&self) -> Option<CmdError> {
         let is_read_only = self.follows() || self.settings.get(Setting::ReadOnly) != 0;
         is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."))
     }

@@ -147,8 +147,10 @@ impl CrossSlotCall {
 
     async fn take_element(&self, admission: &Admission<'_>) -> Result<Option<Bytes>, ExecError> {
         let Caller { db, proto, .. } = self.caller;
+        // A read-only tenant rejects the command even if its keys are empty. The shard decides, because this member may lag.
+        let may_fail = !self.has_waited && self.router.primary().engine().known(|view| view.read_only().is_some());
         for (nth, kind) in self.probe_sources().await?.into_iter().enumerate() {
-            if kind == "+none\r\n" || self.has_waited && !self.command.has_elements(&kind) {
+            if kind == "+none\r\n" && !may_fail || self.has_waited && !self.command.has_elements(&kind) {
                 continue;
             }
             let part = self.command.part(nth);
