@@ -55,6 +55,7 @@ pub async fn shards_use_new_locks_only_after_the_last_upgrade(s: Stage) -> Scena
     reshard(&s, TENANT, 4).await?;
     for number in s.numbers() {
         pipelines_go_on(&s).await?;
+        expect(refuses_two_slots(&s).await?, "BLPOP took keys of two slots before every member was upgraded")?;
         expect(!sets_order(&s).await?, "pipeline-order was set before every member was upgraded")?;
         restart_with(&s, number, LEVEL).await?;
         s.serves(number).await?;
@@ -70,6 +71,13 @@ pub async fn shards_use_new_locks_only_after_the_last_upgrade(s: Stage) -> Scena
 async fn sets_order(s: &Stage) -> Result<bool, String> {
     let reply = say(&mut s.connection(1).await?, &["CONFIG", "SET", "pipeline-order", "strict"]).await?;
     Ok(reply.error().is_none())
+}
+
+async fn refuses_two_slots(s: &Stage) -> Result<bool, String> {
+    let reply = say(&mut s.connection(1).await?, &["BLPOP", "a", "b", "0.01"]).await?;
+    // The member may have only just restarted.
+    let codes = ["CROSSSLOT", "LOADING", "CLUSTERDOWN"];
+    Ok(reply.error().is_some_and(|error| codes.iter().any(|code| error.starts_with(code.as_bytes()))))
 }
 
 async fn pipelines_go_on(s: &Stage) -> ScenarioResult {
