@@ -105,15 +105,21 @@ impl Masters {
                 &format!("EVAL \"redis.call('publish', 'end', 1); return {{ok='OK'}}\" 1 {key}"),
             );
         }
-        let mut keys = Vec::new();
-        for conn in subscribers.iter_mut().chain(&mut waiting) {
-            for _ in 0..4 {
-                let messages = std::iter::repeat_with(|| texts(&conn.read().unwrap()));
-                keys.extend(messages.take_while(|message| message[1] != "end").map(|message| message[2].clone()));
-            }
-        }
-        keys
+        read_events(&mut waiting);
+        read_events(subscribers)
     }
+}
+
+/// The keys of the events before the next "end" of each shard.
+fn read_events(subscribers: &mut [Conn]) -> Vec<String> {
+    let mut keys = Vec::new();
+    for conn in subscribers {
+        for _ in 0..4 {
+            let messages = std::iter::repeat_with(|| texts(&conn.read().unwrap()));
+            keys.extend(messages.take_while(|message| message[1] != "end").map(|message| message[2].clone()));
+        }
+    }
+    keys
 }
 
 fn subscribe(mut conn: Conn, channels: &[&str]) -> Conn {
@@ -192,6 +198,10 @@ fn subscribers_on_all_masters_get_each_event_once() {
     // The client does not know member 2.
     masters.lead([1, 2, 0, 1]);
     assert_each_once(&masters.events(&mut subscribers));
+    // Another client at the same address takes no events away.
+    assert_each_once(&masters.events(&mut [0, 1, 2].map(|at| masters.subscribe(at))));
+    assert_each_once(&read_events(&mut subscribers));
+    subscribers = subscribers.into_iter().map(|conn| subscribe(conn, &["__keyevent@0__:set"])).collect();
     subscribers.push(masters.subscribe(2));
     assert_each_once(&masters.events(&mut subscribers));
 

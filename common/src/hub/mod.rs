@@ -20,7 +20,6 @@ mod tests;
 mod unreported;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
@@ -600,16 +599,6 @@ impl Hub {
             listeners.insert(client, mailbox.clone());
             Ok(true)
         })
-    }
-
-    /// Notes that a client at this host now gets a topic's events from that member too.
-    pub fn cede_events(&self, topic: &Topic, host: IpAddr, to: MemberId) {
-        let mut table = self.table.write();
-        for share in table.shares.get_mut(topic).into_iter().flat_map(Shares::values_mut) {
-            if share.host == host && !share.masters.contains(&to) {
-                Arc::make_mut(share).masters.push(to);
-            }
-        }
     }
 
     /// Ends a subscription. Returns false if there was none.

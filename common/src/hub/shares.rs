@@ -2,9 +2,9 @@
 //!
 //! Every member learns of all events. The member that has led when an entry was logged sends its events, so a change of leaders
 //! neither loses nor repeats one. If the client does not know that member, the former master of the key sends them.
+//! It cannot know when the client subscribes on the new master too, so only a repeated subscription ends that.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_keyspace::Buckets;
@@ -13,13 +13,11 @@ use quorate_raft::MemberId;
 /// The keyspace events that one subscription gets on this member.
 #[derive(Clone, Debug)]
 pub struct EventShare {
-    /// The host of the client.
-    pub host: IpAddr,
     /// This member.
     pub member: MemberId,
     /// Its buckets when the subscription began.
     pub buckets: Buckets,
-    /// The members on which the client is assumed to subscribe too. At first, the masters when the subscription began.
+    /// The masters when the subscription began. The client is assumed to subscribe on these too.
     pub masters: Vec<MemberId>,
 }
 

@@ -9,14 +9,12 @@
 mod claims;
 mod wire;
 
-use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{join_all, select_all};
 use parking_lot::Mutex;
-use quorate_common::hub::{EventShare, Kind};
+use quorate_common::hub::EventShare;
 use quorate_common::wire::Malformed;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, level};
 use quorate_raft::{MemberId, Signal};
@@ -135,11 +133,11 @@ impl Masters {
         self.ask(Request::Claims(masters, claims)).await;
     }
 
-    async fn answer(masters: Weak<Self>, from: MemberId, request: Result<Request, Malformed>) -> Response {
-        Response(masters.upgrade().map(|masters| masters.receive(from, request)).unwrap_or_default())
+    async fn answer(masters: Weak<Self>, _from: MemberId, request: Result<Request, Malformed>) -> Response {
+        Response(masters.upgrade().map(|masters| masters.receive(request)).unwrap_or_default())
     }
 
-    fn receive(&self, from: MemberId, request: Result<Request, Malformed>) -> Times {
+    fn receive(&self, request: Result<Request, Malformed>) -> Times {
         let now = self.now();
         match request {
             Ok(Request::Claims(masters, others)) => {
@@ -151,11 +149,6 @@ impl Masters {
                 self.claims.lock().list(&masters, now);
                 self.changed.notify();
             }
-            // A member that leads nothing goes on, like a master of Redis that has become a replica.
-            Ok(Request::Subscribed(host, kind, names)) if self.present().contains_key(&self.me()) => {
-                names.into_iter().for_each(|name| self.tenant.hub.cede_events(&kind.topic(name), host, from));
-            }
-            Ok(Request::Subscribed(..)) => {}
             Err(malformed) => tracing::warn!(%malformed, "ignored a request of another member"),
         }
         self.claims.lock().current(now).clone()
@@ -225,18 +218,11 @@ impl Masters {
     }
 
     /// The share of the keyspace events for a subscription that begins now.
-    pub(crate) fn event_share(&self, host: IpAddr) -> EventShare {
+    pub(crate) fn event_share(&self) -> EventShare {
         let member = self.me();
         // Each member has all events of a single shard, like a master of Redis and its replicas.
         let masters = if self.has_shards() { self.present() } else { [(member, ALL_BUCKETS)].into() };
         let buckets = masters.get(&member).copied().unwrap_or(0);
-        EventShare { host, member, buckets, masters: masters.into_keys().collect() }
-    }
-
-    /// Makes the other masters stop sending this member's events to the subscribers of these names at a host.
-    pub(crate) async fn take_over_events(&self, host: IpAddr, kind: Kind, names: Vec<Bytes>) {
-        if self.has_shards() && self.tenant.settings.cluster_per_master() {
-            self.ask(Request::Subscribed(host, kind, names)).await;
-        }
+        EventShare { member, buckets, masters: masters.into_keys().collect() }
     }
 }

@@ -1,8 +1,7 @@
 //! The messages about masters. `docs/formats.md` describes them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_common::hub::Kind;
-use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
+use quorate_common::wire::Malformed;
 use quorate_raft::Pieces;
 use quorate_raft::services::{MASTERS, PeerRequest, PeerResponse};
 
@@ -10,7 +9,6 @@ use super::claims::{Assignment, Times};
 
 const CLAIMS: u8 = 0;
 const LISTED: u8 = 1;
-const SUBSCRIBED: u8 = 2;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
@@ -18,8 +16,6 @@ pub(super) enum Request {
     Claims(Assignment, Times),
     /// A client has got this list of masters.
     Listed(Assignment),
-    /// A client at this host has subscribed to the sender's keyspace events.
-    Subscribed(std::net::IpAddr, Kind, Vec<Bytes>),
 }
 
 /// The claims of the receiver.
@@ -57,11 +53,6 @@ fn get_request(mut from: Bytes) -> Option<Request> {
     Some(match from.try_get_u8().ok()? {
         CLAIMS => Request::Claims(get_masters(&mut from)?, get_claims(&mut from)?),
         LISTED => Request::Listed(get_masters(&mut from)?),
-        SUBSCRIBED => {
-            let host = std::str::from_utf8(&get_bytes(&mut from).ok()?).ok()?.parse().ok()?;
-            let kind = *Kind::ALL.get(usize::from(from.try_get_u8().ok()?))?;
-            Request::Subscribed(host, kind, get_all(from).ok()?)
-        }
         _ => return None,
     })
 }
@@ -81,12 +72,6 @@ impl PeerRequest for Request {
             Self::Listed(masters) => {
                 out.put_u8(LISTED);
                 put_masters(&mut out, masters);
-            }
-            Self::Subscribed(host, kind, names) => {
-                out.put_u8(SUBSCRIBED);
-                put_bytes(&mut out, host.to_string().as_bytes());
-                out.put_u8(*kind as u8);
-                names.iter().for_each(|name| put_bytes(&mut out, name));
             }
         }
         out.freeze()
@@ -116,11 +101,7 @@ mod tests {
     #[test]
     fn requests_are_decoded_and_truncated_ones_are_rejected() {
         let masters = Assignment::from([(1, 3), (7, 1 << 127)]);
-        for request in [
-            Request::Claims(masters.clone(), [((2, 5), 9)].into()),
-            Request::Listed(masters),
-            Request::Subscribed([10, 0, 0, 1].into(), Kind::Pattern, vec!["__key*".into()]),
-        ] {
+        for request in [Request::Claims(masters.clone(), [((2, 5), 9)].into()), Request::Listed(masters)] {
             let bytes = request.encode();
             assert!(Request::decode(bytes.slice(..bytes.len() - 1)).is_err());
             assert_eq!(Request::decode(bytes).unwrap(), request);

@@ -62,8 +62,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.subscribe(kind, args)?;
                 // A change since the permission check may have missed the new subscriptions.
                 self.follow_users();
-                // Boxed, to keep the future of every session small.
-                Box::pin(self.take_over_events(kind, args)).await;
                 Ok(())
             }
             SessionOp::Unsubscribe(kind) => {

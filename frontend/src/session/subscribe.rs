@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let mut shared = None;
         for name in names {
-            let new_share = || Arc::new(self.shared.masters.event_share(self.client.addr.ip()));
+            let new_share = || Arc::new(self.shared.masters.event_share());
             let share = self.has_share(kind, name).then(|| shared.get_or_insert_with(new_share).clone());
             // A slice would keep the whole request in memory.
             let topic = kind.topic(Bytes::copy_from_slice(name));
@@ -100,14 +100,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Whether a subscription gets only this master's keyspace events while `cluster-per-master` is on.
     fn has_share(&self, kind: Kind, name: &[u8]) -> bool {
         kind != Kind::ShardChannel && self.shared.is_on_cluster_port(&self.client) && EventShare::concerns(name)
-    }
-
-    /// Call this after [`Session::subscribe`]: other masters may have sent the client this member's events so far.
-    pub(super) async fn take_over_events(&mut self, kind: Kind, names: &[Bytes]) {
-        let names: Vec<Bytes> = names.iter().filter(|name| self.has_share(kind, name)).cloned().collect();
-        if !names.is_empty() {
-            self.shared.masters.take_over_events(self.client.addr.ip(), kind, names).await;
-        }
     }
 
     /// UNSUBSCRIBE, PUNSUBSCRIBE and SUNSUBSCRIBE.
