@@ -152,6 +152,9 @@ fn assert_each_once(keys: &[String]) {
 #[test]
 fn scans_of_all_masters_miss_no_key_when_leaders_change_between_them() {
     let masters = Masters::start([0, 1, 2, 2]);
+    fails(&mut masters.conn(0), "SCAN 77", "ERR The cursor has expired");
+    // An abandoned scan has the first cursor of the next one.
+    page(&mut masters.conn(0), "0 COUNT 20", &mut Vec::new());
     assert_each_once(&masters.scan(&[0, 1, 2]));
     assert_each_once(&masters.keys(&[0, 1, 2]));
     assert_each_once(&[0, 1, 2].map(|at| masters.file(at)).concat());

@@ -9,7 +9,6 @@
 //! Claims for the present masters change nothing, so a calm cluster lists each key once.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quorate_keyspace::{ALL_BUCKETS, Buckets};
 use quorate_raft::MemberId;
@@ -24,7 +23,7 @@ pub(super) const LIFETIME_MS: u64 = 10 * 60_000;
 /// Maximum number of claims for one member. More become one.
 const MEMBER_CLAIMS: usize = 16;
 /// Maximum number of scans whose [`Pass`] is kept between two pages.
-const CURSORS: usize = 256;
+const CURSORS: usize = 1024;
 
 /// A scan of one master. Its claims do not age while it runs, because the scans of other masters may follow.
 pub(crate) struct Pass {
@@ -40,7 +39,7 @@ pub(super) struct Claims {
     /// The last list that a client has got, until it is outdated.
     listed: Option<Assignment>,
     /// By the cursor of the next page, each with the time of the last one.
-    passes: BTreeMap<u64, (u64, Arc<Pass>)>,
+    passes: BTreeMap<u64, (u64, Pass)>,
 }
 
 impl Claims {
@@ -114,10 +113,10 @@ impl Claims {
 
     /// Begins a scan of one of this many masters. Each scan costs a claim some time, so that scans without a pause cannot keep it
     /// indefinitely. The scans of all masters together cost half of [`LIFETIME_MS`].
-    pub(super) fn begin(&mut self, masters: usize, now: u64) -> Arc<Pass> {
+    pub(super) fn begin(&mut self, masters: usize, now: u64) -> Pass {
         let cost = LIFETIME_MS / 2 / masters.max(1) as u64;
         let left = self.current(now).iter().map(|(claim, until)| (*claim, (until - now).saturating_sub(cost)));
-        Arc::new(Pass { left: left.collect() })
+        Pass { left: left.collect() }
     }
 
     /// Notes that a scan still runs. Returns whether that extends a claim.
@@ -125,18 +124,21 @@ impl Claims {
         self.merge(pass.left.iter().map(|(claim, left)| (*claim, now + left)), now)
     }
 
-    /// Keeps a scan until its next page. One that is dropped begins anew, with the claims that it has renewed.
-    pub(super) fn suspend(&mut self, cursor: u64, pass: Arc<Pass>, now: u64) {
+    /// Keeps a scan until its next page, and returns its cursor. If another scan has this cursor, it gets a slightly lower one, which
+    /// can only repeat keys.
+    pub(super) fn suspend(&mut self, cursor: u64, pass: Pass, now: u64) -> u64 {
         if self.passes.len() >= CURSORS
             && let Some(oldest) = self.passes.iter().min_by_key(|(_, (at, _))| *at).map(|(cursor, _)| *cursor)
         {
             self.passes.remove(&oldest);
         }
-        self.passes.insert(cursor, (now, pass));
+        let free = (1..=cursor).rev().find(|cursor| !self.passes.contains_key(cursor)).unwrap_or(cursor);
+        self.passes.insert(free, (now, pass));
+        free
     }
 
     /// The scan that has returned this cursor, if it is known.
-    pub(super) fn resume(&mut self, cursor: u64) -> Option<Arc<Pass>> {
+    pub(super) fn resume(&mut self, cursor: u64) -> Option<Pass> {
         self.passes.remove(&cursor).map(|(_, pass)| pass)
     }
 }
@@ -165,6 +167,21 @@ mod tests {
         };
         assert_eq!([(); 3].map(|()| scan(&mut claims, LIFETIME_MS / 4)), [4 | 8; 3]);
         assert_eq!([(); 3].map(|()| scan(&mut claims, 0))[2], 4);
+    }
+
+    #[test]
+    fn a_paused_scan_keeps_its_claims_although_a_later_one_passes_it() {
+        let (mut claims, after) = (Claims::default(), masters(&[1 | 4, 2]));
+        let mut first_page = |masters: &Assignment, now| {
+            claims.claim(masters, LIFETIME_MS, now);
+            let pass = claims.begin(2, now);
+            claims.suspend(77, pass, now)
+        };
+        let (paused, later) = (first_page(&masters(&[1, 2 | 4]), 0), first_page(&after, HOUR));
+        assert!(claims.resume(later).is_some());
+        let pass = claims.resume(paused).unwrap();
+        claims.renew(&pass, HOUR);
+        assert_eq!(claims.covered(2, &after, HOUR), 2 | 4);
     }
 
     #[test]

@@ -162,7 +162,7 @@ impl Masters {
         }
     }
 
-    async fn begin_with(&self, lifetime_ms: u64) -> Arc<Pass> {
+    async fn begin_with(&self, lifetime_ms: u64) -> Pass {
         let masters = self.present();
         let count = masters.len();
         {
@@ -175,7 +175,7 @@ impl Masters {
     }
 
     /// Begins to list the keys of this master. Call [`Masters::covered`] for each part, and once at the end.
-    pub(crate) async fn begin(&self) -> Arc<Pass> {
+    pub(crate) async fn begin(&self) -> Pass {
         self.begin_with(LIFETIME_MS).await
     }
 
@@ -194,23 +194,29 @@ impl Masters {
 
     /// The buckets that KEYS must list.
     pub(crate) async fn covered_by_keys(&self) -> Buckets {
-        self.covered(&*self.begin_with(KEYS_LIFETIME_MS).await)
+        self.covered(&self.begin_with(KEYS_LIFETIME_MS).await)
     }
 
-    /// Continues the SCAN that has returned this cursor, or begins one.
-    pub(crate) async fn resume(&self, cursor: u64) -> Arc<Pass> {
-        let known = self.claims.lock().resume(cursor);
-        match known {
-            Some(pass) => pass,
-            None => self.begin().await,
+    /// Continues the SCAN that has returned this cursor, or begins one. `None` if its claims are lost.
+    pub(crate) async fn resume(&self, cursor: u64) -> Option<Pass> {
+        let (known, masters) = (self.claims.lock().resume(cursor), self.present());
+        if known.is_some() {
+            return known;
         }
+        // The client repeats a page, or this member has restarted. A single master lists all keys without any claim.
+        if cursor != 0 && masters.len() > 1 {
+            self.claims.lock().compare(&masters, self.now());
+            self.exchange(masters).await;
+            if self.claims.lock().current(self.now()).is_empty() {
+                return None;
+            }
+        }
+        Some(self.begin().await)
     }
 
-    /// Keeps a SCAN until its next page.
-    pub(crate) fn suspend(&self, cursor: u64, pass: Arc<Pass>) {
-        if cursor != 0 {
-            self.claims.lock().suspend(cursor, pass, self.now());
-        }
+    /// Keeps a SCAN until its next page. Returns the cursor for the client.
+    pub(crate) fn suspend(&self, cursor: u64, pass: Pass) -> u64 {
+        if cursor == 0 { 0 } else { self.claims.lock().suspend(cursor, pass, self.now()) }
     }
 
     fn has_shards(&self) -> bool {

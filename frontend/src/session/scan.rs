@@ -7,6 +7,7 @@ use quorate_keyspace::args::is;
 use quorate_keyspace::base::buckets::slot_ranges;
 use quorate_keyspace::commands::scan::{DEFAULT_COUNT, cursor};
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, Moment, ReplyBuf, View};
 use quorate_raft::Pieces;
@@ -18,6 +19,9 @@ use super::Session;
 
 /// Maximum size of a page that is joined from several shards. Joining copies it.
 const JOINED_BYTES: usize = 16 << 20;
+
+const EXPIRED: CmdError =
+    CmdError::fixed("ERR The cursor has expired, so the scan could miss keys; scan all masters again from cursor 0");
 
 /// A *position* is a cursor without the version of the colocation rules.
 fn slot_at(position: u64) -> u16 {
@@ -49,16 +53,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Runs a SCAN whose cursor is valid. A Cluster client gets the keys of one master.
     pub(super) async fn scan(&mut self, routes: &Routes, args: &[Bytes]) {
         let (from, masters) = (cursor(&args[1]).unwrap_or(0), self.shared.masters.clone());
-        let pass = if self.redirects() { Some(masters.resume(from).await) } else { None };
+        let pass = if self.redirects() { masters.resume(from).await } else { None };
+        if pass.is_none() && self.redirects() {
+            return self.out.fail(&EXPIRED);
+        }
         let buckets = pass.as_ref().map_or(ALL_BUCKETS, |pass| masters.covered(pass));
-        let next = self.scan_buckets(routes, args, from, buckets).await;
-        if let Some(pass) = pass {
-            masters.suspend(next, pass);
+        let page = self.scan_buckets(routes, args, from, buckets).await;
+        let next = page.as_ref().map_or(from, |(next, ..)| *next);
+        let next = pass.map_or(next, |pass| masters.suspend(next, pass));
+        if let Some((_, found, keys)) = page {
+            let mut head = ReplyBuf::new(self.state.proto);
+            head.array(2);
+            head.bulk_int(next.cast_signed());
+            head.array(found);
+            self.answer(vec![head.take(), keys.into()]).await;
         }
     }
 
-    /// Replies with one page. Returns the cursor that the client will send next, or 0 if that is not known.
-    async fn scan_buckets(&mut self, routes: &Routes, args: &[Bytes], from: u64, buckets: Buckets) -> u64 {
+    /// The next cursor, the number of keys, and their encoding. `None` if it has passed on an error or a huge page instead.
+    async fn scan_buckets(
+        &mut self,
+        routes: &Routes,
+        args: &[Bytes],
+        from: u64,
+        buckets: Buckets,
+    ) -> Option<(u64, usize, Vec<u8>)> {
         let colocation = routes.colocation();
         let (wanted, mut next) = (count_of(&args[2..]), next_within(colocation.position_of(from), buckets));
         let (mut found, mut keys, mut is_first) = (0, Vec::new(), true);
@@ -75,7 +94,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 Err(_) if !is_first => break,
                 Err(error) => {
                     self.fail(error, 1).await;
-                    return from;
+                    return None;
                 }
             };
             let fits = keys.len() + pieces.iter().map(Bytes::len).sum::<usize>() <= JOINED_BYTES;
@@ -85,12 +104,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     break;
                 }
                 self.answer(pieces).await;
-                return 0;
+                return None;
             };
             if !colocation.has_cursor(after) {
                 // This member does not know the shard's rules yet, so the shard has restarted the scan.
                 self.fail(ExecError::MOVED, 1).await;
-                return from;
+                return None;
             }
             let after = colocation.position_of(after);
             keys.extend_from_slice(more);
@@ -101,12 +120,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 break;
             }
         }
-        let (next, mut head) = (colocation.cursor_at(next.unwrap_or(0)), ReplyBuf::new(self.state.proto));
-        head.array(2);
-        head.bulk_int(next.cast_signed());
-        head.array(found);
-        self.answer(vec![head.take(), keys.into()]).await;
-        next
+        Some((colocation.cursor_at(next.unwrap_or(0)), found, keys))
     }
 
     /// The reply of one shard. The command differs from the admitted one only in its cursor and its COUNT.
