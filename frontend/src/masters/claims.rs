@@ -5,6 +5,7 @@
 //! * A scan that begins claims each bucket for its present master. So the first scan of a client fixes a division of all buckets,
 //!   which the client's scans of the other masters still cover.
 //! * When a member becomes a master that the last list of masters lacks, that list becomes claims. Its clients do not scan the new one.
+//!   Each scan renews these claims, until a client gets a new list.
 //!
 //! Claims for the present masters change nothing, so a calm cluster lists each key once.
 
@@ -36,8 +37,10 @@ pub(crate) struct Pass {
 pub(super) struct Claims {
     /// With the time at which each ends.
     until: Times,
-    /// The last list that a client has got, until it is outdated.
+    /// The last list that a client has got.
     listed: Option<Assignment>,
+    /// Whether [`Claims::observe`] has turned that list into claims.
+    is_outdated: bool,
     /// By the cursor of the next page, each with the time of the last one.
     passes: BTreeMap<u64, (u64, Pass)>,
 }
@@ -79,27 +82,28 @@ impl Claims {
         self.merge(masters.iter().map(|(id, buckets)| ((*id, *buckets), now + lifetime)), now);
     }
 
+    fn list_that_lacks(&self, masters: &Assignment) -> Option<&Assignment> {
+        self.listed.as_ref().filter(|listed| masters.keys().any(|id| !listed.contains_key(id)))
+    }
+
     /// Turns the last list into claims if it lacks one of these masters. Returns whether it does.
     pub(super) fn compare(&mut self, masters: &Assignment, now: u64) -> bool {
-        let lacks_one = |listed: &&Assignment| masters.keys().any(|id| !listed.contains_key(id));
-        let Some(outdated) = self.listed.as_ref().filter(lacks_one).cloned() else { return false };
+        let Some(outdated) = self.list_that_lacks(masters).cloned() else { return false };
         self.claim(&outdated, LIFETIME_MS, now);
         true
     }
 
-    /// The same for the masters that this member sees. An outdated list is then forgotten, so that its claims end.
+    /// The same for the masters that this member sees, but only at the change that outdates the list.
     pub(super) fn observe(&mut self, masters: &Assignment, now: u64) -> bool {
-        let is_outdated = self.compare(masters, now);
-        if is_outdated {
-            self.listed = None;
-        }
-        is_outdated
+        let was_outdated = self.is_outdated;
+        self.is_outdated = self.list_that_lacks(masters).is_some();
+        !was_outdated && self.compare(masters, now)
     }
 
-    /// Records a list that a client has got. Returns whether it is new. It stands for earlier lists that have all its masters.
-    pub(super) fn list(&mut self, masters: &Assignment, now: u64) -> bool {
-        self.compare(masters, now);
-        self.listed.replace(masters.clone()).as_ref() != Some(masters)
+    /// Records a list that a client has got. It stands for earlier lists that have all its masters.
+    pub(super) fn list(&mut self, masters: &Assignment, now: u64) {
+        self.observe(masters, now);
+        (self.listed, self.is_outdated) = (Some(masters.clone()), false);
     }
 
     /// The buckets that a member must list now.
@@ -187,14 +191,19 @@ mod tests {
     #[test]
     fn a_list_becomes_claims_only_when_it_lacks_a_master() {
         let (mut claims, listed) = (Claims::default(), masters(&[1 | 2, 4 | 8]));
-        assert!(claims.list(&listed, 0) && !claims.list(&listed, 0));
+        claims.list(&listed, 0);
         let (swapped, grown) = (masters(&[1, 2 | 4 | 8]), masters(&[1, 4 | 8, 2]));
         assert!(!claims.observe(&swapped, HOUR));
         assert_eq!(claims.covered(1, &swapped, HOUR), 1);
         assert!(claims.observe(&grown, 2 * HOUR));
         assert_eq!([1, 2, 3].map(|id| claims.covered(id, &grown, 2 * HOUR)), [1 | 2, 4 | 8, 2]);
         assert!(!claims.observe(&grown, 3 * HOUR));
-        assert_eq!(claims.covered(1, &grown, 3 * HOUR), 1);
+        // An idle client begins a scan with its old list.
+        assert!(claims.compare(&grown, 3 * HOUR));
+        assert_eq!(claims.covered(1, &grown, 3 * HOUR), 1 | 2);
+        claims.list(&grown, 4 * HOUR);
+        assert!(!claims.compare(&grown, 4 * HOUR));
+        assert_eq!(claims.covered(1, &grown, 4 * HOUR), 1);
     }
 
     #[test]

@@ -154,12 +154,11 @@ impl Masters {
         self.claims.lock().current(now).clone()
     }
 
-    /// Records that a client gets this list of masters.
+    /// Records that a client gets this list of masters. Reports it even if it is not new, because a member may have missed it.
     pub(crate) fn note_list(&self, masters: Assignment) {
-        if self.claims.lock().list(&masters, self.now()) {
-            self.unreported.lock().list = Some(masters);
-            self.changed.notify();
-        }
+        self.claims.lock().list(&masters, self.now());
+        self.unreported.lock().list = Some(masters);
+        self.changed.notify();
     }
 
     async fn begin_with(&self, lifetime_ms: u64) -> Pass {
@@ -167,7 +166,7 @@ impl Masters {
         let count = masters.len();
         {
             let mut claims = self.claims.lock();
-            claims.observe(&masters, self.now());
+            claims.compare(&masters, self.now());
             claims.claim(&masters, lifetime_ms, self.now());
         }
         self.exchange(masters).await;
