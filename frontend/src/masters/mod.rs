@@ -198,10 +198,10 @@ impl Masters {
 
     /// Continues the SCAN that has returned this cursor, or begins one. `None` if its claims are lost.
     pub(crate) async fn resume(&self, cursor: u64) -> Option<Pass> {
-        let (known, masters) = (self.claims.lock().resume(cursor), self.present());
-        if known.is_some() {
-            return known;
+        if let Some(pass) = self.claims.lock().resume(cursor) {
+            return Some(pass);
         }
+        let masters = self.present();
         // The client repeats a page, or this member has restarted. A single master lists all keys without any claim.
         if cursor != 0 && masters.len() > 1 {
             self.claims.lock().compare(&masters, self.now());
