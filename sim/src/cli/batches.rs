@@ -24,6 +24,8 @@ const HANGS_AFTER: Duration = Duration::from_secs(300);
 /// What to run.
 pub struct BatchOptions {
     pub seeds: Range<u64>,
+    /// How many of them the flags select.
+    pub selected: u64,
     /// Number of parallel processes.
     pub jobs: usize,
     /// Start no further seed after this time.
@@ -86,7 +88,7 @@ fn parse(line: &str) -> Option<Verdict> {
 /// Runs all batches and prints the progress. Returns the number of failures.
 pub fn run(options: &BatchOptions) -> usize {
     let began = Instant::now();
-    let count = options.seeds.end - options.seeds.start;
+    let count = options.selected;
     let todo = Mutex::new(options.seeds.clone());
     let (sender, verdicts) = mpsc::channel();
     let mut failures = BTreeMap::new();

@@ -32,6 +32,9 @@ struct Options {
     /// Seed to run; with --seeds, the first of them [default: random]
     #[arg(long)]
     seed: Option<u64>,
+    /// Skip the seeds that have no shards
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_shards: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -71,6 +74,12 @@ struct Options {
     /// With --seed or one of the scenarios: write the run to an HTML page
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
+}
+
+impl Options {
+    fn selects(&self, seed: u64) -> bool {
+        !self.only_shards || Plan::of(seed).has_shards
+    }
 }
 
 fn mutant(name: &str) -> Result<&'static MutantSpec, String> {
@@ -233,10 +242,12 @@ fn count_failures<T: Sync>(options: &Options, items: &[T], passes: impl Fn(&T) -
 fn all(options: &Options, first: u64, count: u64) -> usize {
     let mut flags = Vec::new();
     flags.extend(options.twice.then(|| "--twice".to_owned()));
+    flags.extend(options.only_shards.then(|| "--only-shards".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));
     batches::run(&BatchOptions {
         seeds: first..first + count,
+        selected: (first..first + count).filter(|seed| options.selects(*seed)).count() as u64,
         jobs: options.jobs,
         limit: options.seconds.map(Duration::from_secs),
         keep_going: options.keep_going,
@@ -248,7 +259,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
 /// Runs in a batch process.
 fn batch(options: &Options, seeds: Range<u64>) {
     let began = Instant::now();
-    for seed in seeds {
+    for seed in seeds.filter(|seed| options.selects(*seed)) {
         if options.seconds.is_some_and(|limit| began.elapsed().as_secs() >= limit) {
             return;
         }
