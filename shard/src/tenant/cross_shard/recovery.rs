@@ -23,7 +23,8 @@ const COMMIT_AFTER: Duration = Duration::from_secs(1);
 /// The coordinator commits in all shards this long after it has first seen its decision. It should not overtake a member that only
 /// waits for an election in one of them.
 const SPREAD_AFTER: Duration = Duration::from_secs(2);
-/// A shard without a leader delays the other transactions of a round for this time.
+/// A shard without a leader delays the other transactions of a round for this time. It doubles after each round that was too
+/// short, up to `write-timeout`, so that a slow disk cannot keep a lock forever.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of transactions that are finished at the same time.
 const AT_ONCE: usize = 256;
@@ -43,7 +44,7 @@ pub(in crate::tenant) async fn finish_transactions(router: Router, shard: Arc<Ex
     engine.reconfigured().until(|| engine.moves() > 0).await;
     // By transaction, and for a lock by its coordinator.
     let mut seen: BTreeMap<(TransactionId, Option<GroupId>), Open> = BTreeMap::new();
-    let mut rounds = Rounds::new(shard, PAUSE);
+    let (mut rounds, mut limit) = (Rounds::new(shard, PAUSE), ROUND_TIMEOUT);
     loop {
         if !group.is_leader() {
             seen.clear();
@@ -65,7 +66,10 @@ pub(in crate::tenant) async fn finish_transactions(router: Router, shard: Arc<Ex
             }
         });
         // What fails is tried again.
-        let _ = tokio::time::timeout(ROUND_TIMEOUT, join_all(finish.collect::<Vec<_>>())).await;
+        limit = match tokio::time::timeout(limit, join_all(finish.collect::<Vec<_>>())).await {
+            Ok(_) => ROUND_TIMEOUT,
+            Err(_) => (2 * limit).min(shard.write_timeout()).max(ROUND_TIMEOUT),
+        };
         rounds.next(!seen.is_empty()).await;
     }
 }
