@@ -225,6 +225,17 @@ fn filters_select_the_clients_to_list_and_to_kill() {
 }
 
 #[test]
+fn a_killed_client_no_longer_counts_as_connected() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let [mut me, mut other] = [(); 2].map(|()| cluster.members[0].conn());
+    other.cmd("PING").unwrap();
+    me.send_bytes(b"CLIENT KILL SKIPME yes\r\nINFO clients\r\n").unwrap();
+    me.read().unwrap();
+    let info = me.read().unwrap().as_text().unwrap();
+    assert!(info.contains("connected_clients:1\r\n"), "{info}");
+}
+
+#[test]
 fn a_blocked_reader_of_the_last_entry_gets_the_one_that_is_last_when_it_is_served() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
     let [mut reader, mut writer] = [(); 2].map(|()| cluster.members[0].conn());

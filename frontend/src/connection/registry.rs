@@ -549,7 +549,8 @@ impl Clients {
         let mut totals = ClientTotals { blocked: self.held_back.load(Ordering::Relaxed), ..ClientTotals::default() };
         for client in self.open.lock().values() {
             let view = client.view.lock();
-            totals.connected += 1;
+            // A killed connection stays here until its task has ended.
+            totals.connected += u64::from(!client.is_killed());
             totals.blocked += u64::from(client.blocking.is_blocked());
             totals.with_timeout += u64::from(client.blocking.has_timeout());
             totals.watching += u64::from(view.watching > 0);
