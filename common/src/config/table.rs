@@ -71,7 +71,7 @@ settings! {
     Aclfile "aclfile", Kind::Text, "", FIXED | PATH, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
     User "user", Kind::Text, "", PINNED | REPEATED | SENSITIVE | NEVER_SHOWN,
         "Name and ACL rules of a user of a new group; can be repeated";
-    RenameCommand "rename-command", Kind::Shaped(shapes::disabled_commands), "", FIXED | REPEATED | SENSITIVE,
+    RenameCommand "rename-command", Kind::Shaped(shapes::disabled_commands), "", PINNED | REPEATED | SENSITIVE,
         "Name of a command and an empty string, which disables the command; can be repeated";
     AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,
         "Channels of the users and selectors that are created through this member";

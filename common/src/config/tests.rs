@@ -28,6 +28,7 @@ fn config_set_accepts_what_config_get_shows() {
     // Redis' test suite does this with every setting that it does not list as immutable.
     let settings = Settings::default();
     let skipped = |spec: &Spec| spec.has(FIXED | PROTECTED);
+    assert!(specs().any(|spec| spec.name == "rename-command" && !skipped(spec)), "that suite does not know it");
     for spec in specs().filter(|spec| !skipped(spec)) {
         let value = get(&settings, spec.name);
         set(&settings, &[(spec.name, &value)]).unwrap();
