@@ -1,7 +1,7 @@
 //! Moves between the lists of two shards, whose locks return only the ends of the lists.
 
 use quorate_keyspace::steps::{Step, StepReply};
-use quorate_keyspace::{Decision, Lock, UnitKind, slot_of};
+use quorate_keyspace::{Decision, ShardLock, UnitKind, slot_of};
 
 use crate::common::Member;
 
@@ -18,10 +18,10 @@ fn run_move(other: &mut Member, line: &str) -> String {
     let part = coordinator.unit(UnitKind::Transaction, &[], &[line]);
     let lock = |key: &[u8]| {
         let slots = Some(vec![slot_of(key)]);
-        Lock { coordinator: 1, slots, gathers: true, part: &part, list_ends: Some(1), ..Lock::default() }
+        ShardLock { coordinator: 1, slots, gathers: true, part: &part, list_ends: Some(1), ..ShardLock::default() }
     };
-    step(&mut coordinator, &Step::Lock(9, lock(b"a"), Vec::new()));
-    let granted = step(other, &Step::Lock(9, lock(b"b"), vec![&b"b"[..]]));
+    step(&mut coordinator, &Step::TakeLock(9, lock(b"a"), Vec::new()));
+    let granted = step(other, &Step::TakeLock(9, lock(b"b"), vec![&b"b"[..]]));
     let StepReply::Granted { values: Some(values), .. } = granted else { panic!("no lock") };
     let decision = Decision { participants: vec![2], revision: 100, now_ms: other.now_ms, ..Decision::default() };
     let decided = step(&mut coordinator, &Step::Decide(9, decision, vec![&values[..]]));
