@@ -90,9 +90,12 @@ fn main() -> anyhow::Result<()> {
     if options.only.iter().any(|part| part == "placement") {
         report.tenants += &placement::measure(&options)?;
     }
+    if options.only.iter().any(|part| part == "shards" || part == "sharded-apps") {
+        report.tenants += &shards::four_shards_and_one(&options)?;
+        report.tenants += &bullmq::measure(&options)?;
+    }
     if options.only.iter().any(|part| part == "shards") {
         report.tenants += &shards::measure(&options)?;
-        report.tenants += &bullmq::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

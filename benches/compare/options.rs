@@ -71,7 +71,7 @@ pub struct Options {
     #[arg(long, default_value_t = 1024)]
     pub large_mb: u64,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants,
-    /// placement, shards
+    /// placement, shards, sharded-apps (the part of shards that compares four with one)
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents whose name contains it; repeatable

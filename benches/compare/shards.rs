@@ -16,7 +16,7 @@ use crate::rounds::quartiles;
 
 const WRITERS: usize = 16;
 const WARM: Duration = Duration::from_millis(200);
-/// With three shards, `a` is in the last one and `b` in the first.
+/// With three or four shards, `a` is in the last one and `b` in the first.
 const ACROSS: [(&str, [&str; 2]); 2] =
     [("MSET on two shards", ["SET a @", "MSET a @ b @"]), ("MGET on two shards", ["GET a", "MGET a b"])];
 
@@ -80,7 +80,7 @@ fn start_redis(ports: &mut PortBlock) -> anyhow::Result<Vec<RedisServer>> {
 }
 
 /// Compares four shards with one, for plain clients of one member. Both clusters run throughout, and take turns.
-fn four_shards_and_one(options: &Options) -> anyhow::Result<String> {
+pub fn four_shards_and_one(options: &Options) -> anyhow::Result<String> {
     let clusters = [(); 2].map(|()| Cluster::start(ClusterOptions::new(&options.binary).full_size()));
     let [one, four] = clusters.each_ref().map(|cluster| &cluster.members[0]);
     let split = format!("tenant set default --shards 4 --admin {}", four.admin_url());
@@ -106,22 +106,28 @@ fn four_shards_and_one(options: &Options) -> anyhow::Result<String> {
             writeln!(out, "| {clients} | {pipeline} | {order} | {name} | {one:.0}/s | {four:.0}/s | {ratio:.2} |")?;
         }
     }
+    let plan = Plan { clients: 50, pipeline: 1, mix: Mix::only(ACROSS[0].1[1]), wait: Wait::No, keys: Keys::Random(1) };
+    let hot = load::run(four.client, plan, WARM, Duration::from_secs_f64(options.seconds * f64::from(options.rounds)))?;
+    let (rate, longest, errors) = (hot.per_second(), hot.percentile_ms(100.0), hot.errors);
+    let line =
+        format!("One MSET on two shards, of 50 clients: {rate:.0}/s, longest wait {longest:.0} ms, {errors} errors");
+    println!("  {line}");
+    writeln!(out, "\n{line}")?;
+
     let pairs = (0..60).flat_map(|number| [format!("large:{number}"), "x".repeat(1 << 20)]);
     let words = Vec::from_iter(["MSET".to_owned()].into_iter().chain(pairs));
     let (mut conn, began) = (Conn::open_with(four.client, Duration::from_secs(60))?, Instant::now());
     let reply = conn.call(&words)?;
-    writeln!(
-        out,
-        "\nAn MSET of 60 MB on four shards: {} after {:.1?}",
-        reply.error().unwrap_or("OK"),
-        began.elapsed()
-    )?;
+    let line =
+        format!("An MSET of 60 MB on four shards: {} after {:.1?}", reply.error().unwrap_or("OK"), began.elapsed());
+    println!("  {line}");
+    writeln!(out, "\n{line}")?;
     Ok(out)
 }
 
 /// Returns tables.
 pub fn measure(options: &Options) -> anyhow::Result<String> {
-    let mut out = four_shards_and_one(options)?;
+    let mut out = String::new();
     let (mut cluster, mut block) =
         (Cluster::prepare(ClusterOptions::new(&options.binary).full_size()), PortBlock::take());
     let ours = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], cluster.ports.next_port())));
@@ -151,11 +157,6 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         println!("  {name}: {ratio:.1}");
         writeln!(out, "| {name} | {one:.2} ms | {two:.2} ms | {ratio:.1} |")?;
     }
-
-    let plan = Plan { clients: 50, pipeline: 1, mix: Mix::only(ACROSS[0].1[1]), wait: Wait::No, keys: Keys::Random(1) };
-    let hot = load::run(plain, plan, WARM, Duration::from_secs_f64(options.seconds * f64::from(options.rounds)))?;
-    let (rate, longest, errors) = (hot.per_second(), hot.percentile_ms(100.0), hot.errors);
-    writeln!(out, "\nThe same MSET of 50 clients: {rate:.0}/s, longest wait {longest:.0} ms, {errors} errors")?;
 
     out += "\n| Cluster clients | Redis Cluster | Quorate |\n|---|---|---|\n";
     for command in ["set", "get"] {
