@@ -171,6 +171,12 @@ fn every_way_to_import_against_the_layers_is_reported() {
 }
 
 #[test]
+fn a_macro_may_have_the_name_of_its_crate() {
+    let low = ("src/low.rs", "use smallvec::{SmallVec, smallvec};");
+    assert_eq!(violations_of(&[PART, HIGH, low]), Vec::<String>::new());
+}
+
+#[test]
 fn tests_may_import_everything() {
     let text = "#[cfg(test)] use crate::high::High; #[cfg(test)] mod tests { use crate::high::Part; }";
     assert_eq!(violations_of(&[PART, HIGH, ("src/low.rs", text)]), Vec::<String>::new());

@@ -184,7 +184,8 @@ impl Modules {
                 return Some(at);
             }
             let full = |path: &Vec<String>| path.iter().chain(&rest[1..]).cloned().collect::<Vec<_>>();
-            if let Some(path) = module.names.get(name) {
+            // A macro may have the name of its crate.
+            if let Some(path) = module.names.get(name).filter(|path| path[0] != *name) {
                 return self.find(at, &full(path), strict, tried);
             }
             let within = |path: &Vec<String>| path.iter().chain(rest).cloned().collect::<Vec<_>>();
