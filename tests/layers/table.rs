@@ -206,7 +206,7 @@ pub const CRATES: &[Crate] = &[
             "load options subscribers",
             "sides",
             "checkpoint eviction failover memory restart rounds slow soak tenants",
-            "placement plot sentinel shards",
+            "placement plot sentinel shards bullmq",
             "report",
         ],
     },

@@ -26,7 +26,7 @@ use quorate_shard::tenant::{CrossShardRequest, Routes};
 use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::routing::{AHEAD, reach_of};
+use super::routing::{AHEAD, Order, reach_of};
 use super::runs::{returns_value, value_bytes};
 use super::{READ_COMMANDS, Session, split_replies};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, admit_in};
@@ -37,13 +37,6 @@ const TRANSACTION_ROUNDS: usize = 4;
 const READ_ROUNDS: usize = 2;
 /// If long replies leave room for fewer reads, the rest runs shard by shard. Otherwise most of each round would be wasted.
 const FEW_READS: usize = 8;
-
-/// The values of `pipeline-order`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
-    Strict,
-    Key,
-}
 
 /// Commands of a run, each with its position.
 type Numbered<'a> = Vec<(usize, Permit<'a>)>;

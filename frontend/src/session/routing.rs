@@ -23,7 +23,6 @@ use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use super::pipelines::Order;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Class, Permit, Resolved, SessionOp, slices};
 use crate::masters::own_shards;
@@ -65,6 +64,13 @@ pub(super) enum Target {
     Shard(GroupId),
     CrossShard,
     Nowhere(CmdError),
+}
+
+/// The values of `pipeline-order`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    Strict,
+    Key,
 }
 
 /// The route of the session's present command.

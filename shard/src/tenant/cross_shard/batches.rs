@@ -20,14 +20,12 @@ use quorate_raft::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::commit::{Ended, LOST_REPLY, Transaction};
+use super::commit::{BATCH_BYTES, Ended, LOST_REPLY, Transaction};
 use super::plan::{Part, Plan};
 use crate::shard::executor::ExecError;
 use crate::tenant::router::Routes;
 
-/// Maximum size of a batch's units, and of the values that it reads from other shards.
-pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// Maximum number of its requests. A shard holds all their replies at once.
+/// Maximum number of a batch's requests. A shard holds all their replies at once.
 const BATCH_REQUESTS: usize = 64;
 /// How long a batch of pipelines holds back those with other slots. It may wait for a shard that they do not need.
 const HOLD_PIPELINES: Duration = Duration::from_millis(100);

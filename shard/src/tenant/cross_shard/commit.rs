@@ -17,7 +17,6 @@ use quorate_keyspace::{ALL_BUCKETS, Decision, Level, ShardLock, TransactionId};
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
-use super::batches::BATCH_BYTES;
 use super::plan::Part;
 use crate::shard::executor::{ExecError, Executor, Refusal};
 use crate::tenant::router::Routes;
@@ -29,6 +28,9 @@ const PARALLEL_SHARD_MS: u64 = 20;
 const ASCENDING_SHARD_MS: u64 = 100;
 const MEGABYTE_MS: u64 = 200;
 const LONGEST_LIFETIME_MS: u64 = 30_000;
+
+/// Maximum size of a batch's units, and of the values that it reads from other shards.
+pub(super) const BATCH_BYTES: usize = 1 << 20;
 
 /// Why the outcome of a part is unknown.
 pub(super) const LOST_REPLY: &str = "the reply of one of its shards was lost";
