@@ -200,6 +200,9 @@ pub const ALL: &[Scenario] = &[
     scenario!(upgrades::shards_use_new_locks_only_after_the_last_upgrade, |plan| {
         (plan.has_tenant, plan.has_shards, plan.clients, plan.tuning.known_level) = (true, true, 4, level::SHARDS);
     }),
+    scenario!(upgrades::clients_block_on_two_slots_only_after_the_last_upgrade, |plan| {
+        (plan.has_tenant, plan.tuning.known_level) = (true, level::SHARDS);
+    }),
     scenario!(spread_queues::clients_blocked_on_several_shards_outlast_moves_and_failovers, Plan::use_tenant),
     scenario!(spread_queues::clients_blocked_on_several_shards_are_notified_through_another_member, |plan| {
         plan.has_tenant = true;

@@ -55,7 +55,6 @@ pub async fn shards_use_new_locks_only_after_the_last_upgrade(s: Stage) -> Scena
     reshard(&s, TENANT, 4).await?;
     for number in s.numbers() {
         pipelines_go_on(&s).await?;
-        expect(refuses_two_slots(&s).await?, "BLPOP took keys of two slots before every member was upgraded")?;
         expect(!sets_order(&s).await?, "pipeline-order was set before every member was upgraded")?;
         restart_with(&s, number, LEVEL).await?;
         s.serves(number).await?;
@@ -66,6 +65,22 @@ pub async fn shards_use_new_locks_only_after_the_last_upgrade(s: Stage) -> Scena
         s.wait(100).await;
     }
     pipelines_go_on(&s).await
+}
+
+/// A shard below level 5 knows no call that only notifies.
+pub async fn clients_block_on_two_slots_only_after_the_last_upgrade(s: Stage) -> ScenarioResult {
+    reshard(&s, TENANT, 4).await?;
+    for number in s.numbers() {
+        expect(refuses_two_slots(&s).await?, "BLPOP took keys of two slots before every member was upgraded")?;
+        restart_with(&s, number, LEVEL).await?;
+        s.serves(number).await?;
+    }
+    let deadline = s.deadline();
+    while refuses_two_slots(&s).await? {
+        expect(s.run.trace.now() < deadline, "BLPOP still refuses keys of two slots")?;
+        s.wait(100).await;
+    }
+    Ok(())
 }
 
 async fn sets_order(s: &Stage) -> Result<bool, String> {
