@@ -123,6 +123,10 @@ pub fn run(options: &BatchOptions) -> usize {
     for (seed, invariant) in &failures {
         println!("failed: seed {seed}: {invariant}");
     }
+    // A selection may rule out some events.
+    if count < options.seeds.end - options.seeds.start {
+        return failures.len();
+    }
     let (missing, early) = sum.seen.missing(done);
     if !early.is_empty() {
         println!("not checked: {done} seeds are too few to expect these events: {}", early.join(", "));
