@@ -63,6 +63,8 @@ pub async fn a_replica_that_should_move_stays_until_it_is_replaced(s: Stage) -> 
 
 /// The first one to block is served first, although a new leader has to feed its member.
 pub async fn blocked_clients_of_a_member_without_a_replica_keep_their_place(s: Stage) -> ScenarioResult {
+    // Otherwise a member whose replica starts late would pass for one without a replica.
+    s.until("all replicas are open", || holders(&s).0.len() == 3).await?;
     let ((leader, followers), (_, others)) = (leader_and_followers(&s)?, holders(&s));
     let mut blocked = Vec::new();
     for number in [others[0], followers[0]] {
