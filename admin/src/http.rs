@@ -379,7 +379,7 @@ async fn guard(
 }
 
 async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
-    answer(app.service.handle(request).await)
+    answer(app.service.respond(request).await)
 }
 
 async fn overview(Extension(app): Extension<App>, RawQuery(query): RawQuery) -> Response {
@@ -400,14 +400,14 @@ async fn ask_about_shards(app: Extension<App>, request: Result<ShardRequest, Api
 
 async fn add(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
     match read_body::<AddMember>(&headers, body, None) {
-        Ok(add) => answer(app.service.handle(Request::Add(add)).await),
+        Ok(add) => answer(app.service.respond(Request::Add(add)).await),
         Err(error) => refuse(error),
     }
 }
 
 async fn transfer(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
     match read_body(&headers, body, Some(TransferTo::default())) {
-        Ok(to) => answer(app.service.handle(Request::Transfer(to)).await),
+        Ok(to) => answer(app.service.respond(Request::Transfer(to)).await),
         Err(error) => refuse(error),
     }
 }
@@ -492,14 +492,14 @@ async fn backup(
 
 async fn promote(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {
     match read_id(&id) {
-        Ok(id) => answer(app.service.handle(Request::Promote { id }).await),
+        Ok(id) => answer(app.service.respond(Request::Promote { id }).await),
         Err(error) => refuse(error),
     }
 }
 
 async fn remove(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {
     match read_id(&id) {
-        Ok(id) => answer(app.service.handle(Request::Remove { id }).await),
+        Ok(id) => answer(app.service.respond(Request::Remove { id }).await),
         Err(error) => refuse(error),
     }
 }

@@ -163,7 +163,7 @@ impl AdminService {
     }
 
     /// Answers a request from a client.
-    pub async fn handle(&self, mut request: Request) -> Result<Value, ApiError> {
+    pub async fn respond(&self, mut request: Request) -> Result<Value, ApiError> {
         if let Request::Add(add) = &mut request {
             self.check_secret(add)?;
         }

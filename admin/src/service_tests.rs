@@ -251,7 +251,7 @@ fn add(port: u16) -> AddMember {
 }
 
 async fn members(service: &AdminService) -> MembersView {
-    serde_json::from_value(service.handle(Request::Members).await.unwrap()).unwrap()
+    serde_json::from_value(service.respond(Request::Members).await.unwrap()).unwrap()
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn without_a_leader_members_are_listed_and_changes_rejected() {
     world.leader.store(0, SeqCst);
     let view = members(&services[1]).await;
     assert_eq!((view.leader, view.members.len()), (None, 3));
-    let error = services[1].handle(Request::Promote { id: 3 }).await.unwrap_err();
+    let error = services[1].respond(Request::Promote { id: 3 }).await.unwrap_err();
     assert_eq!((error.status, error.code.as_str()), (503, "no_leader"));
 }
 
@@ -287,7 +287,7 @@ async fn members_that_take_each_other_for_the_leader_do_not_forward_in_circles()
     world.services.lock().clear();
     let one = join_world(&world, 1, 2);
     join_world(&world, 2, 1);
-    let error = one.handle(Request::Remove { id: 3 }).await.unwrap_err();
+    let error = one.respond(Request::Remove { id: 3 }).await.unwrap_err();
     assert_eq!(error.code, "not_leader");
     assert_eq!(world.calls.load(SeqCst), ATTEMPTS, "one hop each");
     assert!(world.changes.lock().is_empty());
@@ -297,30 +297,30 @@ async fn members_that_take_each_other_for_the_leader_do_not_forward_in_circles()
 async fn a_member_without_the_groups_feature_level_is_rejected() {
     let (world, services) = group(3);
     world.level.store(2, SeqCst);
-    let error = services[1].handle(Request::Add(add(7004))).await.unwrap_err();
+    let error = services[1].respond(Request::Add(add(7004))).await.unwrap_err();
     assert_eq!((error.status, error.code.as_str()), (409, "too_old"));
     assert!(error.message.contains("needs quorate 0.2.0 or later"), "{error}");
     assert!(error.message.contains("level 2") && error.message.contains("up to 1"), "{error}");
     assert!(world.changes.lock().is_empty());
-    services[1].handle(Request::Add(AddMember { level: 2, ..add(7004) })).await.unwrap();
+    services[1].respond(Request::Add(AddMember { level: 2, ..add(7004) })).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_member_with_another_secret_gets_no_id() {
     let (world, services) = group(3);
     for service in &services[..2] {
-        let error = service.handle(Request::Add(add(7004).prove("other"))).await.unwrap_err();
+        let error = service.respond(Request::Add(add(7004).prove("other"))).await.unwrap_err();
         assert_eq!((error.status, error.code.as_str()), (409, "wrong_secret"));
         assert!(error.hint.contains("set the same 'secret'"), "{error:?}");
     }
     assert!(world.changes.lock().is_empty());
-    services[1].handle(Request::Add(add(7004).prove("shared"))).await.unwrap();
+    services[1].respond(Request::Add(add(7004).prove("shared"))).await.unwrap();
 }
 
 #[tokio::test]
 async fn joining_is_idempotent() {
     let (world, services) = group(3);
-    let ask = async |at: usize, add: AddMember| services[at].handle(Request::Add(add)).await;
+    let ask = async |at: usize, add: AddMember| services[at].respond(Request::Add(add)).await;
     let first: AddedView = serde_json::from_value(ask(1, add(7004)).await.unwrap()).unwrap();
     assert_eq!((first.id, first.members.len()), (4, 4));
     let again: AddedView = serde_json::from_value(ask(2, add(7004)).await.unwrap()).unwrap();
@@ -343,30 +343,30 @@ async fn addresses_that_nobody_could_reach_are_refused() {
         ["", "127.0.0.1", "127.0.0.1:0", "127.0.0.1:x", ":7000", "0.0.0.0:7000", "[::]:7000", "a b:7000", "a\r\n:1"]
     {
         let add = AddMember { peer: bad.to_owned(), ..add(7004) };
-        assert_eq!(services[0].handle(Request::Add(add)).await.unwrap_err().code, "bad_request", "{bad:?}");
+        assert_eq!(services[0].respond(Request::Add(add)).await.unwrap_err().code, "bad_request", "{bad:?}");
     }
     assert!(world.changes.lock().is_empty());
     let add = AddMember { peer: "[::1]:17004".to_owned(), ..add(7004) };
-    services[0].handle(Request::Add(add)).await.unwrap();
+    services[0].respond(Request::Add(add)).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_removal_that_would_cost_the_quorum_is_refused_with_the_reason() {
     let (world, services) = group(3);
     world.members.lock()[2].healthy = Some(false);
-    let error = services[1].handle(Request::Remove { id: 2 }).await.unwrap_err();
+    let error = services[1].respond(Request::Remove { id: 2 }).await.unwrap_err();
     assert_eq!(error.code, "would_lose_quorum");
     assert!(
         error.message.contains("only 1 of the 2 remaining voters would be reachable, and a majority needs 2"),
         "{}",
         error.message
     );
-    services[1].handle(Request::Remove { id: 3 }).await.unwrap();
+    services[1].respond(Request::Remove { id: 3 }).await.unwrap();
     assert_eq!(*world.changes.lock(), ["remove 3"]);
 
     let (_world, services) = group(1);
-    assert_eq!(services[0].handle(Request::Remove { id: 1 }).await.unwrap_err().code, "would_lose_quorum");
-    assert_eq!(services[0].handle(Request::Remove { id: 9 }).await.unwrap_err().status, 404);
+    assert_eq!(services[0].respond(Request::Remove { id: 1 }).await.unwrap_err().code, "would_lose_quorum");
+    assert_eq!(services[0].respond(Request::Remove { id: 9 }).await.unwrap_err().status, 404);
 }
 
 #[tokio::test]
@@ -376,7 +376,7 @@ async fn without_a_majority_changes_name_the_missing_members_and_the_way_out() {
     world.members.lock()[1].healthy = Some(false);
     assert_eq!(members(&services[0]).await.lost_majority(), None);
     world.members.lock()[2].healthy = Some(false);
-    let error = services[0].handle(Request::Remove { id: 3 }).await.unwrap_err();
+    let error = services[0].respond(Request::Remove { id: 3 }).await.unwrap_err();
     assert_eq!(error.code, "no_quorum");
     let missing = "2 of 3 voters must respond; missing: member 2 at 127.0.0.1:17002, member 3 at 127.0.0.1:17003";
     assert!(error.message.contains(missing) && error.hint.contains("quorate recover"), "{error:?}");
@@ -385,9 +385,9 @@ async fn without_a_majority_changes_name_the_missing_members_and_the_way_out() {
 #[tokio::test]
 async fn leadership_moves_on_request_and_the_next_request_finds_the_new_leader() {
     let (world, services) = group(3);
-    let to = services[2].handle(Request::Transfer(quorate_cluster::api::TransferTo { to: Some(2) })).await.unwrap();
+    let to = services[2].respond(Request::Transfer(quorate_cluster::api::TransferTo { to: Some(2) })).await.unwrap();
     assert_eq!(to, json!({"leader": 2}));
-    services[2].handle(Request::Promote { id: 3 }).await.unwrap();
+    services[2].respond(Request::Promote { id: 3 }).await.unwrap();
     assert_eq!(*world.changes.lock(), ["transfer Some(2)", "promote 3"]);
 }
 

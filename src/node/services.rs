@@ -183,7 +183,7 @@ async fn compare_after_panics(tenant: Arc<Tenant>, shard: Arc<Executor>, admin: 
         rounds.next(tenant.metrics.panics.get() > seen).await;
         let panics = tenant.metrics.panics.get();
         if panics > seen {
-            match admin.handle(Request::Check).await {
+            match admin.respond(Request::Check).await {
                 Ok(_) => seen = panics,
                 Err(error) => tracing::info!(%error, "cannot compare the members' data yet, retrying"),
             }

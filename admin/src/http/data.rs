@@ -27,7 +27,7 @@ pub(super) fn with_body<T: DeserializeOwned + Default + Send + 'static>(
 ) -> MethodRouter<App> {
     let handler = move |Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>| async move {
         match read_body(&headers, body, Some(T::default())) {
-            Ok(body) => answer(app.service.handle(Request::Link(request(body))).await),
+            Ok(body) => answer(app.service.respond(Request::Link(request(body))).await),
             Err(error) => refuse(error),
         }
     };

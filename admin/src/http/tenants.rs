@@ -118,7 +118,7 @@ async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
     app.service.cluster()?.supports_tenants()?;
     app.service.cluster()?.supports_rules_in(&request)?;
     let service = app.service.clone();
-    detached(async move { service.handle(Request::Tenant(request)).await }).await
+    detached(async move { service.respond(Request::Tenant(request)).await }).await
 }
 
 async fn detached(work: impl Future<Output = Result<Value, ApiError>> + Send + 'static) -> Result<Value, ApiError> {
@@ -224,7 +224,7 @@ impl AdminService {
         let busy = || ApiError::new(409, "busy", format!("{name} is being restored already"), "nothing was changed");
         let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
         let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };
-        let group = self.handle(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
+        let group = self.respond(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
         let password = needs_password.then(|| generate_password(member));
         let filled = async {
             let failed = |why: String| ApiError::new(500, "not_restored", why, "the new tenant was deleted again");
@@ -238,13 +238,13 @@ impl AdminService {
             cluster.configure(&name, &TenantOptions { password: password.clone(), ..TenantOptions::default() }).await
         };
         if let Err(error) = filled.await {
-            let _ = self.handle(Request::Tenant(TenantRequest::Delete { name, group: Some(group) })).await;
+            let _ = self.respond(Request::Tenant(TenantRequest::Delete { name, group: Some(group) })).await;
             return Err(error);
         }
         let (activate, mut attempts) = (Request::Tenant(TenantRequest::Activate { group, name }), 0);
         // This can be repeated, and giving up would waste the whole copy.
         let mut done = loop {
-            match self.handle(activate.clone()).await {
+            match self.respond(activate.clone()).await {
                 Err(error) if error.status != 404 && attempts < ACTIVATIONS => attempts += 1,
                 done => break done?,
             }

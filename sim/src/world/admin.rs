@@ -40,7 +40,7 @@ async fn answer(mut stream: TcpStream, admin: &AdminService) -> std::io::Result<
         serde_json::from_slice::<Request>(&body)
     };
     let answer = match request {
-        Ok(request) => admin.handle(request).await,
+        Ok(request) => admin.respond(request).await,
         Err(error) => Err(ApiError::bad_request(error.to_string(), "")),
     };
     let (status, body) = match answer {
