@@ -168,6 +168,7 @@ impl Metrics {
         let mut shard = self.member.as_ref().unwrap_or(self).for_tenant();
         shard.accounting.shares_limit = self.member.is_none();
         shard.accounting.shard_sizes = self.accounting.shard_sizes.for_sibling();
+        shard.limits = self.limits.clone();
         shard
     }
 

@@ -3,6 +3,7 @@
 //! Each tenant has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated process
 //! can run many members. Recording never waits for a reader.
 
+mod accounts;
 pub mod allocator;
 pub mod backups;
 pub mod commands;
@@ -139,6 +140,7 @@ pub struct Metrics {
     /// For a tenant other than `default`: the statistics of that one, which cover the memory of the whole process.
     member: Option<Arc<Metrics>>,
     accounting: memory::Accounting,
+    limits: Arc<accounts::Limits>,
     ops: Sampler,
     net_in_rate: Sampler,
     net_out_rate: Sampler,
@@ -202,6 +204,7 @@ impl Metrics {
             memory_peak: Gauge::new(),
             member: None,
             accounting: memory::Accounting::default(),
+            limits: Arc::default(),
             ops: Sampler::default(),
             net_in_rate: Sampler::default(),
             net_out_rate: Sampler::default(),

@@ -1,0 +1,50 @@
+//! A tenant's two accounts of memory.
+//!
+//! | account | counts | limit |
+//! |---|---|---|
+//! | stored | the replicated state of all its shards | the quota, [`Metrics::memory_limit`] |
+//! | local | what its clients cause on this member | [`Metrics::local_limit`] |
+//!
+//! Both are always reported. Their limits apply in full only to a tenant that is [enforced](Metrics::is_enforced).
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use super::Metrics;
+use super::shard_sizes::ShardSizes;
+
+/// What the tenant's catalog record says. The statistics of a tenant and of all its shards share it.
+#[derive(Debug, Default)]
+pub(super) struct Limits {
+    is_enforced: AtomicBool,
+    local: AtomicU64,
+}
+
+impl Metrics {
+    /// Applies the tenant's catalog record.
+    pub fn set_limits(&self, is_enforced: bool, local_limit: u64) {
+        self.limits.local.store(local_limit, Relaxed);
+        self.limits.is_enforced.store(is_enforced, Relaxed);
+    }
+
+    /// Whether both accounts are enforced. Otherwise they are only reported. Never true for `default`.
+    #[inline]
+    pub fn is_enforced(&self) -> bool {
+        self.limits.is_enforced.load(Relaxed)
+    }
+
+    /// The limit of the local account in bytes, even if it is not enforced; 0: none.
+    #[inline]
+    pub fn local_limit(&self) -> u64 {
+        self.limits.local.load(Relaxed)
+    }
+
+    /// The bytes in the stored account, as far as this member knows them. 0 for `default`.
+    pub fn stored_bytes(&self) -> u64 {
+        self.shard_sizes().map_or(0, ShardSizes::total)
+    }
+
+    /// The bytes in the local account.
+    pub fn local_bytes(&self) -> u64 {
+        0
+    }
+}
