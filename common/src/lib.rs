@@ -20,6 +20,7 @@ pub mod config;
 pub mod env;
 pub mod errors;
 pub mod hub;
+pub mod log_limit;
 pub mod metrics;
 pub mod resp;
 pub mod stop;

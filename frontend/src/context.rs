@@ -3,18 +3,23 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use quorate_common::acl::{Login, Proof, User};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::tenant::{Router, Tenant};
 
+use crate::connection::memory::CONNECTION_BYTES;
 use crate::connection::registry::{Client, Clients};
 use crate::masters::Masters;
 use crate::pubsub::PubSub;
 
 /// Redis' error for commands that need data while it is loading.
 pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
+
+/// The time that closed connections get to free their memory, before all connections are measured again.
+const EVICTION_PAUSE: Duration = Duration::from_millis(5);
 
 /// What the ports of some sessions lead to.
 pub(crate) enum Port {
@@ -67,7 +72,7 @@ impl Shared {
     #[allow(deprecated, reason = "fills the fields of earlier releases")]
     pub(crate) fn on_port(disabled: Vec<String>, tenant: Arc<Tenant>, port: Port) -> Arc<Self> {
         let shared = Arc::new(Self {
-            clients: Clients::default(),
+            clients: Clients::charging(tenant.metrics.local.clone()),
             pubsub: PubSub::of_process(tenant.clone()),
             masters: Masters::new(tenant.clone()),
             writing_scripts: WritingScripts::default(),
@@ -125,15 +130,49 @@ impl Shared {
         self.login(self.users.default_user().clone(), Proof::None)
     }
 
-    /// Closes the connections with the largest buffers while all together exceed `maxmemory-clients`. Returns whether
-    /// it did.
+    /// Closes the largest connections while all together exceed `maxmemory-clients`, or their part of the local account. Returns
+    /// whether it did.
     pub fn evict_clients(&self) -> bool {
-        let closed = self.settings.maxmemory_clients().map_or(0, |limit| self.clients.evict(limit));
+        let closed =
+            self.settings.maxmemory_clients().map_or(0, |limit| self.clients.evict(limit, Client::buffer_bytes));
         if closed > 0 {
             self.metrics.evicted_clients.add(closed);
-            tracing::warn!(closed, "closed the connections with the largest buffers, because of maxmemory-clients");
+            if self.metrics.client_lines.admits() {
+                tracing::warn!(closed, "closed the connections with the largest buffers, because of maxmemory-clients");
+            }
         }
-        closed > 0
+        let evict = |budget: usize| self.clients.evict(budget as u64, |client| Some(client.charged_bytes()));
+        let over_budget = self.metrics.local.connection_budget().map_or(0, evict);
+        self.report_local_limit(over_budget);
+        closed + over_budget > 0
+    }
+
+    /// Counts and logs connections that were closed because of the local account.
+    pub(crate) fn report_local_limit(&self, closed: u64) {
+        self.metrics.evicted_clients.add(closed);
+        if closed > 0 && self.metrics.client_lines.admits() {
+            tracing::warn!(
+                tenant = self.name(),
+                closed,
+                limit = self.metrics.local_limit(),
+                "closed the largest connections, because the tenant has reached its limit of local memory"
+            );
+        }
+    }
+
+    /// Closes connections as soon as the local account needs that. Runs until the task is aborted.
+    pub async fn enforce_local_limit(self: Arc<Self>) {
+        loop {
+            self.metrics.local.exceeded().await;
+            self.evict_clients();
+            tokio::time::sleep(EVICTION_PAUSE).await;
+        }
+    }
+
+    /// `maxclients`, or fewer: idle connections may take half of the local account.
+    pub(crate) fn max_connections(&self) -> u64 {
+        let fitting = self.metrics.local.limit().map_or(usize::MAX, |limit| limit / 2 / CONNECTION_BYTES);
+        self.settings.maxclients().min(fitting as u64)
     }
 
     pub(crate) fn is_loaded(&self) -> bool {

@@ -217,6 +217,7 @@ impl Bound {
         let mut tasks = vec![
             Task::start(users::mark_later(self.default.tenant().clone(), &self.dir)),
             Task::start(services::sample_metrics(self.member.clone())),
+            Task::start(self.member.clone().enforce_caps()),
         ];
         if let Some(sentinel) = &self.ports.sentinel {
             tasks.push(Task::start(announce::sentinel_events(sentinel.clone())));

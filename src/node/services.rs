@@ -88,6 +88,7 @@ impl OpeningTenant {
             Task::start(sessions.masters.clone().run()),
             Task::start(announce::transfers(sessions.clone())),
             Task::start(revocation::follow_users(sessions.clone())),
+            Task::start(sessions.clone().enforce_local_limit()),
         ];
         (served, tasks)
     }

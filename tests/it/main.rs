@@ -30,6 +30,7 @@ mod large_values;
 mod large_writes;
 mod limits;
 mod loading;
+mod local_memory;
 mod log_lines;
 mod log_tools;
 mod malformed;

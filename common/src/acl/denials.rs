@@ -1,12 +1,11 @@
 //! ACL LOG: the commands and authentications that this member has denied.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::config::{Id, Settings};
 use crate::metrics::Metrics;
+use crate::metrics::local::ChargedLog;
 
 /// As in Redis, a denial joins an equal one among this many of the latest, if that is at most a minute old.
 const COMPARED: usize = 10;
@@ -47,7 +46,7 @@ pub struct LoggedDenial {
 pub struct DenialLog {
     settings: Settings,
     /// The next id, and the entries, the latest first.
-    entries: Mutex<(u64, VecDeque<LoggedDenial>)>,
+    entries: Mutex<(u64, ChargedLog<LoggedDenial>)>,
 }
 
 impl DenialLog {
@@ -65,18 +64,22 @@ impl DenialLog {
         metrics.count_denial(reason);
         let [object, user] = [object, user].map(|name| Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES)]));
         client.truncate(client.floor_char_boundary(4 * NAME_BYTES));
+        client.shrink_to_fit();
+        let bytes = object.len() + user.len() + client.len();
         let (next_id, entries) = &mut *self.entries.lock();
+        entries.charge_to(&metrics.local);
         let is_equal = |known: &LoggedDenial| {
             (known.reason, known.context, &known.object, &known.user) == (reason, context, &object, &user)
                 && known.updated_ms.abs_diff(now_ms) <= JOINED_MS
         };
-        let equal = entries.iter().take(COMPARED).position(is_equal).and_then(|at| entries.remove(at));
+        let position = entries.iter().take(COMPARED).position(is_equal);
+        let equal = position.and_then(|at| entries.remove(at));
         let (count, id, created_ms) =
             equal.map_or((0, *next_id, now_ms), |equal| (equal.count, equal.id, equal.created_ms));
         *next_id += u64::from(count == 0);
         let (count, updated_ms) = (count + 1, now_ms);
-        entries.push_front(LoggedDenial { count, reason, context, object, user, client, id, created_ms, updated_ms });
-        entries.truncate(self.settings.number(Id::AcllogMaxLen) as usize);
+        let denial = LoggedDenial { count, reason, context, object, user, client, id, created_ms, updated_ms };
+        entries.push(denial, bytes, self.settings.number(Id::AcllogMaxLen) as usize);
     }
 
     /// At most this many entries, the latest first.
@@ -86,6 +89,6 @@ impl DenialLog {
 
     /// Removes all entries.
     pub fn reset(&self) {
-        self.entries.lock().1.clear();
+        self.entries.lock().1.truncate(0);
     }
 }

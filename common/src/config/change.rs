@@ -138,7 +138,7 @@ impl Settings {
         }
         for ((index, value), (_, old)) in change.local.iter().zip(&before) {
             let spec = self.spec_at(*index);
-            if spec.has(INERT) && value != old {
+            if spec.has(INERT) && value != old && self.inner.change_lines.admits() {
                 tracing::info!(
                     setting = spec.name,
                     "CONFIG SET has changed a Redis setting that has no effect in Quorate"

@@ -37,6 +37,7 @@ pub use spec::{
     Value, WORDS,
 };
 pub use table::Id;
+pub use tenant::CAPPED_SETTINGS;
 pub use typed::{Allowance, Appendfsync, FollowerMode, LogFormat, LogLevel, ReadMode, TlsMode};
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use thiserror::Error;
 use super::accepted::INERT_SETTINGS;
 use super::spec::{HIDDEN, INERT, NEVER_SHOWN, SENSITIVE, Spec, Value};
 use super::table::{Id, LIVE};
+use crate::log_limit::LogLimit;
 
 /// Why the settings as a whole are rejected, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -88,6 +89,8 @@ pub(super) struct Inner {
     /// Locked during a change, to serialize changes.
     pub(super) changing: Mutex<()>,
     generation: AtomicU64,
+    /// Limits the log lines about changes.
+    pub(super) change_lines: LogLimit,
 }
 
 struct Slot {
@@ -153,6 +156,7 @@ impl Settings {
             hooks: RwLock::default(),
             changing: Mutex::default(),
             generation: AtomicU64::new(0),
+            change_lines: LogLimit::default(),
         };
         Settings { inner: Arc::new(inner) }
     }

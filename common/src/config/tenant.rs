@@ -31,8 +31,12 @@ const ASSIGNED: [Id; 9] = [
 /// Settings that a tenant may only read, because client libraries do.
 const READABLE: [Id; 7] =
     [Id::Appendfsync, Id::Appendonly, Id::ClusterEnabled, Id::Databases, Id::Maxclients, Id::Maxmemory, Id::Port];
-/// Group settings that protect the member. A tenant starts with the member's values, and cannot exceed them.
-const CAPPED: [Id; 3] = [Id::IdempotencyMemoryLimit, Id::ScriptWorkLimit, Id::WriteMemoryLimit];
+/// Group settings that protect the member, with their names. A tenant starts with the member's values, and cannot exceed them.
+pub const CAPPED_SETTINGS: [(Id, &str); 3] = [
+    (Id::IdempotencyMemoryLimit, "idempotency-memory-limit"),
+    (Id::ScriptWorkLimit, "script-work-limit"),
+    (Id::WriteMemoryLimit, "write-memory-limit"),
+];
 
 fn is_among(ids: &[Id], index: usize) -> bool {
     ids.iter().any(|id| *id as usize == index)
@@ -43,7 +47,9 @@ impl Settings {
     #[must_use]
     pub fn for_tenant(&self) -> Self {
         let tenant = Self::default();
-        OWN.iter().chain(&CAPPED).for_each(|id| tenant.store(*id as usize, self.value_at(*id as usize)));
+        for id in OWN.into_iter().chain(CAPPED_SETTINGS.map(|(id, _)| id)) {
+            tenant.store(id as usize, self.value_at(id as usize));
+        }
         tenant.inherit(self);
         tenant
     }
@@ -87,7 +93,7 @@ impl Settings {
             return Some("only the operator of the cluster can change this setting".to_owned());
         }
         let limit = self.value_at(index).number;
-        (is_among(&CAPPED, index) && self.replicated_number(name, value)? > limit)
+        (is_among(&CAPPED_SETTINGS.map(|(id, _)| id), index) && self.replicated_number(name, value)? > limit)
             .then(|| format!("the cluster allows at most {limit}"))
     }
 }

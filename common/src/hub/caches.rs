@@ -19,11 +19,17 @@ use smallvec::SmallVec;
 use super::mailbox::{Mailbox, Notice};
 use crate::acl::User;
 use crate::config::BufferLimit;
+use crate::metrics::local::Charge;
 
 /// Maximum number of cached values for each key that `tracking-table-max-keys` allows.
 const VALUES_PER_KEY: usize = 16;
 /// Maximum size of the names of tracked keys, for each key that `tracking-table-max-keys` allows.
 const NAME_BYTES_PER_KEY: usize = 256;
+/// Approximate memory of a tracked key in addition to its name, and of each client's value of it.
+const KEY_BYTES: usize = 160;
+const VALUE_BYTES: usize = 96;
+/// The tracked keys may take one of this many parts of the local account.
+const ACCOUNT_PARTS: usize = 4;
 /// Keys under one lock. The thread that applies entries waits for it.
 pub(super) const STEP_KEYS: usize = 256;
 /// The revision of a value that the client does not have.
@@ -139,6 +145,7 @@ pub struct Caches {
     evicted: Key,
     /// `tracking-table-max-keys`; 0: no limit.
     pub(super) max_keys: usize,
+    charge: Charge,
 }
 
 /// For INFO.
@@ -155,6 +162,20 @@ pub struct CacheFacts {
 }
 
 impl Caches {
+    pub(super) fn new(charge: Charge) -> Self {
+        Self { charge, ..Self::default() }
+    }
+
+    /// Approximate memory of the tracked keys.
+    fn bytes(&self) -> usize {
+        self.name_bytes + self.keys.len() * KEY_BYTES + self.values * VALUE_BYTES
+    }
+
+    /// Call it after a change.
+    pub(super) fn update_charge(&self) {
+        self.charge.set(self.bytes());
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.trackers.is_empty()
     }
@@ -245,11 +266,16 @@ impl Caches {
 
     /// A client begins to read keys. Always call [`Caches::end`] with them.
     pub(super) fn begin(&mut self, client: u64, keys: &[&Key]) {
+        // Eviction waits for the end of the read, which invalidates the keys that are not tracked.
+        if self.bytes() / 2 > self.charge.share(ACCOUNT_PARTS) {
+            return;
+        }
         for key in keys {
             if let Some(holder) = self.holder(client, key) {
                 (holder.is_reading, holder.changed) = (true, 0);
             }
         }
+        self.update_charge();
     }
 
     /// The entry that is being applied has read a key for a client: every change from now on invalidates the value.
@@ -397,6 +423,7 @@ impl Caches {
             if self.keys.len() <= max
                 && self.values <= max.saturating_mul(VALUES_PER_KEY)
                 && self.name_bytes <= max.saturating_mul(NAME_BYTES_PER_KEY)
+                && self.bytes() <= self.charge.share(ACCOUNT_PARTS)
             {
                 return true;
             }

@@ -10,8 +10,12 @@ use quorate_keyspace::Effect;
 use quorate_raft::{MemberId, Signal};
 use tokio::sync::Notify;
 
+use crate::metrics::local::Charge;
+
 /// Maximum memory of the effects that wait. Above it, the effects of further entries are lost: entries cannot wait.
 const WAITING_BYTES: usize = 64 << 20;
+/// Nor may they take more than one of this many parts of the local account.
+const ACCOUNT_PARTS: usize = 4;
 /// Approximate memory of an effect in addition to its bytes.
 const EFFECT_BYTES: usize = 128;
 
@@ -36,6 +40,7 @@ struct Queue {
 #[derive(Default)]
 pub(super) struct Deliveries {
     queue: Mutex<Queue>,
+    charge: Charge,
     wake: Notify,
     /// The revision whose effects are delivered.
     delivered: AtomicU64,
@@ -52,13 +57,17 @@ fn bytes(effect: &Effect) -> usize {
 }
 
 impl Deliveries {
+    pub(super) fn new(charge: Charge) -> Self {
+        Self { charge, ..Self::default() }
+    }
+
     /// Adds the effects of an entry, and the keyspace's revision after it. Returns how many effects are lost because too
     /// many wait.
     pub(super) fn push(&self, mut effects: Vec<Effect>, revision: u64, leader: Option<MemberId>) -> usize {
         let bytes = effects.iter().map(bytes).sum();
         let mut queue = self.queue.lock();
         let mut lost = 0;
-        if queue.bytes > WAITING_BYTES {
+        if queue.bytes > WAITING_BYTES.min(self.charge.share(ACCOUNT_PARTS)) {
             lost = effects.len();
             effects.clear();
         }
@@ -70,6 +79,7 @@ impl Deliveries {
             }
             _ => {
                 queue.bytes += bytes;
+                self.charge.set(queue.bytes);
                 queue.batches.push_back(Batch { effects, leader, bytes, revision });
                 drop(queue);
                 self.wake.notify_one();
@@ -88,6 +98,7 @@ impl Deliveries {
         let mut queue = self.queue.lock();
         if let Some(batch) = queue.batches.pop_front() {
             queue.bytes -= batch.bytes;
+            self.charge.set(queue.bytes);
             self.delivered.fetch_max(batch.revision, SeqCst);
             self.advanced.notify();
         }

@@ -14,11 +14,14 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::time::Instant;
 
 use crate::config::BufferLimit;
+use crate::metrics::local::{Charge, LocalAccount};
 
 /// Approximate memory of a notice in addition to its bytes.
 const NOTICE_BYTES: usize = 128;
 /// Maximum size of the waiting invalidations of a client. Above it, one that concerns all keys replaces them.
 const INVALIDATION_BYTES: usize = 4 << 20;
+/// The capacity that an empty queue keeps.
+const KEPT_NOTICES: usize = 64;
 
 /// A message that the server sends without a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,6 +196,8 @@ impl Queue {
 #[derive(Debug, Default)]
 pub struct Mailbox {
     queue: Mutex<Queue>,
+    /// Follows the size of the queue, under its lock.
+    charge: Charge,
     /// Incremented for each notice, and when the mailbox closes.
     arrivals: AtomicU64,
     closed: AtomicBool,
@@ -204,12 +209,17 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
+    /// An empty mailbox whose notices count for this account.
+    pub fn charging(account: &Arc<LocalAccount>) -> Self {
+        Self { charge: account.connection_charge(), ..Self::default() }
+    }
+
     /// Adds a notice, or closes the mailbox if that exceeds the limit.
     pub fn post(&self, notice: Notice, limit: BufferLimit) {
+        let mut queue = self.queue.lock();
         if self.is_closed() {
             return;
         }
-        let mut queue = self.queue.lock();
         queue.limit = limit;
         queue.push(notice);
         if limit.soft_bytes == 0 || queue.bytes as u64 <= limit.soft_bytes {
@@ -218,7 +228,7 @@ impl Mailbox {
             queue.over_since = Some(Instant::now());
         }
         let too_many = limit.hard_bytes > 0 && queue.bytes as u64 > limit.hard_bytes;
-        if too_many || queue.soft_end().is_some_and(|end| end <= Instant::now()) {
+        if too_many || !self.charge.set(queue.bytes) || queue.soft_end().is_some_and(|end| end <= Instant::now()) {
             return self.overflow(queue);
         }
         drop(queue);
@@ -234,6 +244,7 @@ impl Mailbox {
         queue.copied = 0;
         queue.bytes = queue.taken + queue.notices.iter().map(Notice::bytes).sum::<usize>();
         queue.invalidations = queue.notices.iter().filter(|notice| notice.is_invalidation()).map(Notice::bytes).sum();
+        self.charge.set(queue.bytes);
     }
 
     /// Makes the session look at its state.
@@ -251,7 +262,10 @@ impl Mailbox {
     /// Asks the session to end, and drops all notices.
     pub fn close(&self) {
         self.closed.store(true, SeqCst);
-        *self.queue.lock() = Queue::default();
+        let mut queue = self.queue.lock();
+        *queue = Queue::default();
+        self.charge.set(0);
+        drop(queue);
         self.wake();
         self.on_close.wake();
     }
@@ -292,6 +306,7 @@ impl Mailbox {
     pub fn take(&self, take: Take, bytes: usize, out: &mut ReplyBuf) -> bool {
         let mut queue = self.queue.lock();
         queue.bytes -= std::mem::take(&mut queue.taken);
+        self.charge.set(queue.bytes);
         if queue.bytes as u64 <= queue.limit.soft_bytes {
             queue.over_since = None;
         }
@@ -299,6 +314,9 @@ impl Mailbox {
             && let Some(notice) = queue.pop(take)
         {
             notice.write(out);
+        }
+        if queue.notices.is_empty() {
+            queue.notices.shrink_to(KEPT_NOTICES);
         }
         queue.notices.is_empty()
     }

@@ -46,6 +46,7 @@ pub use shares::EventShare;
 pub use unreported::Changes;
 
 use crate::config::{BufferLimit, Settings};
+use crate::metrics::local::LocalAccount;
 
 /// Maximum memory of a client's subscriptions.
 const SUBSCRIPTION_BYTES: usize = 32 << 20;
@@ -397,17 +398,22 @@ pub struct Hub {
 impl Hub {
     /// A hub without listeners.
     pub fn new(settings: Settings) -> Self {
+        Self::charging(settings, &Arc::default())
+    }
+
+    /// The same with the account for tracked keys and queued messages. Sessions charge their own subscriptions.
+    pub fn charging(settings: Settings, account: &Arc<LocalAccount>) -> Self {
         let hub = Self {
             settings,
             table: RwLock::default(),
-            caches: Mutex::default(),
+            caches: Mutex::new(Caches::new(account.shared_charge())),
             flushes: Mutex::default(),
             flushed: Signal::default(),
             monitors: Monitors::default(),
             interests: AtomicU32::new(0),
             announced: AtomicU32::new(0),
             generation: AtomicU64::new(0),
-            deliveries: Deliveries::default(),
+            deliveries: Deliveries::new(account.shared_charge()),
             subscribed: Notify::new(),
             reported: Notify::new(),
             listeners_changed: Signal::default(),
@@ -463,6 +469,7 @@ impl Hub {
         let mut caches = self.caches.lock();
         let post = Post { limit: table.limit, subscribers: &|client| table.clients.contains_key(&client) };
         let result = change(&mut caches, post);
+        caches.update_charge();
         self.update_interests(&table, &caches);
         result
     }
@@ -733,6 +740,16 @@ impl Hub {
         let topics =
             table.clients.get(&client).into_iter().flat_map(|known| known.topics.range(kind.topic(Bytes::new())..));
         names(topics, kind).cloned().collect()
+    }
+
+    /// The approximate memory of a client's subscriptions.
+    pub fn subscription_bytes(&self, client: u64) -> usize {
+        self.table.read().clients.get(&client).map_or(0, |known| known.bytes)
+    }
+
+    /// The approximate memory that subscriptions with these names would add.
+    pub fn bytes_to_subscribe(names: &[Bytes]) -> usize {
+        names.iter().map(|name| name.len() + TOPIC_BYTES).sum()
     }
 
     /// Returns the names that clients of this member subscribe to.

@@ -24,6 +24,7 @@ impl Metrics {
     pub fn set_limits(&self, is_enforced: bool, local_limit: u64) {
         self.limits.local.store(local_limit, Relaxed);
         self.limits.is_enforced.store(is_enforced, Relaxed);
+        self.local.set_limit(if is_enforced { local_limit as usize } else { 0 });
     }
 
     /// Whether both accounts are enforced. Otherwise they are only reported. Never true for `default`.
@@ -45,6 +46,6 @@ impl Metrics {
 
     /// The bytes in the local account.
     pub fn local_bytes(&self) -> u64 {
-        0
+        self.local.bytes() as u64
     }
 }

@@ -16,6 +16,8 @@ pub const SCRIPT: &str = "a script that uses undeclared keys of other slots";
 pub const SCRIPT_WITH_PREFIX: &str = "a script that uses undeclared keys with the prefix ";
 /// Scripts that would need further rules count as [`SCRIPT`].
 const MAX_RULES: usize = 32;
+/// So do scripts with a longer prefix, which this would keep for a day.
+const MAX_PREFIX_BYTES: usize = 1024;
 
 /// Counts these requests.
 #[derive(Debug, Default)]
@@ -45,6 +47,9 @@ impl CrossSlot {
 
     /// Counts a script that has used undeclared keys. All its keys have this prefix.
     pub fn count_script(&self, prefix: &[u8], now_ms: u64) {
+        if prefix.len() > MAX_PREFIX_BYTES {
+            return self.count(SCRIPT, now_ms);
+        }
         let mut all = self.scripts.lock();
         all.retain(|_, scripts| scripts.last_ms + RECENT_MS > now_ms);
         let Some(rule) = advice::rule_for(prefix).filter(|rule| all.len() < MAX_RULES || all.contains_key(rule)) else {

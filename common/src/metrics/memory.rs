@@ -127,14 +127,14 @@ impl Metrics {
         self.member.is_none()
     }
 
-    /// The allocated bytes, without those of feeds and those that are known to take no memory.
+    /// The allocated bytes, without those that have their own limit (feeds, local accounts) or are known to take no memory.
     pub fn all_allocated_bytes(&self) -> u64 {
         if cfg!(madsim) || !self.measures_process() {
             // Tenants share one allocator, and so do simulated members.
             return self.accounting.data.load(SeqCst) + self.overhead.get();
         }
-        let feeds = self.accounting.feed_bytes.load(Relaxed) as u64;
-        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + feeds)
+        let exempt = self.accounting.feed_bytes.load(Relaxed) as u64 + self.local.exempt_bytes();
+        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + exempt)
     }
 
     /// The same without [`Metrics::overhead`].
@@ -169,6 +169,7 @@ impl Metrics {
         shard.accounting.shares_limit = self.member.is_none();
         shard.accounting.shard_sizes = self.accounting.shard_sizes.for_sibling();
         shard.limits = self.limits.clone();
+        shard.local = self.local.clone();
         shard
     }
 
@@ -347,13 +348,16 @@ impl Metrics {
         let is_reported = was_exceeded || was_reported && self.memory_warning().is_some();
         history.is_reported = is_reported;
         drop(history);
-        if is_reported && !was_reported {
+        if is_reported == was_reported || !self.client_lines.admits() {
+            return;
+        }
+        if is_reported {
             tracing::warn!(
                 used,
                 maxmemory,
                 "reached maxmemory: rejecting commands that need memory; delete keys or raise maxmemory"
             );
-        } else if was_reported && !is_reported {
+        } else {
             tracing::info!(used, maxmemory, "memory use is well below maxmemory again");
         }
     }

@@ -11,6 +11,7 @@ pub mod cross_slot;
 pub mod histogram;
 pub mod history;
 pub mod latency;
+pub mod local;
 pub mod memory;
 pub mod process;
 pub mod sampler;
@@ -29,9 +30,12 @@ use commands::CommandStats;
 use histogram::{Counter, Gauge, Histogram};
 use history::History;
 use latency::LatencyMonitor;
+use local::LocalAccount;
 use sampler::Sampler;
 use slowlog::SlowLog;
 use text::{Page, Unit};
+
+use crate::log_limit::LogLimit;
 
 /// Like Redis, stop distinguishing error prefixes after this many, because scripts can invent new ones.
 const ERROR_KINDS: usize = 128;
@@ -59,6 +63,12 @@ pub struct Metrics {
     pub latency: LatencyMonitor,
     /// The requests that several shards would refuse.
     pub cross_slot: cross_slot::CrossSlot,
+    /// The memory that the tenant's clients cause on this member.
+    pub local: Arc<LocalAccount>,
+    /// Limits the log lines of `redis.log`.
+    pub script_lines: LogLimit,
+    /// Limits the other log lines that clients cause.
+    pub client_lines: LogLimit,
 
     /// Connections accepted.
     pub connections: Counter,
@@ -92,7 +102,7 @@ pub struct Metrics {
     pub expired_keys: Counter,
     /// Keys removed because of `maxmemory`.
     pub evicted_keys: Counter,
-    /// Connections closed because of `maxmemory-clients`.
+    /// Connections closed because of `maxmemory-clients` or the limit of the local account.
     pub evicted_clients: Counter,
     /// Fields of hashes removed because they had expired.
     pub expired_fields: Counter,
@@ -157,11 +167,15 @@ impl Default for Metrics {
 impl Metrics {
     /// Creates the statistics for commands with these full names, ordered by index.
     pub fn new(names: Vec<String>) -> Self {
+        let local = Arc::default();
         Self {
             commands: CommandStats::new(names.len()),
             indexes: names.iter().cloned().zip(0..).collect(),
             names,
-            slowlog: SlowLog::default(),
+            slowlog: SlowLog::charging(&local),
+            local,
+            script_lines: LogLimit::default(),
+            client_lines: LogLimit::default(),
             history: History::default(),
             cross_slot: Default::default(),
             latency: LatencyMonitor::default(),
@@ -215,7 +229,9 @@ impl Metrics {
     /// New statistics for another tenant of this member. Its memory is the estimated size of its data.
     #[must_use]
     pub fn for_tenant(self: &Arc<Self>) -> Self {
-        Self { member: Some(self.clone()), ..Self::new(self.names.clone()) }
+        let tenant = Self { member: Some(self.clone()), ..Self::new(self.names.clone()) };
+        tenant.local.belong_to(&self.local);
+        tenant
     }
 
     /// Whether these come from [`Metrics::for_tenant`].
@@ -391,7 +407,7 @@ impl Metrics {
             ("quorate_evicted_keys_total", "Keys removed because a voter reached maxmemory.", &self.evicted_keys),
             (
                 "quorate_evicted_clients_total",
-                "Connections closed because of maxmemory-clients.",
+                "Connections closed because of maxmemory-clients or a tenant's limit of local memory.",
                 &self.evicted_clients,
             ),
             ("quorate_panics_total", "Units of commands that panicked and were not applied.", &self.panics),

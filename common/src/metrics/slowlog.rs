@@ -1,9 +1,11 @@
 //! The slow log: the last commands that took longer than `slowlog-log-slower-than`.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
+
+use super::local::{ChargedLog, LocalAccount};
 
 /// Redis keeps at most this many arguments of an entry …
 const MAX_ARGS: usize = 32;
@@ -32,7 +34,7 @@ pub struct SlowEntry {
 pub struct SlowLog {
     threshold_us: AtomicI64,
     max_len: AtomicU64,
-    log: Mutex<(u64, VecDeque<SlowEntry>)>,
+    log: Mutex<(u64, ChargedLog<SlowEntry>)>,
 }
 
 impl Default for SlowLog {
@@ -42,6 +44,12 @@ impl Default for SlowLog {
 }
 
 impl SlowLog {
+    pub(super) fn charging(account: &Arc<LocalAccount>) -> Self {
+        let slowlog = Self::default();
+        slowlog.log.lock().1.charge_to(account);
+        slowlog
+    }
+
     /// Sets `slowlog-log-slower-than` (microseconds; negative: off) and `slowlog-max-len`.
     pub fn configure(&self, threshold_us: i64, max_len: u64) {
         self.threshold_us.store(threshold_us, Relaxed);
@@ -68,12 +76,11 @@ impl SlowLog {
         if others > 0 {
             args.push(format!("... ({others} more commands)").into_bytes());
         }
-        let mut log = self.log.lock();
+        let arg_bytes: usize = args.iter().map(|arg| size_of::<Vec<u8>>() + arg.capacity()).sum();
+        let (bytes, mut log) = (arg_bytes + addr.len() + name.len(), self.log.lock());
         let id = log.0;
         log.0 += 1;
-        log.1.push_front(SlowEntry { id, at_s, took_us, args, addr, name });
-        let max = self.max_len.load(Relaxed) as usize;
-        log.1.truncate(max);
+        log.1.push(SlowEntry { id, at_s, took_us, args, addr, name }, bytes, self.max_len.load(Relaxed) as usize);
     }
 
     /// The newest `count` entries, newest first.
@@ -83,7 +90,7 @@ impl SlowLog {
 
     /// Number of entries.
     pub fn len(&self) -> usize {
-        self.log.lock().1.len()
+        self.log.lock().1.iter().len()
     }
 
     /// True if there are no entries.
@@ -93,7 +100,7 @@ impl SlowLog {
 
     /// Removes all entries. Ids continue.
     pub fn reset(&self) {
-        self.log.lock().1.clear();
+        self.log.lock().1.truncate(0);
     }
 }
 

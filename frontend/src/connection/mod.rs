@@ -1,5 +1,6 @@
 //! What is known about a connection: the [`state`] that its session owns, and the part that others see in the
 //! [`registry`].
 
+pub(crate) mod memory;
 pub mod registry;
 pub mod state;

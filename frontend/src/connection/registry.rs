@@ -13,10 +13,13 @@ use parking_lot::Mutex;
 use quorate_common::acl::{self, Login};
 use quorate_common::hub::Mailbox;
 use quorate_common::hub::caches::Tracking;
+use quorate_common::metrics::local::LocalAccount;
 use quorate_keyspace::reply::Proto;
 use quorate_raft::{Pending, Signal, Throttle, Unauthenticated};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
+
+use super::memory::{Memory, Part};
 
 /// The connection that sent the command.
 #[derive(Clone, Debug)]
@@ -213,6 +216,9 @@ pub struct Client {
     login: Mutex<Option<Login>>,
     is_dismissed: AtomicBool,
     on_dismissal: Signal,
+    memory: Memory,
+    /// Whether it has closed itself because the local account was full.
+    has_overdrawn: AtomicBool,
 }
 
 impl Client {
@@ -245,9 +251,34 @@ impl Client {
         view.monitor || view.subscriptions != [0; 3] || view.tracking.as_ref().is_some_and(|on| on.prefixes.is_some())
     }
 
-    /// The bytes in its buffers.
-    fn buffer_bytes(&self) -> u64 {
-        self.update(|view| view.input_bytes + view.transaction_bytes + view.output_bytes) + self.mailbox.size().1
+    /// Whether the client has authenticated, or does not need to.
+    pub(crate) fn has_login(&self) -> bool {
+        self.login.lock().is_some()
+    }
+
+    /// The bytes in its buffers, for `maxmemory-clients`. `None` after CLIENT NO-EVICT ON.
+    pub(crate) fn buffer_bytes(&self) -> Option<u64> {
+        let own = |view: &mut ClientView| view.input_bytes + view.transaction_bytes + view.output_bytes;
+        Some(self.update(|view| (!view.no_evict).then(|| own(view)))? + self.mailbox.size().1)
+    }
+
+    /// Its part of the tenant's local account.
+    pub(crate) fn charged_bytes(&self) -> u64 {
+        self.memory.bytes() as u64 + self.mailbox.size().1
+    }
+
+    /// Records how much memory the connection needs for a purpose. Closes it if the tenant's local account cannot hold that.
+    #[inline]
+    pub(crate) fn charge(&self, part: Part, bytes: usize) {
+        if !self.memory.set(part, bytes) && !self.is_killed() {
+            self.has_overdrawn.store(true, Ordering::Relaxed);
+            self.kill();
+        }
+    }
+
+    /// Whether [`Client::charge`] has closed the connection.
+    pub(crate) fn has_overdrawn(&self) -> bool {
+        self.has_overdrawn.load(Ordering::Relaxed)
     }
 
     /// A copy of the public state.
@@ -406,6 +437,7 @@ impl Drop for Held<'_> {
 #[derive(Debug, Default)]
 pub struct Clients {
     next_id: AtomicU64,
+    account: Arc<LocalAccount>,
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
     unauthenticated: Arc<Unauthenticated>,
     /// Limits how often HTTP requests are logged.
@@ -426,6 +458,11 @@ pub struct Clients {
 }
 
 impl Clients {
+    /// A registry whose connections count for this account.
+    pub(crate) fn charging(account: Arc<LocalAccount>) -> Self {
+        Self { account, ..Self::default() }
+    }
+
     /// Registers a new connection.
     pub fn open(&self, addr: SocketAddr, local: SocketAddr) -> Arc<Client> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
@@ -460,12 +497,14 @@ impl Clients {
                 active: now,
                 authenticate_until: None,
             }),
-            mailbox: Arc::default(),
+            mailbox: Arc::new(Mailbox::charging(&self.account)),
             blocking: Blocking::default(),
             pending: Mutex::default(),
             login: Mutex::default(),
             is_dismissed: AtomicBool::new(false),
             on_dismissal: Signal::default(),
+            memory: Memory::new(&self.account),
+            has_overdrawn: AtomicBool::new(false),
         });
         self.open.lock().insert(id, client.clone());
         if self.dismisses.load(Ordering::SeqCst) {
@@ -525,12 +564,11 @@ impl Clients {
         self.open.lock().len()
     }
 
-    /// Closes connections, the one with the largest buffers first, until the others take at most `limit` bytes. Returns their
-    /// number.
-    pub(crate) fn evict(&self, limit: u64) -> u64 {
+    /// Closes connections, the largest first, until the others take at most `limit` bytes. Returns their number. Those without
+    /// a `size` are exempt.
+    pub(crate) fn evict(&self, limit: u64, size: impl Fn(&Client) -> Option<u64>) -> u64 {
         let open = self.list().into_iter().filter(|client| !client.is_killed());
-        let counted = open.filter(|client| !client.update(|view| view.no_evict));
-        let mut sizes: Vec<(u64, Arc<Client>)> = counted.map(|client| (client.buffer_bytes(), client)).collect();
+        let mut sizes: Vec<(u64, Arc<Client>)> = open.filter_map(|client| Some((size(&client)?, client))).collect();
         let (mut total, mut closed) = (sizes.iter().map(|(bytes, _)| bytes).sum::<u64>(), 0);
         if total > limit {
             sizes.sort_by_key(|(bytes, _)| *bytes);

@@ -13,6 +13,7 @@ use quorate_keyspace::entry::Watch;
 use quorate_keyspace::reply::Proto;
 use quorate_shard::shard::executor::Executor;
 
+use super::memory::Part;
 use super::registry::Client;
 
 /// CLIENT REPLY.
@@ -205,6 +206,7 @@ impl State {
     pub async fn end_tracking(&mut self, hub: &Hub, client: &Client) {
         if self.tracking.take().is_some() {
             client.update(|view| view.tracking = None);
+            client.charge(Part::Prefixes, 0);
             while !hub.untrack(client.id) {
                 tokio::task::yield_now().await;
             }

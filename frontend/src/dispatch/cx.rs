@@ -219,13 +219,18 @@ impl<'a> ServerCx<'a> {
         }
     }
 
-    /// Facts about the log and the checkpoint.
+    /// Facts about the log and the checkpoint. All tenants share the log, so only `default` sees its load.
     pub fn storage(&self) -> StorageFacts {
         let Ok(executor) = self.executor() else {
             let loading = Some(LoadingFacts::of(self));
             return StorageFacts { loading, has_room: true, ..StorageFacts::default() };
         };
-        StorageFacts::of(executor.node(), &self.metrics)
+        let all = StorageFacts::of(executor.node(), &self.metrics);
+        if self.controls_member() {
+            return all;
+        }
+        let StorageFacts { last_checkpoint_s, checkpoint_writes, has_room, failed, .. } = all;
+        StorageFacts { last_checkpoint_s, checkpoint_writes, has_room, failed, ..StorageFacts::default() }
     }
 
     /// Whether followers reply with `-MOVED` instead of forwarding to the leader, so that clients see a cluster.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::metrics::Metrics;
+use quorate_common::metrics::local::Charge;
 use quorate_raft::{CallError, MemberId, Node, ServiceId, spawn};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
@@ -27,6 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Maximum size of the messages that wait for a member.
 const WAITING_BYTES: usize = 32 << 20;
+/// Nor may they take more than one of this many parts of the local account.
+const ACCOUNT_PARTS: usize = 8;
 /// Maximum size of the messages in one call, unless those of a single publisher are larger. It also bounds how long the
 /// member takes to deliver them: it must answer within [`ANSWER_TIMEOUT`].
 const CALL_BYTES: usize = 1 << 20;
@@ -64,6 +67,8 @@ pub(super) struct Outbox {
     queue: Mutex<Queue>,
     wake: Notify,
     metrics: Arc<Metrics>,
+    /// Follows the size of the queue, under its lock.
+    charge: Charge,
 }
 
 impl Outbox {
@@ -75,7 +80,7 @@ impl Outbox {
     }
 
     fn new(metrics: Arc<Metrics>) -> Self {
-        Self { queue: Mutex::default(), wake: Notify::new(), metrics }
+        Self { queue: Mutex::default(), wake: Notify::new(), charge: metrics.local.shared_charge(), metrics }
     }
 
     /// Adds messages. Returns a channel for their numbers of receivers, or `None` if the caller must not wait for them.
@@ -84,13 +89,14 @@ impl Outbox {
         if queue.is_closed {
             return None;
         }
-        if queue.bytes > WAITING_BYTES {
+        if queue.bytes > WAITING_BYTES.min(self.charge.share(ACCOUNT_PARTS)) {
             self.metrics.messages_lost.add(count as u64);
             return None;
         }
         let (answer, receivers) = oneshot::channel();
         let item = Item { messages, count, after, answer };
         queue.bytes += item.bytes();
+        self.charge.set(queue.bytes);
         queue.items.push_back(item);
         let is_silent = queue.is_silent;
         drop(queue);
@@ -104,6 +110,7 @@ impl Outbox {
         queue.is_closed = true;
         queue.items.clear();
         queue.bytes = 0;
+        self.charge.set(0);
         drop(queue);
         self.wake.notify_one();
     }
@@ -127,6 +134,7 @@ impl Outbox {
         let mut queue = self.queue.lock();
         queue.is_silent = true;
         queue.bytes = 0;
+        self.charge.set(0);
         queue.items.drain(..).map(|item| item.count).sum()
     }
 
@@ -146,6 +154,7 @@ impl Outbox {
                     items.extend(queue.items.pop_front());
                 }
                 queue.bytes -= bytes;
+                self.charge.set(queue.bytes);
                 if !items.is_empty() {
                     return Some(items);
                 }

@@ -113,6 +113,9 @@ impl Nodes {
         members.dedup_by_key(|member| member.status.id);
         for Listed { status, .. } in &mut members {
             status.member.client = cx.address_for(cx.caller, status.id, &status.member.client);
+            if !cx.controls_member() {
+                status.member.peer.clear();
+            }
         }
         if !masters.is_empty() {
             let led = |member: &Listed| {

@@ -18,6 +18,9 @@ use crate::server::secrets;
 /// How long CONFIG SET waits until this member has applied a group setting.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum length of a value in a tenant with a limit of local memory. No account counts the settings.
+const VALUE_BYTES: usize = 4096;
+
 /// The value of a setting as CONFIG GET shows it.
 pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
     let spec = specs().find(|spec| spec.name.eq_ignore_ascii_case(name) || spec.alias.eq_ignore_ascii_case(name))?;
@@ -45,6 +48,10 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     for (name, value) in
         pairs.iter().map(|(name, value)| (String::from_utf8_lossy(name), String::from_utf8_lossy(value)))
     {
+        if value.len() > VALUE_BYTES && cx.metrics.local.limit().is_some() {
+            let problem = format!("a value can have at most {VALUE_BYTES} bytes");
+            return Err(failed(SetError::Failed { name: name.into_owned(), problem }));
+        }
         if !cx.controls_member()
             && let Some(problem) = cx.member().settings.refusal_for_tenant(&name, &value)
         {

@@ -65,7 +65,12 @@ fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
             ("protocol", [kind]) => protocol(kind, out)?,
             ("error", [text]) => out.error(CmdError::new(String::from_utf8_lossy(text)).text()),
             ("log", [text]) => {
-                tracing::info!("DEBUG LOG: {}", String::from_utf8_lossy(text));
+                if cx.metrics.client_lines.admits() {
+                    tracing::info!(
+                        "DEBUG LOG: {}",
+                        quorate_common::log_limit::shortened(&String::from_utf8_lossy(text))
+                    );
+                }
                 out.ok();
             }
             // These subcommands tune features that Quorate does not have: replication links, packed lists, cron jobs

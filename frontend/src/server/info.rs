@@ -210,6 +210,10 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "maxmemory" => limit,
         "maxmemory_human" => human_bytes(limit),
         "maxmemory_policy" => setting(facts, "maxmemory-policy"),
+        "tenant_stored_bytes" => facts.cx.metrics.stored_bytes(),
+        "tenant_local_bytes" => facts.cx.metrics.local_bytes(),
+        "tenant_local_limit" => facts.cx.metrics.local_limit(),
+        "tenant_limits_enforced" => u8::from(facts.cx.metrics.is_enforced()),
         "mem_fragmentation_ratio" => format!("{:.2}", memory.fragmentation().ratio),
         "mem_fragmentation_bytes" => memory.fragmentation().bytes,
         "mem_not_counted_for_evict" => memory.not_counted,
@@ -489,8 +493,8 @@ fn raft(facts: &Facts<'_>, out: &mut String) {
             member.role.as_str(),
             u8::from(member.voter),
             member.member.client,
-            member.member.peer,
-            member.member.admin,
+            if facts.cx.controls_member() { member.member.peer.as_str() } else { "-" },
+            if facts.cx.controls_member() { member.member.admin.as_str() } else { "-" },
             number(member.matched),
             number(member.lag),
             member.clock_skew_ms.map_or_else(|| "-".to_owned(), |skew| skew.to_string()),
@@ -498,9 +502,10 @@ fn raft(facts: &Facts<'_>, out: &mut String) {
     }
 }
 
-fn cpu(_facts: &Facts<'_>, out: &mut String) {
+fn cpu(facts: &Facts<'_>, out: &mut String) {
     let times = cpu_times();
-    let seconds = |value: f64| format!("{value:.6}");
+    // The time of the process would show the load of other tenants.
+    let seconds = |value: f64| format!("{:.6}", if facts.cx.controls_member() { value } else { 0.0 });
     fields!(out,
         "used_cpu_sys" => seconds(times.system),
         "used_cpu_user" => seconds(times.user),

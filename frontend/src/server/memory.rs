@@ -57,11 +57,14 @@ impl MemoryUse {
         let _ = cx.executor().inspect(|executor| executor.note_overhead());
         let total = metrics.refresh_memory();
         let [.., scripts, libraries] = cx.keyspace().script_counts();
+        // The size of the process would show the load of other tenants.
+        let (resident, heap) =
+            if cx.controls_member() { (resident_bytes(), anonymous_bytes()) } else { (total, total) };
         Self {
             total,
             not_counted: total - metrics.counted_memory(total),
-            resident: resident_bytes(),
-            heap: anonymous_bytes(),
+            resident,
+            heap,
             peak: metrics.memory_peak.get().max(total),
             startup: metrics.memory_at_start.get().saturating_sub(metrics.overhead.get()).min(total),
             clients: cx.clients.totals().buffers,
@@ -214,7 +217,7 @@ fn purge(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
 }
 
 fn malloc_stats(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let (allocated, resident) = (cx.metrics.refresh_memory(), resident_bytes());
+    let MemoryUse { total: allocated, resident, .. } = MemoryUse::of(cx);
     let text = format!("Allocator: mimalloc. Allocated: {allocated} bytes. Resident memory: {resident} bytes.\n");
     out.verbatim("txt", text.as_bytes());
     Ok(())

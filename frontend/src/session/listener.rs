@@ -195,11 +195,11 @@ pub(super) struct Open {
 }
 
 impl Open {
-    /// Returns `None` if the tenant has `maxclients` connections.
+    /// Returns `None` if the tenant has its maximum number of connections.
     pub(super) fn new(shared: &Arc<Shared>, peer: SocketAddr, local: SocketAddr) -> Option<Self> {
         shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         shared.metrics.connections.inc();
-        if shared.clients.count() as u64 >= shared.settings.maxclients() && !shared.clients.close_unauthenticated() {
+        if shared.clients.count() as u64 >= shared.max_connections() && !shared.clients.close_unauthenticated() {
             count_rejected(shared);
             return None;
         }
@@ -212,6 +212,7 @@ impl Drop for Open {
     fn drop(&mut self) {
         self.shared.metrics.clients.dec();
         self.shared.clients.close(&self.client);
+        self.shared.report_local_limit(u64::from(self.client.has_overdrawn()));
         if self.client.mailbox.in_use() {
             while !self.shared.hub.leave(self.client.id) {}
             while !self.shared.hub.untrack(self.client.id) {}

@@ -18,6 +18,7 @@ mod gate;
 mod idempotency;
 mod input;
 mod listener;
+mod memory;
 #[cfg(test)]
 mod notice_tests;
 mod ops;
@@ -54,6 +55,7 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use crate::connection::memory::Part;
 pub use crate::connection::registry;
 use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
@@ -67,6 +69,7 @@ use crate::tenants;
 use gate::is_of_http;
 use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
 use listener::Open;
+use memory::{QueueMemory, running_bytes};
 use routing::may_block;
 use routing::{Route, Target};
 use socket::{READ_BYTES, Socket};
@@ -80,6 +83,8 @@ pub use listener::{Listener, listen};
 const BATCH_COMMANDS: usize = 1024;
 /// Maximum size of a batch in bytes; a single command may be larger.
 const BATCH_BYTES: usize = 1 << 20;
+/// The commands of a smaller batch need less memory than the read buffer, and are not charged to the local account.
+const CHARGED_BATCH_BYTES: usize = 2 << 10;
 /// Maximum size of an argument on the Sentinel port. It is often open without a password, and shares memory with the data.
 const SENTINEL_BULK_BYTES: usize = 1024;
 /// Maximum number of arguments, and of a connection's subscriptions, on the Sentinel port.
@@ -110,6 +115,8 @@ struct Session<S> {
     unread: [usize; 2],
     /// How many commands at the end of the last run have not run, because their permissions must be checked again.
     unanswered: usize,
+    /// That of the open transaction, if there is one.
+    queue_memory: QueueMemory,
 }
 
 /// Serves a connection until either side closes it.
@@ -137,6 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             out,
             unread: [0; 2],
             unanswered: 0,
+            queue_memory: QueueMemory::default(),
         };
         session.log_in(login);
         session
@@ -158,6 +166,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         while self.read(Pause::Idle).await? && Box::pin(self.run_until_idle()).await? {
             self.socket.stream.free_input();
             self.out = ReplyBuf::new(self.state.proto);
+            self.client.charge(Part::Output, 0);
+            self.client.charge(Part::Batch, 0);
             // An idle connection must not keep a deleted shard.
             self.route = Route::default();
         }
@@ -180,6 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 let none = batch.is_empty();
                 self.run_batch(&batch).await?;
                 batch.clear();
+                self.client.charge(Part::Batch, parser.list_bytes() + batch.capacity() * size_of::<Command>());
                 if let Some(error) = broken
                     && !self.state.closing
                 {
@@ -218,6 +229,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let over = unfinished + queued > self.shared.settings.client_query_buffer_limit();
         if over {
             self.shared.metrics.query_limit_closed.inc();
+        }
+        if over && self.shared.metrics.client_lines.admits() {
             tracing::warn!(
                 client = %self.client.addr,
                 unfinished,
@@ -263,6 +276,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 groups.primary().want_room();
             }
             return Ok(());
+        }
+        if self.unread[0] >= self.unread[1] + CHARGED_BATCH_BYTES {
+            self.client.charge(Part::Batch, batch.iter().map(running_bytes).sum());
         }
         if self.client.mailbox.in_use() {
             self.await_invalidations().await;
@@ -333,7 +349,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
         }
         let last = calls.iter().rev().find_map(|call| call.as_ref().ok()).map(|call| call.entry.full_name.as_str());
-        self.show_state(last, self.unread[1]);
+        let buffer_bytes = self.socket.stream.input_memory;
+        let queued = self.state.multi.as_mut().map_or(0, |multi| self.queue_memory.update(multi, buffer_bytes));
+        let names = self.show_state(last, self.unread[1]);
+        self.client.charge(Part::State, queued + self.state.watches.bytes() + names);
         if calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read) {
             // Replies then leave in a burst, as those to writes do. That wakes the clients' threads less often.
             let_others_run().await;
@@ -341,8 +360,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         Ok(())
     }
 
-    /// Updates what CLIENT LIST shows.
-    fn show_state(&self, last: Option<&'static str>, unread: usize) {
+    /// Updates what CLIENT LIST shows. Returns the size of the client's names.
+    fn show_state(&self, last: Option<&'static str>, unread: usize) -> usize {
         let state = &self.state;
         self.client.update(|view| {
             view.db = state.db;
@@ -357,7 +376,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             if let Some(last) = last {
                 view.last_command = last;
             }
-        });
+            view.name.len() + view.lib_name.len() + view.lib_ver.len()
+        })
     }
 
     /// Returns the adjacent commands of the pipeline that can run together. `None`: the next command runs alone.
@@ -694,6 +714,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 None => groups.primary().await_interests().await,
             }
         }
+        // EXEC collects the replies of many commands before it sends any.
+        self.client.charge(Part::Output, self.out.capacity());
         let start = start.min(self.out.bytes().len());
         self.account(call, began, start);
     }
@@ -734,6 +756,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     /// Limits the next reply, because some commands have a long one to each argument or connection. Returns the limit.
     fn bound_reply(&mut self, entry: &Entry) -> usize {
         let limit = if entry.is_sub && self.shared.is_anonymous(&self.client) { SENTINEL_REPLY_BYTES } else { LARGEST };
+        let limit = limit.min(self.shared.metrics.local.room().max(FLUSH_BYTES));
         self.out.bound(self.out.written().saturating_add(limit));
         limit
     }

@@ -271,9 +271,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         self.state = State::new(None);
         self.log_in(self.shared.default_login());
         self.out.set_proto(self.state.proto);
+        self.show_subscriptions();
         self.client.update(|view| {
-            view.name.clear();
-            view.subscriptions = [0; 3];
+            view.name = String::new();
             view.no_evict = false;
             view.no_touch = false;
             (view.maintenance, view.knows_cluster) = (None, false);

@@ -9,6 +9,7 @@ use quorate_raft::Pieces;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{FLUSH_BYTES, KEEP_OUTPUT_BYTES, Session};
+use crate::connection::memory::Part;
 use crate::connection::state::ReplyMode;
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -29,6 +30,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     async fn flush_all(&mut self, take: Take) -> Result<()> {
         let bytes = self.out.bytes().len();
+        self.client.charge(Part::Output, self.out.capacity());
         if bytes == 0 {
             return self.socket.send_notices(self.state.proto, take).await.map(drop);
         }
@@ -37,6 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let sent = if bytes > KEEP_OUTPUT_BYTES {
             let sent = self.socket.send_large(bytes, [out.bytes()]).await;
             out = ReplyBuf::new(self.state.proto);
+            self.client.charge(Part::Output, 0);
             sent
         } else {
             self.shared.metrics.net_out.add(bytes as u64);
@@ -64,11 +67,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if bytes < FLUSH_BYTES || self.state.reply != ReplyMode::On {
             return self.out.raw_pieces(replies);
         }
+        self.client.charge(Part::Replies, bytes);
         // The replies may contain outdated values, so their invalidations must follow them.
         let sent = match self.flush_with(Take::BeforeInvalidation).await {
             Ok(()) => self.socket.send_large(bytes, replies).await,
             Err(error) => Err(error),
         };
+        self.client.charge(Part::Replies, 0);
         self.state.closing |= sent.is_err();
     }
 }

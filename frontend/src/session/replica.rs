@@ -56,7 +56,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             && log.read(series, Cursor::Offset(offset)).await.is_ok()
         {
             self.out.simple(&format!("CONTINUE {id}"));
-            tracing::info!(replica = %self.client.addr, offset, "a replica continues");
+            if shared.metrics.client_lines.admits() {
+                tracing::info!(replica = %self.client.addr, offset, "a replica continues");
+            }
             let ended = self.send_changes(executor, series, offset).await;
             return self.end_replica(ended);
         }
@@ -68,7 +70,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if !args.is_empty() {
             self.out.simple(&format!("FULLRESYNC {} {}", series_id(&group, at.id), at.offset));
         }
-        tracing::info!(replica = %self.client.addr, offset = at.offset, "sending all data to a replica");
+        if shared.metrics.client_lines.admits() {
+            tracing::info!(replica = %self.client.addr, offset = at.offset, "sending all data to a replica");
+        }
         let mut ended = self.send_file(export, wants, !args.is_empty() && !wants.only_file).await;
         if let Some(pass) = pass {
             // The client asks the next master now.
@@ -81,7 +85,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     fn end_replica(&mut self, ended: io::Result<()>) -> Result<(), CmdError> {
-        if let Err(reason) = ended {
+        if let Err(reason) = ended
+            && self.shared.metrics.client_lines.admits()
+        {
             tracing::info!(replica = %self.client.addr, %reason, "closed the connection of a replica");
         }
         self.state.closing = true;

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::KEEP_OUTPUT_BYTES;
+use crate::connection::memory::Part;
 use crate::connection::registry::Client;
 use crate::context::Shared;
 
@@ -33,11 +34,19 @@ pub(super) struct BufferedStream<S> {
     pub(super) input: BytesMut,
     /// The largest size of `input` since it was allocated.
     largest_input: usize,
+    /// Its largest capacity. Parsed requests reduce the capacity, but free nothing.
+    pub(super) input_memory: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
-    fn poll_read(&mut self, shared: &Shared, room: usize, cx: &mut Context<'_>) -> Poll<Result<bool>> {
+    fn poll_read(&mut self, shared: &Shared, client: &Client, room: usize, cx: &mut Context<'_>) -> Poll<Result<bool>> {
         self.input.reserve(room);
+        self.input_memory = self.input_memory.max(self.input.capacity());
+        client.charge(Part::Input, self.input_memory);
+        if self.input_memory > KEEP_INPUT_BYTES && client.is_killed() {
+            // The rest of a large request must not take more memory.
+            return Poll::Ready(Ok(false));
+        }
         let read = ready!(pin!(self.inner.read_buf(&mut self.input)).poll(cx))?;
         shared.metrics.net_in.add(read as u64);
         shared.metrics.socket_reads.inc();
@@ -55,11 +64,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
                     shared.metrics.socket_writes.inc();
                     return Poll::Ready(written);
                 }
-                if has_ended || self.input.len() >= shared.settings.client_query_buffer_limit() {
+                // Before it logs in, a client counts for `default`, which has no limit of local memory.
+                let most =
+                    if client.has_login() { shared.settings.client_query_buffer_limit() } else { KEEP_INPUT_BYTES };
+                if has_ended || self.input.len() >= most {
                     return Poll::Pending;
                 }
                 // A client that has closed its side can still take replies.
-                has_ended = !ready!(self.poll_read(shared, READ_BYTES, cx))?;
+                has_ended = !ready!(self.poll_read(shared, client, READ_BYTES, cx))?;
                 client.update(|view| view.input_bytes = self.input.len() as u64);
             }
         })
@@ -75,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
 
     /// Frees the read buffer, which must be empty.
     pub(super) fn free_input(&mut self) {
-        (self.input, self.largest_input) = (BytesMut::new(), 0);
+        (self.input, self.largest_input, self.input_memory) = (BytesMut::new(), 0, 0);
     }
 }
 
@@ -90,7 +102,12 @@ pub(super) struct Socket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
     pub(super) fn new(stream: S, shared: Arc<Shared>, client: Arc<Client>) -> Self {
         let input = BytesMut::new();
-        Self { stream: BufferedStream { inner: stream, input, largest_input: 0 }, shared, client, seen: 0 }
+        Self {
+            stream: BufferedStream { inner: stream, input, largest_input: 0, input_memory: 0 },
+            shared,
+            client,
+            seen: 0,
+        }
     }
 
     /// Continues as a client of another tenant.
@@ -100,7 +117,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
 
     /// Waits for data and reads it into at least `room` bytes. Returns false if the client has closed the connection.
     pub(super) async fn read(&mut self, room: usize) -> Result<bool> {
-        poll_fn(|cx| self.stream.poll_read(&self.shared, room, cx)).await
+        poll_fn(|cx| self.stream.poll_read(&self.shared, &self.client, room, cx)).await
     }
 
     /// Sends some notices from the mailbox. Returns false if there was none. Call it only between two replies.
@@ -254,7 +271,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
                     }
                     if until == stalled_until {
                         if stalled.is_some_and(|stalled| stalled.costs_others(&self.shared)) {
-                            tracing::warn!(client = %self.client.addr, "closed the connection: the client reads no replies, and other clients need their memory");
+                            if self.shared.metrics.client_lines.admits() {
+                                tracing::warn!(client = %self.client.addr, "closed the connection: the client reads no replies, and other clients need their memory");
+                            }
                             return Err(ErrorKind::TimedOut.into());
                         }
                         stalled = Some(Stalled::begin(&self.shared));
@@ -279,11 +298,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
     /// Closes the connection because of `client-output-buffer-limit`, as Redis does.
     pub(super) fn over_output_limit(&self, bytes: u64) -> std::io::Error {
         self.shared.metrics.output_limit_closed.inc();
-        tracing::warn!(
-            client = self.client.id,
-            bytes,
-            "closed the connection: unread replies exceed client-output-buffer-limit"
-        );
+        if self.shared.metrics.client_lines.admits() {
+            tracing::warn!(
+                client = self.client.id,
+                bytes,
+                "closed the connection: unread replies exceed client-output-buffer-limit or the limit of local memory"
+            );
+        }
         ErrorKind::ConnectionAborted.into()
     }
 }
@@ -300,10 +321,15 @@ struct Stalled {
 
 impl Stalled {
     fn begin(shared: &Shared) -> Self {
-        Self { until: Instant::now() + STALLED, refused: shared.long_reads.refused_replies() }
+        Self { until: Instant::now() + STALLED, refused: refused_replies(shared) }
     }
 
     fn costs_others(&self, shared: &Shared) -> bool {
-        shared.long_reads.refused_replies() != self.refused
+        refused_replies(shared) != self.refused
     }
+}
+
+/// Counts only the replies that share their memory with those of this tenant.
+fn refused_replies(shared: &Shared) -> u64 {
+    shared.router().map_or(0, |router| router.primary().refused_replies())
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::hub::{EventShare, Kind, Message, TooManyTopics};
+use quorate_common::hub::{EventShare, Hub, Kind, Message, TooManyTopics};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::reply::Proto;
@@ -12,10 +12,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::{SENTINEL_ITEMS, SENTINEL_NAME_BYTES, Session};
+use crate::connection::memory::Part;
 use crate::dispatch::{Admitted, Call, Entry, SessionOp};
 
 /// How long PUBLISH waits for the revision of the client's last transaction.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(250);
+
+const NO_MEMORY: CmdError = CmdError::fixed(
+    "OOM the tenant's clients have reached their limit of local memory on this member; nothing was subscribed. Subscribe to \
+     fewer or shorter names, or ask the operator for a higher limit",
+);
 
 /// Whether the client must receive its queued messages before the reply.
 pub(super) fn ends_subscriptions(call: &Call<'_>) -> bool {
@@ -56,8 +62,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Updates what other clients see of the subscriptions.
-    fn show_subscriptions(&self) {
+    pub(super) fn show_subscriptions(&self) {
         self.client.update(|view| view.subscriptions = self.state.subscriptions);
+        self.client.charge(Part::Subscriptions, self.shared.hub.subscription_bytes(self.client.id));
     }
 
     /// SUBSCRIBE, PSUBSCRIBE and SSUBSCRIBE.
@@ -71,6 +78,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return Err(CmdError::fixed(
                 "ERR no event of the Sentinel port has so long a name; nothing was subscribed",
             ));
+        }
+        if Hub::bytes_to_subscribe(names) > self.shared.metrics.local.room() {
+            return Err(NO_MEMORY);
         }
         let mut shared = None;
         for name in names {

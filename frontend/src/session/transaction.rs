@@ -95,6 +95,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             return Err(CmdError::fixed("ERR MULTI calls can not be nested"));
         }
         self.state.multi = Some(Multi { db: self.state.db, ..Multi::default() });
+        self.queue_memory = Default::default();
         self.out.ok();
         Ok(())
     }

@@ -186,6 +186,12 @@ impl ReplyBuf {
         &self.buf
     }
 
+    /// The memory of the buffer. (With a grant, only of the last piece.)
+    #[inline]
+    pub fn capacity(&self) -> usize {
+        self.buf.capacity()
+    }
+
     /// Number of bytes written.
     pub fn written(&self) -> usize {
         self.full_bytes + self.buf.len()

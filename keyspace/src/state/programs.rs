@@ -45,6 +45,9 @@ impl<T: Clone> Cache<T> {
             return Ok(known.clone());
         }
         let new = create(source)?;
+        if source.len() > MOST_BYTES {
+            return Ok(new);
+        }
         if self.found.len() >= MOST || self.bytes + source.len() > MOST_BYTES {
             *self = Self::new();
         }

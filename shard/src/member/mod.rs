@@ -3,6 +3,7 @@
 //! This is also the only place that knows how `default` differs from the other tenants. It uses the member's own settings,
 //! statistics and identity, and its users control the member.
 
+mod caps;
 mod tenants;
 
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use quorate_common::metrics::Metrics;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
 use quorate_raft::{GroupClock, GroupId, MemberId};
+use tokio::sync::Notify;
 use uuid::Uuid;
 
 pub(crate) use self::tenants::Planted;
@@ -46,6 +48,8 @@ pub struct Member {
     long_reads: Arc<LongReads>,
     facts: SharedFacts,
     meta: MetaGroup,
+    /// A tenant may exceed a cap.
+    caps_changed: Arc<Notify>,
 }
 
 impl Member {
@@ -66,6 +70,7 @@ impl Member {
             long_reads: Arc::default(),
             facts: Arc::new(Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env)))),
             meta: MetaGroup::default(),
+            caps_changed: Arc::default(),
             settings,
             env,
             tls,
@@ -95,6 +100,9 @@ impl Member {
         let tenant = Tenant::with(record.clone(), provision);
         self.apply_record(&tenant, record);
         self.tenants.insert(&tenant);
+        if !tenant.controls_member() {
+            self.watch_caps(&tenant.settings);
+        }
         tenant
     }
 
@@ -164,6 +172,7 @@ impl Member {
             tenant.change_facts(|facts| facts.port = port);
         }
         tenant.store_record(record);
+        self.caps_changed.notify_one();
     }
 
     /// Passes changes of the member's settings on to its tenants.

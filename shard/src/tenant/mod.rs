@@ -117,7 +117,7 @@ impl Tenant {
     pub(crate) fn with(record: TenantRecord, given: Provision) -> Arc<Self> {
         begin_metrics(&given.metrics, &given.settings, &*given.env);
         Arc::new(Self {
-            hub: Arc::new(Hub::new(given.settings.clone())),
+            hub: Arc::new(Hub::charging(given.settings.clone(), &given.metrics.local)),
             configured: given.settings.replicated(),
             settings: given.settings,
             metrics: given.metrics,

@@ -22,7 +22,9 @@ pub(crate) async fn undo_pops(router: Router, shard: Arc<Executor>) {
                 continue;
             }
             for (db, command) in undo_pop(&call.call, &call.reply) {
-                if let Err(error) = put_back(&router, &shard, db, &command).await {
+                if let Err(error) = put_back(&router, &shard, db, &command).await
+                    && shard.engine().memory().client_lines.admits()
+                {
                     tracing::warn!(%error, "elements popped for a client that has disconnected may be lost");
                 }
             }

@@ -11,6 +11,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::number::parse_int;
 
+use crate::connection::memory::Part;
 use crate::connection::registry::Clients;
 use crate::dispatch::ClientCx;
 
@@ -23,6 +24,8 @@ const fn refused(text: &'static str) -> CmdError {
 const MAX_PREFIXES: usize = 1024;
 /// Maximum length of a prefix. Each change looks for its key's prefixes of every length.
 const MAX_PREFIX_BYTES: usize = 1024;
+/// Approximate memory of a prefix in addition to its bytes.
+const PREFIX_BYTES: usize = 256;
 
 const NOT_IN_THIS_MODE: CmdError = refused(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
@@ -102,6 +105,8 @@ pub(super) async fn set(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), Cmd
         options.user.lock().clone_from(&cx.state.user);
         cx.shared.hub.track(cx.client.id, &cx.client.mailbox, options.clone());
         cx.client.update(|view| view.tracking = Some(options.clone()));
+        let prefix_bytes = options.prefixes.iter().flatten().map(|prefix| prefix.len() + PREFIX_BYTES).sum();
+        cx.client.charge(Part::Prefixes, prefix_bytes);
         cx.state.tracking = Some(options);
     } else {
         return Err(CmdError::SYNTAX);

@@ -5,8 +5,10 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_common::acl::Denied;
+use quorate_common::log_limit::shortened;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{DeniedCall, ScriptCalls, ScriptSwitch};
+use tracing::Level;
 
 use super::Engine;
 
@@ -70,12 +72,20 @@ impl Engine {
             );
         }
         for (level, text) in &script.messages {
-            let text = text.as_str();
+            let text = shortened(text);
+            // Messages below `loglevel` must not use up the limit.
+            macro_rules! log {
+                ($level:expr) => {
+                    if tracing::enabled!($level) && self.metrics.script_lines.admits() {
+                        tracing::event!($level, text, "message of a script");
+                    }
+                };
+            }
             match level {
-                0 => tracing::trace!(text, "message of a script"),
-                1 => tracing::debug!(text, "message of a script"),
-                2 => tracing::info!(text, "message of a script"),
-                _ => tracing::warn!(text, "message of a script"),
+                0 => log!(Level::TRACE),
+                1 => log!(Level::DEBUG),
+                2 => log!(Level::INFO),
+                _ => log!(Level::WARN),
             }
         }
         if let Some(hub) = self.hub.get().filter(|_| !script.shown.is_empty()) {

@@ -73,6 +73,12 @@ fn read(
 }
 
 impl Executor {
+    /// The memory for this tenant's long replies.
+    pub(super) fn reply_memory(&self) -> &Arc<ReplyMemory> {
+        let LongReads { memory, own_memory, .. } = &*self.long_reads;
+        if self.metrics.local.limit().is_some() { own_memory } else { memory }
+    }
+
     /// Waits up to `write-timeout` until another export may run.
     pub(crate) async fn export_turn(&self) -> Result<ExportTurn, ExecError> {
         let [own, of_member] = self.long_reads.exports.clone();
@@ -103,7 +109,8 @@ impl Executor {
         }
         loop {
             let (engine, group, unit) = (self.engine.clone(), self.group.clone(), unit.clone());
-            let memory = self.long_reads.memory.begin();
+            let reservation = self.reply_memory().begin(&self.metrics.local);
+            let memory = reservation.clone();
             let run = move || read(&engine, &group, &unit, confirmed, may_need_memory, memory);
             let Some(done) = self.long_reads.run(run).await else {
                 return Attempt::Done(Err(ExecError::invalid("the command failed on this member; see its log")));
@@ -128,16 +135,20 @@ impl Executor {
                 }
             }
             self.count(&moment);
+            reservation.hand_over();
             return Attempt::Done(answered);
         }
     }
 }
 
-/// The threads and the reply memory for long reads. All tenants of a process share the memory.
+/// The threads and the reply memory for long reads.
 pub struct LongReads {
     #[cfg(not(madsim))]
     threads: BackgroundThreads,
+    /// The tenants without a limit of local memory share it.
     pub(super) memory: Arc<ReplyMemory>,
+    /// Replaces it while this tenant has such a limit.
+    pub(super) own_memory: Arc<ReplyMemory>,
     /// See [`EXPORTS`].
     exports: [Arc<Semaphore>; 2],
 }
@@ -151,6 +162,7 @@ impl Default for LongReads {
                 std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4),
             ),
             memory: ReplyMemory::new(0),
+            own_memory: ReplyMemory::new(0),
             exports: EXPORTS.map(|most| Arc::new(Semaphore::new(most))),
         }
     }

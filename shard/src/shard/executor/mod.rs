@@ -212,6 +212,7 @@ impl Executor {
     pub fn set_limits(&self, write_timeout: Duration, reply_memory: usize) {
         self.write_timeout_ms.store(write_timeout.as_millis() as u64, Ordering::Relaxed);
         self.long_reads.memory.set_limit(reply_memory);
+        self.long_reads.own_memory.set_limit(reply_memory);
     }
 
     /// How long a write may wait for the group.
@@ -275,7 +276,7 @@ impl Executor {
 
     /// How many long replies this member has refused for lack of memory (`reply-memory-limit`).
     pub fn refused_replies(&self) -> u64 {
-        self.long_reads.refused_replies()
+        self.reply_memory().refused()
     }
 
     /// The deadline for all attempts.

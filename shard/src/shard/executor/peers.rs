@@ -33,7 +33,13 @@ impl Executor {
     pub fn set_command_runner(self: &Arc<Self>, runner: Arc<dyn ServerCommandRunner>) {
         self.group.serve((Arc::downgrade(self), runner), |(executor, runner), from, request| async move {
             match (executor.upgrade(), request) {
-                (Some(executor), Ok(request)) => executor.answer(from, request, &*runner).await,
+                (Some(executor), Ok(request)) => {
+                    let mut response = executor.answer(from, request, &*runner).await;
+                    if let Response::Done { replies, .. } = &mut response {
+                        executor.metrics.local.charge_pieces(replies);
+                    }
+                    response
+                }
                 (_, Err(malformed)) => Response::Refused(ExecError::invalid(malformed).to_string()),
                 (None, _) => Response::NotLeader,
             }

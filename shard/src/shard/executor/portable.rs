@@ -37,7 +37,9 @@ impl Executor {
     /// for the rest.
     pub async fn portables(&self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
         let here = |deadline| self.portables_here(db, keys, deadline);
-        let hold = |bytes| self.long_reads.memory.hold(vec![bytes]).and_then(|mut held| held.pop()).ok_or(NO_MEMORY);
+        let hold = |bytes| {
+            self.reply_memory().hold(&self.metrics.local, vec![bytes]).and_then(|mut held| held.pop()).ok_or(NO_MEMORY)
+        };
         let bytes = self.at_leader(|| Request::Portables { db, keys: keys.to_vec() }, here, hold).await?;
         decode(bytes).map_err(ExecError::invalid)
     }
@@ -54,7 +56,7 @@ impl Executor {
         if found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES) {
             return Attempt::Done(encode(&found, &|_| true).ok_or(NO_MEMORY));
         }
-        let memory = self.long_reads.memory.begin();
+        let memory = self.reply_memory().begin(&self.metrics.local);
         let run = move || {
             let bytes = encode(&found, &|bytes| memory.grow(bytes))?;
             memory.with_all(vec![bytes]).pop()

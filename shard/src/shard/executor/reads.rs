@@ -221,10 +221,11 @@ impl Executor {
         .await
     }
 
-    /// Accepts the replies of another member unless they exceed `reply-memory-limit`.
+    /// Accepts the replies of another member unless they exceed `reply-memory-limit` or the local account.
     fn keep(&self, answer: ReadReplies) -> Result<ReadReplies, ExecError> {
         let no_memory = ExecError::NotDone(Refusal::NoMemory);
-        Ok(ReadReplies { replies: self.long_reads.memory.hold(answer.replies).ok_or(no_memory)?, ..answer })
+        let replies = self.reply_memory().hold(&self.metrics.local, answer.replies).ok_or(no_memory)?;
+        Ok(ReadReplies { replies, ..answer })
     }
 
     /// A revision that includes every write that was acknowledged before this call.

@@ -1,5 +1,5 @@
 //! Memory for long replies. All long replies that are being built, or that wait for a client or another member, share
-//! one limit.
+//! one limit. A tenant with a limit of local memory shares it with no other tenant, and its replies must also fit into its account.
 //!
 //! A read that would exceed it gets an error. Short replies are not counted, because a connection holds few of them.
 //! Replies to writes are never rejected, because the write has already taken effect.
@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
+use quorate_common::metrics::local::{Charge, LocalAccount};
 use quorate_keyspace::reply::Grant;
 use quorate_raft::Pieces;
 
 use super::ANSWER_BYTES;
 
-/// The memory account of this member.
+/// The memory of the long replies of one or several tenants.
 #[derive(Debug)]
 pub(super) struct ReplyMemory {
     limit: AtomicUsize,
@@ -32,18 +33,26 @@ impl ReplyMemory {
     }
 
     /// Starts the account of one reply.
-    pub(super) fn begin(self: &Arc<Self>) -> Arc<Reservation> {
-        Arc::new(Reservation { memory: self.clone(), bytes: AtomicUsize::new(0), counted: AtomicUsize::new(0) })
+    pub(super) fn begin(self: &Arc<Self>, account: &Arc<LocalAccount>) -> Arc<Reservation> {
+        Arc::new(Reservation {
+            memory: self.clone(),
+            account: account.clone(),
+            charge: account.shared_charge(),
+            bytes: AtomicUsize::new(0),
+            counted: AtomicUsize::new(0),
+        })
     }
 
     /// Counts replies from another member. `None` if they exceed the limit.
-    pub(super) fn hold(self: &Arc<Self>, replies: Pieces) -> Option<Pieces> {
+    pub(super) fn hold(self: &Arc<Self>, account: &Arc<LocalAccount>, replies: Pieces) -> Option<Pieces> {
         let bytes = replies.iter().map(Bytes::len).sum();
         if bytes <= ANSWER_BYTES {
             return Some(replies);
         }
-        let reservation = self.begin();
-        reservation.grow(bytes).then(|| reservation.with_all(replies))
+        let reservation = self.begin(account);
+        let fits = reservation.grow(bytes);
+        reservation.hand_over();
+        fits.then(|| reservation.with_all(replies))
     }
 
     /// How often there was not enough memory for a reply.
@@ -51,9 +60,9 @@ impl ReplyMemory {
         self.refused.load(Relaxed)
     }
 
-    fn take(&self, bytes: usize) -> bool {
-        let limit = self.limit.load(Relaxed);
-        let more = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
+    fn take(&self, bytes: usize, account: &LocalAccount) -> bool {
+        let (limit, room) = (self.limit.load(Relaxed).min(account.limit().unwrap_or(usize::MAX)), account.room());
+        let more = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit && bytes <= room);
         let has_taken = self.used.fetch_update(Relaxed, Relaxed, more).is_ok();
         self.refused.fetch_add(u64::from(!has_taken), Relaxed);
         has_taken
@@ -69,6 +78,9 @@ const FREE: usize = 64 << 10;
 #[derive(Debug)]
 pub(super) struct Reservation {
     memory: Arc<ReplyMemory>,
+    account: Arc<LocalAccount>,
+    /// Until [`Reservation::hand_over`].
+    charge: Charge,
     /// Size of the reply, and the part of it that is reserved.
     bytes: AtomicUsize,
     counted: AtomicUsize,
@@ -81,13 +93,19 @@ impl Reservation {
         let counted = self.counted.load(Relaxed);
         if wanted > counted + FREE {
             let more = (wanted - FREE - counted).next_multiple_of(STEP);
-            if !self.memory.take(more) {
+            if !self.memory.take(more, &self.account) {
                 return false;
             }
             self.counted.store(counted + more, Relaxed);
+            self.charge.set(counted + more);
         }
         self.bytes.store(wanted, Relaxed);
         true
+    }
+
+    /// Ends the charge, because the session or the response to another member charges the complete reply.
+    pub(super) fn hand_over(&self) {
+        self.charge.set(0);
     }
 
     /// A grant for a growing buffer.
@@ -129,16 +147,17 @@ mod tests {
 
     #[test]
     fn reserved_memory_is_returned_with_the_last_byte() {
-        let memory = ReplyMemory::new(100 * STEP);
-        let (one, other) = (memory.begin(), memory.begin());
+        let (memory, account) = (ReplyMemory::new(100 * STEP), Arc::default());
+        let begin = || memory.begin(&account);
+        let (one, other) = (begin(), begin());
         assert!(one.grow(60 * STEP) && !other.grow(50 * STEP) && other.grow(40 * STEP) && !one.grow(STEP));
-        assert!(memory.begin().grow(FREE), "short answers are always possible");
+        assert!(begin().grow(FREE), "short answers are always possible");
         drop(other);
         let pieces = one.with_all(vec![Bytes::from_static(b"re"), Bytes::from_static(b"ply")]);
         let part = pieces[1].slice(1..);
         drop(pieces);
-        assert!(!memory.begin().grow(50 * STEP), "a part is still reservation");
+        assert!(!begin().grow(50 * STEP), "a part is still reservation");
         drop(part);
-        assert!(memory.begin().grow(100 * STEP));
+        assert!(begin().grow(100 * STEP));
     }
 }

@@ -67,7 +67,10 @@ async fn log_each(mut events: Events, is_dependent: bool, metrics: Arc<Metrics>,
             Event::Checkpoint { index, writes } => {
                 metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
                 metrics.checkpoint_writes.set(writes);
-                tracing::info!(index, "checkpoint");
+                // SAVE takes one.
+                if metrics.client_lines.admits() {
+                    tracing::info!(index, "checkpoint");
+                }
             }
             // The shard was deleted, or the meta group reports the removal.
             Event::Removed if is_dependent => {}

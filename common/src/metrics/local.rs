@@ -1,0 +1,300 @@
+//! The local account: the memory that the clients of one tenant cause on this member.
+//!
+//! Everything that a client can make grow holds a [`Charge`]. If the tenant has a limit, these rules keep the account below it:
+//!
+//! | account | what happens |
+//! |---|---|
+//! | above 3/4 of the limit | growth that can be rejected is rejected: long replies to reads, and subscriptions |
+//! | above 7/8 | the largest connections are closed |
+//! | above the limit | a large connection that grows is closed at once |
+//!
+//! Logs, queues and tables that belong to no connection keep within a [share](Charge::share) of the limit.
+//!
+//! An account with a limit does not count towards the member's `maxmemory`, so it causes no eviction or `-OOM` for other tenants.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
+pub const STEP_BYTES: usize = 512;
+/// A holder of less is never the cause of a full account.
+const SMALL_BYTES: usize = 256 << 10;
+/// Each log may take one of this many parts of the limit.
+const LOG_PARTS: usize = 32;
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub struct LocalAccount {
+    /// 0: none. Changes only under the lock.
+    limit: AtomicUsize,
+    used: Mutex<Used>,
+    on_excess: Notify,
+    /// The account of `default`, unless this is that one.
+    member: OnceLock<Arc<LocalAccount>>,
+    /// In the account of `default`: the sum of the accounts that have a limit.
+    exempt: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Used {
+    all: usize,
+    /// The part that no connection holds.
+    shared: usize,
+    /// The part that is included in the member's `exempt`.
+    exempt: usize,
+}
+
+impl LocalAccount {
+    pub(super) fn belong_to(&self, member: &Arc<Self>) {
+        self.member.get_or_init(|| member.clone());
+    }
+
+    /// Sets the limit; 0: the account only reports.
+    pub(super) fn set_limit(&self, limit: usize) {
+        let mut used = self.used.lock();
+        self.limit.store(limit, Relaxed);
+        self.publish(&mut used);
+    }
+
+    /// The limit, if one is enforced.
+    #[inline]
+    pub fn limit(&self) -> Option<usize> {
+        Some(self.limit.load(Relaxed)).filter(|limit| *limit > 0)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.used.lock().all
+    }
+
+    /// The bytes of other tenants that do not count towards the member's `maxmemory`.
+    pub(super) fn exempt_bytes(&self) -> u64 {
+        self.exempt.load(Relaxed)
+    }
+
+    /// The bytes that are left for growth that can be rejected.
+    pub fn room(&self) -> usize {
+        self.limit().map_or(usize::MAX, |limit| (limit - limit / 4).saturating_sub(self.bytes()))
+    }
+
+    /// If connections must be closed: the bytes that the remaining ones may hold.
+    pub fn connection_budget(&self) -> Option<usize> {
+        let (limit, used) = (self.limit()?, self.used.lock());
+        let most = eviction_mark(limit);
+        (used.all > most).then(|| most.saturating_sub(used.shared).max(limit / 4))
+    }
+
+    /// Waits until connections may have to be closed.
+    pub async fn exceeded(&self) {
+        self.on_excess.notified().await;
+    }
+
+    /// An empty charge for memory that is freed when one connection closes.
+    pub fn connection_charge(self: &Arc<Self>) -> Charge {
+        Charge { account: Some(self.clone()), is_shared: false, bytes: AtomicUsize::new(0) }
+    }
+
+    /// An empty charge for other memory.
+    pub fn shared_charge(self: &Arc<Self>) -> Charge {
+        Charge { account: Some(self.clone()), is_shared: true, bytes: AtomicUsize::new(0) }
+    }
+
+    /// Charges these pieces until all of them are dropped.
+    pub fn charge_pieces(self: &Arc<Self>, pieces: &mut [Bytes]) {
+        let bytes = pieces.iter().map(Bytes::len).sum();
+        if bytes < 32 * STEP_BYTES {
+            return;
+        }
+        let charge = Arc::new(self.shared_charge());
+        charge.set(bytes);
+        for piece in pieces {
+            *piece = Bytes::from_owner(ChargedBytes { bytes: std::mem::take(piece), _charge: charge.clone() });
+        }
+    }
+
+    fn publish(&self, used: &mut Used) {
+        let limit = self.limit();
+        let exempt = if limit.is_some() { used.all } else { 0 };
+        let before = std::mem::replace(&mut used.exempt, exempt);
+        if let Some(member) = self.member.get().filter(|_| exempt != before) {
+            member.exempt.fetch_add((exempt as u64).wrapping_sub(before as u64), Relaxed);
+        }
+        if exempt > before && limit.is_some_and(|limit| exempt > eviction_mark(limit)) {
+            self.on_excess.notify_one();
+        }
+    }
+}
+
+fn eviction_mark(limit: usize) -> usize {
+    limit - limit / 8
+}
+
+/// A part of an account, until this is dropped. The default belongs to no account.
+#[derive(Debug, Default)]
+pub struct Charge {
+    account: Option<Arc<LocalAccount>>,
+    is_shared: bool,
+    bytes: AtomicUsize,
+}
+
+impl Charge {
+    /// The bytes that are charged.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Relaxed)
+    }
+
+    /// One of this many parts of the account's limit; `usize::MAX` without a limit.
+    pub fn share(&self, parts: usize) -> usize {
+        self.account.as_ref().and_then(|account| account.limit()).map_or(usize::MAX, |limit| limit / parts)
+    }
+
+    /// Records the present size. Returns false if the holder is large, and has grown beyond the account's limit.
+    #[inline]
+    pub fn set(&self, bytes: usize) -> bool {
+        let bytes = bytes - bytes % STEP_BYTES;
+        bytes == self.bytes() || self.change(bytes)
+    }
+
+    fn change(&self, bytes: usize) -> bool {
+        let Some(account) = &self.account else { return true };
+        let mut used = account.used.lock();
+        let before = self.bytes.swap(bytes, Relaxed);
+        used.all = used.all - before + bytes;
+        if self.is_shared {
+            used.shared = used.shared - before + bytes;
+        }
+        account.publish(&mut used);
+        bytes <= before.max(SMALL_BYTES) || account.limit().is_none_or(|limit| used.all <= limit)
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+struct ChargedBytes {
+    bytes: Bytes,
+    _charge: Arc<Charge>,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// The entries of a log, the latest first. It drops the oldest ones to keep within its share of an account.
+#[derive(Debug)]
+pub(crate) struct ChargedLog<T> {
+    entries: VecDeque<(T, usize)>,
+    bytes: usize,
+    charge: Charge,
+}
+
+impl<T> Default for ChargedLog<T> {
+    fn default() -> Self {
+        Self { entries: VecDeque::new(), bytes: 0, charge: Charge::default() }
+    }
+}
+
+impl<T> ChargedLog<T> {
+    /// Charges this account from now on, unless the log has one.
+    pub(crate) fn charge_to(&mut self, account: &Arc<LocalAccount>) {
+        if self.charge.account.is_none() {
+            self.charge = account.shared_charge();
+        }
+    }
+
+    /// Adds an entry that has allocated this many bytes, and keeps at most `max_len` entries.
+    pub(crate) fn push(&mut self, entry: T, bytes: usize, max_len: usize) {
+        // The queue may have twice the capacity that it uses.
+        let bytes = bytes + 2 * size_of::<T>();
+        self.entries.push_front((entry, bytes));
+        self.bytes += bytes;
+        self.truncate(max_len);
+    }
+
+    pub(crate) fn truncate(&mut self, max_len: usize) {
+        let max_bytes = self.charge.share(LOG_PARTS);
+        while (self.entries.len() > max_len || self.bytes > max_bytes)
+            && let Some((_, bytes)) = self.entries.pop_back()
+        {
+            self.bytes -= bytes;
+        }
+        if self.entries.capacity() > 4 * self.entries.len() {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
+        self.charge.set(self.bytes);
+    }
+
+    /// Removes an entry. The next [`ChargedLog::push`] updates the account.
+    pub(crate) fn remove(&mut self, at: usize) -> Option<T> {
+        let (entry, bytes) = self.entries.remove(at)?;
+        self.bytes -= bytes;
+        Some(entry)
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &T> {
+        self.entries.iter().map(|(entry, _)| entry)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: usize = 1 << 20;
+
+    fn accounts() -> (Arc<LocalAccount>, Arc<LocalAccount>) {
+        let (member, tenant) = (Arc::default(), Arc::<LocalAccount>::default());
+        tenant.belong_to(&member);
+        (member, tenant)
+    }
+
+    #[test]
+    fn only_an_account_with_a_limit_is_exempt_from_maxmemory() {
+        let (member, tenant) = accounts();
+        let charge = tenant.connection_charge();
+        assert!(charge.set(100 * MB));
+        assert_eq!((tenant.bytes(), member.exempt_bytes(), tenant.connection_budget()), (100 * MB, 0, None));
+        tenant.set_limit(8 * MB);
+        assert_eq!((member.exempt_bytes(), tenant.connection_budget()), (100 * MB as u64, Some(7 * MB)));
+        drop(charge);
+        assert_eq!((tenant.bytes(), member.exempt_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn growth_is_first_rejected_then_evicts_and_then_ends_its_holder() {
+        let (_, tenant) = accounts();
+        tenant.set_limit(8 * MB);
+        let (large, small, mut pieces) =
+            (tenant.connection_charge(), tenant.connection_charge(), [Bytes::from(vec![0; 2 * MB])]);
+        tenant.charge_pieces(&mut pieces);
+        assert!(large.set(5 * MB));
+        assert_eq!((tenant.room(), tenant.connection_budget()), (0, None));
+        assert!(large.set(6 * MB));
+        assert_eq!(tenant.connection_budget(), Some(5 * MB));
+        assert!(!large.set(8 * MB) && small.set(SMALL_BYTES) && large.set(7 * MB));
+        drop((large, small));
+        assert_eq!(tenant.room(), 4 * MB);
+        drop(pieces);
+        assert_eq!(tenant.room(), 6 * MB);
+    }
+
+    #[test]
+    fn a_log_drops_its_oldest_entries_beyond_its_share() {
+        let ((_, tenant), mut log) = (accounts(), ChargedLog::default());
+        tenant.set_limit(LOG_PARTS * 3 * MB);
+        log.charge_to(&tenant);
+        (0..10_u8).for_each(|entry| log.push(entry, MB, usize::MAX));
+        assert_eq!((log.iter().copied().collect::<Vec<_>>(), tenant.bytes()), (vec![9, 8], 2 * MB));
+        log.truncate(0);
+        assert_eq!(tenant.bytes(), 0);
+    }
+}
