@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use quorate_cluster::api::TenantView;
 use quorate_common::metrics::slowlog::SlowEntry;
 use quorate_shard::member::Member;
 use serde_json::{Value, json};
@@ -33,6 +34,18 @@ fn slow_commands(tenants: &[OpenTenant]) -> Vec<Value> {
     all.into_iter().take(SLOW_COMMANDS).map(view).collect()
 }
 
+/// The local memory of these tenants, by their names.
+fn local_bytes(tenants: &[OpenTenant]) -> Value {
+    tenants.iter().map(|tenant| (tenant.name(), tenant.metrics.local_bytes())).collect()
+}
+
+/// Raises the local memory of each tenant to what another member has reported as its activity.
+pub(crate) fn raise_local_bytes(tenants: &mut [TenantView], activity: &Value) {
+    for TenantView { name, local_bytes, .. } in tenants.iter_mut().filter(|tenant| tenant.local_bytes.is_some()) {
+        *local_bytes = activity["local_bytes"][name.as_str()].as_u64().max(*local_bytes);
+    }
+}
+
 impl Activity {
     /// The report about all tenants together.
     pub(crate) fn of_member(&self, member: &Member) -> Value {
@@ -43,6 +56,7 @@ impl Activity {
             "events": member.metrics.history.events(),
             "tenant_events": self.tenant_events.all(),
             "slow": slow_commands(&tenants),
+            "local_bytes": local_bytes(&tenants),
             "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
             "backups": member.settings.backup_dir().map(|dir| json!({
                 "dir": dir.to_string_lossy(),
@@ -79,6 +93,7 @@ impl Activity {
             "rates": { name: self.load.rates.lock().get(name).copied().unwrap_or(0) },
             "events": events,
             "tenant_events": tenant_events,
+            "local_bytes": { name: metrics.local_bytes() },
             "slow": slow_commands(&[tenant]),
             "clients": metrics.clients.get(),
             "latencies": latencies,

@@ -48,11 +48,29 @@ fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
 }
 
 fn tenant_metrics(page: &mut Page, tenants: &[OpenTenant]) {
-    page.gauges(
-        "quorate_tenant_can_evict",
-        "1 if a tenant's policy lets it evict some of its keys.",
-        tenants.iter().map(|tenant| (labels(tenant.name(), None), f64::from(tenant.can_evict()))),
-    );
+    type Value = fn(&OpenTenant) -> u64;
+    let gauges: [(&str, &str, Value); 5] = [
+        ("quorate_tenant_can_evict", "1 if a tenant's policy lets it evict some of its keys.", |tenant| {
+            tenant.can_evict().into()
+        }),
+        (
+            "quorate_tenant_stored_bytes",
+            "Size of all that a tenant stores, for its quota; 0 for `default`.",
+            |tenant| tenant.metrics.stored_bytes(),
+        ),
+        ("quorate_tenant_local_bytes", "Memory that a tenant's clients cause on this member.", |tenant| {
+            tenant.metrics.local_bytes()
+        }),
+        ("quorate_tenant_local_limit_bytes", "The limit of a tenant's local memory; 0: none.", |tenant| {
+            tenant.metrics.local_limit()
+        }),
+        ("quorate_tenant_enforced", "1 if the limits of a tenant's stored and local memory are enforced.", |tenant| {
+            tenant.metrics.is_enforced().into()
+        }),
+    ];
+    for (name, help, value) in gauges {
+        page.gauges(name, help, tenants.iter().map(|tenant| (labels(tenant.name(), None), value(tenant) as f64)));
+    }
     // A histogram has 28 series, so tenants that have had no client here get none.
     let writers = tenants.iter().filter(|tenant| tenant.metrics.commands.total_calls() > 0);
     page.histograms(

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
+use crate::activity::raise_local_bytes;
 use crate::service::AdminService;
 use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, TenantRequest};
 use quorate_cluster::{Cluster, REPORT_TIMEOUT};
@@ -64,7 +65,10 @@ impl AdminService {
         let reports: Vec<Value> = reports.into_iter().flatten().collect();
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
         let placement: Option<ShardsView> = placement.and_then(|placement| serde_json::from_value(placement).ok());
-        let tenants = self.cluster().ok().map(Cluster::tenants);
+        let mut tenants = self.cluster().ok().map(Cluster::tenants);
+        for report in &reports {
+            raise_local_bytes(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]);
+        }
         let memory_of = |report: &Value| report["activity"]["samples"].as_array()?.last()?["memory"].as_u64();
         let used_memory = if tenant.is_none() { reports.iter().filter_map(memory_of).sum() } else { 0 };
         let cluster = member.zip(tenants.as_deref().filter(|tenants| !tenants.is_empty()));

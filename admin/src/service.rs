@@ -20,7 +20,7 @@ use quorate_shard::tenant::{Router, Tenant};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::activity::Activity;
+use crate::activity::{Activity, raise_local_bytes};
 use crate::backend::{Backend, BoxFuture, LiveBackend};
 use crate::local::ShardFacts;
 use quorate_cluster::api::{
@@ -337,6 +337,9 @@ impl AdminService {
         if let TenantRequest::Activity { name } = &request {
             return Ok(self.activity.of_tenant(&cluster.member, name));
         }
+        if request == TenantRequest::List {
+            return self.list_tenants(cluster).await;
+        }
         let answer = cluster.answer_tenants(request.clone()).await?;
         if let TenantRequest::Set { name, options } = request {
             // The catalog has none of these, so the other members record no event.
@@ -353,6 +356,19 @@ impl AdminService {
         Ok(answer)
     }
 
+    /// Lists the tenants, each with its highest local memory on any member that responds.
+    async fn list_tenants(&self, cluster: &Cluster) -> Result<Value, ApiError> {
+        let (group, mut tenants) = (cluster.meta()?.group(), cluster.tenants());
+        let mut others: Vec<MemberId> = group.members().into_iter().map(|(id, ..)| id).collect();
+        others.retain(|id| tenants.len() > 1 && *id != group.member_id());
+        let request = Request::Activity;
+        let asked: Vec<_> = others.into_iter().map(|id| self.ask(id, &request, STATUS_TIMEOUT)).collect();
+        for activity in join_all(asked).await.into_iter().flatten() {
+            raise_local_bytes(&mut tenants, &activity);
+        }
+        Ok(json!({ "tenants": tenants }))
+    }
+
     /// Whether this is the service of a tenant whose replicas are all on other members.
     pub(super) fn is_elsewhere(&self) -> bool {
         self.backend.local().main().is_some_and(|main| {
@@ -367,7 +383,7 @@ impl AdminService {
     pub async fn status(&self) -> StatusView {
         let status = self.backend.status().await;
         let local = self.backend.local();
-        let addresses = local.addresses();
+        let (addresses, profiles) = (local.addresses(), local.profiles(&status));
         StatusView {
             id: status.id,
             group: local.group(),
@@ -393,7 +409,8 @@ impl AdminService {
                 .chain(local.unapplied_settings())
                 .chain(self.links.get().and_then(|links| links.warning()))
                 .chain(status.disk_hangs.map(disk_hangs))
-                .chain(mixed_sync_policies(&local.profiles(&status)))
+                .chain(mixed_sync_policies(&profiles))
+                .chain(self.cluster.iter().flat_map(|cluster| cluster.limit_warnings(&profiles)))
                 .collect(),
             failed: status.failed.or_else(|| local.disk_failure()),
         }

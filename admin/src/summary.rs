@@ -11,8 +11,8 @@ use crate::inventory::open_tenants;
 use crate::service::AdminService;
 use quorate_cluster::api::{ShardView, ShardsView, TenantView};
 
-/// A tenant that cannot evict is in trouble above this percentage of its quota.
-const NEAR_QUOTA_PERCENT: u64 = 90;
+/// A tenant is in trouble above this percentage of its local limit, or of its quota if it cannot evict.
+const NEAR_PERCENT: u64 = 90;
 /// A step of a resharding may take this long, and as long again for each GB of the tenant's data.
 const STEP_TIME: Duration = Duration::from_secs(60);
 /// A link is in trouble if it has applied nothing for this long. An idle source sends a PING every 10 s.
@@ -44,7 +44,7 @@ pub struct TroubleView {
     pub tenant: String,
     /// The shard that has the problem, if the tenant has several.
     pub shard: Option<u64>,
-    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota` or `link`.
+    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory` or `link`.
     pub code: String,
     /// The problem in words.
     pub message: String,
@@ -99,12 +99,19 @@ impl AdminService {
             if let Some(message) = placement.and_then(|placement| self.stuck_resharding(tenant, placement)) {
                 add(None, "resharding", message);
             }
-            if let Some(quota) = tenant.maxmemory.filter(|quota| tenant.used_memory > quota / 100 * NEAR_QUOTA_PERCENT)
+            let used = tenant.stored_bytes.filter(|_| tenant.enforced).unwrap_or(tenant.used_memory);
+            if let Some(quota) = tenant.maxmemory.filter(|quota| used > quota / 100 * NEAR_PERCENT)
                 && open.get(&tenant.group).is_some_and(|open| !open.can_evict())
             {
-                let state = if tenant.used_memory > quota { "over" } else { "near" };
-                let (used, quota) = (format_size(tenant.used_memory), format_size(quota));
+                let state = if used > quota { "over" } else { "near" };
+                let (used, quota) = (format_size(used), format_size(quota));
                 add(None, "quota", format!("{state} its quota ({used} of {quota}), and cannot evict"));
+            }
+            if let Some((used, limit)) = tenant.local_bytes.zip(tenant.local_memory).filter(|_| tenant.enforced)
+                && used > limit / 100 * NEAR_PERCENT
+            {
+                let (used, limit) = (format_size(used), format_size(limit));
+                add(None, "local_memory", format!("near its limit of local memory on a member ({used} of {limit})"));
             }
             if let Some(message) = self.failing_link(name) {
                 add(None, "link", message);

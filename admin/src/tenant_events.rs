@@ -77,6 +77,10 @@ fn changed_options(before: &TenantRecord, now: &TenantRecord) -> Vec<String> {
     let options = |tenant: &TenantRecord| {
         [
             if tenant.maxmemory == 0 { "no quota".into() } else { format!("quota {}", format_size(tenant.maxmemory)) },
+            tenant
+                .local_memory
+                .map_or("default local memory".into(), |max| format!("local memory {}", format_size(max))),
+            format!("limits {}", if tenant.enforced { "enforced" } else { "not enforced" }),
             if tenant.port == 0 { "no port".into() } else { format!("port {}", tenant.port) },
             format!("{} replicas", tenant.replicas),
             format!("TLS {}", if tenant.tls { "on" } else { "off" }),

@@ -671,6 +671,12 @@ pub struct TenantOptions {
     /// All its colocation rules. Earlier versions reject the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub colocate: Option<Vec<String>>,
+    /// The limit of its local memory in bytes; 0: it follows from the quota. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_memory: Option<u64>,
+    /// Whether both accounts of its memory are enforced. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub enforce: Option<bool>,
 }
 
 /// One tenant, as the answering member sees it.
@@ -709,6 +715,15 @@ pub struct TenantView {
     /// Its colocation rules.
     #[serde(default)]
     pub colocate: Vec<String>,
+    /// The bytes of all that it stores, for the quota; null for `default`.
+    pub stored_bytes: Option<u64>,
+    /// The bytes that its clients cause on a member; null for `default`. A list has the highest figure of any member.
+    pub local_bytes: Option<u64>,
+    /// The limit of `local_bytes`.
+    pub local_memory: Option<u64>,
+    /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`.
+    #[serde(default)]
+    pub enforced: bool,
 }
 
 /// A request about tenants.

@@ -11,31 +11,13 @@ use quorate_keyspace::{Colocation, level};
 use quorate_shard::shard::executor::ExecError;
 use tokio::time::timeout;
 
-use crate::api::{ApiError, TenantOptions, TenantRequest};
+use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
 
 /// How long the leader waits for a tenant's group to start, and to reach the feature level of the cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl Cluster {
-    /// Like [`Cluster::supports_tenants`], for a request that has colocation rules.
-    pub fn supports_rules_in(&self, request: &TenantRequest) -> Result<(), ApiError> {
-        let (TenantRequest::Create { options, .. } | TenantRequest::Set { options, .. }) = request else {
-            return Ok(());
-        };
-        if options.colocate.is_none() || self.meta()?.engine().level() >= level::COLOCATION {
-            return Ok(());
-        }
-        let message =
-            format!("colocation rules need version {} on all members", level::required_version(level::COLOCATION));
-        Err(ApiError::new(
-            409,
-            "too_old",
-            message,
-            "nothing was changed: upgrade all members, and check that all of them run",
-        ))
-    }
-
     /// Replaces the rules of a tenant, if the options have any. Returns when this member knows them.
     pub(crate) async fn colocate(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
         let Some(rules) = &options.colocate else { return Ok(()) };

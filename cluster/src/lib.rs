@@ -8,6 +8,7 @@
 //! | [`waiting`] | answers the admin port of a process that has not joined yet |
 //! | [`moved`] | finds the other members after their addresses have changed |
 //! | [`tenants`] | creates, changes, lists and deletes tenants |
+//! | `limits` | warns when the limits of the tenants cannot keep them apart |
 //! | `placer`, `shards` | decide where replicas belong, and move them |
 //! | `resharder`, `resharding` | decide which buckets move between shards, and move them |
 //!
@@ -19,6 +20,7 @@ mod colocation;
 pub mod forming;
 pub mod join;
 pub mod leave;
+mod limits;
 pub mod moved;
 pub mod peers;
 mod placer;

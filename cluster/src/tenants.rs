@@ -30,6 +30,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(12);
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum length of a password.
 const PASSWORD_BYTES: usize = 4096;
+/// Minimum limit of local memory. A lower one would keep all clients out.
+const MIN_LOCAL_BYTES: u64 = 1 << 20;
+
+const UPGRADE_HINT: &str = "nothing was changed: upgrade all members, and check that all of them run";
 
 fn refused(status: u16, code: &str, message: String) -> ApiError {
     ApiError::new(status, code, message, "nothing was changed")
@@ -43,7 +47,8 @@ pub fn no_such_tenant(name: &str) -> ApiError {
 
 fn find(catalog: &Catalog, name: &str) -> Result<(GroupId, TenantRecord), ApiError> {
     if name == DEFAULT_TENANT {
-        let message = "the tenant 'default' cannot be deleted, and has no quota, port, TLS or MIGRATE option";
+        let message =
+            "the tenant 'default' cannot be deleted, and has no quota, other limits, port, TLS or MIGRATE option";
         let hint = "nothing was changed: it uses the members' settings, such as maxmemory and port";
         return Err(ApiError::new(409, "refused", message, hint));
     }
@@ -58,8 +63,9 @@ fn find_for(
     name: &str,
     options: &TenantOptions,
 ) -> Result<(GroupId, TenantRecord), ApiError> {
-    let TenantOptions { maxmemory, port, tls, allow_migrate, .. } = *options;
-    match name == DEFAULT_TENANT && (maxmemory, port, tls, allow_migrate) == (None, None, None, None) {
+    let TenantOptions { maxmemory, local_memory, enforce, port, tls, allow_migrate, .. } = *options;
+    let only_for_others = (maxmemory, local_memory, enforce, port, tls, allow_migrate);
+    match name == DEFAULT_TENANT && only_for_others == (None, None, None, None, None, None) {
         true => Ok((meta, TenantRecord::of_default(catalog))),
         false => find(catalog, name),
     }
@@ -93,6 +99,9 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
     if options.maxmemory.is_some_and(|bytes| i64::try_from(bytes).is_err()) {
         return invalid("maxmemory is too large".to_owned());
     }
+    if options.local_memory.is_some_and(|bytes| (1..MIN_LOCAL_BYTES).contains(&bytes)) {
+        return invalid("the limit of local memory must be at least 1mb, or 0 for the default".to_owned());
+    }
     if options.replicas.is_some_and(|replicas| ![3, 5].contains(&replicas)) {
         return invalid("a tenant has 3 or 5 replicas".to_owned());
     }
@@ -104,6 +113,8 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
         sharding: Sharding { wanted: options.shards.unwrap_or(tenant.sharding.wanted), ..tenant.sharding },
         replicas: options.replicas.unwrap_or(tenant.replicas),
         maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
+        local_memory: options.local_memory.or(tenant.local_memory).filter(|bytes| *bytes > 0),
+        enforced: options.enforce.unwrap_or(tenant.enforced),
         port: options.port.unwrap_or(tenant.port),
         tls: options.tls.unwrap_or(tenant.tls),
         allow_migrate: options.allow_migrate.unwrap_or(tenant.allow_migrate),
@@ -150,6 +161,7 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
     let total = |of: fn(&View) -> u64| groups.iter().map(|group| group.engine().known(of)).sum();
     let has_shard_without_leader = router.and_then(Router::routes).is_some_and(|routes| !routes.have_leaders());
     let lacks_users = whole.is_some_and(|whole| tenant.name != DEFAULT_TENANT && whole.users.version() == 0);
+    let accounts = whole.filter(|whole| !whole.controls_member()).map(|whole| &whole.metrics);
     let state = match () {
         () if tenant.restoring_on.is_some() => "restoring",
         // Its creation was interrupted, unless it is still running.
@@ -169,6 +181,10 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         colocate: router.map(|router| router.colocation().rules().to_vec()).unwrap_or_default(),
         used_memory: total(View::footprint),
         maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
+        stored_bytes: accounts.map(|metrics| metrics.stored_bytes()),
+        local_bytes: accounts.map(|metrics| metrics.local_bytes()),
+        local_memory: tenant.local_limit(),
+        enforced: tenant.enforced,
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
         port: Some(tenant.port).filter(|port| *port != 0),
         tls: tenant.tls,
@@ -200,15 +216,32 @@ impl Cluster {
 
     /// Call this before a request goes to the leader too, because an older one would not understand it.
     pub fn supports_tenants(&self) -> Result<(), ApiError> {
-        let hint = "nothing was changed: upgrade all members, and check that all of them run";
-        let too_old = || ApiError::new(409, "too_old", "not all members run a version that supports tenants", hint);
+        let message = "not all members run a version that supports tenants";
+        let too_old = || ApiError::new(409, "too_old", message, UPGRADE_HINT);
         (self.meta()?.engine().level() >= level::TENANTS).then_some(()).ok_or_else(too_old)
+    }
+
+    /// Like [`Cluster::supports_tenants`], for a request with options that an older leader would not understand.
+    pub fn supports_options_in(&self, request: &TenantRequest) -> Result<(), ApiError> {
+        use TenantRequest::{Create, Reserve, Set};
+        let (Create { options, .. } | Set { options, .. } | Reserve { options, .. }) = request else { return Ok(()) };
+        let has_limits = options.enforce.is_some() || options.local_memory.is_some();
+        for (is_used, needed, what) in [
+            (options.colocate.is_some(), level::COLOCATION, "colocation rules"),
+            (has_limits, level::ENFORCED_LIMITS, "enforcement and a limit of local memory"),
+        ] {
+            if is_used && self.meta()?.engine().level() < needed {
+                let message = format!("{what} need version {} on all members", level::required_version(needed));
+                return Err(ApiError::new(409, "too_old", message, UPGRADE_HINT));
+            }
+        }
+        Ok(())
     }
 
     /// Answers a request on this member.
     pub async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
         let (member, meta) = (&self.member, self.meta()?);
-        self.supports_rules_in(&request)?;
+        self.supports_options_in(&request)?;
         match request {
             TenantRequest::List => Ok(json!({ "tenants": self.tenants() })),
             TenantRequest::Probe { tenant, is_new } => {
@@ -321,8 +354,11 @@ impl Cluster {
             check_unique_port(catalog, tenant)
         };
         check_name(name).map_err(|why| refused(400, "bad_request", why))?;
-        let tenant = amend(TenantRecord { name: name.to_owned(), restoring_on, ..TenantRecord::default() }, options)?;
         meta.group().read_index().await?;
+        // For a restored tenant, the member that has read the backup decides.
+        let enforced = restoring_on.is_none() && self.can_enforce();
+        let new = TenantRecord { name: name.to_owned(), enforced, restoring_on, ..TenantRecord::default() };
+        let tenant = amend(new, options)?;
         self.supports_tenants()?;
         check(&meta.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
@@ -425,7 +461,8 @@ impl Cluster {
         self.until_members_follow(name).await?;
         let (member, meta) = (&self.member, self.meta()?);
         let (id, tenant) = find_for(&meta.group().catalog(), meta.group().id(), name, &TenantOptions::default())?;
-        Ok(json!({ "tenant": view(member, id, tenant), "password": password }))
+        let warning = self.quota_warning().await;
+        Ok(json!({ "tenant": view(member, id, tenant), "password": password, "warning": warning }))
     }
 }
 

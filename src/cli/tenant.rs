@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use quorate_cluster::api::{TenantOptions, TenantView};
 use quorate_common::config::{parse_size, read_secret};
 use quorate_keyspace::colocation::advice::quoted;
+use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
 use super::Target;
@@ -92,9 +93,15 @@ struct Change {
 /// What only the operator can change.
 #[derive(Debug, Args)]
 struct Limits {
-    /// Quota for its data, such as 8gb; 0 means none
+    /// Quota for all that it stores, such as 8gb; 0 means none
     #[arg(long, value_name = "SIZE", value_parser = size)]
     maxmemory: Option<u64>,
+    /// Limit for the memory that its clients cause on each member; 0 means the quota, but between 32mb and 1gb
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    local_memory: Option<u64>,
+    /// Enforce both limits, as for a new tenant; otherwise the quota limits only its keys
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    enforce: Option<bool>,
     /// Number of members that hold its data [default: 3, or all members of a smaller cluster]
     #[arg(long, value_name = "3|5")]
     replicas: Option<usize>,
@@ -118,8 +125,9 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 impl Limits {
     fn options(&self) -> TenantOptions {
-        let Self { maxmemory, replicas, shards, port, tls, allow_migrate } = *self;
-        TenantOptions { maxmemory, replicas, shards, port, tls, allow_migrate, ..TenantOptions::default() }
+        let Self { maxmemory, local_memory, enforce, replicas, shards, port, tls, allow_migrate } = *self;
+        let others = TenantOptions::default();
+        TenantOptions { maxmemory, local_memory, enforce, replicas, shards, port, tls, allow_migrate, ..others }
     }
 }
 
@@ -195,6 +203,9 @@ impl TenantCommand {
             println!("\nIts password is shown only this once:\n\n  {password}\n");
             println!("Clients log in as the user {name}.default, or as default on the tenant's own port.");
         }
+        if let Some(warning) = answer["warning"].as_str() {
+            eprintln!("Warning: {warning}.");
+        }
         Ok(())
     }
 
@@ -253,6 +264,10 @@ fn confirm(client: &Client, name: &str) -> Result<(), Problem> {
 fn tenants_table(tenants: &[TenantView]) -> String {
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |tenant: &TenantView| {
+        let local = |used: u64| match tenant.local_memory {
+            Some(limit) => format!("{} of {}", bytes(used), bytes(limit)),
+            None => bytes(used),
+        };
         vec![
             tenant.name.clone(),
             tenant.state.clone(),
@@ -260,14 +275,19 @@ fn tenants_table(tenants: &[TenantView]) -> String {
             or_none(tenant.port.map(|port| format!("{port}{}", if tenant.tls { " (TLS)" } else { "" }))),
             tenant.keys.to_string(),
             bytes(tenant.used_memory),
+            or_none(tenant.stored_bytes.map(bytes)),
             or_none(tenant.maxmemory.map(bytes)),
+            or_none(tenant.local_bytes.map(local)),
+            or_none((tenant.name != DEFAULT_TENANT).then(|| if tenant.enforced { "yes" } else { "no" }.to_owned())),
             tenant.maxmemory_policy.clone(),
             tenant.shards.max(1).to_string(),
         ]
     };
     let rows: Vec<_> = tenants.iter().map(row).collect();
-    table(&["name", "state", "leader", "port", "keys", "data", "quota", "eviction", "shards"], &rows)
-        + &rules_text(tenants)
+    let head = [
+        "name", "state", "leader", "port", "keys", "data", "stored", "quota", "local", "enforced", "eviction", "shards",
+    ];
+    table(&head, &rows) + &rules_text(tenants)
 }
 
 fn rules_text(tenants: &[TenantView]) -> String {

@@ -81,6 +81,7 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
         let other = &cluster.members[(upgraded + 1) % 3];
         let (mut default, mut shop) = (other.conn(), log_in(other, "shop"));
         assert_eq!(level(&cluster), released_level);
+        assert!(try_run(&cluster.members[2], "tenant set shop --enforce").is_err());
         std::thread::scope(|scope| {
             let upgrade = scope.spawn(|| {
                 assert!(cluster.members[upgraded].stop().success());
@@ -101,6 +102,8 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
         has(&mut member.conn(), "count", &count.to_string());
         has(&mut log_in(member, "shop"), "b", &count.to_string());
     }
+    assert!(try_run(&cluster.members[2], "status").unwrap().contains("limits of shop are not enforced"));
+    try_run(&cluster.members[2], "tenant set shop --enforce").unwrap();
     try_run(&cluster.members[0], "check").unwrap();
 }
 

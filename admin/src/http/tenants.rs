@@ -16,7 +16,7 @@ use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
 use quorate_shard::backup::{changes::without_link, load_each};
-use quorate_shard::catalog::{DEFAULT_TENANT, check_name};
+use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord, check_name};
 use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -116,7 +116,7 @@ pub(super) async fn delete(
 /// In a task of its own: a change must not end half done when its client disconnects.
 async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
     app.service.cluster()?.supports_tenants()?;
-    app.service.cluster()?.supports_rules_in(&request)?;
+    app.service.cluster()?.supports_options_in(&request)?;
     let service = app.service.clone();
     detached(async move { service.respond(Request::Tenant(request)).await }).await
 }
@@ -130,6 +130,8 @@ async fn detached(work: impl Future<Output = Result<Value, ApiError>> + Send + '
 pub(super) struct RestoreQuery {
     from: Option<String>,
     maxmemory: Option<u64>,
+    local_memory: Option<u64>,
+    enforce: Option<bool>,
     port: Option<u16>,
     tls: Option<bool>,
     allow_migrate: Option<bool>,
@@ -172,7 +174,8 @@ pub(super) async fn restore(
     body: Body,
 ) -> Response {
     let restore = async {
-        let RestoreQuery { from, maxmemory, port, tls, allow_migrate, replicas, shards } = read_query(query)?;
+        let RestoreQuery { from, maxmemory, local_memory, enforce, port, tls, allow_migrate, replicas, shards } =
+            read_query(query)?;
         app.service.cluster()?.supports_tenants()?;
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
         let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.member.metrics.clone());
@@ -181,9 +184,14 @@ pub(super) async fn restore(
         let loaded =
             tokio::task::spawn_blocking(move || load(upload, &wanted)).await.map_err(|error| error.to_string());
         let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
-        let (view, quota) = loaded.and_then(|loaded| loaded).map_err(bad)?;
+        let (view, record) = loaded.and_then(|loaded| loaded).map_err(bad)?;
+        // Without a record, the tenant gets the limits of a new one.
+        let enforced = app.service.cluster()?.can_enforce();
+        let record = record.unwrap_or_else(|| TenantRecord { enforced, ..TenantRecord::default() });
         let options = TenantOptions {
-            maxmemory: maxmemory.or(quota),
+            maxmemory: maxmemory.or(Some(record.maxmemory)),
+            local_memory: local_memory.or(record.local_memory),
+            enforce: enforce.or(record.enforced.then_some(true)),
             port,
             tls,
             allow_migrate,
@@ -197,22 +205,22 @@ pub(super) async fn restore(
     answer(restore.await)
 }
 
-/// Returns the state and the quota of one tenant. The backup of a single tenant does not know its name.
-fn load(upload: Upload, wanted: &str) -> Result<(View, Option<u64>), String> {
+/// Returns the state and the record of one tenant. The backup of a single tenant has no record.
+fn load(upload: Upload, wanted: &str) -> Result<(View, Option<TenantRecord>), String> {
     let (mut found, mut names) = (None, Vec::new());
     let is_wanted = |name: Option<&str>| {
         names.extend(name.map(str::to_owned));
         name.is_none_or(|name| name == wanted)
     };
     load_each("the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
-        found = Some((view, tenant.map(|tenant| tenant.maxmemory)));
+        found = Some((view, tenant.cloned()));
         Ok::<(), quorate_shard::backup::FileError>(())
     })
     .map_err(|error| error.to_string())?;
     let missing =
         || format!("the backup has no tenant {wanted:.80?}; choose one with --from: {:.2000}", names.join(", "));
-    let (view, quota) = found.ok_or_else(missing)?;
-    Ok((without_link(view).map_err(|error| error.to_string())?, quota))
+    let (view, record) = found.ok_or_else(missing)?;
+    Ok((without_link(view).map_err(|error| error.to_string())?, record))
 }
 
 impl AdminService {
@@ -222,9 +230,10 @@ impl AdminService {
         let default = view.users().by_name.get(DEFAULT.as_bytes());
         let needs_password = default.is_none_or(|user| user.definition.passwords == Passwords::Configured);
         let busy = || ApiError::new(409, "busy", format!("{name} is being restored already"), "nothing was changed");
-        let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
         let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };
-        let group = self.respond(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
+        cluster.supports_options_in(&reserve)?;
+        let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
+        let group = self.handle(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
         let password = needs_password.then(|| generate_password(member));
         let filled = async {
             let failed = |why: String| ApiError::new(500, "not_restored", why, "the new tenant was deleted again");

@@ -97,6 +97,9 @@ pub(crate) const RECORDED_DESTINATIONS: Level = 5;
 /// From this level on, a user's rules can restrict databases, and name categories that only Redis has.
 pub(crate) const NEWER_RULES: Level = 5;
 
+/// From this level on, a tenant's catalog record can enforce both accounts of its memory, and limit the local one.
+pub const ENFORCED_LIMITS: Level = 5;
+
 /// From this level on, a tenant can have colocation rules, and the `-CROSSSLOT` error of a script suggests one.
 pub const COLOCATION: Level = 5;
 

@@ -16,6 +16,8 @@ pub const DEFAULT_TENANT: &str = "default";
 pub const MAX_TENANTS: usize = 1000;
 /// Maximum length of a tenant's name.
 const NAME_BYTES: usize = 63;
+/// Bounds of the default limit of local memory: room for the connections of a small tenant, and for the longest string.
+const DEFAULT_LOCAL_BYTES: (u64, u64) = (32 << 20, 1 << 30);
 
 /// A tenant's record in the catalog and in backups. JSON; unknown fields are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +27,12 @@ pub struct TenantRecord {
     pub name: String,
     /// Its quota in bytes; 0: none.
     pub maxmemory: u64,
+    /// The limit of its local memory in bytes, if an operator has chosen one. See [`TenantRecord::local_limit`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_memory: Option<u64>,
+    /// Whether both accounts of its memory are enforced. Otherwise the quota limits only its keys.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub enforced: bool,
     /// Its own port, before a member adds its `tenant-port-offset`; 0: none.
     pub port: u16,
     /// Whether that port requires TLS.
@@ -55,6 +63,8 @@ impl Default for TenantRecord {
         Self {
             name: String::new(),
             maxmemory: 0,
+            local_memory: None,
+            enforced: false,
             port: 0,
             tls: false,
             allow_migrate: false,
@@ -70,6 +80,12 @@ impl Default for TenantRecord {
 }
 
 impl TenantRecord {
+    /// The limit of the memory that its clients cause on each member. By default it follows from the quota, if there is one.
+    pub fn local_limit(&self) -> Option<u64> {
+        let (least, most) = DEFAULT_LOCAL_BYTES;
+        self.local_memory.or((self.maxmemory > 0).then_some(self.maxmemory.clamp(least, most)))
+    }
+
     /// Its placement, according to this version of the catalog.
     pub fn placement(&self, version: u64) -> Placement {
         Placement { version, replicas: self.placement.iter().copied().collect() }
@@ -130,7 +146,14 @@ mod tests {
     /// A renamed field would silently get its default.
     #[test]
     fn a_stored_record_is_read_and_written_unchanged() {
-        let stored = include_str!("../../../tests/formats/tenant-v1.json").trim_end();
-        assert_eq!(TenantRecord::decode(stored.as_bytes()).encode(), stored);
+        let files = [
+            (include_str!("../../../tests/formats/tenant-v1.json"), false, 1 << 30),
+            (include_str!("../../../tests/formats/tenant-enforced-v1.json"), true, 64 << 20),
+        ];
+        for (stored, enforced, local_limit) in files {
+            let record = TenantRecord::decode(stored.as_bytes());
+            assert_eq!((record.enforced, record.local_limit()), (enforced, Some(local_limit)));
+            assert_eq!(record.encode(), stored.trim_end());
+        }
     }
 }

@@ -159,13 +159,14 @@ impl Member {
         }
     }
 
-    /// Gives a tenant the quota and the port of its record.
+    /// Gives a tenant the limits and the port of its record.
     pub fn apply_record(&self, tenant: &Tenant, record: TenantRecord) {
         // Otherwise its settings are the member's.
         if !tenant.controls_member() {
             let port = record.port_with(self.settings.tenant_port_offset()).unwrap_or(self.settings.client_port());
             let shared = self.settings.advertise_client();
             let own = shared.rsplit_once(':').filter(|_| record.port != 0).map(|(host, _)| format!("{host}:{port}"));
+            tenant.metrics.set_limits(record.enforced, record.local_limit().unwrap_or(0));
             tenant.settings.assign(Id::Maxmemory, &record.maxmemory.to_string());
             tenant.settings.assign(Id::Port, &port.to_string());
             tenant.settings.assign(Id::AdvertiseClient, &own.unwrap_or(shared));
