@@ -99,12 +99,19 @@ groups:
         annotations:
           summary: "The group of {{ $labels.instance }} receives nothing from its source"
       - alert: QuorateTenantNearQuota
-        expr: max by (group, tenant) (quorate_tenant_data_bytes / (quorate_tenant_quota_bytes > 0)
-          and quorate_tenant_can_evict == 0) > 0.9
+        expr: max by (group, tenant) (
+          ((quorate_tenant_stored_bytes and quorate_tenant_enforced == 1) or quorate_tenant_data_bytes)
+          / (quorate_tenant_quota_bytes > 0) and quorate_tenant_can_evict == 0) > 0.9
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its quota"
+      - alert: QuorateTenantNearLocalLimit
+        expr: (quorate_tenant_local_bytes / (quorate_tenant_local_limit_bytes > 0) and quorate_tenant_enforced == 1) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its local memory on {{ $labels.instance }}"
       - alert: QuorateReshardingStuck
         expr: max by (group, tenant) (quorate_tenant_resharding_step_seconds) > 1800
         labels: { severity: warning }

@@ -146,6 +146,9 @@ class Dashboard(Case):
         fields = {"Quota in MB": "16", "Eviction policy": "allkeys-lru", "New password": "sesame"}
         self.submit("Change: tenant shop", fields, "Change", "Changed")
         expect(shop.locator("[data-label=Quota]")).to_have_text("16 MB")
+        expect(shop.locator("[data-label='Local memory']")).to_contain_text("of 32 MB")
+        self.submit("Change: tenant shop", {"Local memory in MB": "64"}, "Change", "Changed")
+        expect(shop.locator("[data-label='Local memory']")).to_contain_text("of 64 MB")
         with redis.Redis(here, 7001, username="shop.default", password="sesame") as renewed:
             self.assertEqual(renewed.config_get("maxmemory-policy"), {"maxmemory-policy": "allkeys-lru"})
 

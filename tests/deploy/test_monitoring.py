@@ -39,9 +39,11 @@ class Monitoring(Case):
             names = ["quorate_certificate_start_time_seconds", "quorate_certificate_expiry_time_seconds"]
             return dict(zip(names, [f"{start}x60", f"{expiry}x60"], strict=True))
 
-        def quota(data, limit, evicts):
-            figures = {"data_bytes": data, "quota_bytes": limit, "can_evict": evicts}
+        def tenant(**figures):
             return {f"quorate_tenant_{name}{shop}": f"{value}x60" for name, value in figures.items()}
+
+        def quota(data, limit, evicts, **others):
+            return tenant(data_bytes=data, quota_bytes=limit, can_evict=evicts, **others)
 
         step, pending = f"quorate_tenant_resharding_step_seconds{shop}", f"quorate_shard_placement_pending{shop}"
         cases = [
@@ -49,6 +51,12 @@ class Monitoring(Case):
             ("QuorateTenantNearQuota", quota(85, 100, 0), False),
             ("QuorateTenantNearQuota", quota(100, 100, 1), False),
             ("QuorateTenantNearQuota", quota(95, 0, 0), False),
+            ("QuorateTenantNearQuota", quota(5, 100, 0, stored_bytes=95, enforced=1), True),
+            ("QuorateTenantNearQuota", quota(5, 100, 0, stored_bytes=95, enforced=0), False),
+            ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=100, enforced=1), True),
+            ("QuorateTenantNearLocalLimit", tenant(local_bytes=85, local_limit_bytes=100, enforced=1), False),
+            ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=100, enforced=0), False),
+            ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=0, enforced=1), False),
             ("QuorateReshardingStuck", {step: "0+60x60"}, True),
             ("QuorateReshardingStuck", {step: "0+60x25 0+60x25"}, False),
             ("QuoratePlacementStuck", {pending: "1x60"}, True),

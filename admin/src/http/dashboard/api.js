@@ -14,7 +14,8 @@
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
- *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[]}} Tenant
+ *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
+ *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean}} Tenant
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica
  * @typedef {{group: number, tenant: string, state: string, why: ?string, leader: ?number, bytes: number, buckets: number,
  *   replicas: Replica[]}} Shard

@@ -21,9 +21,14 @@ function number({ value }) {
 }
 
 /** @param {Partial<Tenant>} tenant @returns {{rows: Element[], read: () => object}} the fields for what an operator sets */
-function options({ name, maxmemory, maxmemory_policy = 'noeviction', port, tls = false, allow_migrate = false, replicas, shards }) {
+function options(tenant) {
+  const { name, maxmemory, maxmemory_policy = 'noeviction', port, tls = false, allow_migrate = false, replicas, shards } = tenant;
   const isDefault = name === 'default';
   const quota = field('Quota in MB', { value: maxmemory ? `${maxmemory / MB}` : '', placeholder: 'none' });
+  const limit = tenant.local_memory ? `${tenant.local_memory / MB}` : '';
+  const local = field('Local memory in MB', { value: limit, placeholder: 'follows the quota' });
+  const enforce = field('Enforce both limits', { type: 'checkbox', checked: tenant.enforced ?? false });
+  const limits = [quota, local, ...(name ? [enforce] : [])];
   const policy = field('Eviction policy', { value: maxmemory_policy });
   const parts = field('Shards', { value: `${shards ?? ''}`, placeholder: '1' });
   const force = field('Split even if recent requests would fail', { type: 'checkbox' });
@@ -33,7 +38,7 @@ function options({ name, maxmemory, maxmemory_policy = 'noeviction', port, tls =
   const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
   const password = field('New password', { type: 'password', autocomplete: 'new-password', placeholder: 'optional' });
   const layout = [parts, ...(shards === 1 ? [force] : []), copies];
-  const fields = isDefault ? [policy, ...layout, password] : [quota, policy, ...layout, own, secure, migrate, password];
+  const fields = isDefault ? [policy, ...layout, password] : [...limits, policy, ...layout, own, secure, migrate, password];
   /** @param {HTMLInputElement} input @param {?number} [present] @returns {number | undefined} */
   const changed = (input, present) => ([0, present].includes(number(input)) ? undefined : number(input));
   return {
@@ -48,6 +53,9 @@ function options({ name, maxmemory, maxmemory_policy = 'noeviction', port, tls =
       password: password.input.value || undefined,
       ...(!isDefault && {
         maxmemory: Math.round(number(quota.input) * MB),
+        // Only if they have changed: a cluster below feature level 5 rejects them, and the limit may follow the quota.
+        local_memory: local.input.value === limit ? undefined : Math.round(number(local.input) * MB),
+        enforce: enforce.input.checked === Boolean(tenant.enforced) ? undefined : enforce.input.checked,
         port: number(own.input),
         tls: secure.input.checked,
         allow_migrate: migrate.input.checked,
@@ -56,10 +64,15 @@ function options({ name, maxmemory, maxmemory_policy = 'noeviction', port, tls =
   };
 }
 
+/** @param {?string} [warning] @returns {string} */
+function warn(warning) {
+  return warning ? `Warning: ${warning}. ` : '';
+}
+
 /** @param {Promise<Response>} response @param {string} otherwise its password, unless that is generated @returns {Promise<string>} */
 async function welcome(response, otherwise) {
-  const { tenant, password } = await (await response).json();
-  const login = `Clients log in as ${tenant.name}.default`;
+  const { tenant, password, warning } = await (await response).json();
+  const login = `${warn(warning)}Clients log in as ${tenant.name}.default`;
   return password ? `${login}. Its password is shown only this once: ${password}` : `${login}, with ${otherwise}.`;
 }
 
@@ -109,7 +122,10 @@ export const TENANT_ACTIONS = {
         'Clients keep working while its keys move to another number of shards.',
       verb: 'Change',
       fields: rows,
-      run: async () => request('PATCH', `v1/tenants/${tenant.name}`, { body: read() }).then(() => 'Changed.'),
+      run: async () => {
+        const response = await request('PATCH', `v1/tenants/${tenant.name}`, { body: read() });
+        return `${warn((await response.json()).warning)}Changed.`;
+      },
     };
   },
   delete: ({ name, keys }) => {

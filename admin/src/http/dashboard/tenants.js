@@ -18,6 +18,7 @@ const TROUBLES = {
   placement: 'move waits',
   resharding: 'resharding stuck',
   quota: 'near quota',
+  local_memory: 'near local limit',
   link: 'link fails',
 };
 
@@ -25,8 +26,19 @@ const TROUBLES = {
 const ORDERS = {
   name: () => 0,
   commands: (a, b) => b.rate - a.rate,
-  data: (a, b) => b.used_memory - a.used_memory,
+  data: (a, b) => stored(b) - stored(a),
 };
+
+/** `default` has no quota, and reports only its data. @param {import('./api.js').Tenant} tenant @returns {number} */
+export function stored({ stored_bytes, used_memory }) {
+  return stored_bytes ?? used_memory;
+}
+
+/** @param {import('./api.js').Tenant} tenant @returns {?string} the highest use on any member, and its limit */
+export function localMemory({ local_bytes, local_memory }) {
+  if (local_bytes === null) return null;
+  return local_memory ? `${bytes(local_bytes)} of ${bytes(local_memory)}` : bytes(local_bytes);
+}
 
 /** @param {Shard} shard @returns {string} */
 export function tenantOf(shard) {
@@ -73,12 +85,13 @@ export function tenantTable(overview) {
     if (!tenant.isIll && overview.placement?.resharding.some((move) => move.tenant === tenant.name)) state = 'resharding';
     return tenantRow(tenant, state, own);
   });
-  const none = element('tr', {}, element('td', { colspan: '9', class: 'quiet' }, 'No tenant matches.'));
+  const none = element('tr', {}, element('td', { colspan: '10', class: 'quiet' }, 'No tenant matches.'));
   return { tenants: rows.length ? rows : [none], more: [document.createTextNode(`Show all ${plural(found.length, 'tenant')}`)] };
 }
 
 /** @param {Listed} tenant @param {string} state @param {Shard[]} shards @returns {Element} */
-function tenantRow({ name, port, tls, keys, used_memory, maxmemory, rate, voters }, state, shards) {
+function tenantRow(tenant, state, shards) {
+  const { name, port, tls, keys, maxmemory, rate, voters } = tenant;
   /** @param {string} action @param {string} label @returns {Element} */
   const button = (action, label) =>
     element('button', { 'data-action': action, 'data-name': name, 'aria-label': `${label}: tenant ${name}` }, label);
@@ -90,8 +103,9 @@ function tenantRow({ name, port, tls, keys, used_memory, maxmemory, rate, voters
     stateCell(state),
     cell('Commands/s', count(rate)),
     cell('Keys', keys.toLocaleString('en')),
-    cell('Data', bytes(used_memory)),
+    cell('Stored', bytes(stored(tenant))),
     cell('Quota', maxmemory ? bytes(maxmemory) : null),
+    cell('Local memory', localMemory(tenant)),
     cell('Members', [...new Set(members)].sort((a, b) => a - b).join(', ')),
     cell('Port', port ? `${port}${tls ? ' (TLS)' : ''}` : null),
     element('td', {}, element('div', { class: 'buttons' }, name !== 'default' && button('delete', 'Delete'), button('set', 'Change'))),

@@ -3,7 +3,7 @@
 import { charts, commandsPerSecond, series } from './charts.js';
 import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
 import { backups, events, link, slowCommands } from './lists.js';
-import { latencyRows, shardRows, shardsOf, tenantLink, tenantOf, tenantTable } from './tenants.js';
+import { latencyRows, localMemory, shardRows, shardsOf, stored, tenantLink, tenantOf, tenantTable } from './tenants.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Member} Member */
@@ -50,13 +50,15 @@ function tenantPage(overview, name) {
   byId('delete').hidden = name === 'default';
   const title = [document.createTextNode(name)];
   if (!tenant) return { title, state: [notice('warn', 'No such tenant', [`Member ${overview.id} knows no tenant of this name.`])] };
-  const { keys, used_memory, maxmemory, maxmemory_policy, port, tls } = tenant;
+  const { keys, used_memory, maxmemory, maxmemory_policy, port, tls, enforced } = tenant;
+  const options = [maxmemory_policy, port ? `port ${port}${tls ? ' (TLS)' : ''}` : 'no port of its own'];
+  if (!enforced && name !== 'default') options.push('limits not enforced');
   const problems = (overview.cluster?.troubles ?? [])
     .filter((trouble) => trouble.tenant === name)
     .map(({ shard, message }) => [shard === null ? `${name}: ${message}` : `Shard ${shard}: ${message}`]);
   return {
     title,
-    options: [document.createTextNode(`${maxmemory_policy} · ${port ? `port ${port}${tls ? ' (TLS)' : ''}` : 'no port of its own'}`)],
+    options: [document.createTextNode(options.join(' · '))],
     state: [
       ...(overview.lost_majority || overview.group.removed ? [state(overview, false)] : []),
       ...(problems.length ? [notice('warn', 'This tenant needs attention', ...capped(problems))] : []),
@@ -66,7 +68,9 @@ function tenantPage(overview, name) {
       ...load(overview),
       figure('Keys', keys.toLocaleString('en')),
       figure('Data', bytes(used_memory)),
+      figure('Stored', bytes(stored(tenant))),
       figure('Quota', maxmemory ? bytes(maxmemory) : 'none'),
+      figure('Local memory', localMemory(tenant)),
       figure('Shards', `${tenant.shards}`),
     ],
     charts: charts(overview, true),
@@ -161,12 +165,15 @@ function state({ id, group, lost_majority }, hasIllTenants) {
   );
 }
 
-/** @param {Overview} overview @returns {Element[]} */
+/** All members repeat a warning about the cluster, so equal ones share a notice. @param {Overview} overview @returns {Element[]} */
 function warnings({ reports }) {
-  return reports.flatMap(({ status }) => [
-    ...(status.failed ? [notice('bad', `Member ${status.id} has failed`, [status.failed])] : []),
-    ...(status.warnings ?? []).map((warning) => notice('warn', `Member ${status.id}`, [warning])),
-  ]);
+  const all = reports.map(({ status }) => status);
+  const failures = all.flatMap(({ id, failed }) => (failed ? [notice('bad', `Member ${id} has failed`, [failed])] : []));
+  const others = [...new Set(all.flatMap((status) => status.warnings ?? []))].map((warning) => {
+    const ids = all.filter((status) => status.warnings?.includes(warning)).map(({ id }) => id);
+    return notice('warn', `Member${ids.length > 1 ? 's' : ''} ${ids.join(', ')}`, [warning]);
+  });
+  return [...failures, ...others];
 }
 
 /** @param {Member} member @param {Overview} overview @returns {Element} */
