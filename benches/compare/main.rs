@@ -10,6 +10,7 @@ mod eviction;
 mod failover;
 mod load;
 mod memory;
+mod neighbours;
 mod options;
 mod placement;
 mod plot;
@@ -86,6 +87,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "tenants") {
         report.tenants = tenants::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "tenants" || part == "neighbours") {
+        report.tenants += &neighbours::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "placement") {
         report.tenants += &placement::measure(&options)?;

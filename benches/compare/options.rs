@@ -10,7 +10,7 @@ pub struct Options {
     /// Number of rounds of each workload on each side
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
     pub rounds: u16,
-    /// Seconds to measure in each round, after a warm-up; four times as long for checkpoints and slow commands
+    /// Seconds to measure in each round, after a warm-up; three times as long for neighbours, four for checkpoints and slow commands
     #[arg(long, default_value_t = 1.0)]
     pub seconds: f64,
     /// Binaries of Redis or Valkey for the workloads; the last one also runs with everysec
@@ -71,10 +71,10 @@ pub struct Options {
     #[arg(long, default_value_t = 1024)]
     pub large_mb: u64,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants,
-    /// placement, shards, sharded-apps (the part of shards that compares four with one)
+    /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one)
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only the workload with this name, or the memory contents whose name contains it; repeatable
+    /// Run only the workload with this name, or the memory contents and rows of neighbours whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
     /// Run only one side, redis or ours, for profiling
