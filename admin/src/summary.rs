@@ -11,8 +11,10 @@ use crate::inventory::open_tenants;
 use crate::service::AdminService;
 use quorate_cluster::api::{ShardView, ShardsView, TenantView};
 
-/// A tenant is in trouble above this percentage of its local limit, or of its quota if it cannot evict.
-const NEAR_PERCENT: u64 = 90;
+/// A tenant that cannot evict is in trouble above this percentage of its quota.
+const NEAR_QUOTA_PERCENT: u64 = 90;
+/// The same for its limit of local memory. From three quarters on, members reject some requests.
+const NEAR_LOCAL_PERCENT: u64 = 70;
 /// A step of a resharding may take this long, and as long again for each GB of the tenant's data.
 const STEP_TIME: Duration = Duration::from_secs(60);
 /// A link is in trouble if it has applied nothing for this long. An idle source sends a PING every 10 s.
@@ -100,7 +102,7 @@ impl AdminService {
                 add(None, "resharding", message);
             }
             let used = tenant.stored_bytes.filter(|_| tenant.enforced).unwrap_or(tenant.used_memory);
-            if let Some(quota) = tenant.maxmemory.filter(|quota| used > quota / 100 * NEAR_PERCENT)
+            if let Some(quota) = tenant.maxmemory.filter(|quota| used > quota / 100 * NEAR_QUOTA_PERCENT)
                 && open.get(&tenant.group).is_some_and(|open| !open.can_evict())
             {
                 let state = if used > quota { "over" } else { "near" };
@@ -108,7 +110,7 @@ impl AdminService {
                 add(None, "quota", format!("{state} its quota ({used} of {quota}), and cannot evict"));
             }
             if let Some((used, limit)) = tenant.local_bytes.zip(tenant.local_memory).filter(|_| tenant.enforced)
-                && used > limit / 100 * NEAR_PERCENT
+                && used > limit / 100 * NEAR_LOCAL_PERCENT
             {
                 let (used, limit) = (format_size(used), format_size(limit));
                 add(None, "local_memory", format!("near its limit of local memory on a member ({used} of {limit})"));

@@ -107,7 +107,7 @@ groups:
         annotations:
           summary: "The tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its quota"
       - alert: QuorateTenantNearLocalLimit
-        expr: (quorate_tenant_local_bytes / (quorate_tenant_local_limit_bytes > 0) and quorate_tenant_enforced == 1) > 0.9
+        expr: (quorate_tenant_local_bytes / (quorate_tenant_local_limit_bytes > 0) and quorate_tenant_enforced == 1) > 0.7
         for: 5m
         labels: { severity: warning }
         annotations:
