@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::chain::Chain;
 use crate::types::{GroupId, MemberId};
 
 /// A boxed future, for traits that must stay object safe.
@@ -48,6 +49,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Appends to `out` one entry with these units. Called on the leader only. This may read the clock and draw random
     /// numbers, and writes them into the entry.
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut);
+
+    /// The same for one unit in several pieces. This default copies it twice.
+    fn encode_chain(&self, unit: &Chain, out: &mut BytesMut) {
+        self.encode_batch(&[unit.joined()], out);
+    }
 
     /// Applies one committed entry. With `want_replies` this returns one reply for each unit, in order. It may take
     /// long.

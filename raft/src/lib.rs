@@ -14,6 +14,7 @@
 //! them together.
 
 mod api;
+mod chain;
 mod clock;
 mod codec;
 mod config;
@@ -40,6 +41,7 @@ mod types;
 mod unauthenticated;
 
 pub use api::{ApplyError, BoxFuture, Change, Pieces, Restore, Service, ServiceId, StateMachine, View};
+pub use chain::Chain;
 pub use clock::GroupClock;
 pub use codec::catalog::{Catalog, CatalogChange};
 pub use config::{ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeConfig, RaftTimings, Restart, Start};

@@ -12,6 +12,7 @@ use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointS
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
 use crate::api::{Pieces, Service, ServiceId, StateMachine};
+use crate::chain::Chain;
 use crate::config::{ClientAddress, Dependent, NodeConfig, Start};
 use crate::consensus::disk_watch::{self, DiskWatch};
 use crate::consensus::log_store::{Durable, LogStore};
@@ -365,6 +366,18 @@ impl Node {
         over: impl Future<Output = String>,
     ) -> Result<Pieces, CallError> {
         self.inner.transport.call_unless(to, service, body, timeout, over).await
+    }
+
+    /// Like [`Self::call_unless`], for a body in pieces.
+    pub fn call_with_chain(
+        &self,
+        to: MemberId,
+        service: ServiceId,
+        body: Chain,
+        timeout: Duration,
+        over: impl Future<Output = String>,
+    ) -> impl Future<Output = Result<Pieces, CallError>> {
+        self.inner.transport.call_unless(to, service, body, timeout, over)
     }
 
     /// Returns the maximum size of a call, in bytes. Answers have no limit.

@@ -17,7 +17,7 @@
 //! read. One thread (`thread.rs`, which drives the plain struct [`WalDriver`]) takes the queued operations of all
 //! groups, writes them as one batch with one write and one sync, and runs the callbacks in order. Batches go to
 //! preallocated files of zeros (`segment.rs`) in the format of `format.rs`. A second thread prepares the next file
-//! before it is needed.
+//! before it is needed. Callers can write the data of a large entry there in advance (`ahead.rs`).
 //!
 //! A committed mark needs no sync: it is written with the next batch, or when the log idles.
 //!
@@ -27,6 +27,7 @@
 //!
 //! Invariant: this module never interprets an entry, and never runs a callback under its lock.
 
+mod ahead;
 mod background;
 #[cfg(test)]
 mod crash_tests;
@@ -34,6 +35,7 @@ mod driver;
 mod error;
 mod format;
 mod inspect;
+mod payload;
 mod recovery;
 mod segment;
 mod state;
@@ -67,6 +69,7 @@ pub use sync::SyncPolicy;
 
 use crate::disk::Disk;
 use format::{BLOCK_BYTES, Kind, LEAST_SEGMENT_BYTES, RECORD_HEADER_BYTES};
+use payload::Payload;
 use segment::{Maker, Segment};
 use state::{FoundEntry, GroupState, Slot, State};
 use stats::Counters;
@@ -132,6 +135,7 @@ struct Shared {
     wake: Option<Box<dyn Fn() + Send + Sync>>,
     counters: Counters,
     policy: Policy,
+    ahead: ahead::Ahead,
     /// True if the disk had no room for the next segment at the last attempt.
     no_room: AtomicBool,
     /// True if, in addition, little is left of the current segment.
@@ -251,6 +255,7 @@ fn prepare(
         wake,
         counters: Counters::new(),
         policy: Policy::new(config.sync),
+        ahead: ahead::Ahead::default(),
         no_room: AtomicBool::new(false),
         nearly_full: AtomicBool::new(false),
         steps: AtomicU64::new(0),
@@ -394,6 +399,12 @@ impl GroupLog {
     ///
     /// The cache keeps the given `Bytes`: a slice of a larger buffer keeps the whole buffer in memory.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: Done) {
+        self.append_pieces(entries.into_iter().map(|(index, entry)| (index, entry, None)), done);
+    }
+
+    /// Like [`GroupLog::append`], for entries that may have a second piece. The log writes that piece without a copy.
+    pub fn append_pieces(&self, entries: impl Iterator<Item = (u64, Bytes, Option<Bytes>)>, done: Done) {
+        let entries = entries.map(|(index, head, tail)| (index, Payload { head, tail: tail.map(Box::new) })).collect();
         let batch_bytes = self.handle.shared.config.batch_bytes;
         self.submit(done, |state, done| state.append(self.group, entries, batch_bytes, done));
     }
@@ -401,7 +412,7 @@ impl GroupLog {
     /// Saves the vote.
     pub fn save_vote(&self, vote: Bytes, done: Done) {
         self.submit(done, |state, done| {
-            if let Err(error) = state::check_bytes(self.group, &vote) {
+            if let Err(error) = state::check_bytes(self.group, vote.len()) {
                 return Err((error, done));
             }
             state.vote(self.group, vote, done);
@@ -419,7 +430,7 @@ impl GroupLog {
         if let Some(error) = Shared::refusal(&state) {
             return Err(error.into());
         }
-        state::check_bytes(self.group, &committed)?;
+        state::check_bytes(self.group, committed.len())?;
         // A thread that is awake, or waits for `idle_after`, finds the mark by itself.
         let must_wake = state.is_queue_empty() && (state.is_asleep || shared.wake.is_some());
         state.committed(self.group, committed);
@@ -449,7 +460,7 @@ impl GroupLog {
         let Some(version) = self.with(|group| group.version().filter(|_| fits(group))) else { return Ok(()) };
         // A slice would keep the whole buffer of the read in the cache.
         let entries =
-            self.read(..)?.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry))).collect();
+            self.read(..)?.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry).into())).collect();
         self.submit(Box::new(drop), |state, done| {
             if state.groups.get(&self.group).and_then(GroupState::version) != Some(version) {
                 return Ok(());
@@ -465,7 +476,7 @@ impl GroupLog {
     /// below an earlier one has no effect.
     pub fn purge(&self, upto: u64, mark: Bytes, done: Done) {
         self.submit(done, |state, done| {
-            if let Err(error) = state::check_bytes(self.group, &mark) {
+            if let Err(error) = state::check_bytes(self.group, mark.len()) {
                 return Err((error, done));
             }
             state.purge(self.group, upto, mark, done);
@@ -513,7 +524,7 @@ impl GroupLog {
         Ok(self.fetch(found)?)
     }
 
-    /// The size of an entry if a read of it needs the disk, else 0.
+    /// The size of an entry if a read of it needs the disk or a copy, else 0.
     #[must_use]
     pub fn uncached_bytes(&self, index: u64) -> usize {
         self.handle.shared.state.lock().uncached_bytes(self.group, index).unwrap_or(0) as usize
@@ -529,7 +540,7 @@ impl GroupLog {
             let (segment, slot) = match found {
                 FoundEntry::Cached(entry) => {
                     self.fetch_run(run_segment.as_deref(), &mut run, &mut out)?;
-                    out.push((index, entry));
+                    out.push((index, entry.joined()));
                     continue;
                 }
                 FoundEntry::OnDisk(Some(segment), slot) => (segment, slot),

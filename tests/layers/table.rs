@@ -59,7 +59,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api clock config counters error events gather placement runtime signal skips stream throttle types unauthenticated",
+            "api chain clock config counters error events gather placement runtime signal skips stream throttle types unauthenticated",
             "codec services",
             "transport",
             "consensus",
@@ -71,7 +71,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_common",
         root: "common/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
-        layers: &["background env errors log_limit metrics resp stop wire", "config", "acl tls", "hub"],
+        layers: &["background env errors log_limit metrics offload resp stop wire", "config", "acl tls", "hub"],
     },
     Crate {
         name: "quorate_shard",

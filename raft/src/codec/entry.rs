@@ -9,6 +9,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::entry::RaftEntry;
 
+use crate::chain::SHARED_BYTES;
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_membership};
 use crate::types::{Data, Entry, LogId, Payload};
 
@@ -52,6 +53,13 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + payload_bytes(entry));
     put_entry(&mut out, entry);
     out.freeze()
+}
+
+/// Encodes a large entry without a copy: returns its header, and the data that follows. `None` for other entries.
+pub(crate) fn split_entry(entry: &Entry) -> Option<(Bytes, Bytes)> {
+    let Payload::Normal(Data::App(data)) = &entry.payload else { return None };
+    let header = || encode_entry(&Entry::new(entry.log_id, Payload::Normal(Data::App(Bytes::new()))));
+    (data.len() >= SHARED_BYTES).then(|| (header(), data.clone()))
 }
 
 /// Decodes an entry.

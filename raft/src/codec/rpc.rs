@@ -7,7 +7,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use crate::codec::entry::{HEADER_BYTES, decode_entry, payload_bytes, put_entry};
+use crate::api::Pieces;
+use crate::codec::entry::{HEADER_BYTES, decode_entry, payload_bytes, put_entry, split_entry};
 use crate::codec::wire::{Malformed, Reader, put_bool, put_log_id, put_maybe_log_id, put_vote};
 use crate::types::{TypeConfig, Vote};
 
@@ -23,20 +24,27 @@ pub(crate) struct Terms {
     pub(crate) syncs: bool,
 }
 
-pub(crate) fn put_append(out: &mut BytesMut, request: &Append) {
-    let size: usize = request.entries.iter().map(|e| 4 + HEADER_BYTES + payload_bytes(e)).sum();
+/// If the last entry is large, returns its data, which must follow `out`. A request has no other entry beside a large one.
+pub(crate) fn put_append(out: &mut BytesMut, request: &Append) -> Pieces {
+    let large = request.entries.last().and_then(split_entry);
+    let copied = &request.entries[..request.entries.len() - usize::from(large.is_some())];
+    let size: usize = copied.iter().map(|e| 4 + HEADER_BYTES + payload_bytes(e)).sum();
     out.reserve(96 + size);
     put_vote(out, &request.vote);
     put_maybe_log_id(out, request.prev_log_id.as_ref());
     put_maybe_log_id(out, request.leader_commit.as_ref());
     out.put_u32(request.entries.len() as u32);
-    for entry in &request.entries {
+    for entry in copied {
         let at = out.len();
         out.put_u32(0);
         put_entry(out, entry);
         let n = (out.len() - at - 4) as u32;
         out[at..at + 4].copy_from_slice(&n.to_be_bytes());
     }
+    let Some((header, data)) = large else { return Pieces::new() };
+    out.put_u32((header.len() + data.len()) as u32);
+    out.put_slice(&header);
+    vec![data]
 }
 
 pub(crate) fn read_append(body: Bytes) -> Result<Append, Malformed> {
@@ -165,6 +173,14 @@ mod tests {
         put_append(&mut out, &request);
         let back = read_append(out.freeze()).unwrap();
         assert_eq!(format!("{back:?}"), format!("{request:?}"));
+
+        let large = Bytes::from(vec![7; crate::chain::SHARED_BYTES]);
+        request.entries[1] = entry(8, Payload::Normal(Data::App(large.clone())));
+        let mut out = BytesMut::new();
+        let rest = put_append(&mut out, &request);
+        assert_eq!(rest[0].as_ptr(), large.as_ptr(), "the data is not copied");
+        out.extend_from_slice(&rest[0]);
+        assert!(read_append(out.freeze()).unwrap().entries == request.entries);
 
         request.entries[1] = entry(9, Payload::Blank);
         let mut out = BytesMut::new();

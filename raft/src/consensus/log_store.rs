@@ -16,15 +16,17 @@ use futures_util::Stream;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::Mutex;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::{GroupLog, SyncPolicy};
 use tokio::sync::oneshot;
 
 use crate::api::StateMachine;
-use crate::codec::entry::{decode_entry, decode_log_id, encode_entry, payload_bytes};
+use crate::chain::SHARED_BYTES;
+use crate::codec::entry::{HEADER_BYTES, decode_entry, decode_log_id, encode_entry, payload_bytes, split_entry};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
-use crate::runtime::copying;
+use crate::runtime::{blocking, copying};
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
@@ -68,6 +70,8 @@ pub(crate) struct LogStore {
     replays: bool,
     /// The bytes of data in the entries that wait to be applied.
     waiting_bytes: Arc<AtomicU64>,
+    /// The last large entry, until it is applied. It exceeds the log's cache, so each reader would get a copy from the disk.
+    large: Arc<Mutex<Option<Entry>>>,
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -87,7 +91,15 @@ fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
 
 impl LogStore {
     pub(crate) fn new(log: GroupLog, durable: Durable) -> Self {
-        Self { log, durable, machine: None, skips: None, replays: true, waiting_bytes: Arc::default() }
+        Self {
+            log,
+            durable,
+            machine: None,
+            skips: None,
+            replays: true,
+            waiting_bytes: Arc::default(),
+            large: Arc::default(),
+        }
     }
 
     /// Reads entries without the units that are skipped.
@@ -131,6 +143,7 @@ impl LogStore {
         if self.is_empty() || self.is_deleted() {
             return Ok(());
         }
+        self.forget_large(..);
         let (done, durable) = wait();
         self.log.purge(DELETED, log_id_bytes(&LogId::new(LeaderId { term: 0, node_id: 0 }, DELETED)), done);
         durable.await
@@ -146,17 +159,32 @@ impl LogStore {
         if found.is_empty() && self.is_deleted() {
             return Err(io::Error::other("the group was deleted"));
         }
-        let amend = |entry| match (&self.skips, &self.machine) {
+        found.into_iter().map(|(index, bytes)| read_entry(index, bytes).map(|entry| self.amend(entry))).collect()
+    }
+
+    fn amend(&self, entry: Entry) -> Entry {
+        match (&self.skips, &self.machine) {
             (Some(skips), Some(machine)) => skips.amend(&**machine, entry),
             _ => entry,
-        };
-        found.into_iter().map(|(index, bytes)| read_entry(index, bytes).map(amend)).collect()
+        }
+    }
+
+    /// Drops [`LogStore::large`] if it has one of these indexes.
+    fn forget_large(&self, indexes: impl RangeBounds<u64>) {
+        self.large.lock().take_if(|entry| indexes.contains(&entry.log_id.index()));
     }
 
     /// Reads up to [`READ_BYTES`] of entries, or a single larger one.
     async fn next_entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        let bytes = self.log.uncached_bytes(from);
+        if bytes > 0 && from < to {
+            let large = self.large.lock().clone().filter(|entry| entry.log_id.index() == from);
+            if let Some(entry) = large {
+                return Ok(vec![self.amend(entry)]);
+            }
+        }
         let log = self.clone();
-        copying(self.log.uncached_bytes(from), move || log.entries(from, to, READ_BYTES)).await?
+        copying(bytes, move || log.entries(from, to, READ_BYTES)).await?
     }
 
     /// Counts an entry that waits to be applied, or drops its data if the others hold [`WAITING_BYTES`].
@@ -174,11 +202,24 @@ impl LogStore {
             // The entries that openraft replays while it starts were never counted.
             let bytes = payload_bytes(&entry) as u64;
             self.waiting_bytes.update(SeqCst, SeqCst, |waiting| waiting.saturating_sub(bytes));
+            if bytes >= SHARED_BYTES as u64 {
+                self.forget_large(..=entry.log_id.index());
+            }
             return Ok(entry);
         }
         let index = entry.log_id.index();
         let whole = self.next_entries(index, index + 1).await?.pop().filter(|whole| whole.log_id == entry.log_id);
+        self.forget_large(..=index);
         whole.ok_or_else(|| io::Error::other(format!("entry {index} has left the log before it was applied")))
+    }
+}
+
+/// Writes the data of a large entry before it is appended, if other groups would have to wait for that write.
+pub(crate) async fn write_ahead(log: &GroupLog, data: &Bytes) {
+    if data.len() >= SHARED_BYTES && log.delays_others(data.len()) {
+        let (log, data) = (log.clone(), data.clone());
+        // The append reports a failure.
+        let _ = blocking(move || log.write_ahead(HEADER_BYTES, &data)).await;
     }
 }
 
@@ -351,14 +392,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let (is_lazy, mut must_sync) = (self.log.sync_policy() != SyncPolicy::Always, false);
         let entries = entries.into_iter().inspect(|entry| must_sync |= is_lazy && self.must_sync(entry));
-        let entries = entries.map(|e| (e.log_id().index(), encode_entry(&e))).collect();
+        let encode = |entry: Entry| {
+            let index = entry.log_id().index();
+            let Some((header, data)) = split_entry(&entry) else { return (index, encode_entry(&entry), None) };
+            *self.large.lock() = Some(entry);
+            (index, header, Some(data))
+        };
+        let entries = entries.map(encode).collect::<Vec<_>>().into_iter();
         let done = Box::new(move |result| callback.io_completed(result));
         if must_sync {
             // A failed append also fails the sync.
-            self.log.append(entries, Box::new(drop));
+            self.log.append_pieces(entries, Box::new(drop));
             self.log.sync(done);
         } else {
-            self.log.append(entries, done);
+            self.log.append_pieces(entries, done);
         }
         Ok(())
     }
@@ -366,6 +413,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         // Readers see the effect at once, and later entries reach the disk after it. Waiting only reports a failure, as
         // every later operation does, too.
+        self.forget_large(last.map_or(0, |id| id.index() + 1)..);
         let (done, durable) = wait();
         self.log.truncate_after(last.map(|id| id.index()), done);
         durable.await
@@ -379,6 +427,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 self.durable.index()
             )));
         }
+        self.forget_large(..=upto.index());
         let (done, durable) = wait();
         self.log.purge(upto.index(), log_id_bytes(&upto), done);
         // openraft sends and answers no heartbeats while it waits here, and nothing depends on when a purge reaches the disk.

@@ -179,7 +179,7 @@ impl Consensus {
         Ok(Self {
             group,
             me,
-            proposer: Proposer::start(raft.clone(), machine, limits, counters.clone()),
+            proposer: Proposer::start(raft.clone(), machine, log.clone(), limits, counters.clone()),
             barrier: Barrier::start(raft.clone(), me, last_contact.clone(), barrier_timeout),
             activity,
             raft,

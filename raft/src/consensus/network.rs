@@ -228,7 +228,7 @@ impl<S> AppendStream<S> {
         if bytes < SPARE_BYTES && (1..SPARE_ENTRIES).contains(&request.entries.len()) {
             self.spare_until = began + SPARE_INTERVAL;
         }
-        let sent = self.exchange.send_large(self.lane, Kind::Append, bytes, move |out| put_append(out, &request)).await;
+        let sent = self.exchange.send_pieces(self.lane, Kind::Append, move |out| put_append(out, &request)).await;
         if let Err(error) = sent {
             self.ended = true;
             return Err(unreachable(&error));

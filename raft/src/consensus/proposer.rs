@@ -18,10 +18,13 @@ use bytes::{Bytes, BytesMut};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use parking_lot::Mutex;
+use quorate_storage::wal::GroupLog;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 
 use crate::api::StateMachine;
+use crate::chain::Chain;
 use crate::config::Limits;
+use crate::consensus::log_store::write_ahead;
 use crate::consensus::state_machine::RaftHandle;
 use crate::counters::Counters;
 use crate::error::ProposeError;
@@ -32,7 +35,7 @@ use crate::types::{Data, Member, MemberId};
 type Outcome = Result<Bytes, ProposeError>;
 
 struct Proposal {
-    unit: Bytes,
+    unit: Chain,
     since: Instant,
     tx: oneshot::Sender<Outcome>,
 }
@@ -139,6 +142,7 @@ impl Proposer {
     pub(crate) fn start(
         raft: RaftHandle,
         machine: Arc<dyn StateMachine>,
+        log: GroupLog,
         limits: &Limits,
         counters: Arc<Counters>,
     ) -> Self {
@@ -148,6 +152,7 @@ impl Proposer {
         let worker = Worker {
             raft,
             machine,
+            log,
             batch_bytes: limits.batch_bytes,
             batch_units: limits.batch_units.max(1),
             in_flight: Arc::new(Semaphore::new(limits.in_flight.max(1))),
@@ -174,12 +179,12 @@ impl Proposer {
         self.gate.abandon();
     }
 
-    pub(crate) async fn propose(&self, unit: Bytes) -> Outcome {
-        if unit.len() > self.unit_limit {
-            return Err(ProposeError::TooLarge { bytes: unit.len(), limit: self.unit_limit });
+    pub(crate) async fn propose(&self, unit: Chain) -> Outcome {
+        let bytes = unit.size();
+        if bytes > self.unit_limit {
+            return Err(ProposeError::TooLarge { bytes, limit: self.unit_limit });
         }
         let (tx, rx) = oneshot::channel();
-        let bytes = unit.len();
         let handed_in = self.queue.try_send(Proposal { unit, since: Instant::now(), tx });
         if let Err(error) = handed_in {
             return Err(match error {
@@ -307,6 +312,7 @@ impl Drop for Proposer {
 struct Worker {
     raft: RaftHandle,
     machine: Arc<dyn StateMachine>,
+    log: GroupLog,
     batch_bytes: usize,
     batch_units: usize,
     in_flight: Arc<Semaphore>,
@@ -340,37 +346,46 @@ impl Worker {
             let Some(one) = held.pop_front().or_else(|| queue.try_recv().ok()) else { break };
             if one.tx.is_closed() {
                 // The caller has gone, and the unit was not sent.
-                self.backlog.remove(one.unit.len());
+                self.backlog.remove(one.unit.size());
                 continue;
             }
-            if !batch.is_empty() && bytes + one.unit.len() > self.batch_bytes {
+            if !batch.is_empty() && bytes + one.unit.size() > self.batch_bytes {
                 held.push_front(one);
                 break;
             }
-            bytes += one.unit.len();
+            bytes += one.unit.size();
             batch.push(one);
         }
-        batch.iter().for_each(|one| self.backlog.remove(one.unit.len()));
+        batch.iter().for_each(|one| self.backlog.remove(one.unit.size()));
         batch
     }
 
-    async fn encode(&self, units: Vec<Bytes>) -> Option<Bytes> {
-        let (machine, bytes) = (self.machine.clone(), units.iter().map(Bytes::len).sum());
+    /// Takes the units out of the batch, so that they are freed before the entry is applied.
+    async fn encode(&self, batch: &mut [Proposal]) -> Option<Bytes> {
+        let (machine, bytes) = (self.machine.clone(), batch.iter().map(|one| one.unit.size()).sum());
+        let units: Vec<Chain> = batch.iter_mut().map(|one| std::mem::take(&mut one.unit)).collect();
         let encode = move || {
             let mut entry = BytesMut::new();
-            machine.encode_batch(&units, &mut entry);
+            if units.len() == 1 && !units[0].rest.is_empty() {
+                machine.encode_chain(&units[0], &mut entry);
+            } else {
+                let whole = |unit: Chain| if unit.rest.is_empty() { unit.first } else { unit.joined() };
+                machine.encode_batch(&units.into_iter().map(whole).collect::<Vec<_>>(), &mut entry);
+            }
             entry.freeze()
         };
-        copying(bytes, encode).await.ok().inspect(|entry| self.counters.batch_bytes.record(entry.len() as u64))
+        let entry = copying(bytes, encode).await.ok()?;
+        self.counters.batch_bytes.record(entry.len() as u64);
+        write_ahead(&self.log, &entry).await;
+        Some(entry)
     }
 
-    async fn send(&self, batch: Vec<Proposal>, permit: tokio::sync::OwnedSemaphorePermit, in_flight: InFlight) {
+    async fn send(&self, mut batch: Vec<Proposal>, permit: tokio::sync::OwnedSemaphorePermit, in_flight: InFlight) {
         if !self.raft.is_leader() {
             // Nothing was appended. This only saves the detour through openraft.
             refuse(batch, None);
             return;
         }
-        let units: Vec<Bytes> = batch.iter().map(|w| w.unit.clone()).collect();
         self.counters.batch_units.record(batch.len() as u64);
         self.counters.proposals.fetch_add(batch.len() as u64, Relaxed);
         self.counters.in_flight.fetch_add(1, Relaxed);
@@ -379,7 +394,7 @@ impl Worker {
 
         let before = self.gate.abandoned.load(SeqCst);
         let (responder, answer) = ProgressResponder::complete_only();
-        let is_handed_in = match self.encode(units).await {
+        let is_handed_in = match self.encode(&mut batch).await {
             Some(entry) => self.raft.client_write_ff(Data::App(entry), Some(responder)).await.is_ok(),
             None => false,
         };
@@ -473,7 +488,7 @@ mod tests {
         (0..n)
             .map(|_| {
                 let (tx, rx) = oneshot::channel();
-                (Proposal { unit: Bytes::new(), since: Instant::now(), tx }, rx)
+                (Proposal { unit: Chain::default(), since: Instant::now(), tx }, rx)
             })
             .unzip()
     }

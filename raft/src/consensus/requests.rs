@@ -17,12 +17,14 @@ use crate::codec::snapshot::Begin;
 use crate::consensus::activity::Activity;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::disk_watch::{DiskWatch, HANGS};
+use crate::consensus::log_store::write_ahead;
 use crate::consensus::promise::{BOUND, Promise};
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
 use crate::runtime::Instant;
 use crate::transport::{Answers, Election, Frame, RequestHandler, code};
+use crate::types::{Data, Payload};
 
 /// Enough to answer a heartbeat, which needs no disk.
 const APPEND_GRACE: Duration = Duration::from_millis(500);
@@ -95,6 +97,9 @@ impl Requests {
                 // This ends the stream: later requests can't be accepted without this one.
                 answers.fail(code::NO_ROOM, "the disk of this member has no room for the log");
                 return None;
+            }
+            if let Some(Payload::Normal(Data::App(data))) = request.entries.last().map(|entry| &entry.payload) {
+                write_ahead(&log, data).await;
             }
             Some((request, (None, requests, log, answers)))
         });

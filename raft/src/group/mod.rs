@@ -44,6 +44,7 @@ use uuid::Uuid;
 
 use self::replica::{Handle, Replica};
 use crate::api::{ServiceId, View};
+use crate::chain::Chain;
 use crate::error::{ChangeError, ProposeError, ReadError};
 use crate::events::{Event, Events};
 use crate::runtime::Instant;
@@ -115,16 +116,21 @@ impl Group {
     /// Proposes one unit and waits for its reply. This tries once. After `NotLeader` the caller may try again, because
     /// nothing was appended.
     pub async fn propose(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
-        self.hand_in(unit, GroupLog::has_room).await
+        self.propose_chain(unit.into()).await
+    }
+
+    /// Like [`Group::propose`], for a unit in pieces.
+    pub fn propose_chain(&self, unit: Chain) -> impl Future<Output = Result<Bytes, ProposeError>> {
+        self.hand_in(unit, GroupLog::has_room)
     }
 
     /// Like [`Group::propose`], for small units that even reads depend on. A full disk accepts them as long as the log
     /// has a reserve.
     pub async fn propose_upkeep(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
-        self.hand_in(unit, GroupLog::has_reserve).await
+        self.hand_in(unit.into(), GroupLog::has_reserve).await
     }
 
-    async fn hand_in(&self, unit: Bytes, fits: fn(&GroupLog) -> bool) -> Result<Bytes, ProposeError> {
+    async fn hand_in(&self, unit: Chain, fits: fn(&GroupLog) -> bool) -> Result<Bytes, ProposeError> {
         if let Some(replica) = self.handle.replica() {
             if !fits(&replica.consensus.log) && replica.consensus.raft.is_leader() {
                 return Err(ProposeError::NoRoom);

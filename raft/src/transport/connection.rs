@@ -16,7 +16,7 @@ use super::frame::{self, Frame, Kind, read_failure};
 use super::handshake::{FRAGMENTS, Refusal, Remote};
 use super::lanes::{Lane, Lanes, Outgoing, Queues};
 use crate::api::Pieces;
-use crate::runtime::{Instant, copying};
+use crate::runtime::Instant;
 use crate::types::GroupId;
 
 /// After this silence, this side sends a ping.
@@ -214,7 +214,7 @@ impl Connection {
         let taken = Arc::new(AtomicBool::new(false));
         self.wait_for(request, Waiting::Once(tx, taken.clone()))?;
         let guard = Forget { connection: self, request };
-        self.push(lane, Outgoing { frame, taken: Some(taken.clone()), permit })?;
+        self.push(lane, Outgoing { taken: Some(taken.clone()), permit, ..Outgoing::plain(frame) })?;
         let answer = tokio::time::timeout(left(), rx).await;
         drop(guard);
         match answer {
@@ -233,15 +233,15 @@ impl Connection {
         group: GroupId,
         deadline: Instant,
         over: impl Future<Output = String>,
-        body: impl FnOnce(&mut BytesMut),
+        body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<Pieces, RequestError> {
         let request = self.next_request.fetch_add(1, Relaxed);
-        let frame = frame::encode(Kind::Call, group, request, body);
+        let outgoing = Outgoing::in_pieces(frame::encode_pieces(Kind::Call, group, request, body));
         let left = || (deadline - Instant::now()).max(Duration::from_millis(1));
         let mut over = std::pin::pin!(over);
         let permit = tokio::select! {
             biased;
-            permit = tokio::time::timeout(left(), self.budget(Lane::Bulk, frame.len())) => {
+            permit = tokio::time::timeout(left(), self.budget(Lane::Bulk, outgoing.size())) => {
                 permit.map_err(|_| RequestError::NotSent("its send queue is full".into()))??
             }
             why = &mut over => return Err(RequestError::NotSent(why)),
@@ -250,7 +250,7 @@ impl Connection {
         let taken = Arc::new(AtomicBool::new(false));
         self.wait_for(request, Waiting::Parts(tx, taken.clone()))?;
         let _guard = Forget { connection: self, request };
-        self.push(Lane::Bulk, Outgoing { frame, taken: Some(taken.clone()), permit })?;
+        self.push(Lane::Bulk, Outgoing { taken: Some(taken.clone()), permit, ..outgoing })?;
         let first = tokio::select! {
             biased;
             part = tokio::time::timeout(left(), parts.recv()) => part.map_err(|_| "no response in time".to_owned()),
@@ -379,25 +379,22 @@ impl Exchange {
         kind: Kind,
         body: impl FnOnce(&mut BytesMut),
     ) -> Result<(), RequestError> {
-        self.push(lane, frame::encode(kind, self.group, self.request, body)).await
+        self.push(lane, Outgoing::plain(frame::encode(kind, self.group, self.request, body))).await
     }
 
-    /// Like [`Exchange::send`], for a body of about `bytes`, which may be large.
-    pub(crate) async fn send_large(
+    /// Like [`Exchange::send`], for a body that continues with the pieces that `body` returns. They are not copied.
+    pub(crate) async fn send_pieces(
         &self,
         lane: Lane,
         kind: Kind,
-        bytes: usize,
-        body: impl FnOnce(&mut BytesMut) + Send + 'static,
+        body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<(), RequestError> {
-        let (group, request) = (self.group, self.request);
-        let frame = copying(bytes, move || frame::encode(kind, group, request, body)).await;
-        self.push(lane, frame.map_err(|error| RequestError::Unknown(error.to_string()))?).await
+        self.push(lane, Outgoing::in_pieces(frame::encode_pieces(kind, self.group, self.request, body))).await
     }
 
-    async fn push(&self, lane: Lane, frame: Bytes) -> Result<(), RequestError> {
-        let permit = self.connection.budget(lane, frame.len()).await?;
-        self.connection.push(lane, Outgoing { frame, taken: None, permit })
+    async fn push(&self, lane: Lane, outgoing: Outgoing) -> Result<(), RequestError> {
+        let permit = self.connection.budget(lane, outgoing.size()).await?;
+        self.connection.push(lane, Outgoing { permit, ..outgoing })
     }
 
     /// Returns the next answer.

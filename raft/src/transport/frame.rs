@@ -17,6 +17,8 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::api::Pieces;
+
 /// Size of the fields between length and body.
 const HEAD_BYTES: usize = 17;
 /// Maximum size of a frame that leaves whole.
@@ -97,15 +99,34 @@ pub(crate) struct Frame {
 
 /// Encodes a frame. `body` appends to the buffer after the head.
 pub(crate) fn encode(kind: Kind, group: u64, request: u64, body: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let whole = |out: &mut BytesMut| {
+        body(out);
+        Pieces::new()
+    };
+    encode_pieces(kind, group, request, whole).0
+}
+
+/// The same for a body that continues with the pieces that `body` returns. Returns the start of the frame, and these pieces.
+pub(super) fn encode_pieces(
+    kind: Kind,
+    group: u64,
+    request: u64,
+    body: impl FnOnce(&mut BytesMut) -> Pieces,
+) -> (Bytes, Pieces) {
     let mut out = BytesMut::with_capacity(128);
     out.put_u32(0);
     out.put_u8(kind as u8);
     out.put_u64(group);
     out.put_u64(request);
-    body(&mut out);
-    let length = u32::try_from(out.len() - 4).expect("limits keep frames below 4 GiB");
-    out[..4].copy_from_slice(&length.to_be_bytes());
-    out.freeze()
+    let rest = body(&mut out);
+    let length = out.len() - 4 + rest.iter().map(Bytes::len).sum::<usize>();
+    out[..4].copy_from_slice(&u32::try_from(length).expect("limits keep frames below 4 GiB").to_be_bytes());
+    (out.freeze(), rest)
+}
+
+/// The group of an encoded frame.
+pub(super) fn group_of(frame: &[u8]) -> Option<u64> {
+    frame.get(5..)?.first_chunk().copied().map(u64::from_be_bytes)
 }
 
 /// Encodes a failure or a goodbye.
@@ -173,6 +194,8 @@ impl<R: AsyncRead + Unpin, F: Fn()> FrameReader<R, F> {
                 if let Some(frame) = self.add(&frame)? {
                     return Ok(Some(frame));
                 }
+                // Other connections and groups share this thread.
+                tokio::task::yield_now().await;
             }
             let read = self.io.read_buf(&mut self.buffer).await?;
             if read > 0 {

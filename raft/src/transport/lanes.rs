@@ -2,11 +2,12 @@
 //!
 //! First come small frames for which a timeout or a window waits: heartbeats, votes, and the answers to them, to
 //! entries and to pieces of snapshots. Then entries and the answers to calls take turns, so that neither starves the
-//! other. Calls, snapshots and large answers come last. Each queue keeps its order.
+//! other. Calls, snapshots and large answers come last. Each queue keeps the order of each group.
 //!
 //! Entries and calls can be long: their frames leave in fragments, and the other queues get their turns in between. So does
-//! bulk data while a long entry leaves.
+//! bulk data while a long entry leaves, and so do the short frames of other groups in the same queue.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -16,6 +17,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::frame::{self, FRAGMENT_BYTES, FRAGMENTED_QUEUES, Kind, WHOLE_BODY_BYTES};
+use crate::api::Pieces;
 
 /// Maximum bytes of frames that are copied into one write. A frame of this size is written without a copy.
 const WRITE_BYTES: usize = FRAGMENT_BYTES;
@@ -32,6 +34,8 @@ pub(crate) enum Lane {
 pub(super) struct Outgoing {
     /// An empty frame ends the connection: nothing after it is sent.
     pub(super) frame: Bytes,
+    /// The pieces with which a long frame continues. None is empty.
+    pub(super) rest: VecDeque<Bytes>,
     /// Set by the writer when it sends the frame, or by the caller when it gives up, whichever comes first.
     pub(super) taken: Option<Arc<AtomicBool>>,
     /// Released when the frame is written.
@@ -40,7 +44,24 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     pub(super) fn plain(frame: Bytes) -> Self {
-        Self { frame, taken: None, permit: None }
+        Self::in_pieces((frame, Pieces::new()))
+    }
+
+    pub(super) fn in_pieces((frame, rest): (Bytes, Pieces)) -> Self {
+        Self { frame, rest: rest.into(), taken: None, permit: None }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.frame.len() + self.rest.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    fn is_long(&self) -> bool {
+        self.frame.len() > FRAGMENT_BYTES || !self.rest.is_empty()
+    }
+
+    /// Takes the frame for sending. Returns false if its caller has given up, and knows that the request was not sent.
+    fn claim(&self) -> bool {
+        !self.taken.as_ref().is_some_and(|taken| taken.swap(true, SeqCst))
     }
 }
 
@@ -58,8 +79,12 @@ struct Queue {
     waiting: mpsc::UnboundedReceiver<Outgoing>,
     /// The first frame, or what is left of it.
     first: Option<Outgoing>,
-    /// Fragments of the first frame have left.
-    begun: bool,
+    /// The group of the first frame, once fragments of it have left.
+    begun: Option<u64>,
+    /// The frames that leave before the next fragment.
+    ahead: VecDeque<Outgoing>,
+    /// The frames between `first` and `waiting`.
+    behind: VecDeque<Outgoing>,
     /// The number of this queue in fragments. `None`: all frames leave whole.
     number: Option<u64>,
 }
@@ -67,7 +92,7 @@ struct Queue {
 impl Queue {
     fn new() -> (mpsc::UnboundedSender<Outgoing>, Self) {
         let (tx, waiting) = mpsc::unbounded_channel();
-        (tx, Self { waiting, first: None, begun: false, number: None })
+        (tx, Self { waiting, first: None, begun: None, ahead: VecDeque::new(), behind: VecDeque::new(), number: None })
     }
 
     /// Waits for a frame. Returns false if there will be none.
@@ -78,22 +103,48 @@ impl Queue {
 
     /// Returns the next frame, or the next fragment of a long one.
     fn try_next(&mut self) -> Option<Outgoing> {
-        let mut one = self.first.take().or_else(|| self.waiting.try_recv().ok())?;
-        // These callers have given up and know that the request was not sent.
-        while !self.begun && one.taken.as_ref().is_some_and(|taken| taken.swap(true, SeqCst)) {
-            one = self.waiting.try_recv().ok()?;
+        while let Some(one) = self.ahead.pop_front() {
+            if one.claim() {
+                return Some(one);
+            }
         }
-        let Some(number) = self.number.filter(|_| self.begun || one.frame.len() > FRAGMENT_BYTES) else {
+        let mut one = self.first.take().or_else(|| self.pop())?;
+        while self.begun.is_none() && !one.claim() {
+            one = self.pop()?;
+        }
+        let Some(number) = self.number.filter(|_| self.begun.is_some() || one.is_long()) else {
             return Some(one);
         };
+        let group = self.begun.take().or_else(|| frame::group_of(&one.frame)).unwrap_or(0);
         let piece = one.frame.split_to(one.frame.len().min(WHOLE_BODY_BYTES));
         let fragment = frame::encode(Kind::Fragment, number, 0, |out| out.extend_from_slice(&piece));
-        self.begun = !one.frame.is_empty();
-        if self.begun {
-            self.first = Some(one);
-            return Some(Outgoing::plain(fragment));
+        if one.frame.is_empty() {
+            let Some(next) = one.rest.pop_front() else { return Some(Outgoing { frame: fragment, ..one }) };
+            one.frame = next;
         }
-        Some(Outgoing { frame: fragment, ..one })
+        (self.first, self.begun) = (Some(one), Some(group));
+        self.let_others_pass(group);
+        Some(Outgoing::plain(fragment))
+    }
+
+    fn pop(&mut self) -> Option<Outgoing> {
+        self.behind.pop_front().or_else(|| self.waiting.try_recv().ok())
+    }
+
+    /// Moves the short frames of other groups ahead of the long frame of `group`. Those of the whole node (group 0) keep their place.
+    fn let_others_pass(&mut self, group: u64) {
+        let queued: Vec<Outgoing> = std::iter::from_fn(|| self.pop()).collect();
+        let (mut blocked, mut has_ended) = (BTreeSet::from([0, group]), false);
+        for one in queued {
+            let group = frame::group_of(&one.frame).unwrap_or(0);
+            has_ended |= one.frame.is_empty();
+            if has_ended || one.is_long() || blocked.contains(&group) {
+                blocked.insert(group);
+                self.behind.push_back(one);
+            } else {
+                self.ahead.push_back(one);
+            }
+        }
     }
 }
 
@@ -133,7 +184,7 @@ impl Lanes {
 
     /// Queues the answer to a call. The call's permit is released when the answer has left.
     pub(super) fn answer_call(&self, frame: Bytes, permit: OwnedSemaphorePermit) {
-        let _ = self.answers.send(Outgoing { frame, taken: None, permit: Some(permit) });
+        let _ = self.answers.send(Outgoing { permit: Some(permit), ..Outgoing::plain(frame) });
     }
 
     /// Ends the connection after the frames that are queued now.
@@ -155,7 +206,7 @@ impl Queues {
         if let Some(one) = self.urgent.try_next() {
             return Some(one);
         }
-        let (log_first, log_is_long) = (self.log_first, self.log.begun);
+        let (log_first, log_is_long) = (self.log_first, self.log.begun.is_some());
         self.log_first = !log_first;
         let Self { log, answers, bulk, .. } = self;
         let order = match (log_first, log_is_long) {
@@ -194,7 +245,7 @@ impl Queues {
                     last = true;
                     break;
                 }
-                if one.frame.len() >= WRITE_BYTES {
+                if one.size() >= WRITE_BYTES {
                     large = Some(one);
                     break;
                 }
@@ -207,10 +258,18 @@ impl Queues {
             if !batch.is_empty() {
                 writer.write_all(&batch).await?;
             }
+            let is_large = large.is_some();
             if let Some(one) = large {
                 writer.write_all(&one.frame).await?;
+                for piece in &one.rest {
+                    writer.write_all(piece).await?;
+                }
             }
             writer.flush().await?;
+            if is_large {
+                // Other connections and groups share this thread.
+                tokio::task::yield_now().await;
+            }
             if last {
                 let _ = writer.shutdown().await;
                 return Ok(());
@@ -274,7 +333,8 @@ mod tests {
         let permits = Arc::new(Semaphore::new(2));
         for (lane, kind) in [(Lane::Bulk, Kind::Call), (Lane::Log, Kind::Append)] {
             let (taken, permit) = (Arc::default(), permits.clone().try_acquire_owned().unwrap());
-            lanes.push(lane, Outgoing { frame: long_frame(kind), taken: Some(taken), permit: Some(permit) });
+            lanes
+                .push(lane, Outgoing { taken: Some(taken), permit: Some(permit), ..Outgoing::plain(long_frame(kind)) });
         }
         let (mut kinds, mut sent) = (Vec::new(), Vec::new());
         while let Some(one) = queues.try_next() {
@@ -302,6 +362,30 @@ mod tests {
         assert_eq!(long, [Kind::Append, Kind::Call]);
     }
 
+    #[tokio::test]
+    async fn a_frame_in_pieces_arrives_whole_and_only_other_groups_pass_it() {
+        for (has_fragments, expected) in [(true, [3, 1, 2]), (false, [1, 2, 3])] {
+            let (lanes, mut queues) = Lanes::new();
+            if has_fragments {
+                queues.allow_fragments();
+            }
+            let pieces = vec![Bytes::from(vec![7; 2 * FRAGMENT_BYTES]), Bytes::from_static(b"end")];
+            lanes.push(Lane::Log, Outgoing::in_pieces(frame::encode_pieces(Kind::Append, 8, 1, |_| pieces.clone())));
+            for (group, request) in [(8, 2), (9, 3)] {
+                lanes.push(Lane::Log, Outgoing::plain(frame::encode(Kind::Append, group, request, |_| {})));
+            }
+            drop(lanes);
+            let mut sent = Vec::new();
+            queues.write_to(&mut sent).await.unwrap();
+            let (mut reader, mut requests) = (FrameReader::new(&sent[..], 1 << 20, || {}), Vec::new());
+            while let Some(frame) = reader.next().await.unwrap() {
+                assert!(frame.request != 1 || frame.body == pieces.concat());
+                requests.push(frame.request);
+            }
+            assert_eq!(requests, expected);
+        }
+    }
+
     #[test]
     fn earlier_builds_get_long_frames_whole() {
         let (lanes, mut queues) = Lanes::new();
@@ -314,10 +398,10 @@ mod tests {
     async fn cancelled_requests_in_the_queue_are_not_sent() {
         let (lanes, queues) = Lanes::new();
         let given_up = Some(Arc::new(AtomicBool::new(true)));
-        lanes.push(Lane::Log, Outgoing { frame: Bytes::from_static(b"no"), taken: given_up, permit: None });
+        lanes.push(Lane::Log, Outgoing { taken: given_up, ..Outgoing::plain(Bytes::from_static(b"no")) });
         let taken = Arc::new(AtomicBool::new(false));
         let frame = Bytes::from_static(b"yes");
-        lanes.push(Lane::Log, Outgoing { frame, taken: Some(taken.clone()), permit: None });
+        lanes.push(Lane::Log, Outgoing { taken: Some(taken.clone()), ..Outgoing::plain(frame) });
         lanes.end();
         assert_eq!(written(queues).await, "yes");
         assert!(taken.load(SeqCst));

@@ -45,6 +45,7 @@ use self::peer::Peer;
 pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
 use crate::api::{Pieces, Service, ServiceId};
+use crate::chain::Chain;
 use crate::error::CallError;
 use crate::runtime::{Instant, Spawner, spawn};
 use crate::services::{RELAY, service_fn};
@@ -61,14 +62,13 @@ fn joined(mut pieces: Pieces) -> Bytes {
 async fn call_directly(
     peer: &Peer,
     service: ServiceId,
-    body: &Bytes,
+    body: &Chain,
     timeout: Duration,
     over: impl Future<Output = String>,
 ) -> Result<Pieces, CallError> {
     let answer = peer.call(service.group, timeout, over, |out| {
-        out.reserve(1 + body.len());
         bytes::BufMut::put_u8(out, service.number);
-        out.extend_from_slice(body);
+        body.put(out)
     });
     Ok(answer.await?)
 }
@@ -252,6 +252,7 @@ impl Transport {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
+        let body = Chain::from(body);
         let peer = self.find(to, &body)?;
         Ok(joined(call_directly(&peer, service.into(), &body, timeout, std::future::pending()).await?))
     }
@@ -267,10 +268,11 @@ impl Transport {
         &self,
         to: MemberId,
         service: impl Into<ServiceId>,
-        body: Bytes,
+        body: impl Into<Chain>,
         timeout: Duration,
         over: impl Future<Output = String>,
     ) -> Result<Pieces, CallError> {
+        let body: Chain = body.into();
         let (peer, service) = (self.find(to, &body)?, service.into());
         let mut over = std::pin::pin!(over.fuse());
         match relay::call(&self.shared, &peer, service, &body, timeout, over.as_mut()).await {
@@ -280,9 +282,9 @@ impl Transport {
     }
 
     /// The peer for a call with this body.
-    fn find(&self, to: MemberId, body: &Bytes) -> Result<Arc<Peer>, CallError> {
-        if body.len() > self.largest_call() {
-            return Err(CallError::NotSent(format!("a call of {} bytes is too large", body.len())));
+    fn find(&self, to: MemberId, body: &Chain) -> Result<Arc<Peer>, CallError> {
+        if body.size() > self.largest_call() {
+            return Err(CallError::NotSent(format!("a call of {} bytes is too large", body.size())));
         }
         let member = self.shared.directory.member(to);
         let member = member.ok_or_else(|| CallError::NotSent(format!("there is no member {to}")))?;

@@ -55,7 +55,7 @@ pub(super) async fn send(
         let kind = if left == 0 { Kind::Reply } else { Kind::Part };
         let frame = frame::encode(kind, 0, request, |out| take(&mut pieces, bytes, out));
         // The short last part takes the same lane.
-        if !answers.push(Lane::Bulk, Outgoing { frame, taken: None, permit: Some(place) }) {
+        if !answers.push(Lane::Bulk, Outgoing { permit: Some(place), ..Outgoing::plain(frame) }) {
             return;
         }
     }

@@ -267,7 +267,7 @@ impl Peer {
         group: GroupId,
         timeout: Duration,
         over: impl Future<Output = String>,
-        body: impl FnOnce(&mut BytesMut),
+        body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<Pieces, RequestError> {
         let deadline = Instant::now() + timeout;
         let connection = self.connected(timeout.min(CONNECT_TIMEOUT)).await?;

@@ -13,6 +13,7 @@ use super::connection::RequestError;
 use super::peer::Peer;
 use super::shared::Shared;
 use crate::api::{Pieces, ServiceId};
+use crate::chain::Chain;
 use crate::error::CallError;
 use crate::runtime::Instant;
 use crate::services::RELAY;
@@ -36,26 +37,26 @@ struct RelayedCall {
     member: MemberId,
     service: ServiceId,
     timeout: Duration,
-    body: Bytes,
+    body: Chain,
 }
 
 impl RelayedCall {
-    /// Appends the call, after the number of this service.
-    fn encode(&self, out: &mut BytesMut) {
+    /// Appends the call, after the number of this service. Returns what [`Chain::put`] does.
+    fn encode(&self, out: &mut BytesMut) -> Pieces {
         out.put_u8(RELAY);
         out.put_u8(self.step);
         out.put_u64(self.member);
         out.put_u8(self.service.number);
         out.put_u64(self.service.group);
         out.put_u32(u32::try_from(self.timeout.as_millis()).unwrap_or(u32::MAX));
-        out.extend_from_slice(&self.body);
+        self.body.put(out)
     }
 
     fn decode(mut body: Bytes) -> Option<Self> {
         let (step, member) = (body.try_get_u8().ok()?, body.try_get_u64().ok()?);
         let (number, group) = (body.try_get_u8().ok()?, body.try_get_u64().ok()?);
         let timeout = Duration::from_millis(body.try_get_u32().ok()?.into());
-        Some(Self { step, member, service: ServiceId { number, group }, timeout, body })
+        Some(Self { step, member, service: ServiceId { number, group }, timeout, body: body.into() })
     }
 }
 
@@ -88,7 +89,7 @@ async fn deliver(shared: &Shared, call: RelayedCall) -> Pieces {
     let Some((home, handler)) = shared.service(call.service).filter(|_| call.service.number != RELAY) else {
         return failure(NOT_SENT, "this member doesn't offer the service");
     };
-    match home.spawn(handler.call(call.member, call.body)).await {
+    match home.spawn(handler.call(call.member, call.body.first)).await {
         Ok(mut answer) => {
             answer.insert(0, Bytes::from_static(&[ANSWERED]));
             answer
@@ -107,7 +108,7 @@ pub(super) async fn call(
     shared: &Arc<Shared>,
     to: &Peer,
     service: ServiceId,
-    body: &Bytes,
+    body: &Chain,
     timeout: Duration,
     mut over: std::pin::Pin<&mut impl FusedFuture<Output = String>>,
 ) -> Option<Result<Pieces, CallError>> {

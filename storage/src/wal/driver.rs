@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use super::background::Work as _;
 use super::format::{BATCH_HEADER_BYTES, BLOCK_BYTES, BatchBuilder, BatchNumbers, Kind, RECORD_HEADER_BYTES, blocks};
+use super::payload::Payload;
 use super::segment::{Job, Maker, Segment};
 use super::state::{Action, Marks, Op};
 use super::sync::{self, SYNC_EVERY, SYNC_TIMEOUT, SyncPolicy, Syncer};
@@ -106,6 +107,7 @@ impl WalDriver {
             orphans: VecDeque::new(),
             freed_at: Instant::now(),
         };
+        driver.shared.ahead.offer(driver.at.next.clone());
         if let Err(error) = driver.prepare() {
             driver.end(error);
         }
@@ -213,7 +215,8 @@ impl WalDriver {
 
     /// True if [`WalDriver::idle`] has nothing to do.
     pub(super) fn is_idle(&self) -> bool {
-        self.is_sealed() && self.at.next.is_some() && self.at.free.is_empty() && self.syncer.busy_since().is_none()
+        let has_no_jobs = self.syncer.busy_since().is_none() && self.shared.ahead.expire();
+        self.is_sealed() && self.at.next.is_some() && self.at.free.is_empty() && has_no_jobs
     }
 
     /// True if `idle` has nothing to write; the next segment may still be missing.
@@ -295,11 +298,16 @@ impl WalDriver {
 
     /// Writes one batch with one write and, with `sync`, one sync.
     fn write_batch(&mut self, ops: &[Op], sync: bool) -> Result<(), WalError> {
-        self.make_room(body_bytes(ops))?;
+        let has_tail = self.shared.ahead.take_for(ops);
+        if has_tail {
+            self.switch_segment(body_bytes(ops))?;
+        } else {
+            self.make_room(body_bytes(ops))?;
+        }
         self.builder.begin(self.at.active.seq);
         let start = self.at.end;
         let offsets: Offsets = ops.iter().map(|op| self.push(op, start)).collect();
-        self.write_built(sync)?;
+        self.write_built(sync, has_tail)?;
         if !sync && ops.iter().any(Op::is_urgent) {
             self.unsynced_since.get_or_insert_with(Instant::now);
         }
@@ -315,8 +323,9 @@ impl WalDriver {
         let marks = self.at.marks.entry(group).or_default();
         match &op.what {
             Action::Append(entries) => {
-                let place = |(index, entry): &(u64, bytes::Bytes)| {
-                    start as u32 + self.builder.push(Kind::Entry, group, *index, entry)
+                let place = |(index, entry): &(u64, Payload)| {
+                    start as u32
+                        + self.builder.push_pieces(Kind::Entry, group, *index, &entry.head, entry.tail.as_deref())
                 };
                 return entries.iter().map(place).collect();
             }
@@ -338,14 +347,19 @@ impl WalDriver {
         Vec::new()
     }
 
-    /// Writes the builder's batch to the end of the active segment.
-    fn write_built(&mut self, sync: bool) -> Result<(), WalError> {
+    /// Writes the builder's batch to the end of the active segment. `has_tail`: the data of its only entry is there already.
+    fn write_built(&mut self, sync: bool, has_tail: bool) -> Result<(), WalError> {
         let numbers =
             BatchNumbers { number: self.at.number + 1, synced: self.synced, base: self.at.base, chain: self.at.chain };
         let segment = &self.at.active;
-        let (bytes, crc) = self.builder.finish(numbers);
-        segment.file.write_at(bytes, self.at.end).map_err(|error| WalError::io("write", &segment.path, error))?;
-        self.at.end += bytes.len() as u64;
+        let (crc, mut end) = (self.builder.finish(numbers), self.at.end);
+        let written = self.builder.write(|piece, is_tail| {
+            let offset = end;
+            end += piece.len() as u64;
+            if is_tail && has_tail { Ok(()) } else { segment.file.write_at(piece, offset) }
+        });
+        written.map_err(|error| WalError::io("write", &segment.path, error))?;
+        self.at.end = end;
         self.at.number += 1;
         self.at.chain = crc;
         self.dirty = true;
@@ -436,11 +450,20 @@ impl WalDriver {
         if self.at.end + need <= self.at.active.bytes {
             return Ok(());
         }
+        self.switch_segment(body)
+    }
+
+    fn switch_segment(&mut self, body: usize) -> Result<(), WalError> {
+        let need = blocks((BATCH_HEADER_BYTES + body) as u64);
         if self.dirty {
             // A later sync of the next file would not cover this one.
             self.sync()?;
         }
         self.poll_maker(true)?;
+        self.shared.ahead.offer(None);
+        if let Some(error) = self.shared.state.lock().failed.clone() {
+            return Err(error);
+        }
         let mut next = match self.at.next.take() {
             Some(next) => next,
             // The last attempt found no room.
@@ -510,6 +533,7 @@ impl WalDriver {
         match made {
             Ok(segment) => {
                 self.at.next = Some(Arc::new(segment));
+                self.shared.ahead.offer(self.at.next.clone());
                 if self.shared.no_room.swap(false, Relaxed) {
                     tracing::warn!("the disk has free space for the log again: accepting writes");
                 }
@@ -569,7 +593,7 @@ impl WalDriver {
         }
         self.at.base = base;
         self.sealed = false;
-        self.write_built(true)
+        self.write_built(true, false)
     }
 
     /// Removes all but `keep` free segments. After a power cut their names may reappear, but they are below the base.

@@ -48,6 +48,8 @@
 //! Segments are reused without being cleared: the sequence number in every checksum invalidates old bytes. Because of
 //! the salt, no client can store bytes that look like a valid batch.
 
+use bytes::Bytes;
+
 pub(super) const BLOCK_BYTES: u64 = 512;
 /// Minimum and maximum size of a segment. Offsets have 32 bits.
 pub(super) const LEAST_SEGMENT_BYTES: u64 = 8 * BLOCK_BYTES;
@@ -136,6 +138,8 @@ pub(super) struct BatchBuilder {
     salt: u64,
     seq: u64,
     bytes: Vec<u8>,
+    /// The ends of large records, which are not copied, each with its position in `bytes`.
+    tails: Vec<(usize, Bytes)>,
     records: u32,
     digest: crc32fast::Hasher,
 }
@@ -151,7 +155,7 @@ pub(super) struct BatchNumbers {
 
 impl BatchBuilder {
     pub(super) fn new(salt: u64) -> Self {
-        Self { salt, seq: 0, bytes: Vec::new(), records: 0, digest: crc32fast::Hasher::new() }
+        Self { salt, seq: 0, bytes: Vec::new(), tails: Vec::new(), records: 0, digest: crc32fast::Hasher::new() }
     }
 
     pub(super) fn begin(&mut self, seq: u64) {
@@ -160,6 +164,7 @@ impl BatchBuilder {
             self.bytes = Vec::new();
         }
         self.bytes.clear();
+        self.tails.clear();
         self.bytes.resize(BATCH_HEADER_BYTES, 0);
         self.seq = seq;
         self.records = 0;
@@ -168,23 +173,40 @@ impl BatchBuilder {
 
     /// Adds a record and returns its offset in the batch. The caller has checked the payload's length.
     pub(super) fn push(&mut self, kind: Kind, group: u64, index: u64, payload: &[u8]) -> u32 {
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());
+        self.push_pieces(kind, group, index, payload, None)
+    }
+
+    /// The same for a payload that continues with `tail`.
+    pub(super) fn push_pieces(&mut self, kind: Kind, group: u64, index: u64, head: &[u8], tail: Option<&Bytes>) -> u32 {
+        let (start, offset) = (self.bytes.len(), self.size());
+        self.bytes.extend_from_slice(&((head.len() + tail.map_or(0, Bytes::len)) as u32).to_le_bytes());
         self.bytes.extend_from_slice(&[0; 4]);
         self.bytes.push(kind as u8);
         self.bytes.extend_from_slice(&group.to_le_bytes());
         self.bytes.extend_from_slice(&index.to_le_bytes());
-        self.bytes.extend_from_slice(payload);
-        let crc = record_crc(self.salt, self.seq, &self.bytes[start..]).to_le_bytes();
+        self.bytes.extend_from_slice(head);
+        let mut crc = record_crc(self.salt, self.seq, &self.bytes[start..]);
+        if let Some(tail) = tail {
+            let mut hasher = crc32fast::Hasher::new_with_initial(crc);
+            hasher.update(tail);
+            crc = hasher.finalize();
+            self.tails.push((self.bytes.len(), tail.clone()));
+        }
+        let crc = crc.to_le_bytes();
         self.bytes[start + 4..start + 8].copy_from_slice(&crc);
         self.digest.update(&crc);
         self.records += 1;
-        start as u32
+        offset as u32
     }
 
-    /// Completes the batch. Returns its bytes, in whole blocks, and its crc, which the next batch stores as `chain`.
-    pub(super) fn finish(&mut self, numbers: BatchNumbers) -> (&[u8], u32) {
-        let body_bytes = (self.bytes.len() - BATCH_HEADER_BYTES) as u32;
+    fn size(&self) -> usize {
+        self.bytes.len() + self.tails.iter().map(|(_, tail)| tail.len()).sum::<usize>()
+    }
+
+    /// Completes the batch. Returns its crc, which the next batch stores as `chain`.
+    pub(super) fn finish(&mut self, numbers: BatchNumbers) -> u32 {
+        let size = self.size();
+        let body_bytes = (size - BATCH_HEADER_BYTES) as u32;
         let header = &mut self.bytes[..BATCH_HEADER_BYTES];
         header[..4].copy_from_slice(&BATCH_MAGIC);
         header[8..16].copy_from_slice(&self.seq.to_le_bytes());
@@ -197,8 +219,19 @@ impl BatchBuilder {
         header[52..56].copy_from_slice(&numbers.chain.to_le_bytes());
         let crc = batch_crc(self.salt, header);
         header[4..8].copy_from_slice(&crc.to_le_bytes());
-        self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
-        (&self.bytes, crc)
+        self.bytes.resize(self.bytes.len() + size.next_multiple_of(BLOCK) - size, 0);
+        crc
+    }
+
+    /// Passes the pieces of a complete batch to `write`, in order, each with whether it is a tail. They fill whole blocks.
+    pub(super) fn write<E>(&mut self, mut write: impl FnMut(&[u8], bool) -> Result<(), E>) -> Result<(), E> {
+        let mut written = 0;
+        for (at, tail) in self.tails.drain(..) {
+            write(&self.bytes[written..at], false)?;
+            write(&tail, true)?;
+            written = at;
+        }
+        write(&self.bytes[written..], false)
     }
 }
 
@@ -329,10 +362,11 @@ mod tests {
     fn example() -> (Vec<u8>, u32) {
         let mut builder = BatchBuilder::new(5);
         builder.begin(9);
-        builder.push(Kind::Entry, 1, 10, b"ten");
+        builder.push_pieces(Kind::Entry, 1, 10, b"t", Some(&Bytes::from_static(b"en")));
         builder.push(Kind::Vote, 2, 0, b"");
-        let (bytes, crc) = builder.finish(NUMBERS);
-        (bytes.to_vec(), crc)
+        let (crc, mut bytes) = (builder.finish(NUMBERS), Vec::new());
+        builder.write(|piece, _| std::io::Write::write_all(&mut bytes, piece)).unwrap();
+        (bytes, crc)
     }
 
     #[test]

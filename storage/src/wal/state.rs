@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::payload::Payload;
 use super::segment::Segment;
 use super::{Done, WalError};
 
@@ -64,7 +65,7 @@ pub(super) struct GroupState {
     first: u64,
     slots: VecDeque<Slot>,
     /// The entries of the last `cached.len()` slots.
-    cached: VecDeque<Bytes>,
+    cached: VecDeque<Payload>,
     /// Sum of all slots' bytes.
     pub(super) bytes: u64,
 }
@@ -74,7 +75,7 @@ pub(super) type Releases = BTreeMap<u64, u64>;
 
 #[derive(Debug)]
 pub(super) enum Action {
-    Append(Vec<(u64, Bytes)>),
+    Append(Vec<(u64, Payload)>),
     Truncate {
         from: u64,
         /// The next operation appends the same entries, and must be in the same batch.
@@ -115,7 +116,7 @@ impl Op {
 
 /// An entry as a reader finds it.
 pub(super) enum FoundEntry {
-    Cached(Bytes),
+    Cached(Payload),
     /// `None` means that the index is broken; the reader must return an error.
     OnDisk(Option<Arc<Segment>>, Slot),
 }
@@ -142,7 +143,7 @@ pub(super) struct State {
 /// Approximate memory overhead of a cached entry, without its place in the index.
 const CACHED_OVERHEAD_BYTES: usize = 40;
 
-fn cost(entry: &Bytes) -> usize {
+fn cost(entry: &Payload) -> usize {
     entry.len() + CACHED_OVERHEAD_BYTES
 }
 
@@ -248,14 +249,14 @@ impl State {
     }
 
     /// Checks that the entries continue the log.
-    fn check_append(&self, group: u64, entries: &[(u64, Bytes)]) -> Result<(), WalError> {
+    fn check_append(&self, group: u64, entries: &[(u64, Payload)]) -> Result<(), WalError> {
         let refuse = |what| Err(WalError::Refused { group, what });
         let mut next = self.groups.get(&group).and_then(GroupState::next_index);
         for (index, entry) in entries {
             if next.is_some_and(|next| next != *index) {
                 return refuse(format!("entry {index} is out of order: expected entry {}", next.unwrap_or(0)));
             }
-            check_bytes(group, entry)?;
+            check_bytes(group, entry.len())?;
             next = Some(index.saturating_add(1));
         }
         Ok(())
@@ -264,7 +265,7 @@ impl State {
     pub(super) fn append(
         &mut self,
         group: u64,
-        entries: Vec<(u64, Bytes)>,
+        entries: Vec<(u64, Payload)>,
         batch_bytes: usize,
         done: Done,
     ) -> Result<(), (WalError, Done)> {
@@ -273,7 +274,7 @@ impl State {
         }
         let state = self.groups.entry(group).or_default();
         // Split a long append into pieces, so that no batch grows without bounds.
-        let mut pieces: Vec<Vec<(u64, Bytes)>> = vec![Vec::new()];
+        let mut pieces: Vec<Vec<(u64, Payload)>> = vec![Vec::new()];
         let mut piece_bytes = 0;
         for (index, entry) in entries {
             if piece_bytes > 0 && piece_bytes + entry.len() > batch_bytes {
@@ -344,7 +345,9 @@ impl State {
     fn push(&mut self, group: u64, what: Action, releases: Releases, done: Option<Done>) {
         let bytes = match &what {
             Action::Append(entries) => entries.iter().map(|(_, entry)| cost(entry)).sum(),
-            Action::Vote(bytes) | Action::Committed(bytes) | Action::Purge { mark: bytes, .. } => cost(bytes),
+            Action::Vote(bytes) | Action::Committed(bytes) | Action::Purge { mark: bytes, .. } => {
+                bytes.len() + CACHED_OVERHEAD_BYTES
+            }
             Action::Truncate { .. } | Action::Sync => CACHED_OVERHEAD_BYTES,
         };
         let op = Op { id: self.next_op, group, what, bytes, releases, done };
@@ -466,12 +469,15 @@ impl State {
     pub(super) fn uncached_bytes(&self, group: u64, index: u64) -> Option<u32> {
         let state = self.groups.get(&group)?;
         let at = usize::try_from(index.checked_sub(state.first_index()?)?).ok()?;
-        (at < state.slots.len() - state.cached.len()).then(|| state.slots[at].bytes)
+        match at.checked_sub(state.slots.len() - state.cached.len()) {
+            Some(cached) if state.cached.get(cached)?.tail.is_none() => None,
+            _ => Some(state.slots[at].bytes),
+        }
     }
 
     pub(super) fn index_bytes(&self) -> u64 {
         let of_group = |group: &GroupState| {
-            group.slots.capacity() * size_of::<Slot>() + group.cached.capacity() * size_of::<Bytes>()
+            group.slots.capacity() * size_of::<Slot>() + group.cached.capacity() * size_of::<Payload>()
         };
         (self.groups.values().map(of_group).sum::<usize>() + self.cache_order.capacity() * size_of::<(u64, u64)>())
             as u64
@@ -482,10 +488,10 @@ impl State {
     }
 }
 
-pub(super) fn check_bytes(group: u64, payload: &Bytes) -> Result<(), WalError> {
-    if payload.len() <= MAX_PAYLOAD_BYTES {
+pub(super) fn check_bytes(group: u64, bytes: usize) -> Result<(), WalError> {
+    if bytes <= MAX_PAYLOAD_BYTES {
         return Ok(());
     }
-    let what = format!("{} bytes exceed the maximum record size of {MAX_PAYLOAD_BYTES} bytes", payload.len());
+    let what = format!("{bytes} bytes exceed the maximum record size of {MAX_PAYLOAD_BYTES} bytes");
     Err(WalError::Refused { group, what })
 }

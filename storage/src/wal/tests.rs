@@ -50,6 +50,37 @@ fn segment(seq: u64) -> PathBuf {
 }
 
 #[test]
+fn an_entry_that_is_written_ahead_survives_like_any_other() {
+    let (head, tail) = (Bytes::from_static(b"head"), entry(7, 40 << 10));
+    let whole = Bytes::from([&head[..], &tail[..]].concat());
+    let mut operations = Vec::new();
+    // With 30, the other group takes the prepared segment meanwhile.
+    for (is_ahead, others, comes) in [(false, 1, true), (true, 1, true), (true, 30, true), (true, 1, false)] {
+        let disk = MemDisk::new();
+        let (wal, mut driver, _) = manual(&disk).unwrap();
+        let (log, other) = (wal.group(1), wal.group(2));
+        if is_ahead {
+            log.write_ahead(head.len(), &tail);
+        }
+        for index in 1..=others {
+            append(&other, [index], 600);
+            assert!(driver.run_once());
+        }
+        if comes {
+            log.append_pieces([(1, head.clone(), Some(tail.clone()))].into_iter(), must());
+            assert_eq!(log.read(..).unwrap(), [(1, whole.clone())]);
+            let before = disk.operations();
+            assert!(driver.run_once());
+            operations.push(disk.operations() - before);
+        }
+        let (wal, _driver, _) = manual(&disk.crash(others)).unwrap();
+        assert_eq!(wal.group(1).last().unwrap(), comes.then(|| (1, whole.clone())));
+        assert_eq!(wal.group(2).read(..).unwrap().len() as u64, others);
+    }
+    assert!(operations[1] < operations[0], "the driver does not write the data again: {operations:?}");
+}
+
+#[test]
 fn concurrent_groups_read_their_own_entries() {
     let temp = tempfile::tempdir().unwrap();
     let (wal, _) = Wal::open(Arc::new(OsDisk), temp.path(), small()).unwrap();
