@@ -10,6 +10,7 @@
 //! | [`tls`] | encrypted connections |
 //! | [`wire`] | what the messages between members have in common |
 //! | [`mod@env`], [`background`] | time, randomness, and threads of low priority |
+//! | [`offload`] | each tenant's share of the IO threads |
 //! | [`stop`] | the request to stop |
 //! | [`errors`] | text of errors for people |
 
@@ -22,6 +23,7 @@ pub mod errors;
 pub mod hub;
 pub mod log_limit;
 pub mod metrics;
+pub mod offload;
 pub mod resp;
 pub mod stop;
 pub mod tls;

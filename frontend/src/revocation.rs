@@ -34,7 +34,13 @@ pub async fn follow_users(shared: Arc<Shared>) {
         let (changed, listens) = (users.changed.next(), shared.hub.listeners_changed().next());
         let is_guarded = users.needs_confirmations() && shared.hub.has_listeners() && !shared.is_on_sentinel_port();
         if std::mem::replace(&mut seen, users.version()) != seen {
-            close_revoked(&shared);
+            // Subscriptions and patterns can both be many.
+            if shared.hub.totals() == [0; 3] {
+                close_revoked(&shared);
+            } else {
+                let own = shared.clone();
+                shared.long_reads.workers().run(async move { close_revoked(&own) }).await;
+            }
         }
         if is_guarded && users.is_outdated() {
             shared.clients.list().iter().filter(|client| client.listens()).for_each(|client| client.kill());

@@ -126,13 +126,37 @@ pub fn encode_admitted_unit<'a, A: AsRef<[u8]> + 'a>(
     admission: &Admission<'_>,
     commands: impl Iterator<Item = (u16, &'a [A])>,
 ) -> Bytes {
+    let mut out = begin_commands(head.kind);
+    put_commands(&mut out, head, admission, commands, |out, arg| out.put_slice(arg.as_ref()));
+    out.freeze()
+}
+
+/// The same without a copy of large arguments. Returns the first piece of the unit, and the others.
+pub fn encode_unit_in_pieces<'a>(
+    head: UnitHead<'_>,
+    admission: &Admission<'_>,
+    commands: impl Iterator<Item = (u16, &'a [Bytes])>,
+) -> (Bytes, Vec<Bytes>) {
+    const LARGE_BYTES: usize = 1 << 20;
+    let (mut out, mut large) = (begin_commands(head.kind), Vec::new());
+    put_commands(&mut out, head, admission, commands, |out, arg| {
+        if arg.len() < LARGE_BYTES { out.put_slice(arg) } else { large.push((out.len(), arg.clone())) }
+    });
+    let (mut first, mut rest) = (out.freeze(), Vec::new());
+    for (at, arg) in large.into_iter().rev() {
+        rest.extend([first.split_off(at), arg]);
+    }
+    rest.reverse();
+    (first, rest)
+}
+
+fn begin_commands(kind: UnitKind) -> BytesMut {
     let mut out = BytesMut::with_capacity(256);
-    out.put_u8(match head.kind {
+    out.put_u8(match kind {
         UnitKind::Batch => BATCH,
         UnitKind::Transaction => TRANSACTION,
     });
-    put_commands(&mut out, head, admission, commands);
-    out.freeze()
+    out
 }
 
 fn put_commands<'a, A: AsRef<[u8]> + 'a>(
@@ -140,6 +164,7 @@ fn put_commands<'a, A: AsRef<[u8]> + 'a>(
     head: UnitHead<'_>,
     admission: &Admission<'_>,
     commands: impl Iterator<Item = (u16, &'a [A])>,
+    mut put_argument: impl FnMut(&mut BytesMut, &A),
 ) {
     admission.put(head.proto, out);
     wire::put_len(out, head.watches.len());
@@ -156,7 +181,8 @@ fn put_commands<'a, A: AsRef<[u8]> + 'a>(
         wire::put_u64(out, u64::from(db));
         wire::put_len(out, args.len());
         for arg in args {
-            wire::put_bytes(out, arg.as_ref());
+            wire::put_len(out, arg.as_ref().len());
+            put_argument(out, arg);
         }
     }
     out[count_at..count_at + 4].copy_from_slice(&count.to_le_bytes());
@@ -231,7 +257,7 @@ fn with_command<A: AsRef<[u8]>>(
     args: &[A],
 ) -> Bytes {
     let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
-    put_commands(&mut out, head, admission, std::iter::once((db, args)));
+    put_commands(&mut out, head, admission, std::iter::once((db, args)), |out, arg| out.put_slice(arg.as_ref()));
     out.freeze()
 }
 
@@ -493,6 +519,18 @@ pub fn encode_entry_at(level: Level, stamp: Stamp, units: &[Bytes], out: &mut By
     for unit in units {
         wire::put_bytes(out, unit);
     }
+}
+
+/// Completes an entry whose last unit is the `first` piece of [`encode_unit_in_pieces`] with the other pieces.
+pub fn extend_last_unit(entry: &mut BytesMut, first: &[u8], rest: &[Bytes]) {
+    let mut length = Vec::new();
+    wire::put_len(&mut length, first.len());
+    entry.truncate(entry.len() - length.len() - first.len());
+    let size = first.len() + rest.iter().map(Bytes::len).sum::<usize>();
+    entry.reserve(size + 10);
+    wire::put_len(entry, size);
+    entry.put_slice(first);
+    rest.iter().for_each(|piece| entry.put_slice(piece));
 }
 
 /// Returns the entry with an empty batch in place of the unit at this position, so that the other units keep theirs.

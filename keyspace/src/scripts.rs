@@ -287,6 +287,14 @@ impl ScriptHost<'_> {
         let Some(user) = &self.user else { return Ok(()) };
         let request = request(args, self.runner.view().level());
         self.checks += user.definition.steps(&request) * cost::SCAN / NANOSECONDS_PER_UNIT;
+        if self.runner.is_trial() {
+            // Some patterns take much longer than the script pays for, and others must not wait for them.
+            let names = request.keys.iter().map(|(at, _)| args[*at]).chain(args.get(1).copied());
+            let most = user.definition.check_cost().steps(request.keys.len(), names.map(<[u8]>::len).sum());
+            if most / STEPS_PER_UNIT > self.left {
+                self.checks = self.checks.max(self.left + 1);
+            }
+        }
         if self.checks > self.left {
             // The script ends as soon as it pays.
             return Err(End::Budget.into());

@@ -24,10 +24,17 @@ use crate::state::locks::ShardLock;
 use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
 use crate::state::view::View;
+use crate::state::waiters::{self, Call};
 use crate::steps::Step;
 
 /// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding them.
 const MANY_ARGUMENTS: usize = 20_000;
+/// A larger entry takes long in any case: copying its values, or only estimating its commands.
+const LARGE_ENTRY_BYTES: usize = 4 << 20;
+/// The estimates of PUBLISH count simple patterns. Others take this many times as long.
+const PATTERN_FACTOR: u64 = 10;
+/// Parsing a user compares each rule with all earlier ones. The square of its size takes a step for this many.
+const RULE_PAIRS: u64 = 512;
 /// Up to this number, the arguments are part of the fixed cost of a command.
 const FEW_ARGUMENTS: usize = 32;
 /// The estimate prefetches the keys of units with up to this many commands. Longer units prefetch while they run: the keys
@@ -152,9 +159,20 @@ impl KeyspaceState {
             let elements = if flags & key::OW == 0 { args.len() } else { usize::MAX };
             self.waiters.steps(db, args[*at], elements)
         });
+        if self.users.version > 0 && keys.iter().any(|(at, _)| self.may_check_calls_again(db, args[*at])) {
+            return u64::MAX;
+        }
         // All readers of a stream get the new entry.
         let copied = args.iter().map(|arg| arg.len() as u64).sum::<u64>() / (16 << 10);
         steps.sum::<u64>().saturating_mul(1 + copied)
+    }
+
+    /// Whether a call has waited for a key since before the last change of the users. Its new permissions may take long to check.
+    fn may_check_calls_again(&self, db: u16, key: &[u8]) -> bool {
+        let Some(call) = self.waiters.oldest_call(db, key) else { return false };
+        let bytes = waiters::encoded(call);
+        Call::read(&bytes)
+            .is_ok_and(|call| call.admission.user.is_some() && call.admission.version < self.users.version)
     }
 
     /// The steps of a link's commands, if these are few and simple.
@@ -184,6 +202,9 @@ impl KeyspaceState {
         entry: &[u8],
         has_reader: &dyn Fn(Option<Origin>) -> bool,
     ) -> Result<EntryWork, Corrupt> {
+        if entry.len() > LARGE_ENTRY_BYTES {
+            return Ok(EntryWork { steps: u64::MAX, runs_script: true, ..EntryWork::default() });
+        }
         let mut entry = Entry::open(entry, level::LEVEL)?;
         let mut work = EntryWork::default();
         let (mut grows, mut looks) = (false, false);
@@ -218,9 +239,12 @@ impl KeyspaceState {
                 }
                 Unit::Link { .. } => u64::MAX,
                 Unit::Evict(_, keys) => 10 * keys.len() as u64,
+                // A later unit may serve calls, whose permissions are then checked again.
+                Unit::Users(..) if entry.len() > 0 && !self.waiters.is_empty() => u64::MAX,
                 Unit::Users(_, change) => {
-                    let bytes: usize = change.users.iter().map(|(_, definition)| definition.len()).sum();
-                    (bytes + 2 * self.users.by_name.len()) as u64
+                    let sizes = change.users.iter().map(|(_, definition)| definition.len() as u64);
+                    sizes.map(|bytes| bytes + bytes * bytes / RULE_PAIRS).sum::<u64>()
+                        + 2 * self.users.by_name.len() as u64
                 }
                 _ => 0,
             });
@@ -257,7 +281,8 @@ impl KeyspaceState {
                         work.steps = work.steps.saturating_add(steps(&args));
                         continue;
                     }
-                    (Handler::Write(_) | Handler::Publish(_), _) => self.steps_of(db, command, &args),
+                    (Handler::Write(_), _) => self.steps_of(db, command, &args),
+                    (Handler::Publish(_), _) => PATTERN_FACTOR * self.steps_of(db, command, &args),
                     // The reply is built here in any case: no budget limits it.
                     (Handler::Read(_), _) if has_reader(origin) || commands.admission.idempotency_key.is_some() => {
                         self.steps_of(db, command, &args).max(self.steps_of_values(db, command, &args))

@@ -154,3 +154,21 @@ fn a_transaction_pays_for_code_that_the_caches_cannot_hold() {
     let long = format!("EVAL \"{} return return\" 0", " ".repeat(100_000));
     assert!(member.transaction(&[], &[&long[..]; 10]).starts_with("-EXECABORT"));
 }
+
+#[test]
+fn an_entry_with_a_unit_in_pieces_has_the_same_bytes() {
+    use bytes::{Bytes, BytesMut};
+    use quorate_keyspace::entry::{self, Stamp, UnitHead};
+
+    let large = Bytes::from(vec![7; 1 << 20]);
+    let args = ["MSET".into(), large.clone(), large.clone(), "k".into(), large.clone()];
+    let head = UnitHead { kind: entry::UnitKind::Batch, proto: quorate_keyspace::Proto::Resp2, watches: &[] };
+    let commands = || [(0, &args[..]), (1, &args[..4])].into_iter();
+    let (first, rest) = entry::encode_unit_in_pieces(head, &quorate_keyspace::Admission::DEFAULT, commands());
+    assert_eq!(rest.iter().filter(|piece| piece.as_ptr() == large.as_ptr()).count(), 5);
+    let (stamp, mut whole, mut joined) = (Stamp { time_ms: 1, seed: 2 }, BytesMut::new(), BytesMut::new());
+    entry::encode_entry(stamp, &[entry::encode_unit(head, commands())], &mut whole);
+    entry::encode_entry(stamp, std::slice::from_ref(&first), &mut joined);
+    entry::extend_last_unit(&mut joined, &first, &rest);
+    assert!(whole == joined);
+}

@@ -381,8 +381,8 @@ impl Executor {
 
     #[deprecated = "use `commit`, or `Router::change_metadata`"]
     pub async fn write(&self, unit: Unit) -> Result<Pieces, ExecError> {
-        if is_definition(&unit.bytes) {
-            self.router().change_metadata(unit.bytes).await
+        if is_definition(&unit.bytes.first) {
+            self.router().change_metadata(unit.bytes.joined()).await
         } else {
             self.commit(unit).await
         }

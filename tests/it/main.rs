@@ -39,6 +39,7 @@ mod masters;
 mod membership;
 mod memory;
 mod migrate;
+mod neighbours;
 mod notifications;
 mod overview;
 mod panics;

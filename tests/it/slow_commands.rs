@@ -214,7 +214,7 @@ fn a_slow_script_delays_no_read(place: Place) {
 }
 
 /// Peak memory of a process in bytes.
-fn peak(pid: u32) -> u64 {
+pub fn peak(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the peak");
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024

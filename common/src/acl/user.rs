@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use quorate_keyspace::StoredUser;
-use quorate_keyspace::acl::{Definition, Named, Request, Vocabulary};
+use quorate_keyspace::acl::{CheckCost, Definition, Named, Request, Vocabulary};
 
 /// The group time of the change that has replaced a definition; 0 if it is unknown.
 pub(super) type Superseded = Arc<OnceLock<u64>>;
@@ -18,7 +18,7 @@ pub struct User {
     name: Bytes,
     /// The name as text.
     shown: String,
-    stored: RwLock<(Arc<StoredUser>, Superseded)>,
+    stored: RwLock<(Arc<StoredUser>, Superseded, CheckCost)>,
     /// The rules forbid nothing. For most commands, only this is checked.
     unrestricted: AtomicBool,
     is_stored: AtomicBool,
@@ -43,22 +43,24 @@ impl User {
     }
 
     pub(super) fn of(stored: Arc<StoredUser>) -> Self {
+        let cost = stored.definition.check_cost();
         Self {
             name: stored.name.clone(),
             shown: String::from_utf8_lossy(&stored.name).into_owned(),
             unrestricted: AtomicBool::new(stored.definition.is_unrestricted()),
             is_stored: AtomicBool::new(stored.revision > 0),
             is_removed: AtomicBool::new(false),
-            stored: RwLock::new((stored, Superseded::default())),
+            stored: RwLock::new((stored, Superseded::default(), cost)),
         }
     }
 
     pub(super) fn replace(&self, stored: Arc<StoredUser>, changed_at_ms: u64) {
+        let cost = stored.definition.check_cost();
         let mut current = self.stored.write();
         self.unrestricted.store(stored.definition.is_unrestricted(), SeqCst);
         self.is_stored.store(stored.revision > 0, SeqCst);
         let _ = current.1.set(changed_at_ms);
-        *current = (stored, Superseded::default());
+        *current = (stored, Superseded::default(), cost);
     }
 
     /// Its remaining connections may do nothing.
@@ -99,6 +101,11 @@ impl User {
     /// The present definition.
     pub fn stored(&self) -> Arc<StoredUser> {
         self.stored.read().0.clone()
+    }
+
+    /// An upper bound for the work of checking calls against it.
+    pub fn check_cost(&self) -> CheckCost {
+        self.stored.read().2
     }
 
     pub(super) fn superseded(&self) -> Superseded {

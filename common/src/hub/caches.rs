@@ -32,6 +32,12 @@ const VALUE_BYTES: usize = 96;
 const ACCOUNT_PARTS: usize = 4;
 /// Keys under one lock. The thread that applies entries waits for it.
 pub(super) const STEP_KEYS: usize = 256;
+/// Maximum steps of matching an entry's keys with prefixes and permissions, about 10 ms. Beyond it, clients with BCAST get an
+/// invalidation of all keys.
+const BROADCAST_STEPS: u64 = 100_000;
+/// This many lookups of prefixes are part of the cost of a change. Each further one takes [`PREFIX_STEPS`].
+const FREE_PREFIXES: usize = 16;
+const PREFIX_STEPS: u64 = 3;
 /// The revision of a value that the client does not have.
 const NO_VALUE: u64 = u64::MAX;
 
@@ -127,7 +133,11 @@ pub struct Reading {
 
 /// The changed keys of an entry for clients with BCAST, by prefix.
 #[derive(Default)]
-pub(super) struct Broadcast(BTreeMap<Bytes, BTreeMap<Bytes, Option<u64>>>);
+pub(super) struct Broadcast {
+    changes: BTreeMap<Bytes, BTreeMap<Bytes, Option<u64>>>,
+    /// See [`BROADCAST_STEPS`].
+    steps: u64,
+}
 
 /// The clients that use CLIENT TRACKING, and their cached keys.
 #[derive(Default)]
@@ -330,9 +340,13 @@ impl Caches {
 
     /// A key has changed. `by`: see [`quorate_keyspace::Effect::Changed`].
     pub(super) fn changed(&mut self, key: &Key, by: Option<u64>, revision: u64, all: &mut Broadcast, post: Post<'_>) {
-        for length in self.lengths.range(..=key.1.len()).map(|(length, _)| *length) {
+        for (nth, length) in self.lengths.range(..=key.1.len()).map(|(length, _)| *length).enumerate() {
+            if all.steps > BROADCAST_STEPS {
+                break;
+            }
+            all.steps += if nth < FREE_PREFIXES { 0 } else { PREFIX_STEPS };
             if self.prefixes.contains_key(&key.1[..length]) {
-                let changes = all.0.entry(key.1.slice(..length)).or_default();
+                let changes = all.changes.entry(key.1.slice(..length)).or_default();
                 let last = changes.entry(key.1.clone()).or_insert(by);
                 *last = last.filter(|client| by == Some(*client));
             }
@@ -369,8 +383,14 @@ impl Caches {
 
     /// Sends the changes of an entry to the clients with BCAST.
     pub(super) fn broadcast(&self, all: Broadcast, post: Post<'_>) {
-        for (prefix, changes) in all.0 {
+        if all.steps > BROADCAST_STEPS {
+            let trackers = self.trackers.values().filter(|tracker| tracker.options.prefixes.is_some());
+            return trackers.for_each(|tracker| tracker.invalidate(None, post));
+        }
+        let mut left = BROADCAST_STEPS - all.steps;
+        for (prefix, changes) in all.changes {
             let keys: Arc<[Bytes]> = changes.keys().cloned().collect();
+            let bytes = keys.iter().map(Bytes::len).sum();
             let authors: BTreeSet<u64> = changes.values().flatten().copied().collect();
             for client in self.prefixes.get(&prefix).into_iter().flatten() {
                 let Some(tracker) = self.trackers.get(client) else { continue };
@@ -380,15 +400,20 @@ impl Caches {
                     .lock()
                     .as_ref()
                     .filter(|user| !user.is_unrestricted())
-                    .map(|user| user.stored());
+                    .map(|user| (user.stored(), user.check_cost().steps(keys.len(), bytes)));
                 let hides_own = tracker.options.no_loop && authors.contains(client);
                 if !hides_own && user.is_none() {
                     tracker.invalidate(Some(keys.clone()), post);
                     continue;
                 }
+                let Some(rest) = left.checked_sub(user.as_ref().map_or(0, |(_, steps)| *steps)) else {
+                    tracker.invalidate(None, post);
+                    continue;
+                };
+                left = rest;
                 let others = changes.iter().filter(|(key, by)| {
                     !(hides_own && **by == Some(*client))
-                        && user.as_ref().is_none_or(|user| user.definition.may_read(key))
+                        && user.as_ref().is_none_or(|(user, _)| user.definition.may_read(key))
                 });
                 let keys: Arc<[Bytes]> = others.map(|(key, _)| key.clone()).collect();
                 if !keys.is_empty() {

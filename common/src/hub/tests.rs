@@ -182,6 +182,17 @@ fn clients_with_prefixes_hear_of_all_changes_of_an_entry_at_once() {
 }
 
 #[test]
+fn prefixes_that_take_too_long_to_match_invalidate_all_keys() {
+    let prefixes = Some((1..1000).map(|length| Bytes::from("a".repeat(length) + "b")).collect());
+    let (hub, mailbox) = caching(Tracking { prefixes, ..Tracking::default() });
+    let change = Effect::Changed { db: 0, key: "a".repeat(1000).into(), by: None };
+    publish(&hub, &[change.clone(), changed("ab")], 1);
+    assert_eq!(read(&mailbox), ">2 invalidate *1 ab");
+    publish(&hub, &vec![change; 100], 2);
+    assert_eq!(read(&mailbox), ">2 invalidate _");
+}
+
+#[test]
 fn a_client_does_not_hear_of_its_own_changes_but_still_of_others() {
     let (hub, mailbox) = caching(Tracking { no_loop: true, ..Tracking::default() });
     read_keys(&hub, 1, &["a"], 1);

@@ -15,6 +15,10 @@ use super::{MAX_LINE_BYTES, ProtocolError, inline, parse_int};
 const UNAUTHENTICATED_MAX_ARGS: usize = 10;
 /// Redis' limit for the size of an argument of an unauthenticated client.
 const UNAUTHENTICATED_MAX_BULK: usize = 16 * 1024;
+/// Memory of an argument in the lists of a request.
+const LISTED_BYTES: usize = size_of::<(usize, usize)>() + size_of::<Bytes>();
+/// [`Parser::beginning`] cuts arguments to this size, which exceeds that of all names.
+const NAME_BYTES: usize = 128;
 
 /// Limits for requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +100,10 @@ pub struct Parser {
     bulk: Option<usize>,
     /// Positions of the complete arguments.
     found: SmallVec<[(usize, usize); 8]>,
+    /// Total size of the arguments whose headers have been read.
+    announced: usize,
+    /// Set while a request is discarded: the missing bytes of its current argument, or 0 before a header.
+    discarding: Option<usize>,
     failed: Option<ProtocolError>,
 }
 
@@ -128,7 +136,54 @@ impl Parser {
 
     /// Approximate memory of the list of arguments of an incomplete request, in addition to the buffer.
     pub fn list_bytes(&self) -> usize {
-        self.found.len() * (size_of::<(usize, usize)>() + size_of::<Bytes>())
+        self.found.len() * LISTED_BYTES
+    }
+
+    /// Lower bounds for the incomplete request, from its headers so far: the size of its arguments, and the memory that it needs.
+    pub fn announced(&self) -> (usize, usize) {
+        if self.discarding.is_some() {
+            return (0, 0);
+        }
+        let lists = (self.found.len() + self.args_left).saturating_mul(LISTED_BYTES);
+        (self.announced + self.found.len(), lists.saturating_add(self.at + self.bulk.unwrap_or(0)))
+    }
+
+    /// The names of the command and the subcommand of the incomplete request, as far as they have arrived. It has at least one
+    /// argument, which may be empty.
+    pub fn beginning(&self, buf: &BytesMut) -> Command {
+        let name = |&(start, end): &(usize, usize)| Bytes::copy_from_slice(&buf[start..end.min(start + NAME_BYTES)]);
+        Command::from_args(self.found.iter().take(2).map(name).chain(self.found.is_empty().then(Bytes::new)))
+    }
+
+    /// Drops the incomplete request, and returns its [beginning](Parser::beginning). [`Parser::next`] drops the rest as it arrives.
+    pub fn discard(&mut self, buf: &mut BytesMut) -> Command {
+        let (beginning, args_left, missing) = (self.beginning(buf), self.args_left, self.bulk.map_or(0, |len| len + 2));
+        buf.advance(self.at);
+        self.reset();
+        (self.args_left, self.discarding) = (args_left, (args_left > 0).then_some(missing));
+        beginning
+    }
+
+    /// Drops what has arrived of a discarded request. Returns false if it is incomplete.
+    #[cold]
+    fn skip(&mut self, buf: &mut BytesMut, limits: &Limits) -> Result<bool, ProtocolError> {
+        while let Some(mut missing) = self.discarding {
+            if missing == 0 {
+                let Some(end) = self.line_end(buf, ProtocolError::TooBigBulkCount)? else { return Ok(false) };
+                missing = self.bulk_length(&buf[..end], limits)? + 2;
+                buf.advance(end + 2);
+                self.searched = 0;
+            }
+            let arrived = missing.min(buf.len());
+            buf.advance(arrived);
+            if arrived < missing {
+                self.discarding = Some(missing - arrived);
+                return Ok(false);
+            }
+            self.args_left -= 1;
+            self.discarding = (self.args_left > 0).then_some(0);
+        }
+        Ok(true)
     }
 
     /// True if no part of the next request has been parsed.
@@ -137,6 +192,9 @@ impl Parser {
     }
 
     fn advance(&mut self, buf: &mut BytesMut, limits: &Limits) -> Result<Option<Command>, ProtocolError> {
+        if self.discarding.is_some() && !self.skip(buf, limits)? {
+            return Ok(None);
+        }
         loop {
             if self.args_left == 0 {
                 let complete = match buf.first() {
@@ -194,6 +252,7 @@ impl Parser {
                     let len = self.bulk_length(&buf[self.at..end], limits)?;
                     self.at = end + 2;
                     self.bulk = Some(len);
+                    self.announced += len;
                     len
                 }
             };
@@ -275,6 +334,7 @@ impl Parser {
         self.at = 0;
         self.searched = 0;
         self.args_left = 0;
+        self.announced = 0;
         self.bulk = None;
         // Do not keep the list of an exceptionally large request.
         if self.found.capacity() > 1024 {

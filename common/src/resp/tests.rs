@@ -348,3 +348,21 @@ proptest! {
         prop_assert_eq!(split_args(&line), Some(words));
     }
 }
+
+#[test]
+fn a_request_can_be_discarded_at_any_byte() {
+    let request = b"*4\r\n$3\r\nSET\r\n$1\r\nk\r\n$10\r\n*1\r\n$1\r\nxy\r\n$0\r\n\r\n";
+    for arrived in 4..request.len() {
+        let (mut parser, mut buf) = (Parser::new(), BytesMut::from(&request[..arrived]));
+        assert_eq!(parser.next(&mut buf, &LIMITS), Ok(None));
+        assert_eq!(parser.announced().0 >= 14, arrived >= 25, "the length of the value counts before its bytes");
+        assert_eq!(parser.discard(&mut buf)[0], if arrived >= 13 { "SET" } else { "" });
+        for byte in &request[arrived..] {
+            assert_eq!(parser.next(&mut buf, &LIMITS), Ok(None));
+            assert!(buf.len() < 5 && !parser.is_idle(), "only a part of a header stays");
+            buf.extend_from_slice(&[*byte]);
+        }
+        buf.extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
+        assert_eq!(parser.next(&mut buf, &LIMITS).unwrap().unwrap().args(), ["PING"]);
+    }
+}

@@ -26,7 +26,7 @@ use quorate_common::wire::{Malformed, get_all};
 use quorate_raft::MemberId;
 use quorate_raft::services::PUBSUB;
 use quorate_shard::shard::engine::Engine;
-use quorate_shard::shard::executor::Executor;
+use quorate_shard::shard::executor::{Executor, LongReads};
 use quorate_shard::tenant::{Router, Tenant};
 
 use batches::Batches;
@@ -66,7 +66,8 @@ impl PubSub {
     pub fn serve_peers(&self) {
         if let Some(main) = self.tenant.router().map(Router::primary) {
             let (hub, engine) = (self.tenant.hub.clone(), main.engine().clone());
-            let for_peers = ForPeers { hub, engine, delivering: Mutex::default() };
+            let for_peers =
+                ForPeers { hub, engine, long_reads: self.tenant.long_reads.clone(), delivering: Mutex::default() };
             main.group().serve(Arc::new(for_peers), ForPeers::answer);
         }
     }
@@ -216,6 +217,7 @@ fn add(total: &mut [usize], more: impl IntoIterator<Item = usize>) {
 struct ForPeers {
     hub: Arc<Hub>,
     engine: Arc<Engine>,
+    long_reads: Arc<LongReads>,
     /// Held while the messages of a member are delivered, so that messages on a new connection do not overtake those of
     /// a broken one.
     delivering: Mutex<BTreeMap<MemberId, Arc<tokio::sync::Mutex<()>>>>,
@@ -223,7 +225,15 @@ struct ForPeers {
 
 impl ForPeers {
     async fn answer(self: Arc<Self>, from: MemberId, request: Result<Request, Malformed>) -> Bytes {
-        let Self { hub, engine, delivering } = &*self;
+        // Messages keep their order, and are delivered in steps.
+        if matches!(request, Ok(Request::Publish(..))) {
+            return self.answer_here(from, request).await;
+        }
+        self.long_reads.workers().run(self.clone().answer_here(from, request)).await
+    }
+
+    async fn answer_here(self: Arc<Self>, from: MemberId, request: Result<Request, Malformed>) -> Bytes {
+        let Self { hub, engine, delivering, .. } = &*self;
         match request {
             Ok(Request::Publish(after, messages)) => {
                 let delivering = delivering.lock().entry(from).or_default().clone();

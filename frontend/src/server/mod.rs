@@ -131,6 +131,16 @@ impl ServerCommandRunner for ForwardedToShard {
 }
 
 async fn run_forwarded(shared: Arc<Shared>, shard: Option<GroupId>, proto: Proto, db: u16, args: Vec<Bytes>) -> Bytes {
+    shared.long_reads.workers().run(answer_forwarded(shared.clone(), shard, proto, db, args)).await
+}
+
+async fn answer_forwarded(
+    shared: Arc<Shared>,
+    shard: Option<GroupId>,
+    proto: Proto,
+    db: u16,
+    args: Vec<Bytes>,
+) -> Bytes {
     let (request, mut out) = (Request::from_args(args), ReplyBuf::new(proto));
     let call = [catalog().call(&request, LEVEL)];
     let run = async {

@@ -9,7 +9,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep};
 
 use super::Session;
-use super::socket::{READ_BYTES, Socket};
+use super::socket::{LARGE_BYTES, READ_BYTES, Socket};
 
 /// A connection frees its buffers after one to two times this long without a request.
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);
@@ -43,6 +43,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 return Ok(true);
             }
             self.socket.stream.shrink_input();
+            if self.socket.stream.input.len() < LARGE_BYTES {
+                self.socket.stream.placement.release();
+            }
             // A client that only listens is not idle.
             let mut idle = self.shared.settings.timeout().filter(|_| self.state.subscriptions == [0; 3]);
             if self.state.user.is_none()

@@ -14,6 +14,7 @@
 mod account;
 mod blocking;
 mod cross_slot;
+mod effort;
 mod gate;
 mod idempotency;
 mod input;
@@ -42,6 +43,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
+use quorate_common::offload::LONG_STEPS;
 use quorate_common::resp::{Command, Limits, Parser, skip_reply};
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::deferred;
@@ -66,6 +68,7 @@ use crate::dispatch::{
 };
 use crate::server::catalog_of;
 use crate::tenants;
+use effort::Size;
 use gate::is_of_http;
 use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
 use listener::Open;
@@ -113,6 +116,10 @@ struct Session<S> {
     out: ReplyBuf,
     /// Unparsed bytes in the input buffer: before the current batch was removed, and after it.
     unread: [usize; 2],
+    /// That of the current batch.
+    batch_size: Size,
+    /// The steps of the server commands in the open transaction.
+    queued_steps: u64,
     /// How many commands at the end of the last run have not run, because their permissions must be checked again.
     unanswered: usize,
     /// That of the open transaction, if there is one.
@@ -120,12 +127,20 @@ struct Session<S> {
 }
 
 /// Serves a connection until either side closes it.
-async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send>(port: Arc<Shared>, stream: S, open: Open) {
+fn serve<S>(port: Arc<Shared>, stream: S, open: Open) -> impl Future<Output = ()>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let mut session = Session::new(open.shared.clone(), stream, open.client.clone());
     (session.port, session._registered) = (port, Some(open));
-    // A socket error ends only this connection.
-    let _ = session.run().await;
-    Box::pin(session.close()).await;
+    let placement = session.socket.stream.placement.clone();
+    let task = async move {
+        // A socket error ends only this connection.
+        let _ = session.run().await;
+        Box::pin(session.close()).await;
+    };
+    let task = task.boxed();
+    async move { placement.run(task).await }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -143,6 +158,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             route: Route::default(),
             out,
             unread: [0; 2],
+            batch_size: Size::default(),
+            queued_steps: 0,
             unanswered: 0,
             queue_memory: QueueMemory::default(),
         };
@@ -151,6 +168,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     async fn close(&mut self) {
+        if self.steps_of_leaving() >= LONG_STEPS {
+            self.offload().await;
+        }
         self.state.end_tracking(&self.shared.hub, &self.client).await;
         if let Some(bytes) = self.client.mailbox.overflowed() {
             self.socket.over_output_limit(bytes);
@@ -187,8 +207,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 self.unread[0] = self.socket.stream.input.len();
                 let broken = self.parse(&mut parser, &mut batch);
                 self.unread[1] = self.socket.stream.input.len();
+                let mut refusal = None;
+                if batch.is_empty()
+                    && broken.is_none()
+                    && let Some((beginning, error)) = self.check_size(&mut parser)
+                {
+                    batch.push(beginning);
+                    (refusal, self.unread[1]) = (Some(error), self.socket.stream.input.len());
+                }
                 let none = batch.is_empty();
-                self.run_batch(&batch).await?;
+                self.run_batch(&batch, refusal).await?;
                 batch.clear();
                 self.client.charge(Part::Batch, parser.list_bytes() + batch.capacity() * size_of::<Command>());
                 if let Some(error) = broken
@@ -210,7 +238,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     break;
                 }
             }
-            let is_between_requests = self.socket.stream.input.is_empty();
+            let is_between_requests = self.socket.stream.input.is_empty() && parser.is_idle();
             let pause = if is_between_requests { Pause::Until(tick.as_mut()) } else { Pause::WithinRequest };
             if !self.read(pause).await? {
                 return Ok(false);
@@ -243,7 +271,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Parses complete commands up to the size of a batch. Returns a protocol error as its reply.
     fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
-        let mut bytes = 0;
+        let (mut bytes, mut arguments, mut broken) = (0, 0, None);
         let commands = if self.shared.is_on_sentinel_port() { SENTINEL_ITEMS } else { BATCH_COMMANDS };
         while batch.len() < commands && bytes < BATCH_BYTES {
             let (max_bulk_bytes, max_args) = match self.shared.port {
@@ -254,6 +282,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             match parser.next(&mut self.socket.stream.input, &limits) {
                 Ok(Some(command)) => {
                     bytes += command.wire_bytes();
+                    arguments += command.len();
                     // AUTH changes the limits for the following commands.
                     let last = self.state.user.is_none();
                     batch.push(command);
@@ -262,13 +291,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                     }
                 }
                 Ok(None) => break,
-                Err(error) => return Some(error.reply()),
+                Err(error) => {
+                    broken = Some(error.reply());
+                    break;
+                }
             }
         }
-        None
+        self.batch_size = Size { commands: batch.len(), arguments, bytes };
+        broken
     }
 
-    async fn run_batch(&mut self, batch: &[Command]) -> std::io::Result<()> {
+    /// `refusal` is the reply to a batch that consists of the beginning of a discarded request.
+    async fn run_batch(&mut self, batch: &[Command], refusal: Option<CmdError>) -> std::io::Result<()> {
         if batch.is_empty() {
             self.client.update(|view| view.input_bytes = self.unread[1] as u64);
             if let Some(groups) = self.shared.ready().filter(|_| self.shared.metrics.is_eviction_behind()) {
@@ -286,15 +320,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.socket.send_waiting_notices(self.state.proto).await?;
         }
         let (level, catalog) = (self.shared.level(), catalog_of(&self.shared));
-        let calls: SmallVec<[Resolved<'_>; 16]> = batch
+        let mut calls: SmallVec<[Resolved<'_>; 16]> = batch
             .iter()
             .map(|request| match self.shared.disables(&request[0]) {
                 true => Err(CmdError::unknown_command(&slices(request))),
                 false => catalog.call(request, level),
             })
             .collect();
-        let mut at = 0;
+        if let Some(error) = refusal {
+            calls[0] = Err(error);
+        }
+        let (mut at, mut uncharged) = (0, self.batch_size.steps());
         while at < calls.len() && !self.state.closing && !self.client.must_leave() {
+            if self.is_turn_over() {
+                self.next_turn().await;
+                continue;
+            }
+            self.shared.long_reads.workers().charge(std::mem::take(&mut uncharged));
+            if self.is_long(&calls[at]) {
+                self.offload().await;
+            }
             if self.shared.clients.has_pause()
                 || calls[at].as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call))
             {
@@ -353,8 +398,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let queued = self.state.multi.as_mut().map_or(0, |multi| self.queue_memory.update(multi, buffer_bytes));
         let names = self.show_state(last, self.unread[1]);
         self.client.charge(Part::State, queued + self.state.watches.bytes() + names);
-        if calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read) {
-            // Replies then leave in a burst, as those to writes do. That wakes the clients' threads less often.
+        if calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read)
+            || self.socket.stream.placement.has_moved()
+        {
+            // Replies then leave in a burst, as those to writes do. That wakes the clients' threads less often. A worker becomes free.
             let_others_run().await;
         }
         Ok(())
@@ -575,6 +622,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     pub(super) async fn reads_in_pieces(&mut self, run: Admitted<'_>) {
         let mut at = 0;
         while at < run.len() {
+            if at > 0 && self.is_turn_over() {
+                self.next_turn().await;
+            }
             let end = run.len().min(at + READ_COMMANDS);
             let mut cut_short = false;
             match self.reads(run.range(at..end)).await {

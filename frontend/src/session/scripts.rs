@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::Group;
-use quorate_keyspace::{NEEDS_LOG, WRITES, encode_script_unit};
-use quorate_shard::shard::executor::Unit;
+use quorate_keyspace::{NEEDS_LOG, View, WRITES, encode_script_unit};
+use quorate_shard::shard::executor::{Executor, Unit};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
@@ -19,6 +19,14 @@ use crate::dispatch::{Admitted, Call, Class, Permit, slices};
 /// look up scripts and their flags in the member's own state.
 pub(super) fn manages_scripts(call: &Call<'_>) -> bool {
     call.entry.meta.group == Group::Scripting && !call.entry.runs_script
+}
+
+/// See [`View::uncached_script`].
+fn uncached_script<'a>(shard: &Executor, call: Permit<'_>, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+    /// Hashing a longer source would hold the keyspace's lock for too long.
+    const LONG_SOURCE: usize = 64 << 10;
+    let look = |view: &View| view.uncached_script(call.keyspace(), args);
+    if args[1].len() > LONG_SOURCE { look(&shard.engine().known(View::clone)) } else { shard.engine().known(look) }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -57,7 +65,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         for call in calls.filter(|call| call.entry.runs_script).collect::<Vec<_>>() {
             let (Some(routes), args) = (self.route.routes.clone(), slices(call.request)) else { return };
             let (primary, groups) = (routes.primary(), routes.with_metadata());
-            let source = primary.engine().known(|view| view.uncached_script(call.keyspace(), &args));
+            let source = uncached_script(primary, call, &args);
             let Some(unit) = source.filter(|_| self.read_mode() != ReadMode::Local).map(encode_script_unit) else {
                 continue;
             };
@@ -83,7 +91,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let group = self.route.group(&self.shared);
         let args = slices(call.request);
-        let source = group.engine().known(|view| view.uncached_script(call.keyspace(), &args));
+        let source = uncached_script(group, call, &args);
         if let Some(source) = source {
             // If it fails, EVALSHA returns NOSCRIPT, and clients then send EVAL again.
             let (notices, unit) = (self.may_notify(Take::Nothing), Unit::of_member(encode_script_unit(source)));

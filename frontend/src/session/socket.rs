@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use quorate_common::hub::Take;
+use quorate_common::offload::Placement;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
@@ -26,10 +27,14 @@ const NOTICE_BYTES: usize = 16 << 10;
 pub(super) const READ_BYTES: usize = 16 << 10;
 /// A read buffer that has held more is freed when it is empty.
 const KEEP_INPUT_BYTES: usize = 64 << 10;
+/// A session that holds this much input or output continues on a worker of its tenant.
+pub(super) const LARGE_BYTES: usize = 1 << 20;
 
 /// A connection with its read buffer.
 pub(super) struct BufferedStream<S> {
     pub(super) inner: S,
+    /// Where the session runs.
+    pub(super) placement: Arc<Placement>,
     /// What the client has sent, and what is not parsed yet.
     pub(super) input: BytesMut,
     /// The largest size of `input` since it was allocated.
@@ -40,6 +45,9 @@ pub(super) struct BufferedStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
     fn poll_read(&mut self, shared: &Shared, client: &Client, room: usize, cx: &mut Context<'_>) -> Poll<Result<bool>> {
+        if self.input.len() >= LARGE_BYTES {
+            ready!(self.placement.poll_move(shared.long_reads.workers(), cx));
+        }
         self.input.reserve(room);
         self.input_memory = self.input_memory.max(self.input.capacity());
         client.charge(Part::Input, self.input_memory);
@@ -103,7 +111,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
     pub(super) fn new(stream: S, shared: Arc<Shared>, client: Arc<Client>) -> Self {
         let input = BytesMut::new();
         Self {
-            stream: BufferedStream { inner: stream, input, largest_input: 0, input_memory: 0 },
+            stream: BufferedStream {
+                inner: stream,
+                placement: Arc::default(),
+                input,
+                largest_input: 0,
+                input_memory: 0,
+            },
             shared,
             client,
             seen: 0,
@@ -126,6 +140,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
         let arrivals = mailbox.arrivals();
         if arrivals == self.seen {
             return Ok(false);
+        }
+        if mailbox.size().1 >= LARGE_BYTES as u64 {
+            self.stream.placement.move_to(self.shared.long_reads.workers()).await;
         }
         let mut out = ReplyBuf::new(proto);
         let is_empty = mailbox.take(take, NOTICE_BYTES, &mut out);
@@ -205,6 +222,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
         self.client.update(|view| view.output_bytes = bytes as u64);
         let soft_until = Instant::now() + Duration::from_secs(limit.soft_seconds.max(1));
         let soft = (limit.soft_bytes > 0).then_some((limit.soft_bytes, soft_until));
+        if bytes >= LARGE_BYTES {
+            self.stream.placement.move_to(self.shared.long_reads.workers()).await;
+        }
         let mut behind = bytes;
         for piece in pieces {
             behind -= piece.as_ref().len();

@@ -22,6 +22,7 @@ use quorate_shard::tenant::Router;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use super::effort::steps_of_handler;
 use super::idempotency::sets_key;
 use super::routing::Target;
 use super::{Session, split_replies};
@@ -79,6 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         if let Some(multi) = &mut self.state.multi {
             multi.bytes += command.wire_bytes();
+            self.queued_steps += steps_of_handler(entry);
             multi.queued.push(Queued { db: multi.db, flags, command: command.clone() });
             // SELECT affects the following queued commands; EXEC reports whether it is valid.
             if entry.session_op() == Some(SessionOp::Select)
@@ -94,6 +96,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         if self.state.multi.is_some() {
             return Err(CmdError::fixed("ERR MULTI calls can not be nested"));
         }
+        self.queued_steps = 0;
         self.state.multi = Some(Multi { db: self.state.db, ..Multi::default() });
         self.queue_memory = Default::default();
         self.out.ok();

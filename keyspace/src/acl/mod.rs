@@ -249,9 +249,31 @@ impl Definition {
         self.selectors.iter().any(|selector| selector.permits_channel(name, is_pattern))
     }
 
+    /// An upper bound for the work of checks.
+    pub fn check_cost(&self) -> CheckCost {
+        let mut cost = CheckCost::default();
+        self.selectors.iter().for_each(|selector| selector.add_cost(&mut cost));
+        cost
+    }
+
     /// About the most steps that a check takes, each a comparison of a few bytes.
     pub(crate) fn steps(&self, request: &Request<'_>) -> u64 {
         self.selectors.iter().map(|selector| selector.steps(request)).fold(0, u64::saturating_add)
+    }
+}
+
+/// See [`Definition::check_cost`]. Scripts do not pay it, so it belongs to no feature level.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CheckCost {
+    argument_ns: u64,
+    byte_ns: u64,
+}
+
+impl CheckCost {
+    /// The steps of checking this many arguments with this total size. See [`crate::work`].
+    pub fn steps(self, arguments: usize, bytes: usize) -> u64 {
+        let (arguments, bytes) = (arguments as u64, bytes as u64);
+        self.argument_ns.saturating_mul(arguments).saturating_add(self.byte_ns.saturating_mul(bytes)) / 100
     }
 }
 

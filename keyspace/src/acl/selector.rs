@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Named, RuleError, Vocabulary, has_spaces};
+use super::{CheckCost, Named, RuleError, Vocabulary, has_spaces};
 use crate::base::args::is;
 use crate::base::flags::{acl, flag, key};
 use crate::base::glob;
@@ -287,6 +287,19 @@ impl Selector {
     pub(super) fn permits_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         let permits = |rule: &Vec<u8>| if is_pattern { rule == name } else { glob::matches(rule, name) };
         self.channels.as_ref().is_none_or(|channels| channels.iter().any(permits))
+    }
+
+    pub(super) fn add_cost(&self, cost: &mut CheckCost) {
+        const RULE_NS: u64 = 10;
+        cost.argument_ns += RULE_NS * (1 + self.commands.len() as u64);
+        let keys = self.keys.iter().flatten().map(|(_, pattern)| pattern);
+        for pattern in keys.chain(self.channels.iter().flatten()) {
+            cost.argument_ns += RULE_NS + pattern.len() as u64;
+            // What follows a star is compared at each position of a name.
+            if pattern.split_last().is_some_and(|(_, others)| others.contains(&b'*')) {
+                cost.byte_ns += RULE_NS + pattern.len() as u64;
+            }
+        }
     }
 
     pub(super) fn steps(&self, request: &Request<'_>) -> u64 {

@@ -414,6 +414,11 @@ impl Waiters {
         queue.map_or(0, |queue| queue.steps + 2 * CALL_STEPS * elements.min(queue.calls.len()) as u64)
     }
 
+    /// The call that has waited longest for a key, among those that wait for one type.
+    pub(crate) fn oldest_call(&self, db: u16, key: &[u8]) -> Option<&Item> {
+        self.calls.get(&self.queues.get(&db)?.get(key)?.calls.first()?.1)
+    }
+
     /// A key was written.
     pub(crate) fn signal(&mut self, db: u16, key: &[u8]) {
         if !self.calls.is_empty() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_keyspace::{CallReply, Origin};
-use quorate_raft::{MemberId, Pieces};
+use quorate_raft::{Chain, MemberId, Pieces};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
@@ -32,7 +32,7 @@ impl Executor {
         &self,
         leader: Option<MemberId>,
         origin: Origin,
-        unit: &Bytes,
+        unit: &Chain,
         deadline: Instant,
     ) -> Attempt<Pieces> {
         let calls = self.engine.calls();
@@ -88,8 +88,9 @@ impl Executor {
 
     /// Writes a unit that may run twice, so it needs no epoch.
     pub(crate) async fn write_idempotent(&self, unit: &Bytes, deadline: Instant) -> Result<Pieces, ExecError> {
+        let unit = Chain::from(unit.clone());
         loop {
-            let attempt = self.write_on(self.leader_elsewhere(), None, unit, deadline, response_grace()).await;
+            let attempt = self.write_on(self.leader_elsewhere(), None, &unit, deadline, response_grace()).await;
             if let Some(done) = self.end_of(attempt, deadline).await {
                 return done;
             }

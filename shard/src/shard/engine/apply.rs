@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::entry::{Stamp, encode_entry_at, has_steps, without_unit};
+use quorate_keyspace::entry::{Stamp, encode_entry_at, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{ApplyOptions, Effect, Interests, Keyspace, LocalFailure};
-use quorate_raft::{ApplyError, BoxFuture, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, BoxFuture, Chain, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -224,6 +224,11 @@ impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
         encode_entry_at(self.level(), stamp, units, out);
+    }
+
+    fn encode_chain(&self, unit: &Chain, out: &mut BytesMut) {
+        self.encode_batch(std::slice::from_ref(&unit.first), out);
+        extend_last_unit(out, &unit.first, &unit.rest);
     }
 
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_common::background::BackgroundThreads;
 use quorate_common::config::ReadMode;
 use quorate_common::metrics::memory::Hold;
+use quorate_common::offload::Workers;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::{Budget, Moment};
 use quorate_raft::Group;
@@ -151,6 +152,7 @@ pub struct LongReads {
     pub(super) own_memory: Arc<ReplyMemory>,
     /// See [`EXPORTS`].
     exports: [Arc<Semaphore>; 2],
+    workers: Workers,
 }
 
 impl Default for LongReads {
@@ -164,6 +166,7 @@ impl Default for LongReads {
             memory: ReplyMemory::new(0),
             own_memory: ReplyMemory::new(0),
             exports: EXPORTS.map(|most| Arc::new(Semaphore::new(most))),
+            workers: Workers::default(),
         }
     }
 }
@@ -176,6 +179,12 @@ impl LongReads {
         reads.memory.clone_from(&self.memory);
         reads.exports[1].clone_from(&self.exports[1]);
         reads
+    }
+
+    /// The tenant's threads for other long work, and its share of the IO threads.
+    #[inline]
+    pub fn workers(&self) -> &Workers {
+        &self.workers
     }
 
     /// How many replies were refused for lack of memory (`reply-memory-limit`).

@@ -35,7 +35,7 @@ use bytes::Bytes;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
 use quorate_keyspace::{Origin, View};
-use quorate_raft::{Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
+use quorate_raft::{Chain, Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::engine::Engine;
@@ -387,15 +387,20 @@ impl Executor {
         self.within(deadline, proposal).await.map_or_else(too_late, from_proposal)
     }
 
-    pub(super) async fn write_here(&self, unit: Bytes, deadline: Instant) -> Attempt<Bytes> {
-        // Boxed, to keep the future of every session small.
-        let turn = if self.may_queue(&unit) { Box::pin(self.turn_of(&unit)).await } else { Ok(None) };
+    pub(super) async fn write_here(&self, unit: impl Into<Chain>, deadline: Instant) -> Attempt<Bytes> {
+        let mut unit: Chain = unit.into();
+        let mut turn = Ok(None);
+        if self.may_queue(&unit.first) {
+            unit = unit.joined().into();
+            // Boxed, to keep the future of every session small.
+            turn = Box::pin(self.turn_of(&unit.first)).await;
+        }
         let _place = match turn {
             Ok(place) => place,
             Err(reply) => return Attempt::Done(Ok(Bytes::from_static(reply))),
         };
         self.follow_connections();
-        self.propose(self.group.propose(unit), deadline).await
+        self.propose(self.group.propose_chain(unit), deadline).await
     }
 
     /// Writes a unit here or on another member that leads: a single attempt. When that member loses its leadership,
@@ -404,19 +409,17 @@ impl Executor {
         &self,
         leader: Option<MemberId>,
         origin: Option<Origin>,
-        unit: &Bytes,
+        unit: &Chain,
         deadline: Instant,
         response_grace: impl Future<Output = ()>,
     ) -> Attempt<Pieces> {
         let origin = origin.map(|origin| origin.encode());
         match (leader, origin) {
             (None, None) => self.write_here(unit.clone(), deadline).await.map(|replies| vec![replies]),
-            (None, Some(origin)) => {
-                let unit = [&origin[..], unit].concat().into();
-                self.write_here(unit, deadline).await.map(|replies| vec![replies])
-            }
+            (None, Some(origin)) => self.write_here(unit.after(&origin), deadline).await.map(|replies| vec![replies]),
             (Some(leader), origin) => {
-                let request = Request::encode_write(&origin.unwrap_or_default(), unit);
+                let first = Request::encode_write(&origin.unwrap_or_default(), &unit.first);
+                let request = Chain { first, rest: unit.rest.clone() };
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.ask(leader, request, deadline, Some(response_grace))).await.map(|answer| {
                     self.acknowledged.fetch_max(answer.revision.unwrap_or(0), Ordering::Relaxed);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_raft::{BoxFuture, CallError, MemberId};
+use quorate_raft::{BoxFuture, CallError, Chain, MemberId};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
@@ -52,16 +52,16 @@ impl Executor {
     pub(super) async fn ask(
         &self,
         leader: MemberId,
-        request: Bytes,
+        request: Chain,
         deadline: Instant,
         response_grace: Option<impl Future<Output = ()>>,
     ) -> Attempt<ReadReplies> {
         let is_write = response_grace.is_some();
         let limit = self.node.largest_call();
-        if request.len() > limit {
+        if request.size() > limit {
             return Attempt::Done(Err(ExecError::invalid(format!(
                 "the command is too large to forward to the leader: {} bytes, the limit is {limit}",
-                request.len()
+                request.size()
             ))));
         }
         self.metrics.proxied.inc();
@@ -84,7 +84,7 @@ impl Executor {
             turn = self.forwarded.acquire() => turn,
             _ = &mut over => return Attempt::Again,
         };
-        match self.node.call_unless(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, over).await {
+        match self.node.call_with_chain(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, over).await {
             Ok(answer) => match Response::decode(answer) {
                 Ok(Response::Done { answered, revision, replies }) => {
                     Attempt::Done(Ok(ReadReplies { commands: answered, replies, revision: Some(revision) }))
@@ -108,6 +108,10 @@ impl Executor {
         }
         if matches!(request, Request::Write(_) | Request::ReadIndex) {
             self.group.note_clients_of(from);
+        }
+        let workers = self.long_reads.workers();
+        if matches!(request, Request::Read { .. } | Request::Reads(_)) && workers.is_turn_over() {
+            workers.next_turn().await;
         }
         let deadline = self.deadline();
         match request {

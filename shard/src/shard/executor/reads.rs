@@ -131,14 +131,14 @@ impl Executor {
         reads: &mut Reads<'_, R, U>,
     ) -> Result<Attempt<ReadReplies>, ExecError> {
         let (has_scripts, unit, deadline) =
-            (self.engine.level() >= SCRIPTS, (reads.unit)().bytes, self.deadline_of(reads)?);
+            (self.engine.level() >= SCRIPTS, (reads.unit)().bytes.joined(), self.deadline_of(reads)?);
         let (quorum, no_memory) = (reads.mode == ReadMode::Quorum, has_scripts && !reads.may_need_memory);
         if in_batch && let Some(answer) = self.read_in_batch(&unit, no_memory).await {
             return Ok(Attempt::Done(self.keep(answer)));
         }
         let request = Request::Read { unit, quorum, revision: has_scripts, no_memory };
         // Boxed, because most reads of a busy member do not need it.
-        Ok(match Box::pin(self.ask(leader, request.encode(), deadline, NO_GRACE)).await {
+        Ok(match Box::pin(self.ask(leader, request.encode().into(), deadline, NO_GRACE)).await {
             Attempt::Done(Ok(answer)) => Attempt::Done(self.keep(answer)),
             attempt => attempt,
         })
@@ -154,6 +154,7 @@ impl Executor {
         let run = |view: &View| if lacks_data(view) { 0 } else { (reads.run)(view, moment, budget, reads.out) };
         let answered = self.engine.with(run);
         self.engine.worked(moment.steps());
+        self.long_reads.workers().charge(moment.steps());
         if moment.is_obstructed(mark, reads.out) { 1 } else { answered }
     }
 
@@ -216,7 +217,7 @@ impl Executor {
                     return attempt.map(ReadReplies::in_buffer);
                 }
             }
-            self.read_long(mode, (reads.unit)().bytes, reads.may_need_memory, deadline).await
+            self.read_long(mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
         })
         .await
     }
@@ -281,7 +282,7 @@ impl Executor {
         loop {
             let attempt = match self.leader_elsewhere() {
                 None => here(deadline).await,
-                Some(leader) => match self.ask(leader, request().encode(), deadline, NO_GRACE).await {
+                Some(leader) => match self.ask(leader, request().encode().into(), deadline, NO_GRACE).await {
                     Attempt::Done(answer) => Attempt::Done(answer.and_then(|answer| accept(answer.joined()))),
                     Attempt::Again => Attempt::Again,
                 },

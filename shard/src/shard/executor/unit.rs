@@ -1,8 +1,9 @@
 //! Units: the commands that the log applies atomically.
 
 use bytes::Bytes;
-use quorate_keyspace::entry::{UnitHead, encode_admitted_call_unit, encode_admitted_unit, encode_attempt_unit};
+use quorate_keyspace::entry::{UnitHead, encode_admitted_call_unit, encode_attempt_unit, encode_unit_in_pieces};
 use quorate_keyspace::{Admission, CallId, Origin, Proto, encode_waiting_call_unit};
+use quorate_raft::Chain;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -19,7 +20,8 @@ pub trait Permitted<'a>: ClientCommand<'a> {}
 /// A unit of the log (`quorate_keyspace::entry`). A client's command needs its permit to become part of a unit.
 #[derive(Clone, Debug)]
 pub struct Unit {
-    pub(crate) bytes: Bytes,
+    /// Large arguments are slices of the client's request.
+    pub(crate) bytes: Chain,
     /// The client's id, if the log entry must contain it.
     client: Option<u64>,
     /// The unit is a blocking command.
@@ -43,7 +45,8 @@ impl Unit {
             true => Admission { version: u64::MAX, ..*admission },
             false => *admission,
         };
-        Self::of_member(encode_admitted_unit(head, admission, commands.map(|(db, permit)| (db, permit.args()))))
+        let (first, rest) = encode_unit_in_pieces(head, admission, commands.map(|(db, permit)| (db, permit.args())));
+        Self { bytes: Chain { first, rest }, client: None, is_call: false }
     }
 
     /// A blocking command of the user `default`. It runs only if that user may still run it.
@@ -97,11 +100,11 @@ impl Unit {
 
     /// The unit's origin, if it can have one.
     pub(super) fn origin(&self, owner: u128) -> Option<Origin> {
-        Origin::fits(&self.bytes).then_some(Origin { owner, once: None, client: self.client })
+        Origin::fits(&self.bytes.first).then_some(Origin { owner, once: None, client: self.client })
     }
 
     /// A unit that the member writes itself: settings, levels, or a part of a command that was already admitted.
     pub fn of_member(unit: Bytes) -> Self {
-        Self { bytes: unit, client: None, is_call: false }
+        Self { bytes: unit.into(), client: None, is_call: false }
     }
 }

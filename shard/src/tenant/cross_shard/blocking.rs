@@ -282,9 +282,9 @@ impl CrossSlotCall {
 
 /// Runs a transaction of reads in one shard.
 async fn read(shard: &Executor, mode: ReadMode, unit: Unit) -> Result<Bytes, ExecError> {
-    let mut out = ReplyBuf::new(Proto::Resp2);
+    let (mut out, bytes) = (ReplyBuf::new(Proto::Resp2), unit.bytes.joined());
     let run = |view: &View, moment: &Moment, budget: Budget, out: &mut ReplyBuf| {
-        view.read_unit_into(moment, &unit.bytes, budget, out).unwrap_or(0)
+        view.read_unit_into(moment, &bytes, budget, out).unwrap_or(0)
     };
     let answer = shard.read(mode, &mut out, run, || unit.clone()).await?;
     Ok(if answer.replies.is_empty() { out.take() } else { answer.joined() })
