@@ -4,7 +4,9 @@
 //! client work. Its tasks hand over to each other without waking another thread. Sessions, admin HTTP and requests from
 //! peers share `io-threads` threads. The log has its own thread (in `storage`), because it blocks on the disk.
 //!
-//! Consensus applies only short entries itself. Large entries are built, read and put into messages on other threads
+//! A session with long work continues on a thread of its tenant (`common/src/offload.rs`).
+//!
+//! Consensus applies only short entries itself. Large entries are built and read on other threads
 //! (`runtime::copying`). Long messages between members travel in fragments, with heartbeats between them (`raft/src/transport/lanes.rs`).
 
 mod purge;

@@ -627,3 +627,10 @@ impl WalDriver {
         counters.disk_bytes.store(live.chain(spare).sum(), Relaxed);
     }
 }
+
+impl Drop for WalDriver {
+    /// No write may outlive the log, whose directory may be opened again.
+    fn drop(&mut self) {
+        self.shared.ahead.offer(None);
+    }
+}
