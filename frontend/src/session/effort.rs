@@ -126,7 +126,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     fn refusal_for_size(&self, parser: &Parser) -> Option<CmdError> {
         let (metrics, (bytes, memory)) = (&self.shared.metrics, parser.announced());
-        let limit = metrics.local_limit();
+        // While a command runs, the local account counts a copy of its arguments.
+        let (memory, limit) = (memory.saturating_add(bytes), metrics.local_limit());
         if metrics.is_enforced() && limit > 0 && memory as u64 > limit {
             return Some(CmdError::new(format!(
                 "ERR the command is too large for the tenant's limit of local memory: it needs at least {memory} bytes, the \
