@@ -126,12 +126,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     fn refusal_for_size(&self, parser: &Parser) -> Option<CmdError> {
         let (metrics, (bytes, memory)) = (&self.shared.metrics, parser.announced());
-        // While a command runs, the local account counts a copy of its arguments.
-        let (memory, limit) = (memory.saturating_add(bytes), metrics.local_limit());
+        // While a command runs, the local account counts a copy of its arguments. Near its limit, it closes connections.
+        let (memory, limit) = (memory.saturating_add(bytes), metrics.local_limit() / 4 * 3);
         if metrics.is_enforced() && limit > 0 && memory as u64 > limit {
             return Some(CmdError::new(format!(
-                "ERR the command is too large for the tenant's limit of local memory: it needs at least {memory} bytes, the \
-                 limit is {limit}; nothing was done"
+                "ERR the command is too large for the tenant's limit of local memory: it needs at least {memory} bytes, and \
+                 may use {limit}; nothing was done"
             )));
         }
         let limit = Limits::default().unit_bytes;
