@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_keyspace::View;
 use quorate_raft::GroupId;
 use quorate_shard::member::Member;
 use quorate_shard::tenant::{Router, Tenant};
@@ -36,16 +35,11 @@ impl OpenTenant {
 
     /// The estimated size of its data, wherever its shards are.
     pub(crate) fn data_bytes(&self) -> u64 {
-        self.shards().iter().map(|shard| shard.executor().engine().known(View::footprint)).sum()
+        self.1.totals().footprint()
     }
 
     /// Whether it makes room by eviction when it reaches its limit.
     pub(crate) fn can_evict(&self) -> bool {
-        let (policy, totals) = (self.settings.get("maxmemory-policy").unwrap_or_default(), self.1.totals());
-        if policy == "noeviction" || totals.follows() {
-            return false;
-        }
-        let has_ttls = |db| totals.keyspace_info(db, self.clock.now_ms()).expires > 0;
-        policy.starts_with("allkeys") || (0..totals.databases()).any(has_ttls)
+        self.1.totals().has_evictable_keys()
     }
 }

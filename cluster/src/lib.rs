@@ -18,6 +18,7 @@ pub mod api;
 mod cluster;
 mod colocation;
 pub mod forming;
+mod idempotency;
 pub mod join;
 pub mod leave;
 mod limits;

@@ -6,6 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::admission::Admission;
+use crate::base::ceiling::Ceiling;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
@@ -508,13 +509,23 @@ pub fn encode_entry(stamp: Stamp, units: &[Bytes], out: &mut BytesMut) {
 
 /// Encodes units as one log entry, for a group at this feature level.
 pub fn encode_entry_at(level: Level, stamp: Stamp, units: &[Bytes], out: &mut BytesMut) {
+    encode_limited_entry(level, stamp, None, units, out);
+}
+
+/// The same with a ceiling, unless the level is too low for that.
+pub fn encode_limited_entry(level: Level, stamp: Stamp, ceiling: Option<Ceiling>, units: &[Bytes], out: &mut BytesMut) {
+    let ceiling = ceiling.filter(|_| level >= level::CEILING);
     // An older member must also reject the entry that raises the level.
     let raised = units.iter().filter_map(|unit| if let [LEVEL, level] = unit[..] { Some(level) } else { None });
     let level = raised.fold(level, Level::max);
-    out.reserve(32 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
+    out.reserve(48 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
     out.put_u8(VERSION + level);
     out.put_u64_le(stamp.time_ms);
     out.put_u64_le(stamp.seed);
+    if let Some(Ceiling { bytes, quota }) = ceiling {
+        // An entry without a ceiling would end after this count of units.
+        [0, bytes, quota].into_iter().for_each(|field| wire::put_u64(out, field));
+    }
     wire::put_len(out, units.len());
     for unit in units {
         wire::put_bytes(out, unit);
@@ -546,7 +557,7 @@ pub fn without_unit(bytes: &Bytes, unit: usize) -> Result<Bytes, Corrupt> {
         *unit = encode_unit::<Bytes>(head, std::iter::empty());
     }
     let mut out = BytesMut::new();
-    encode_entry_at(bytes[0] - VERSION, entry.stamp, &units, &mut out);
+    encode_limited_entry(bytes[0] - VERSION, entry.stamp, entry.ceiling, &units, &mut out);
     Ok(out.freeze())
 }
 
@@ -596,6 +607,7 @@ pub(crate) fn open_commands(unit: &[u8]) -> Result<Commands<'_>, Corrupt> {
 /// A decoded entry.
 pub(crate) struct Entry<'a> {
     pub(crate) stamp: Stamp,
+    pub(crate) ceiling: Option<Ceiling>,
     units: Reader<'a>,
     left: usize,
 }
@@ -604,10 +616,14 @@ impl<'a> Entry<'a> {
     /// `known` is the highest feature level that this member supports.
     pub(crate) fn open(bytes: &'a [u8], known: Level) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("log entry", bytes);
-        reader.level(VERSION, known)?;
+        let level = reader.level(VERSION, known)?;
         let stamp = Stamp { time_ms: reader.u64_le()?, seed: reader.u64_le()? };
-        let left = reader.count(1)?;
-        Ok(Self { stamp, units: reader, left })
+        let (mut ceiling, mut left) = (None, reader.count(1)?);
+        if left == 0 && reader.left() > 0 && level >= level::CEILING {
+            ceiling = Some(Ceiling { bytes: reader.u64()?, quota: reader.u64()? });
+            left = reader.count(1)?;
+        }
+        Ok(Self { stamp, ceiling, units: reader, left })
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -156,6 +156,7 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             Step::Decide(id, ..) => format!("transaction {id:032x}: decide"),
             Step::Commit(id, _) => format!("transaction {id:032x}: commit"),
             Step::Abort(id) => format!("transaction {id:032x}: abort"),
+            Step::ClearRecords => "clear the idempotency keys".to_owned(),
             Step::Forget(ids) => format!("forget {} decisions", ids.len()),
         })),
         Unit::Ping => Ok(UnitFacts::Ping),

@@ -12,6 +12,7 @@ mod link;
 mod list_ends;
 mod moves;
 mod obstacles;
+mod promises;
 mod scripts;
 mod transactions;
 mod units;
@@ -29,6 +30,7 @@ pub use self::moves::Parcel;
 use self::units::Sender;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
+use crate::base::ceiling::Room;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::hasher::{Hasher, Rng};
 use crate::base::level::{self, Level};
@@ -155,7 +157,7 @@ impl Keyspace {
         let mut entry = Entry::open(entry, self.known_level)?;
         let state = &mut self.state;
         // The caller did not take it, so free it here.
-        state.garbage = Garbage::default();
+        (state.garbage, state.room) = (Garbage::default(), Room::default());
         state.effects = Effects::new(options.effects, options.owner);
         state.effects.recorder = Recorder::new(state.change_position.id != 0);
         state.guard = options.guard;
@@ -175,6 +177,7 @@ impl Keyspace {
             let sender = origin.and_then(|origin| Some((origin.owner, origin.client?)));
             let is_stale = origin.is_some_and(|origin| state.is_stale(origin));
             let awaited = options.awaited(origin).filter(|_| !is_stale);
+            state.room.begin_unit(entry.ceiling);
             state.effects.begin_unit(origin.map(|origin| origin.owner));
             out.mute(!want_replies && awaited.is_none());
             if is_stale {
@@ -202,6 +205,7 @@ impl Keyspace {
         self.replies = out.into_inner();
         state.release_if_free()?;
         state.notify_calls();
+        state.note_other_bytes();
         let is_on = state.settings.get(Setting::ChangeLog) != 0;
         let recorded = std::mem::take(&mut state.effects.recorder);
         let changes = state.change_position.advance(recorded, is_on, options.index, entry.stamp.seed);
@@ -394,6 +398,11 @@ impl KeyspaceState {
                 };
             }
             Unit::Users(admission, change) => {
+                if let Err(error) = self.check_room_for_users(&admission, &change) {
+                    out.bound(usize::MAX);
+                    out.fail(&error);
+                    return Ok(());
+                }
                 if self.restricted_user(&admission).is_err() || !self.change_users(&change)? {
                     reject(out);
                     return Ok(());
@@ -411,7 +420,11 @@ impl KeyspaceState {
                 self.suspend_calls(owner, epoch, suspended);
                 self.serve_ready()?;
             }
-            Unit::Link { id, version, step } => return self.run_link(id, version, step, out),
+            Unit::Link { id, version, step } => {
+                // Its source has run the commands already. The link stops at the quota instead.
+                self.room.ceiling = None;
+                return self.run_link(id, version, step, out);
+            }
             Unit::Ping => self.effects.recorder.ping(),
             Unit::Script(source) => self.keep_script(source),
             Unit::Subscribers(report) => {
@@ -495,13 +508,18 @@ impl KeyspaceState {
                     return Err(refusal);
                 }
                 self.changed = false;
+                let flags = command.meta.flags;
+                let size = self.room.ceiling.is_some().then(|| self.begin_write(db, flags, args.all()));
                 let cx = &mut WriteCx::new(self, self.now_ms, db);
                 let done = match cx.is_recording() {
                     true => commands::record::run(cx, &command.meta, run, args, out),
                     false => run(cx, args, out),
                 };
                 self.writes += u64::from(self.changed);
-                done
+                match size {
+                    Some(size) => self.end_write((db, size), flags, done),
+                    None => done,
+                }
             }
             Handler::Read(run) => {
                 let seed = self.rng.next_u64();

@@ -49,6 +49,7 @@ pub mod work;
 pub use base::admission::{Admission, USERS_CHANGED};
 pub use base::args::Args;
 pub use base::buckets::{ALL_BUCKETS, Buckets, Obstacle, bucket_of};
+pub use base::ceiling::Ceiling;
 pub use base::colocation::Colocation;
 pub use base::error::{CmdError, Corrupt};
 pub use base::hasher::slot_of;

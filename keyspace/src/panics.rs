@@ -54,6 +54,7 @@ impl KeyspaceState {
         let (before, rng, expired, heard) = (self.view.clone(), self.rng.clone(), self.expired, self.effects.mark());
         let (guard, expired_elements) = (self.guard, self.expired_elements);
         let (memory_left, calls_memory_left) = (self.memory_left, self.calls_memory_left);
+        let room = self.room;
         match catch_bug(|| run(self)) {
             Some(done) => done.map(|()| false),
             None => {
@@ -70,6 +71,7 @@ impl KeyspaceState {
                     parcel: self.parcel.take(),
                     memory_left,
                     calls_memory_left,
+                    room,
                     ..KeyspaceState::of(&before)
                 };
                 Ok(true)

@@ -51,6 +51,8 @@ pub(crate) enum End {
     Budget,
     /// The script exceeded a memory limit.
     Memory,
+    /// The script exceeded the ceiling of its tenant.
+    Quota,
     /// The script ran as a read, and called a write command.
     Writes,
     /// SCRIPT KILL has stopped it.
@@ -64,6 +66,7 @@ impl From<End> for CmdError {
                 "ERR the script was stopped and changed nothing: it exceeds the work limit (script-work-limit)"
             }
             End::Memory => "ERR the script was stopped and changed nothing: it needs too much memory",
+            End::Quota => return Self::OVER_QUOTA,
             End::Killed => "ERR Script killed by user with SCRIPT KILL.",
             End::Writes => "ERR the script was stopped and changed nothing: it writes",
         })

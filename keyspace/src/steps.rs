@@ -47,6 +47,8 @@ pub enum Step<'a> {
     Abort(TransactionId),
     /// Deletes decisions that all shards have followed.
     Forget(Vec<TransactionId>),
+    /// Deletes the records of all idempotency keys, and returns their number. Needs [`level::CEILING`](crate::level::CEILING).
+    ClearRecords,
 }
 
 /// What the target of a move learns through its log. The keys reach it in a [`Parcel`](crate::Parcel).
@@ -110,6 +112,7 @@ impl<'a> Step<'a> {
                 begin(6, Some(id));
                 decision.put(&mut out);
             }
+            Self::ClearRecords => begin(10, None),
             Self::Abort(id) => begin(7, Some(id)),
             Self::Forget(ids) => {
                 begin(8, None);
@@ -144,6 +147,7 @@ impl<'a> Step<'a> {
             7 => Self::Abort(from.u128_le()?),
             8 => Self::Forget(from.rest(Reader::u128_le)?),
             9 => Self::Colocate(read_rules(from)?),
+            10 => Self::ClearRecords,
             _ => return Err(from.corrupt("unknown step of a shard")),
         };
         reader.end().map(|()| step)

@@ -135,6 +135,7 @@ impl KeyspaceState {
             Step::Decide(.., values) => values.iter().map(|values| values.len() as u64).sum(),
             Step::Commit(_, decision) => decision.changes.len() as u64 / 8,
             Step::Colocate(_) => u64::MAX,
+            Step::ClearRecords => records(Some(&self.records)),
             Step::Release(_) => records(Some(&self.records)) + 10 * self.waiting.len() as u64,
             Step::Adopt(adoption) => {
                 let incoming = self.parcel.iter().flat_map(|(_, parts)| parts).last().map(|(records, _)| records);

@@ -25,6 +25,7 @@ mod notifying;
 mod once;
 mod options;
 mod panics;
+mod quota;
 mod reads;
 mod replies;
 mod scripts;

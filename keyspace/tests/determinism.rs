@@ -279,6 +279,7 @@ proptest! {
             if nth % every == 0 {
                 restored = restored.restored();
                 prop_assert_eq!(member.expire_due(10), restored.expire_due(10));
+                prop_assert_eq!(member.keyspace.stored_bytes(), restored.keyspace.stored_bytes(), "after {:#?}", lines);
                 let (one, other) = (member.keyspace.view(), restored.keyspace.view());
                 prop_assert!(fingerprint(&one) == fingerprint(&other), "the chunks differ after {:#?}", lines);
             }

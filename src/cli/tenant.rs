@@ -48,6 +48,14 @@ enum Action {
         #[arg(long)]
         yes: bool,
     },
+    /// Forget all idempotency keys of a tenant, to free their memory
+    ///
+    /// A client that retries with one of these keys runs its write again.
+    ClearIdempotencyKeys {
+        /// Name of the tenant
+        #[arg(value_parser = parse_tenant)]
+        name: String,
+    },
     /// Create a tenant from a backup
     ///
     /// It gets the data, users and settings of the backup. The tenant must not exist: delete it first, or choose another
@@ -173,6 +181,11 @@ impl TenantCommand {
                     confirm(&client, name)?;
                 }
                 (client.delete(&format!("/v1/tenants/{name}?confirm={name}"))?, format!("Deleted the tenant {name}.\n"))
+            }
+            Action::ClearIdempotencyKeys { name } => {
+                let answer = client.delete(&format!("/v1/tenants/{name}/idempotency-keys"))?;
+                let done = format!("Cleared {} idempotency keys of the tenant {name}.\n", answer["cleared"]);
+                (answer, done)
             }
             Action::Restore { name, file, from, limits } => {
                 let answer = self.restore(name, file, from.as_deref().unwrap_or(name), limits)?;

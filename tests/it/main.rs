@@ -48,6 +48,7 @@ mod pipelines;
 mod placement;
 mod proxy;
 mod pubsub;
+mod quota;
 mod rebuild;
 mod recovery;
 mod redis_conf;

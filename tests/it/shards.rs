@@ -380,7 +380,8 @@ fn a_script_cannot_begin_to_add_data_above_the_quota() {
     let mut queued = log_in(member, "shop");
     ok(&mut queued, "MULTI");
     queued.cmd(&format!("{add} {{a}}1 {{a}}2 1")).unwrap();
-    let value = "x".repeat(400 << 10);
+    // Above the quota, and below its ceiling.
+    let value = "x".repeat(200 << 10);
     let mut fill = vec!["MSET"];
     fill.extend(ACCOUNTS.iter().flat_map(|key| [*key, &value]));
     assert_eq!(conn.call(&fill).unwrap(), Value::ok());

@@ -143,7 +143,7 @@ pub const CRATES: &[Crate] = &[
             "api placer resharder",
             "join peers",
             "cluster forming leave moved waiting",
-            "colocation limits resharding shards tenants",
+            "colocation idempotency limits resharding shards tenants",
         ],
     },
     Crate {

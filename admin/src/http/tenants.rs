@@ -113,6 +113,17 @@ pub(super) async fn delete(
     answer(delete.await)
 }
 
+pub(super) async fn clear_idempotency_keys(Extension(app): Extension<App>, Path(name): Path<String>) -> Response {
+    let clear = async move {
+        let cluster = app.service.cluster()?;
+        if cluster.member.tenants.get(&name).is_none() {
+            return Err(not_found(&app.service, &name));
+        }
+        cluster.clear_idempotency_keys(&name).await
+    };
+    answer(detached(clear).await)
+}
+
 /// In a task of its own: a change must not end half done when its client disconnects.
 async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
     app.service.cluster()?.supports_tenants()?;

@@ -10,7 +10,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::Metrics;
-use super::shard_sizes::ShardSizes;
 
 /// What the tenant's catalog record says. The statistics of a tenant and of all its shards share it.
 #[derive(Debug, Default)]
@@ -41,7 +40,7 @@ impl Metrics {
 
     /// The bytes in the stored account, as far as this member knows them. 0 for `default`.
     pub fn stored_bytes(&self) -> u64 {
-        self.shard_sizes().map_or(0, ShardSizes::total)
+        self.accounting.stored_sizes.total()
     }
 
     /// The bytes in the local account.

@@ -11,7 +11,7 @@
 //! of a small cache. And each eviction adds an entry to the log, which would cause the next. The count then also follows the
 //! size of the data, and is corrected only when the allocator's differs noticeably: buffers that come and go evict no keys.
 //!
-//! The quota of a tenant applies to the estimated size of its data alone. The member's limit applies to all tenants together.
+//! The quota of a tenant applies to the size of its data alone (`quota.rs`). The member's limit applies to all tenants together.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -88,10 +88,14 @@ pub(super) struct Accounting {
     /// The group's policy allows to evict some key.
     has_evictable_keys: AtomicBool,
     /// These are of a shard of `default`, whose limit is the member's.
-    shares_limit: bool,
+    pub(super) shares_limit: bool,
     /// For a shard of another tenant: its part of the quota, or 0 while it has all of it.
     share: AtomicU64,
-    shard_sizes: ShardSizes,
+    /// The estimated sizes of the shards' keys, and the sizes of all that they store.
+    pub(super) shard_sizes: ShardSizes,
+    pub(super) stored_sizes: ShardSizes,
+    /// See [`Metrics::note_excess`]. For a member, the sum of all replicas.
+    pub(super) excess: AtomicU64,
     /// For a member: how many shards of `default` can evict a key.
     evictable_shards: AtomicU64,
     /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
@@ -168,14 +172,10 @@ impl Metrics {
         let mut shard = self.member.as_ref().unwrap_or(self).for_tenant();
         shard.accounting.shares_limit = self.member.is_none();
         shard.accounting.shard_sizes = self.accounting.shard_sizes.for_sibling();
+        shard.accounting.stored_sizes = self.accounting.stored_sizes.for_sibling();
         shard.limits = self.limits.clone();
         shard.local = self.local.clone();
         shard
-    }
-
-    /// The sizes to which a quota applies. `None` for `default`, which has no quota.
-    pub fn shard_sizes(&self) -> Option<&ShardSizes> {
-        (self.is_of_tenant() && !self.accounting.shares_limit).then_some(&self.accounting.shard_sizes)
     }
 
     /// Sets the size down to which this shard has to shrink while its tenant exceeds the quota. `None`: to the quota itself.
@@ -196,7 +196,7 @@ impl Metrics {
     }
 
     /// Whether this group, or for a member any shard of `default`, can evict a key.
-    fn has_evictable_keys(&self) -> bool {
+    pub(super) fn has_evictable_keys(&self) -> bool {
         self.accounting.has_evictable_keys.load(Relaxed) || self.accounting.evictable_shards.load(Relaxed) > 0
     }
 
@@ -225,9 +225,13 @@ impl Metrics {
         if limit == 0 {
             return 0;
         }
-        let own = self.counted_memory(self.allocated_bytes());
+        let Some(sizes) = self.shard_sizes() else {
+            let excess = self.accounting.excess.load(Relaxed);
+            return self.counted_memory(self.allocated_bytes()).saturating_sub(limit.saturating_add(excess));
+        };
+        let own = if self.is_enforced() { sizes.own() } else { self.allocated_bytes() };
         // A share is older than the last write or move, so it never decides alone.
-        let all = if self.accounting.share.load(Relaxed) == 0 { own } else { self.accounting.shard_sizes.total() };
+        let all = if self.accounting.share.load(Relaxed) == 0 { own } else { sizes.total() };
         own.saturating_sub(self.own_limit()).min(all.saturating_sub(limit))
     }
 

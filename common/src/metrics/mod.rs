@@ -14,6 +14,7 @@ pub mod latency;
 pub mod local;
 pub mod memory;
 pub mod process;
+mod quota;
 pub mod sampler;
 pub mod shard_sizes;
 pub mod slowlog;

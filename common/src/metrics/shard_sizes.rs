@@ -27,17 +27,30 @@ struct Size {
 pub struct ShardSizes {
     all: Arc<Sizes>,
     id: u64,
+    own: AtomicU64,
 }
 
 impl ShardSizes {
     /// The access of another shard of the same tenant.
     pub(super) fn for_sibling(&self) -> Self {
-        Self { all: self.all.clone(), id: self.all.last_id.fetch_add(1, Relaxed) + 1 }
+        Self { all: self.all.clone(), id: self.all.last_id.fetch_add(1, Relaxed) + 1, own: AtomicU64::new(0) }
     }
 
     /// The sum of all shards.
     pub fn total(&self) -> u64 {
         self.all.total.load(Relaxed)
+    }
+
+    /// The size of this shard.
+    pub fn own(&self) -> u64 {
+        self.own.load(Relaxed)
+    }
+
+    /// The sum of the other shards.
+    pub(super) fn of_others(&self) -> u64 {
+        // Both numbers change under this lock.
+        let _shards = self.all.shards.lock();
+        self.total().saturating_sub(self.own())
     }
 
     /// Records the size of this shard, and the buckets that it includes.
@@ -47,6 +60,7 @@ impl ShardSizes {
 
     fn replace(&self, size: Option<Size>) {
         let mut shards = self.all.shards.lock();
+        self.own.store(size.as_ref().map_or(0, |size| size.bytes), Relaxed);
         shards.retain(|shard| shard.id != self.id);
         shards.extend(size);
         shards.sort_by_key(|shard| Reverse(shard.moves));

@@ -44,6 +44,11 @@ impl CmdError {
     );
     /// The command may need memory, and the member uses more than `maxmemory`.
     pub const OUT_OF_MEMORY: Self = Self::fixed("OOM command not allowed when used memory > 'maxmemory'.");
+    /// The command, script or transaction would exceed the [`Ceiling`](crate::Ceiling) of its tenant.
+    pub const OVER_QUOTA: Self = Self::fixed(
+        "OOM command not allowed: it would exceed the tenant's quota ('maxmemory'); nothing was changed. Delete data, or ask \
+         for a larger quota",
+    );
     /// The command panicked.
     pub const PANICKED: Self =
         Self::fixed("PANIC The command triggered a bug in the server and changed nothing; see the server's log");

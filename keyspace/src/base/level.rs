@@ -114,3 +114,9 @@ pub(crate) const ONLY_OWN_KEYS: Level = 5;
 
 /// From this level on, a blocking call can only notify, or not wait. Commands with keys of several slots need both.
 pub const CROSS_SLOT_CALLS: Level = 5;
+
+/// From this level on, an entry can have a [`Ceiling`](crate::Ceiling), and an operator can clear the idempotency keys.
+pub const CEILING: Level = 5;
+
+/// From this level on, RESTORE omits the pages of a long string that hold only zeros.
+pub(crate) const SPARSE_RESTORE: Level = 5;

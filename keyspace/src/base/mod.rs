@@ -4,6 +4,7 @@ pub mod admission;
 pub mod args;
 pub mod buckets;
 pub(crate) mod buffer;
+pub(crate) mod ceiling;
 pub mod colocation;
 pub mod deferred;
 pub mod error;

@@ -127,6 +127,7 @@ fn copy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         // those to strings are charged for that.
         let charged_later = cx.group().level < level::COLLECTIONS || matches!(item.value(), ValueRef::String(_));
         let shared = item.split().filter(|_| !charged_later).map_or(0, Elements::full_weight);
+        cx.reserve_room(item.stored_bytes())?;
         cx.reserve(item.weight() + shared)?;
         let mut target = cx.in_db(db);
         let old = target.class_before(to);

@@ -220,6 +220,9 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         cx.notify(key, Event::CREATED);
     }
     match value {
+        Restored::String(bytes) if bytes.len() > string::LONG && cx.group().level >= level::SPARSE_RESTORE => {
+            cx.set_value(key, string::StringValue::sparse(&bytes, cx.group().revision), ttl, RESTORED);
+        }
         Restored::String(bytes) => cx.set_string(key, &bytes, ttl, RESTORED),
         Restored::Collection(value) => cx.set_value(key, value, ttl, RESTORED),
     }

@@ -107,7 +107,7 @@ fn install(cx: &mut WriteCx<'_>, libraries: &[Library], policy: Policy) -> Resul
             return Err(exists("Function", &function.name));
         }
     }
-    cx.check_library_room(libraries.iter().map(|library| library.source().len()).sum())?;
+    cx.check_library_room(libraries)?;
     if policy == Policy::Flush {
         cx.flush_libraries();
     }

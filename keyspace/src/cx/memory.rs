@@ -13,6 +13,7 @@
 //! machine could execute.
 
 use super::WriteCx;
+use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::meter::Meter;
@@ -47,8 +48,23 @@ impl WriteCx<'_> {
     /// Charges the bytes that a command is about to create to its unit. Call it before anything has changed.
     ///
     /// # Errors
-    /// If the unit would create more than `write-memory-limit`.
+    /// If the unit would create more than `write-memory-limit`, or the command far more than the quota.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), CmdError> {
+        self.reserve_room(bytes as u64)?;
+        self.charge(bytes)
+    }
+
+    /// Announces bytes that will count towards the quota, whether they take memory or not. Call it before anything has changed.
+    pub(crate) fn reserve_room(&mut self, bytes: u64) -> Result<(), CmdError> {
+        if self.state.room.ceiling.is_some_and(|ceiling| bytes > ceiling.largest()) {
+            return Err(CmdError::OVER_QUOTA);
+        }
+        self.state.expect_growth(bytes);
+        Ok(())
+    }
+
+    /// Like [`WriteCx::reserve`], for bytes that are not stored.
+    fn charge(&mut self, bytes: usize) -> Result<(), CmdError> {
         let left = self.state.memory_left.checked_sub(bytes as u64);
         self.state.memory_left = left.ok_or(CmdError::TOO_MUCH_MEMORY)?;
         Ok(())
@@ -56,7 +72,7 @@ impl WriteCx<'_> {
 
     /// Like [`WriteCx::reserve`], for a stored value in a reply.
     pub(crate) fn reserve_reply(&mut self, bytes: usize) -> Result<(), CmdError> {
-        if self.is_bounded() { self.reserve(bytes) } else { Ok(()) }
+        if self.is_bounded() { self.charge(bytes) } else { Ok(()) }
     }
 
     /// Like [`WriteCx::reserve`], for a reply of `count` stored strings with `bytes` bytes in total.
@@ -69,7 +85,8 @@ impl WriteCx<'_> {
 
     /// Like [`WriteCx::reserve`], for a result of `created` bytes that is computed from `read` bytes.
     pub(crate) fn reserve_result(&mut self, created: usize, read: usize) -> Result<(), CmdError> {
-        self.reserve(created.saturating_add(read / READ_PER_BYTE))
+        self.reserve_room(created as u64)?;
+        self.charge(created.saturating_add(read / READ_PER_BYTE))
     }
 
     /// Charges steps of work ([`crate::work`]) that a command is about to spend on stored collections: a few arguments can
@@ -78,12 +95,13 @@ impl WriteCx<'_> {
         if meter.is_limited() {
             return Ok(());
         }
-        self.reserve(usize::try_from(steps).unwrap_or(usize::MAX).saturating_mul(BYTES_PER_STEP))
+        self.charge(usize::try_from(steps).unwrap_or(usize::MAX).saturating_mul(BYTES_PER_STEP))
     }
 
-    /// The bytes that the unit may still create.
+    /// The bytes that the command may still create.
     pub(crate) fn memory_left(&self) -> usize {
-        usize::try_from(self.state.memory_left).unwrap_or(usize::MAX)
+        let largest = self.state.room.ceiling.map_or(u64::MAX, Ceiling::largest);
+        usize::try_from(self.state.memory_left.min(largest)).unwrap_or(usize::MAX)
     }
 
     /// Maximum length of a string. A string is never longer than what one unit may create, even if it is sparse,
@@ -107,7 +125,8 @@ impl WriteCx<'_> {
         bytes: usize,
         writes: usize,
     ) -> Result<(), CmdError> {
-        self.reserve(match end.max(length) {
+        self.reserve_room(end.saturating_sub(length) as u64)?;
+        self.charge(match end.max(length) {
             ..=LONG => end.saturating_sub(length),
             // Each write creates the pages that it touches, unless they exist and no copy shares them.
             _ => writes.saturating_mul(PAGE).saturating_add(bytes),

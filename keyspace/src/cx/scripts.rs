@@ -8,7 +8,7 @@ use super::{ReadCx, WriteCx};
 use crate::base::error::CmdError;
 use crate::state::programs;
 use crate::state::script_account::NO_WORK_LEFT;
-use crate::state::scripts::Kept;
+use crate::state::scripts::{ITEM_HEAD, Kept};
 
 impl WriteCx<'_> {
     /// Compiles a script and adds it to the cache, which keeps it until it is flushed.
@@ -43,9 +43,14 @@ impl WriteCx<'_> {
         self.state.view.library_of(function)
     }
 
-    /// Returns an error if there is no room for this many more bytes of libraries.
-    pub(crate) fn check_library_room(&self, bytes: usize) -> Result<(), CmdError> {
-        self.state.check_script_room(bytes)
+    /// Returns an error if there is no room for these libraries.
+    pub(crate) fn check_library_room(&self, libraries: &[Library]) -> Result<(), CmdError> {
+        let sources = libraries.iter().map(|library| library.source().len()).sum();
+        // The item of each function holds the name of its library.
+        let names = libraries.iter().flat_map(|library| {
+            library.functions().iter().map(move |function| function.name.len() + library.name().len() + ITEM_HEAD)
+        });
+        self.state.check_script_room(sources, sources + names.sum::<usize>())
     }
 
     /// Adds a library, in place of the one with its name.

@@ -1,6 +1,7 @@
 //! Units with an idempotency key: the first one runs and leaves a record, and repetitions get its reply.
 
 use crate::base::args::is;
+use crate::base::buckets::ALL_BUCKETS;
 use crate::base::colocation::Colocation;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::ReplyBuf;
@@ -80,12 +81,17 @@ impl KeyspaceState {
             self.repeat(&record, &unit, out).unwrap_or_else(|error| out.fail(&error));
             return Ok(());
         }
-        let used = self.record_index.bytes_of(user) + RECORD_HEAD + key.len() + unit.digest.len();
+        let bytes = RECORD_HEAD + key.len() + unit.digest.len();
+        let used = self.record_index.bytes_of(user) + bytes;
         let room = self.settings.limit(Setting::IdempotencyMemoryLimit).checked_sub(used);
         let Some(room) = room.filter(|_| !admission.has_no_memory) else {
             out.fail(&if admission.has_no_memory { CmdError::OUT_OF_MEMORY } else { FULL });
             return Ok(());
         };
+        if let Err(error) = self.check_room_beside(self.record_bytes(), bytes as u64) {
+            out.fail(&error);
+            return Ok(());
+        }
         // Every member needs the reply.
         let (before, mut own) = (self.revision, ReplyBuf::new(commands.proto));
         self.account.is_muted = out.is_muted();
@@ -95,10 +101,13 @@ impl KeyspaceState {
         out.raw(reply);
         // After NOSCRIPT or a conflict of WATCH, clients try again with other commands.
         let has_failed = reply.starts_with(b"-") || is_transaction && matches!(reply, b"*-1\r\n" | b"_\r\n");
-        if has_failed && self.revision == before {
+        // A rollback may leave a later revision, such as that of a cached script.
+        let was_undone = self.room.ceiling.is_some() && CmdError::of_reply(reply) == Some(CmdError::OVER_QUOTA);
+        if has_failed && self.revision == before || was_undone {
             return Ok(());
         }
-        let fits = reply.len() <= room.min(self.settings.limit(Setting::IdempotencyReplyLimit));
+        let fits = reply.len() <= room.min(self.settings.limit(Setting::IdempotencyReplyLimit))
+            && self.check_room_beside(self.record_bytes(), (bytes + reply.len()) as u64).is_ok();
         let value = [&unit.digest[..], if fits { reply } else { &[] }].concat();
         self.add_record(&key, unit.slot, &value, self.settings.limit(Setting::IdempotencyTtl) as u64 * 1000);
         Ok(())
@@ -141,6 +150,14 @@ impl KeyspaceState {
         let record = Item::string(Head::new(key, revision, now_ms.saturating_add(ttl_ms), 0, now_ms), key, value);
         records.upsert(place, revision, |_| Some(record.clone()));
         self.record_index.add(&self.view.hasher, slot, &record);
+    }
+
+    /// Removes all records, and replies with their number.
+    pub(super) fn clear_records(&mut self, out: &mut ReplyBuf) {
+        self.view.revision += 1;
+        let records = self.view.records.take_buckets(ALL_BUCKETS, self.view.revision);
+        out.int(records.len() as i64);
+        self.garbage.database((records, std::mem::take(&mut self.record_index).due));
     }
 
     fn change_records(&mut self) -> (u64, Database<'_>) {

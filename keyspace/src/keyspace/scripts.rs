@@ -107,10 +107,13 @@ impl KeyspaceState {
         }
         self.account.in_script = true;
         let mut writing = Writing { state: self, calls, is_trial: budget < limit };
-        let ended = invocation.run(&mut writing, db, seed, budget, out.proto(), reply);
+        let mut ended = invocation.run(&mut writing, db, seed, budget, out.proto(), reply);
         let calls = writing.calls;
         self.account.in_script = false;
         if is_alone {
+            if ended.is_ok() && self.has_outgrown(0, 0) {
+                ended = Err(End::Quota);
+            }
             self.stop_keeping(ended.is_ok());
         }
         (ended, calls)
@@ -184,6 +187,7 @@ impl Runner for Writing<'_> {
         match self.state.with_overflow(done, out, false) {
             Ok(()) => Ok(()),
             Err(error) if error == CmdError::TOO_MUCH_MEMORY => Err(End::Memory),
+            Err(error) if error == CmdError::OVER_QUOTA => Err(End::Quota),
             Err(error) => {
                 out.clear();
                 out.fail(&error);

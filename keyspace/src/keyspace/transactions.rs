@@ -48,6 +48,10 @@ impl KeyspaceState {
                 self.colocate(rules, out);
                 return Ok(());
             }
+            Step::ClearRecords => {
+                self.clear_records(out);
+                return Ok(());
+            }
             Step::Drop(number) => self.drop_released(number),
             Step::TakeLock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
             Step::Lock(id, lock, keys) => return self.lock(id, &lock.into(), &keys, out),
@@ -88,10 +92,15 @@ impl KeyspaceState {
             return Ok(());
         }
         let commits_load = parts.iter().any(commits_load);
+        let lack_of_room = self.lack_of_room(id, lock, &parts)?;
         for part in parts {
             if !self.accepts(part, out)? {
                 return Ok(());
             }
+        }
+        if let Some(error) = lack_of_room {
+            out.fail(&error);
+            return Ok(());
         }
         if lock.is_batch && !self.lends_to_batch(keys, out) {
             return Ok(());
@@ -185,6 +194,7 @@ impl KeyspaceState {
         let (lock, mut reply) = (ShardLock::read(&mut Reader::new("lock", &bytes))?, StepReply::Unknown);
         if let Some((mut decision, values)) = commit {
             let mut replies = if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
+            self.room.is_promised = !lock.gathers;
             if lock.is_batch {
                 self.run_batch((id, &lock), &mut decision, values, sender, &mut replies)?;
             } else {
@@ -267,7 +277,7 @@ impl KeyspaceState {
                 foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(self.slot_of(key))));
             }
         }
-        let mut copied = BTreeMap::new();
+        let (mut copied, own_bytes) = (BTreeMap::new(), self.key_bytes());
         for values in values.iter().filter(|values| !values.is_empty()) {
             for (db, item) in self.unpack_keys(values)?.items() {
                 let (place, revision) = (self.place(item.key()), self.revision);
@@ -275,6 +285,8 @@ impl KeyspaceState {
                 copied.insert((db, item.key().to_vec()), item.revision());
             }
         }
+        // The ceiling allows for these keys in their own shards.
+        self.raise_ceiling(self.key_bytes().saturating_sub(own_bytes));
         let mut changes = Vec::new();
         let mut collect = |state: &Self| {
             let is_gone = |(db, key): &&(u16, Vec<u8>)| state.value(*db, key).is_none();

@@ -31,6 +31,8 @@ pub(super) type Sender = Option<(u128, u64)>;
 pub(super) enum Abort {
     Work,
     Memory,
+    /// It exceeds the ceiling.
+    Quota,
     /// It takes long, so readers get the state before it, and it runs again.
     Long,
     /// Its changes to the keys of other shards are too large.
@@ -46,6 +48,7 @@ impl Abort {
         match error {
             error if *error == NEEDS_VIEW => Some(Self::Long),
             error if *error == NO_WORK_LEFT || *error == End::Budget.into() => Some(Self::Work),
+            error if *error == CmdError::OVER_QUOTA => Some(Self::Quota),
             error if *error == End::Memory.into() => Some(Self::Memory),
             error if *error == CmdError::TOO_MUCH_MEMORY && !is_read() => Some(Self::Memory),
             _ => None,
@@ -95,8 +98,9 @@ impl KeyspaceState {
         self.account.is_atomic = true;
         self.keep_changes();
         let mut rest = commands.clone();
-        let abort =
-            self.run_commands(&mut rest, sender, args, out)?.or_else(|| (!fits(self)).then_some(Abort::Changes));
+        let abort = self.run_commands(&mut rest, sender, args, out)?;
+        let abort = abort.or(self.has_outgrown(0, 0).then_some(Abort::Quota));
+        let abort = abort.or_else(|| (!fits(self)).then_some(Abort::Changes));
         self.stop_keeping(abort.is_none());
         let Some(abort) = abort else { return Ok(()) };
         self.script_use = ScriptUse::of(&scripts)?;
@@ -112,8 +116,8 @@ impl KeyspaceState {
                 out.truncate(mark);
                 return self.run_transaction(commands, sender, args, out, fits);
             }
-            Abort::Changes => {
-                out.replace(mark, &TOO_MUCH_TO_GATHER);
+            Abort::Changes | Abort::Quota => {
+                out.replace(mark, &if abort == Abort::Quota { CmdError::OVER_QUOTA } else { TOO_MUCH_TO_GATHER });
                 return Ok(());
             }
         };

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use crate::acl::DEFAULT;
 use crate::base::admission::Admission;
-use crate::base::error::Corrupt;
+use crate::base::error::{CmdError, Corrupt};
 use crate::base::wire;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::users::{MARK, StoredUser, StoredUsers, UserChange};
+use crate::state::users::{MARK, StoredUser, StoredUsers, UserChange, stored_bytes_of_user};
 use crate::state::view::View;
 
 /// The user of a unit has changed since its admission.
@@ -45,6 +45,25 @@ impl View {
 }
 
 impl KeyspaceState {
+    /// Checks that a change fits below the ceiling. A password that replaces another needs no room, and an operator can always
+    /// reset one.
+    pub(super) fn check_room_for_users(
+        &self,
+        admission: &Admission<'_>,
+        change: &UserChange<'_>,
+    ) -> Result<(), CmdError> {
+        if self.room.ceiling.is_none() || self.room.is_promised || admission.user.is_none() {
+            return Ok(());
+        }
+        let size = |name: &[u8], definition: &[u8]| stored_bytes_of_user(name.len() + definition.len());
+        let (mut added, mut removed) = (0_u64, 0);
+        for &(name, definition) in &change.users {
+            added += if definition.is_empty() { 0 } else { size(name, definition) };
+            removed += self.users.by_name.get(name).map_or(0, |user| size(name, &user.definition.encode()));
+        }
+        self.check_room_beside(self.user_bytes, added.saturating_sub(removed))
+    }
+
     /// Applies a change. Returns false, and changes nothing, if it was computed from other users.
     pub(crate) fn change_users(&mut self, change: &UserChange<'_>) -> Result<bool, Corrupt> {
         if change.follows.is_some_and(|version| version != self.users.version) {
@@ -64,6 +83,7 @@ impl KeyspaceState {
             self.put_user(name, value_of(created, self.now_ms, definition), self.users_version)?;
         }
         self.put_user(MARK, vec![u8::from(self.users.were_loaded || change.replaces)], self.users_version)?;
+        self.user_bytes = self.users.stored_bytes();
         Ok(true)
     }
 
@@ -74,6 +94,7 @@ impl KeyspaceState {
             let value = value_of(user.created, user.changed_at_ms, &user.definition.encode());
             self.put_user(name, value, Some(user.revision))?;
         }
+        self.user_bytes = self.users.stored_bytes();
         if users.version > 0 {
             self.put_user(MARK, vec![users.were_loaded.into()], Some(users.version))
         } else {

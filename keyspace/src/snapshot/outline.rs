@@ -2,6 +2,7 @@
 //! their totals. A member without a replica keeps one.
 
 use crate::base::error::Corrupt;
+use crate::base::level;
 use crate::base::wire::{self, Reader};
 use crate::state::db::{Slot, Slots};
 use crate::state::view::View;
@@ -10,7 +11,9 @@ impl View {
     /// The outline. It is of no use for reads or checkpoints.
     #[must_use]
     pub fn outline(&self) -> Self {
-        Self { dbs: self.dbs.iter().map(Slots::totals).collect(), ..self.without_keys() }
+        let mut outline = Self { dbs: self.dbs.iter().map(Slots::totals).collect(), ..self.without_keys() };
+        outline.other_bytes = self.stored_bytes() - outline.stored_bytes();
+        outline
     }
 
     fn without_keys(&self) -> Self {
@@ -40,6 +43,9 @@ impl View {
         }
         wire::put_bytes(&mut out, &sent.pack(usize::MAX).unwrap_or_default());
         self.dbs.iter().for_each(|db| db.put_totals(&mut out));
+        if self.level >= level::CEILING {
+            wire::put_u64(&mut out, self.stored_bytes());
+        }
         out
     }
 
@@ -54,6 +60,7 @@ impl View {
         for db in &mut next.dbs {
             *db = Slots::read_totals(&mut reader, &empty)?;
         }
+        next.other_bytes = if reader.left() > 0 { reader.u64()? } else { next.footprint() };
         reader.end()?;
         if has_scripts {
             next.scripts = self.scripts.clone();

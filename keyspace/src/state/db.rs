@@ -42,13 +42,16 @@ struct Totals {
     ends_sum: u128,
     /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state.
     footprint: u64,
+    /// The sum of [`Item::stored_bytes`].
+    stored: u64,
 }
 
 impl Totals {
     #[inline]
     fn of(item: &Item) -> Self {
         let end = item.expire_at();
-        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint: item.footprint() }
+        let (footprint, stored) = (item.footprint(), item.stored_bytes());
+        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored }
     }
 
     #[inline]
@@ -56,6 +59,7 @@ impl Totals {
         self.expires += other.expires;
         self.ends_sum += other.ends_sum;
         self.footprint += other.footprint;
+        self.stored += other.stored;
     }
 
     #[inline]
@@ -63,6 +67,7 @@ impl Totals {
         self.expires -= other.expires;
         self.ends_sum -= other.ends_sum;
         self.footprint = self.footprint.saturating_sub(other.footprint);
+        self.stored = self.stored.saturating_sub(other.stored);
     }
 }
 
@@ -131,7 +136,8 @@ impl Slots {
     pub(crate) fn read_totals(reader: &mut Reader<'_>, empty: &Self) -> Result<Self, Corrupt> {
         let mut totals = Self { len: reader.u64()?, ..empty.clone() };
         if totals.len > 0 {
-            totals.totals = Totals { expires: reader.u64()?, footprint: reader.u64()?, ends_sum: reader.u128_le()? };
+            let (expires, footprint, ends_sum) = (reader.u64()?, reader.u64()?, reader.u128_le()?);
+            totals.totals = Totals { expires, footprint, ends_sum, stored: 0 };
         }
         Ok(totals)
     }
@@ -322,6 +328,11 @@ impl Slots {
         self.totals.footprint
     }
 
+    /// What all keys and values count towards a quota.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.totals.stored
+    }
+
     /// Records that an item has changed.
     #[inline]
     fn recount(&mut self, slot: u16, before: Totals, after: Totals) {
@@ -416,7 +427,7 @@ struct Counted {
 }
 
 impl Counted {
-    const NONE: Self = Self { totals: Totals { expires: 0, ends_sum: 0, footprint: 0 }, due: NEVER };
+    const NONE: Self = Self { totals: Totals { expires: 0, ends_sum: 0, footprint: 0, stored: 0 }, due: NEVER };
 
     #[inline]
     fn of(item: &Item) -> Self {

@@ -2,6 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 
+use crate::base::ceiling::Room;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
@@ -42,6 +43,9 @@ pub(crate) struct KeyspaceState {
     pub(crate) memory_left: u64,
     /// Bytes that the waiting calls that the unit serves may still create.
     pub(crate) calls_memory_left: u64,
+    pub(crate) room: Room,
+    /// What the users count towards a quota.
+    pub(crate) user_bytes: u64,
     /// What the scripts of the current unit have used.
     pub(crate) account: ScriptAccount,
     /// The number of expired keys that this process has removed: a statistic, no part of the state.
@@ -95,7 +99,8 @@ impl KeyspaceState {
         // `Restore` has checked the items of a view from elsewhere.
         let waiters = Waiters::of(&view.waiting).unwrap_or_default();
         let script_use = ScriptUse::of(&view.scripts).unwrap_or_default();
-        Self {
+        let user_bytes = view.users.stored_bytes();
+        let mut state = Self {
             view,
             due,
             staged_due,
@@ -109,6 +114,8 @@ impl KeyspaceState {
             rng: Rng::new(0),
             memory_left: 0,
             calls_memory_left: 0,
+            room: Room::default(),
+            user_bytes,
             account: ScriptAccount::default(),
             expired: 0,
             expired_elements: 0,
@@ -123,7 +130,9 @@ impl KeyspaceState {
             rollback: None,
             show: None,
             script_work: 0,
-        }
+        };
+        state.note_other_bytes();
+        state
     }
 
     /// The work of the current unit's scripts and libraries.

@@ -27,6 +27,12 @@ impl View {
         self.lock_items.iter().filter_map(move |(_, item)| id(item))
     }
 
+    /// The size of all locks, with their parts.
+    pub(crate) fn locked_bytes(&self) -> u64 {
+        let keys = self.locks.holders.keys().map(|id| key_of(LOCK, *id));
+        keys.filter_map(|key| Some(self.lock_items.get(self.hasher.hash(&key), &key)?.stored_bytes())).sum()
+    }
+
     fn lock_item(&self, kind: u8, id: TransactionId) -> Option<Vec<u8>> {
         let key = key_of(kind, id);
         Some(self.lock_items.get(self.hasher.hash(&key), &key)?.as_str()?.whole().into_owned())

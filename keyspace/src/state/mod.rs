@@ -17,6 +17,7 @@ pub(crate) mod programs;
 pub(crate) mod records;
 pub(crate) mod rollback;
 mod rollback_point;
+pub(crate) mod room;
 pub(crate) mod script_account;
 mod script_cache;
 pub(crate) mod scripts;

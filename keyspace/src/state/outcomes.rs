@@ -114,6 +114,10 @@ impl Outcomes {
         self.0.get(&owner).map_or_else(Vec::new, |owner| owner.keys.range(..=revision).map(|(_, key)| *key).collect())
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.0.values().map(|owner| owner.bytes).sum()
+    }
+
     /// Whether the calls of a member must wait for its acknowledgement.
     pub(crate) fn is_full(&self, owner: u128) -> bool {
         self.0.get(&owner).is_some_and(|owner| owner.bytes >= OWNER_BYTES)

@@ -1,4 +1,5 @@
-//! Undoes what a script or a transaction has changed when it exceeds a limit. Both are called a script here.
+//! Undoes what a script or a transaction has changed when it exceeds a limit. Both are called a script here, and so is a
+//! command that may exceed the ceiling ([`room`](super::room)).
 //!
 //! The first change of a key keeps the former item. So a script pays for what it changes, not for a view, which would copy the
 //! path to each key. FLUSHDB keeps the whole database instead, and SWAPDB renumbers what is kept.
@@ -15,6 +16,8 @@ use crate::state::rollback_point::{FormerDatabase, RollbackPoint};
 impl KeyspaceState {
     /// Begins to keep what changes. [`KeyspaceState::stop_keeping`] ends it.
     pub(crate) fn keep_changes(&mut self) {
+        // Invariant: a script that runs again gets the same measurements.
+        self.room.sure = 0;
         self.rollback = Some(RollbackPoint {
             dbs: Vec::new(),
             revision: self.view.revision,
@@ -22,6 +25,7 @@ impl KeyspaceState {
             effects: self.effects.mark(),
             ready: self.waiters.ready(),
             memory_left: self.memory_left,
+            key_bytes: if self.room.ceiling.is_some() { self.key_bytes() } else { 0 },
             expired: [self.expired, self.expired_elements],
         });
     }
@@ -29,6 +33,7 @@ impl KeyspaceState {
     /// Ends a script, and restores the state before it unless the script is `complete`. The work depends on what it has changed.
     pub(crate) fn stop_keeping(&mut self, complete: bool) {
         let Some(before) = self.rollback.take() else { return };
+        self.room.sure = 0;
         if complete {
             before.dbs.into_iter().filter_map(|former| former.flushed).for_each(|all| self.garbage.database(all));
             return;

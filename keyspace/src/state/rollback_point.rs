@@ -12,6 +12,8 @@ pub(crate) struct RollbackPoint {
     pub(super) effects: EffectsMark,
     pub(super) ready: usize,
     pub(super) memory_left: u64,
+    /// The size of all keys, if there is a ceiling.
+    pub(super) key_bytes: u64,
     pub(super) expired: [u64; 2],
 }
 

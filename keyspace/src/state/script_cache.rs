@@ -42,7 +42,13 @@ impl KeyspaceState {
         match keep {
             // It would evict all others, and then itself.
             Kept::ForNow if source.len() > EVAL_BYTES / 2 => return Ok(()),
-            Kept::UntilFlush => self.check_script_room(source.len())?,
+            Kept::UntilFlush => self.check_script_room(source.len(), source.len() + ITEM_HEAD)?,
+            // The script runs all the same, and may delete keys.
+            Kept::ForNow
+                if known.is_none() && self.check_room_beside(self.script_use.bytes(), source.len() as u64).is_err() =>
+            {
+                return Ok(());
+            }
             Kept::ForNow => {}
         }
         self.put_script_item(&key_of(SCRIPT, sha1.as_bytes()), &[&[keep as u8], source].concat());
@@ -52,10 +58,20 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Returns an error if there is no room for this many more bytes of libraries or loaded scripts.
-    pub(crate) fn check_script_room(&self, bytes: usize) -> Result<(), CmdError> {
-        let used = self.script_use.loaded_bytes.saturating_add(bytes).saturating_add(ITEM_HEAD);
-        if used > LOADED_BYTES { Err(FULL) } else { Ok(()) }
+    /// Returns an error if there is no room for this many more bytes of libraries or loaded scripts, whose items take `stored` bytes.
+    pub(crate) fn check_script_room(&self, bytes: usize, stored: usize) -> Result<(), CmdError> {
+        let loaded = self.script_use.loaded_bytes;
+        if loaded.saturating_add(bytes).saturating_add(ITEM_HEAD) > LOADED_BYTES {
+            return Err(FULL);
+        }
+        match self.room.ceiling.filter(|_| self.room.is_promised) {
+            // All shards must decide alike, whatever keys they have.
+            Some(ceiling) if (loaded + stored) as u64 > ceiling.quota.saturating_add(ceiling.spare()) => {
+                Err(CmdError::OVER_QUOTA)
+            }
+            Some(_) => Ok(()),
+            None => self.check_room_beside(self.script_use.bytes(), stored as u64),
+        }
     }
 
     fn remove_script_items(&mut self, kinds: &[u8]) {

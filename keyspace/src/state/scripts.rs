@@ -27,7 +27,7 @@ pub(super) const FUNCTION: u8 = b'f';
 const EVAL_SCRIPTS: usize = 500;
 pub(super) const EVAL_BYTES: usize = 16 << 20;
 /// Approximate memory of an item in addition to its key and its value.
-pub(super) const ITEM_HEAD: usize = 100;
+pub(crate) const ITEM_HEAD: usize = 100;
 
 /// How long a script stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +79,11 @@ impl ScriptUse {
         } else {
             self.loaded_bytes -= weight(item);
         }
+    }
+
+    /// The size of all scripts and libraries.
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.eval_bytes + self.loaded_bytes) as u64
     }
 
     /// Whether a script is among the next to be evicted.

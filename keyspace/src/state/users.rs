@@ -46,7 +46,16 @@ pub struct StoredUsers {
     pub were_loaded: bool,
 }
 
+/// What a user with a name and a definition of this size counts towards a quota. Members also keep the parsed definition.
+pub(crate) fn stored_bytes_of_user(bytes: usize) -> u64 {
+    2 * bytes as u64 + 256
+}
+
 impl StoredUsers {
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.by_name.values().map(|user| stored_bytes_of_user(user.bytes)).sum()
+    }
+
     pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
         let mut users = Self::default();
         items.iter().try_for_each(|(_, item)| users.add(item))?;

@@ -59,6 +59,8 @@ pub struct View {
     pub(crate) script_us: u64,
     /// See [`View::writes`].
     pub(crate) writes: u64,
+    /// The part of [`View::stored_bytes`] that the totals of the databases lack, after the last entry. Derived.
+    pub(crate) other_bytes: u64,
 }
 
 impl View {
@@ -90,6 +92,7 @@ impl View {
             now_ms: 0,
             script_us: 0,
             writes: 0,
+            other_bytes: 0,
         }
     }
 
@@ -158,6 +161,7 @@ impl View {
     pub fn add_totals(&mut self, other: &Self) {
         let (all, others) = (self.dbs.iter_mut().chain([&mut self.records]), other.dbs.iter().chain([&other.records]));
         all.zip(others).chain(self.staged.iter_mut().zip(&other.staged)).for_each(|(own, other)| own.add_totals(other));
+        self.other_bytes += other.other_bytes;
     }
 
     /// The group's link.

@@ -403,6 +403,11 @@ impl Waiters {
         self.members.keys().filter_map(|id| self.owner(*id))
     }
 
+    /// The size of the calls and of the kept outcomes.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        (self.bytes + self.outcomes.bytes()) as u64
+    }
+
     /// Whether no call waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty()

@@ -25,7 +25,9 @@ impl KeyspaceState {
     /// Adds a call after all others.
     pub(crate) fn add_call(&mut self, id: CallId, call: &Call<'_>) -> Result<(), CmdError> {
         let (key, value) = (call_key(id.owner, id.number), call.encode());
-        self.waiters.check_room(id.owner, call.weight(value.len()))?;
+        let bytes = call.weight(value.len());
+        self.waiters.check_room(id.owner, bytes)?;
+        self.check_room_beside(self.waiters.stored_bytes(), bytes as u64)?;
         let item = self.put_waiting(&key, &value);
         self.waiters.add(&item).expect("an item that was just encoded");
         Ok(())

@@ -216,9 +216,7 @@ impl Engine {
 
     /// Records the shard's part of the tenant's data, for the quota.
     pub(super) fn note_size(&self, view: &keyspace_view::View) {
-        if let Some(sizes) = self.memory.shard_sizes() {
-            sizes.note(view.footprint(), view.layout());
-        }
+        self.memory.note_size(view, !self.is_fed());
     }
 
     /// Whether the group has an eviction policy.
@@ -391,6 +389,7 @@ impl Engine {
             freeing::free(std::mem::replace(&mut *engine.keyspace.write(), engine.adapt(empty)));
             drop(engine.restart_history(Position::default()));
             engine.note_data((0, false, false));
+            engine.memory.note_excess(0);
             engine.changes.close();
         })
         .await;

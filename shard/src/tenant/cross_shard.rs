@@ -76,6 +76,12 @@ impl Routes {
             request.admission.has_no_memory = true;
             plan = Plan::of(self, &request).map_err(refused)?;
         }
+        // Each shard checks only its own part against the room of the whole tenant.
+        let bytes = plan.parts.iter().map(|part| part.unit.len() as u64).sum();
+        let fits = || plan.parts.first().is_none_or(|part| part.shard.engine().memory().is_below_ceiling_with(bytes));
+        if request.needs_memory && !plan.reads_remotely && !fits() {
+            return Err(refused(CmdError::OVER_QUOTA));
+        }
         if let Some(mode) = request.read_mode.filter(|_| plan.may_read())
             && let Some(read) = plan.read(mode, request.buckets).await?
         {

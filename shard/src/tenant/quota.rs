@@ -18,7 +18,9 @@ fn share(quota: u64, own: u64, all: u64, shards: u64) -> u64 {
 
 /// Runs until the task is aborted. The shards of `default` have no quota: the limit of each member applies to all that it holds.
 pub(super) async fn share_quota(tenant: Arc<Tenant>, router: Router) {
-    let Some(sizes) = tenant.metrics.shard_sizes() else { return };
+    if tenant.metrics.shard_sizes().is_none() {
+        return;
+    }
     tenant.shards_changed.until(|| tenant.shards.read().len() > 1).await;
     loop {
         // The catalog's quota arrives together with the routes.
@@ -29,9 +31,10 @@ pub(super) async fn share_quota(tenant: Arc<Tenant>, router: Router) {
         let quota = tenant.metrics.memory_limit.get();
         for shard in &shards {
             // The primary group of several shards has no data.
-            let (own, has_part) = (shard.executor().engine())
-                .known(|view| (view.footprint(), view.layout().is_sharded() && view.layout().buckets != 0));
-            shard.metrics.set_share((quota > 0 && has_part).then(|| share(quota, own, sizes.total().max(own), owners)));
+            let has_part =
+                shard.executor().engine().known(|view| view.layout().is_sharded() && view.layout().buckets != 0);
+            let (own, all) = shard.metrics.shard_sizes().map_or((0, 0), |sizes| (sizes.own(), sizes.total()));
+            shard.metrics.set_share((quota > 0 && has_part).then(|| share(quota, own, all.max(own), owners)));
             // An idle shard has to shrink when another one grows.
             if shard.metrics.excess_memory() > 0 {
                 shard.executor().want_room();

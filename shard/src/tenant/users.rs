@@ -73,7 +73,9 @@ impl Router {
             return Err(invalid("the users would take more than 64 MB; nothing was changed: delete users or rules"));
         }
         let unit = encode_users_unit(admission, &UserChange { follows, replaces, users });
-        self.change_metadata(unit).await?;
+        if let Some(error) = CmdError::of_reply(&self.change_metadata(unit).await?.concat()) {
+            return Err(ExecError::NotDone(Refusal::decode(error.text().to_owned())));
+        }
         // The client must see its change here.
         primary.until_applied(primary.acknowledged()).await;
         Ok(())

@@ -18,6 +18,7 @@ mod members;
 mod panics;
 mod partitions;
 mod placement;
+mod quota;
 mod reads;
 mod script;
 mod shards;
@@ -209,6 +210,10 @@ pub const ALL: &[Scenario] = &[
     }),
     scenario!(spread_queues::a_notified_client_keeps_no_element_from_the_next, |plan| {
         (plan.has_tenant, plan.tuning.heartbeat_ms, plan.tuning.election_ms) = (true, 500, 2000);
+    }),
+    scenario!(quota::replicas_agree_at_a_full_quota, |plan| {
+        with_pipelines(plan);
+        plan.clients = 0;
     }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),

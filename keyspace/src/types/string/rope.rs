@@ -80,6 +80,15 @@ impl Rope {
         Self { pages: Chunked::of(trie), len: bytes.len() }
     }
 
+    /// The same without the pages that hold only zeros. The last page stays: see [`Rope::is_sound`].
+    pub(crate) fn sparse(bytes: &[u8], at: u64) -> Self {
+        let last = (bytes.len().saturating_sub(1) / PAGE) as u32;
+        let kept = (0..).zip(bytes.chunks(PAGE)).filter(|(number, page)| *number == last || **page != ZEROS);
+        let (tags, pages): (Vec<u32>, Vec<_>) =
+            kept.map(|(number, page)| (number, Page(Arc::new(page.to_vec())))).unzip();
+        Self { pages: Chunked::of(Trie::from_sorted(tags, pages, at).unwrap_or_default()), len: bytes.len() }
+    }
+
     pub(crate) fn pages(&self) -> &Chunked<Vec<Page>> {
         &self.pages
     }

@@ -42,6 +42,11 @@ impl StringValue {
         Self::Rope(Box::new(Rope::of(bytes, at)))
     }
 
+    /// The same for a string that may have been sparse.
+    pub(crate) fn sparse(bytes: &[u8], at: u64) -> Self {
+        Self::Rope(Box::new(Rope::sparse(bytes, at)))
+    }
+
     /// See [`Collection::copy`](crate::types::traits::Collection::copy).
     pub(crate) fn copy(from: Str<'_>) -> Self {
         match from {

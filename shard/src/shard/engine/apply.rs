@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::entry::{Stamp, encode_entry_at, extend_last_unit, has_steps, without_unit};
+use quorate_keyspace::entry::{Stamp, encode_limited_entry, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{ApplyOptions, Effect, Interests, Keyspace, LocalFailure};
@@ -223,7 +223,7 @@ impl Engine {
 impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
-        encode_entry_at(self.level(), stamp, units, out);
+        encode_limited_entry(self.level(), stamp, self.memory.ceiling(), units, out);
     }
 
     fn encode_chain(&self, unit: &Chain, out: &mut BytesMut) {

@@ -1,0 +1,109 @@
+//! The stored account of a tenant: its size, and the ceiling above which its shards roll writes back.
+//!
+//! Sessions reject commands that need memory above the quota. The ceiling is somewhat higher, so that a script that has begun can
+//! finish, and eviction has time. `keyspace/src/state/room.rs` enforces it.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use quorate_keyspace::{Ceiling, View};
+
+use super::Metrics;
+use super::shard_sizes::ShardSizes;
+
+/// The ceiling exceeds the quota by one of this many parts.
+const HEADROOM_PARTS: u64 = 8;
+/// A small quota gets this headroom instead, but no more than its own size.
+const LEAST_HEADROOM: u64 = 1 << 20;
+/// The same for a tenant that evicts. It is always full, so the headroom limits a burst of writes.
+const LEAST_HEADROOM_OF_CACHE: u64 = 16 << 20;
+
+impl Metrics {
+    /// The sizes to which a quota applies: all that is stored, or the estimate of the keys if the tenant is not enforced. `None` for
+    /// `default`, which has no quota.
+    pub fn shard_sizes(&self) -> Option<&ShardSizes> {
+        let sizes = if self.is_enforced() { &self.accounting.stored_sizes } else { &self.accounting.shard_sizes };
+        (self.is_of_tenant() && !self.accounting.shares_limit).then_some(sizes)
+    }
+
+    /// Records the size of this shard. `is_local`: the view is that of this member's replica.
+    pub fn note_size(&self, view: &View, is_local: bool) {
+        if self.shard_sizes().is_none() {
+            return;
+        }
+        let (sizes, own) = (&self.accounting.stored_sizes, view.stored_bytes());
+        self.accounting.shard_sizes.note(view.footprint(), view.layout());
+        sizes.note(own, view.layout());
+        // The cap keeps a quota that was lowered from lifting the member's limit.
+        let excess = self.enforced_quota().filter(|_| is_local).map_or(0, |quota| {
+            let all = sizes.total().max(own).max(1);
+            let excess = all.saturating_sub(quota).min(2 * self.headroom(quota));
+            (u128::from(excess) * u128::from(own) / u128::from(all)) as u64
+        });
+        self.note_excess(excess);
+    }
+
+    /// Records this replica's part of what its tenant stores above the quota. That does not count towards the member's `maxmemory`,
+    /// so no other tenant evicts keys or gets `-OOM` for it.
+    pub fn note_excess(&self, bytes: u64) {
+        if let Some(member) = &self.member {
+            let change = bytes.wrapping_sub(self.accounting.excess.swap(bytes, Relaxed));
+            member.accounting.excess.fetch_add(change, Relaxed);
+        }
+    }
+
+    fn enforced_quota(&self) -> Option<u64> {
+        Some(self.memory_limit.get()).filter(|quota| *quota > 0 && self.is_enforced())
+    }
+
+    fn headroom(&self, quota: u64) -> u64 {
+        let least = if self.has_evictable_keys() { LEAST_HEADROOM_OF_CACHE } else { LEAST_HEADROOM };
+        (quota / HEADROOM_PARTS).max(quota.min(least))
+    }
+
+    /// The ceiling for this shard's next entry. Each shard gets all the room that the others leave, so that any value can use it.
+    pub fn ceiling(&self) -> Option<Ceiling> {
+        let quota = self.enforced_quota()?;
+        let bytes = (quota + self.headroom(quota)).saturating_sub(self.accounting.stored_sizes.of_others());
+        Some(Ceiling { bytes, quota })
+    }
+
+    /// Whether the tenant can store these bytes below its ceiling, as far as this member knows.
+    pub fn is_below_ceiling_with(&self, bytes: u64) -> bool {
+        self.ceiling().is_none_or(|ceiling| self.accounting.stored_sizes.own() + bytes <= ceiling.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_keyspace::Layout;
+
+    use super::*;
+
+    #[test]
+    fn a_shard_gets_the_room_that_the_others_leave() {
+        let tenant = Arc::new(Arc::new(Metrics::new(Vec::new())).for_tenant());
+        let other = tenant.for_shard();
+        tenant.memory_limit.set(80 << 20);
+        assert_eq!(tenant.ceiling(), None);
+        tenant.set_limits(true, 0);
+        other.accounting.stored_sizes.note(30 << 20, Layout::default());
+        assert_eq!(tenant.ceiling(), Some(Ceiling { bytes: 60 << 20, quota: 80 << 20 }));
+    }
+
+    #[test]
+    fn default_evicts_nothing_for_the_excess_of_another_tenant() {
+        let member = Arc::new(Metrics::new(Vec::new()));
+        let tenant = member.for_tenant();
+        member.memory_limit.set(400_000);
+        member.note_evictable(true);
+        // With an overhead, the count follows the size of the data.
+        member.overhead.set(1);
+        tenant.note_data(500_000);
+        tenant.note_excess(100_000);
+        assert_eq!(member.excess_memory(), 0);
+        tenant.note_excess(0);
+        assert!(member.excess_memory() >= 100_000);
+    }
+}

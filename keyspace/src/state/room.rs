@@ -1,0 +1,154 @@
+//! Keeps what a shard stores below the [`Ceiling`] of the entry.
+//!
+//! A command, script or transaction that makes the keys larger and ends above the ceiling is rolled back. That copies what a
+//! command changes, so a single command gets a rollback point only if its arguments or its reservations may not fit. If it grows
+//! more than these show, such as by a change of the encoding, the next command finds no room.
+//!
+//! Scripts, users, records and waiting calls are checked before they are added. Each of these kinds may always use the ceiling's
+//! spare room, so that clients can still wait for elements and delete keys.
+//!
+//! Invariant: every number here depends only on the entry and on the contents of the state.
+
+use std::mem::take;
+
+use crate::base::ceiling::Ceiling;
+use crate::base::error::CmdError;
+use crate::base::flags::flag;
+use crate::state::db::Slots;
+use crate::state::garbage::Garbage;
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::records::RECORD_HEAD;
+use crate::state::view::View;
+use crate::types::traits::ELEMENT;
+
+/// The most that a command stores of its own arguments.
+pub(crate) fn bytes_of_arguments(args: &[&[u8]]) -> u64 {
+    args.iter().map(|arg| (arg.len() + ELEMENT) as u64).sum()
+}
+
+impl View {
+    /// The size of all that counts towards a quota: keys, scripts, functions, users, idempotency records and waiting calls.
+    /// Unlike [`View::footprint`], it is equal on all members.
+    pub fn stored_bytes(&self) -> u64 {
+        self.key_bytes() + self.record_bytes() + self.other_bytes
+    }
+
+    pub(crate) fn key_bytes(&self) -> u64 {
+        self.dbs.iter().chain(&self.staged).map(Slots::stored_bytes).sum()
+    }
+
+    pub(crate) fn record_bytes(&self) -> u64 {
+        self.records.stored_bytes() + self.records.len() * RECORD_HEAD as u64
+    }
+}
+
+impl KeyspaceState {
+    fn count_other_bytes(&self) -> u64 {
+        self.script_use.bytes() + self.user_bytes + self.waiters.stored_bytes()
+    }
+
+    /// Updates [`View::stored_bytes`]. Call it at the end of each entry.
+    pub(crate) fn note_other_bytes(&mut self) {
+        self.view.other_bytes = self.count_other_bytes();
+    }
+
+    /// [`View::stored_bytes`] within an entry.
+    fn size(&self) -> u64 {
+        self.key_bytes() + self.record_bytes() + self.count_other_bytes()
+    }
+
+    /// Whether these bytes fit below the ceiling.
+    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+        bytes == 0 || self.room.ceiling.is_none_or(|ceiling| self.size().saturating_add(bytes) <= ceiling.bytes)
+    }
+
+    /// The same for an addition to a kind other than keys, which has the size `of_kind`.
+    pub(crate) fn check_room_beside(&self, of_kind: u64, bytes: u64) -> Result<(), CmdError> {
+        let fits = self.room.ceiling.is_none_or(|ceiling| of_kind.saturating_add(bytes) <= ceiling.spare());
+        if fits || self.has_room(bytes) { Ok(()) } else { Err(CmdError::OVER_QUOTA) }
+    }
+
+    /// Raises the ceiling for the rest of the unit.
+    pub(crate) fn raise_ceiling(&mut self, bytes: u64) {
+        if let Some(ceiling) = &mut self.room.ceiling {
+            ceiling.bytes = ceiling.bytes.saturating_add(bytes);
+        }
+    }
+
+    /// Prepares for the running command to store these bytes. Call it before the command changes anything.
+    #[inline]
+    pub(crate) fn expect_growth(&mut self, bytes: u64) {
+        let Some(ceiling) = self.room.ceiling else { return };
+        match self.room.sure.checked_sub(bytes) {
+            Some(rest) => self.room.sure = rest,
+            None => self.measure_room(ceiling, bytes),
+        }
+        self.room.created = self.room.created.saturating_add(bytes);
+    }
+
+    fn measure_room(&mut self, ceiling: Ceiling, bytes: u64) {
+        if self.room.created > ceiling.largest() {
+            // An entry can replace a value any number of times.
+            (self.garbage, self.room.created) = (Garbage::default(), 0);
+        }
+        let rest = ceiling.bytes.saturating_sub(self.size()).checked_sub(bytes);
+        if rest.is_none() && self.rollback.is_none() {
+            self.keep_changes();
+            self.room.undoes_command = true;
+        }
+        self.room.sure = rest.unwrap_or(0);
+    }
+
+    /// Begins a write under a ceiling. `flags` are those of its command. Returns the size of its database.
+    #[inline]
+    pub(crate) fn begin_write(&mut self, db: u16, flags: u32, args: &[&[u8]]) -> u64 {
+        let bytes = bytes_of_arguments(args);
+        if self.room.is_promised && flags & flag::DENYOOM != 0 && self.rollback.is_none() {
+            // Other shards run their parts of the command in any case.
+            let ceiling = self.room.ceiling.map_or(0, |ceiling| ceiling.bytes);
+            self.raise_ceiling((self.size() + bytes).saturating_sub(ceiling));
+        }
+        self.expect_growth(bytes);
+        self.dbs[usize::from(db)].stored_bytes()
+    }
+
+    /// Ends that write. After [`CmdError::OVER_QUOTA`] it has changed nothing, or its script or transaction must be rolled back.
+    #[inline]
+    pub(crate) fn end_write(
+        &mut self,
+        (db, before): (u16, u64),
+        flags: u32,
+        done: Result<(), CmdError>,
+    ) -> Result<(), CmdError> {
+        let grown = self.dbs[usize::from(db)].stored_bytes().saturating_sub(before);
+        self.room.sure = self.room.sure.saturating_sub(grown);
+        let Some(ceiling) =
+            self.room.ceiling.filter(|_| self.room.sure == 0 || self.room.undoes_command || done.is_err())
+        else {
+            return done;
+        };
+        let is_alone = take(&mut self.room.undoes_command);
+        let is_over = match is_alone {
+            // Consumers need a little room to empty a queue, such as for pending entries.
+            true if flags & flag::DENYOOM == 0 || flags & flag::BLOCKING != 0 => self.has_outgrown(0, ceiling.spare()),
+            true => self.has_outgrown(0, 0),
+            // A script may write before it deletes.
+            false => self.has_outgrown(ceiling.spare(), ceiling.spare()),
+        };
+        if is_alone {
+            self.stop_keeping(!is_over);
+        }
+        // The handler has got the smaller limit from `WriteCx::memory_left`.
+        if is_over || done == Err(CmdError::TOO_MUCH_MEMORY) && ceiling.largest() < self.memory_left {
+            self.wait = None;
+            return Err(CmdError::OVER_QUOTA);
+        }
+        done
+    }
+
+    /// Whether the keys have grown by more than `growth` since the rollback point, to more than `excess` above the ceiling.
+    pub(crate) fn has_outgrown(&self, growth: u64, excess: u64) -> bool {
+        let Some((ceiling, point)) = self.room.ceiling.zip(self.rollback.as_ref()) else { return false };
+        self.key_bytes() > point.key_bytes.saturating_add(growth) && self.size() > ceiling.bytes.saturating_add(excess)
+    }
+}

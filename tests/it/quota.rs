@@ -1,0 +1,46 @@
+//! An enforced quota limits all that a tenant stores. `keyspace/tests/quota.rs` has the details.
+
+use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
+
+use crate::tenants::{create, log_in, run};
+use crate::{BINARY, fails, ok};
+
+#[test]
+fn nothing_escapes_a_quota_and_an_operator_can_clear_idempotency_keys() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    for (name, shards) in [("one", 1), ("two", 2)] {
+        create(member, &format!("{name} --maxmemory 256kb --local-memory 64mb --shards {shards}"));
+        let mut conn = log_in(member, name);
+        // The tenant's groups reach the feature level of the cluster a moment after their start.
+        wait_until("the ceiling applies", || {
+            conn.cmd("DEL a").unwrap();
+            conn.cmd("SETRANGE a 9000000 x").unwrap().error().filter(|error| error.contains("quota")).map(drop)
+        });
+        ok(&mut conn, "SET a 1");
+        let large = "x".repeat(600_000);
+        for line in [
+            "SETBIT b 2000000000 1".to_owned(),
+            "EVAL \"redis.call('del', KEYS[1]) redis.call('set', KEYS[1], string.rep('x', 600000))\" 1 a".to_owned(),
+            format!("MSET b {large} a 2"),
+            format!("SCRIPT LOAD --{large}"),
+            format!("ACL SETUSER ann ~{large}"),
+        ] {
+            let reply = conn.cmd(&line).unwrap();
+            assert!(reply.error().is_some_and(|error| error.starts_with("OOM")), "{line:.50}: {reply:?}");
+        }
+        assert_eq!(conn.cmd("GET a").unwrap(), Value::bulk("1"));
+
+        // Records of 50 KB fill the quota, although the keys are gone.
+        ok(&mut conn, &format!("SET a {}", "x".repeat(50_000)));
+        for n in 0..7 {
+            ok(&mut conn, &format!("CLIENT IDEMPOTENCY-KEY {n}"));
+            assert!(conn.cmd("GETEX a").unwrap().error().is_none());
+        }
+        ok(&mut conn, "FLUSHALL");
+        fails(&mut conn, "SET a 1", "OOM");
+        assert_eq!(conn.cmd("BLPOP jobs 0.01").unwrap(), Value::Null);
+        assert!(run(member, &format!("tenant clear-idempotency-keys {name}")).contains("Cleared 7 "));
+        wait_until("there is room", || (conn.cmd("SET a 1").unwrap() == Value::ok()).then_some(()));
+    }
+}
