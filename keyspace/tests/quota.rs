@@ -169,12 +169,12 @@ fn a_tenant_above_the_ceiling_can_make_room() {
     for line in ["RPUSH list 1 2 3", "XGROUP CREATE log g 0 MKSTREAM", "XADD log * a b", "SET a 1"] {
         shard.accepts(unit(line));
     }
-    shard.accepts(shard.set_user("ann", &format!("on >old ~{}", x(140_000))));
+    shard.accepts(shard.set_user("ann", &format!("on #{} ~{}", "a".repeat(64), x(140_000))));
     shard.ceiling = shard.stored() - 1000;
     shard.refuses(unit("SET b 1"));
     shard.refuses(shard.set_user("bob", "on"));
-    shard.accepts(shard.set_user("ann", &format!("on >new ~{}", x(140_000))));
-    shard.accepts(user_unit("bob", "on >operator"));
+    shard.accepts(shard.set_user("ann", &format!("on #{} ~{}", "b".repeat(64), x(140_000))));
+    shard.accepts(user_unit("bob", "on nopass"));
     assert_eq!(shard.apply(call(1, "BLPOP list 0")), "*2\r\n$4\r\nlist\r\n$1\r\n1\r\n");
     shard.accepts(call(2, "BLPOP empty 0"));
     assert_eq!(shard.apply(once("k", "LPOP list")), "$1\r\n2\r\n");
