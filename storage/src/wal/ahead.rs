@@ -2,7 +2,8 @@
 //!
 //! The data goes into the prepared segment, to where it lies if the entry is that segment's first batch. When the entry comes, the
 //! driver switches to the segment, and writes only the bytes around the data. Until then no batch header refers to the data, so
-//! recovery treats it like the old bytes of a reused segment. Neither the format nor the order of operations changes.
+//! recovery treats it like the old bytes of a reused segment: a client chooses those too, and cannot know the salt of a valid header.
+//! A prepared segment with such data is removed at the next start. Neither the format nor the order of operations changes.
 //!
 //! Invariant: nothing is written or synced here once the driver has taken the segment.
 
@@ -107,11 +108,13 @@ impl Ahead {
 }
 
 impl GroupLog {
-    /// Whether an entry of this size would delay other groups unless it is [written ahead](GroupLog::write_ahead).
+    /// Whether an entry of this size would delay other groups unless it is [written ahead](GroupLog::write_ahead). Never with a
+    /// manual driver, which may share the thread that the write would block.
     #[must_use]
     pub fn delays_others(&self, bytes: usize) -> bool {
         let shared = &self.handle.shared;
-        bytes as u64 >= shared.config.segment_bytes / SEGMENT_PARTS && shared.state.lock().groups.len() > 1
+        let is_large = bytes as u64 >= shared.config.segment_bytes / SEGMENT_PARTS;
+        is_large && self.handle.threads.is_some() && shared.state.lock().groups.len() > 1
     }
 
     /// Writes the second piece of an entry that [`GroupLog::append_pieces`] is going to get, after a first one of `head_bytes`.

@@ -81,6 +81,34 @@ fn an_entry_that_is_written_ahead_survives_like_any_other() {
 }
 
 #[test]
+fn data_whose_entry_never_comes_is_neither_a_record_nor_damage() {
+    // The data is in the prepared segment, behind the batches of the active one, or in a full one.
+    for others in [0, 1, 15, 16, 20, 40] {
+        let disk = MemDisk::new();
+        let (wal, mut driver, _) = manual(&disk).unwrap();
+        let mut forged = Vec::new();
+        // Batches of that segment with a guessed salt, and copies from the segment before.
+        for (salt, seq) in [(wal.salt() ^ 1, 2), (wal.salt(), 1)].repeat(20) {
+            let mut builder = format::BatchBuilder::new(salt);
+            builder.begin(seq);
+            builder.push(Kind::Entry, 1, 1, b"forged");
+            builder.finish(format::BatchNumbers { number: 100, synced: 99, base: 1, chain: 0 });
+            builder.write(|piece, _| io::Write::write_all(&mut forged, piece)).unwrap();
+        }
+        let (block, forged) = (BLOCK_BYTES as usize, Bytes::from(forged));
+        wal.group(1).write_ahead(block - format::BATCH_HEADER_BYTES - RECORD_HEADER_BYTES, &forged);
+        assert!(crate::disk::read_file(&disk, &segment(2)).unwrap()[2 * block..] == forged[..]);
+        for index in 1..=others {
+            append(&wal.group(2), [index], 600);
+            assert!(driver.run_once());
+        }
+        let (wal, _driver, recovered) = manual(&disk.crash(others)).unwrap();
+        assert!(recovered.cut.is_none() && !recovered.groups.contains_key(&1), "{recovered:?}");
+        assert_eq!(wal.group(2).read(..).unwrap().len() as u64, others);
+    }
+}
+
+#[test]
 fn concurrent_groups_read_their_own_entries() {
     let temp = tempfile::tempdir().unwrap();
     let (wal, _) = Wal::open(Arc::new(OsDisk), temp.path(), small()).unwrap();
