@@ -283,7 +283,7 @@ impl KeyspaceState {
                         continue;
                     }
                     (Handler::Write(_), _) => self.steps_of(db, command, &args),
-                    (Handler::Publish(_), _) => PATTERN_FACTOR * self.steps_of(db, command, &args),
+                    (Handler::Publish(_), _) => self.steps_of(db, command, &args).saturating_mul(PATTERN_FACTOR),
                     // The reply is built here in any case: no budget limits it.
                     (Handler::Read(_), _) if has_reader(origin) || commands.admission.idempotency_key.is_some() => {
                         self.steps_of(db, command, &args).max(self.steps_of_values(db, command, &args))
