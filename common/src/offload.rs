@@ -17,6 +17,8 @@ use tokio::sync::{Notify, Semaphore};
 
 /// About 3 ms: the most that a task does on an IO thread at a time, and that a tenant does in one turn.
 pub const LONG_STEPS: u64 = 30_000;
+/// A request, reply or message of this size is handled on a worker.
+pub const LARGE_BYTES: usize = 1 << 20;
 /// Number of threads that a tenant can occupy. They have normal priority, because their tasks take locks that others need.
 const THREADS: usize = 2;
 
@@ -62,7 +64,8 @@ impl Workers {
         }
     }
 
-    /// Runs all of a task on these threads.
+    /// Runs all of a task on these threads. A task that has moved must not call this: it would need a thread to take up the one
+    /// that it was given, and two such tasks would wait forever.
     pub async fn run<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> T {
         let placement = Arc::new(Placement::default());
         placement.request(self);

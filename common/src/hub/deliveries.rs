@@ -47,7 +47,7 @@ pub(super) struct Deliveries {
     pub(super) advanced: Signal,
 }
 
-fn bytes(effect: &Effect) -> usize {
+pub(super) fn bytes(effect: &Effect) -> usize {
     let content = match effect {
         Effect::Event { key, .. } => key.len(),
         Effect::Message { channel, payload, .. } => channel.len() + payload.len(),

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::config::BufferLimit;
 use crate::metrics::local::{Charge, LocalAccount};
+use crate::offload::LARGE_BYTES;
 
 /// Approximate memory of a notice in addition to its bytes.
 const NOTICE_BYTES: usize = 128;
@@ -313,7 +314,12 @@ impl Mailbox {
         while out.bytes().len() < bytes
             && let Some(notice) = queue.pop(take)
         {
-            notice.write(out);
+            if matches!(&notice, Notice::Message(encoded) if encoded.len() >= LARGE_BYTES) {
+                // Those who post must not wait for the copy.
+                MutexGuard::unlocked(&mut queue, || notice.write(out));
+            } else {
+                notice.write(out);
+            }
         }
         if queue.notices.is_empty() {
             queue.notices.shrink_to(KEPT_NOTICES);

@@ -20,6 +20,7 @@ mod tests;
 mod unreported;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
@@ -32,7 +33,7 @@ use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
 use quorate_keyspace::{Colocation, Effect, Interests, View, bucket_of, glob};
-use quorate_raft::{MemberId, Signal};
+use quorate_raft::{BoxFuture, MemberId, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use shares::{Shares, Source};
@@ -47,6 +48,7 @@ pub use unreported::Changes;
 
 use crate::config::{BufferLimit, Settings};
 use crate::metrics::local::LocalAccount;
+use crate::offload::{LARGE_BYTES, Placement, Workers};
 
 /// Maximum memory of a client's subscriptions.
 const SUBSCRIPTION_BYTES: usize = 32 << 20;
@@ -54,6 +56,8 @@ const SUBSCRIPTION_BYTES: usize = 32 << 20;
 const TOPIC_BYTES: usize = 256;
 /// Number of subscriptions that [`Hub::leave`] ends at a time.
 const LEAVE_TOPICS: usize = 1024;
+/// Number of names that [`Hub::names`] copies under one lock.
+const LISTED_TOPICS: usize = 4096;
 /// Number of notices that are posted in one step of a delivery. Other work counts as well: a step takes about 2 ms.
 pub const DELIVERY_STEPS: usize = 10_000;
 /// The number of copied bytes that counts as a step.
@@ -680,29 +684,35 @@ impl Hub {
         true
     }
 
-    /// Delivers the queued effects of entries.
-    async fn deliver_effects(&self) {
+    /// Delivers the queued effects of entries. Encoding a large message cannot be split into steps, so the task moves for it.
+    async fn deliver_effects(&self, placement: &Placement) {
         while let Some((effects, leader)) = self.deliveries.take() {
+            if effects.iter().any(|effect| deliveries::bytes(effect) >= LARGE_BYTES) {
+                placement.move_to(&Workers::default()).await;
+            }
             for effects in effects.chunks(EFFECTS) {
                 let (messages, sources) = self.table.read().messages(effects, leader);
                 self.deliver_from(&messages, &sources).await;
             }
             self.deliveries.done();
+            placement.release();
             yield_now().await;
         }
     }
 
     /// Delivers the messages and events of entries, and late invalidations, until the task is aborted.
     pub async fn run(self: Arc<Self>) {
-        let deliver = async {
+        let placement = Arc::new(Placement::default());
+        let (hub, own) = (self.clone(), placement.clone());
+        let deliver: BoxFuture<()> = Box::pin(async move {
             loop {
-                self.deliver_effects().await;
-                self.deliveries.wait().await;
+                hub.deliver_effects(&own).await;
+                hub.deliveries.wait().await;
             }
-        };
+        });
         tokio::select! {
             biased;
-            () = deliver => {}
+            () = placement.run(deliver) => {}
             () = self.end_late_flushes() => {}
         }
     }
@@ -752,10 +762,19 @@ impl Hub {
         names.iter().map(|name| name.len() + TOPIC_BYTES).sum()
     }
 
-    /// Returns the names that clients of this member subscribe to.
+    /// Returns the names that clients of this member subscribe to. Those that come or go meanwhile may be included.
     pub fn names(&self, kind: Kind) -> Vec<Bytes> {
-        let table = self.table.read();
-        names(table.topics.range(kind.topic(Bytes::new())..).map(|(topic, _)| topic), kind).cloned().collect()
+        let (mut all, mut from) = (Vec::<Bytes>::new(), Bound::Included(kind.topic(Bytes::new())));
+        loop {
+            all.reserve(LISTED_TOPICS.min(all.len()));
+            let (table, end) = (self.table.read(), all.len() + LISTED_TOPICS);
+            let topics = table.topics.range((from, Bound::Unbounded)).map(|(topic, _)| topic);
+            all.extend(names(topics, kind).take(LISTED_TOPICS).cloned());
+            if all.len() < end {
+                return all;
+            }
+            from = Bound::Excluded(kind.topic(all[end - 1].clone()));
+        }
     }
 
     /// Returns the number of this member's subscribers of a name.

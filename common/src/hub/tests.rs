@@ -20,7 +20,8 @@ impl Hub {
     /// Publishes the effects of an entry, and delivers them as the task of [`Hub::run`] does.
     fn publish_now(&self, effects: &[Effect], wanted: Interests, revision: u64) {
         assert_eq!(self.publish(effects, wanted, revision), 0);
-        let mut delivering = pin!(self.deliver_effects());
+        let placement = Placement::default();
+        let mut delivering = pin!(self.deliver_effects(&placement));
         while delivering.as_mut().now_or_never().is_none() {}
         assert!(self.delivered() >= revision);
     }
@@ -43,6 +44,33 @@ fn a_flush_invalidates_after_its_last_shard() {
     assert!(hub.untrack(1));
     hub.track(2, &mailbox, Arc::default());
     assert!(hub.until_flushed().now_or_never().is_some() && mailbox.size().0 == 2);
+}
+
+#[test]
+fn names_are_listed_in_steps() {
+    let (hub, mailbox) = (hub(&[]), Arc::<Mailbox>::default());
+    let all: Vec<Bytes> = (0..2 * LISTED_TOPICS).map(|nth| Bytes::from(format!("{nth:05}"))).collect();
+    for name in &all {
+        hub.subscribe(1, &mailbox, Topic::Channel(name.clone())).unwrap();
+    }
+    hub.subscribe(1, &mailbox, Topic::Pattern(Bytes::new())).unwrap();
+    assert!(hub.names(Kind::Channel) == all);
+    assert_eq!(hub.names(Kind::Pattern), [Bytes::new()]);
+}
+
+#[cfg(not(madsim))]
+#[tokio::test]
+async fn a_large_message_keeps_its_place() {
+    let (hub, mailbox) = (Arc::new(hub(&[])), Arc::<Mailbox>::default());
+    hub.subscribe(1, &mailbox, channel("c")).unwrap();
+    let payload = "x".repeat(LARGE_BYTES);
+    let large = Effect::Message { sharded: false, channel: "c".into(), payload: payload.clone().into() };
+    for (revision, effect) in (1..).zip([message("c", "a"), large, message("c", "b")]) {
+        assert_eq!(hub.announce(&[effect], revision), 0);
+    }
+    tokio::spawn(hub.clone().run());
+    hub.until_delivered(3).await;
+    assert!(read(&mailbox) == format!(">3 message c a >3 message c {payload} >3 message c b"));
 }
 
 fn channel(name: &'static str) -> Topic {

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_common::hub::{Hub, Kind, Message};
+use quorate_common::offload::LARGE_BYTES;
 use quorate_common::wire::{Malformed, get_all};
 use quorate_raft::MemberId;
 use quorate_raft::services::PUBSUB;
@@ -233,13 +234,17 @@ impl ForPeers {
     }
 
     async fn answer_here(self: Arc<Self>, from: MemberId, request: Result<Request, Malformed>) -> Bytes {
-        let Self { hub, engine, delivering, .. } = &*self;
+        let Self { hub, engine, long_reads, delivering } = &*self;
         match request {
             Ok(Request::Publish(after, messages)) => {
                 let delivering = delivering.lock().entry(from).or_default().clone();
                 let _turn = delivering.lock().await;
                 engine.reported(after, LAG).await;
-                encode_counts(hub.deliver(&messages).await)
+                if messages.iter().all(|message| encoded_len(message) < LARGE_BYTES) {
+                    return encode_counts(hub.deliver(&messages).await);
+                }
+                let hub = hub.clone();
+                encode_counts(long_reads.workers().run(async move { hub.deliver(&messages).await }).await)
             }
             Ok(Request::Names(kind)) => encode_names(&hub.names(kind)),
             Ok(Request::Patterns) => encode_digests(&hub.names(Kind::Pattern)),

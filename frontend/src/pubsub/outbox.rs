@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::local::Charge;
-use quorate_raft::{CallError, MemberId, Node, ServiceId, spawn};
+use quorate_raft::{CallError, MemberId, Node, ServiceId, blocking, spawn};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -171,7 +171,14 @@ impl Outbox {
     async fn run(self: Arc<Self>, node: Node, to: MemberId, service: ServiceId) {
         while let Some(mut items) = self.next().await {
             let after = items.iter().map(|item| item.after).max().unwrap_or(0);
-            let body = wire::encode_publish(after, items.iter().map(|item| &item.messages));
+            // Such an item is alone in its call.
+            let large = items.first().map(|item| item.messages.clone()).filter(|messages| messages.len() > CALL_BYTES);
+            let body = match large {
+                Some(messages) => blocking(move || wire::encode_publish(after, std::iter::once(&messages))).await,
+                None => Ok(wire::encode_publish(after, items.iter().map(|item| &item.messages))),
+            };
+            // The process is ending.
+            let Ok(body) = body else { return self.close() };
             let (count, began) = (items.iter().map(|item| item.count).sum::<usize>(), Instant::now());
             let answer = loop {
                 let mut call = pin!(node.call(to, service, body.clone(), CALL_TIMEOUT));

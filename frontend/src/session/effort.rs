@@ -3,7 +3,7 @@
 //!
 //! The executor estimates what commands do with keys. This is about the rest: parsing, permissions, encoding and server commands.
 
-use quorate_common::offload::LONG_STEPS;
+use quorate_common::offload::{LARGE_BYTES, LONG_STEPS};
 use quorate_common::resp::{Command, Parser};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
@@ -11,7 +11,7 @@ use quorate_raft::Limits;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
-use super::socket::{LARGE_BYTES, READ_BYTES};
+use super::socket::READ_BYTES;
 use crate::dispatch::{BoxFuture, Class, Entry, Resolved, SessionOp, slices};
 use crate::server::catalog_of;
 
@@ -150,10 +150,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 }
 
 /// The steps of a server command's handler, according to its row. Nothing shows beforehand how many items a listing has.
+/// Unlike in Redis, PUBSUB NUMPAT lists all patterns, to compare them with those of other members.
 pub(super) fn steps_of_handler(entry: &Entry) -> u64 {
     if entry.class != Class::Server || entry.has(flag::FAST) || entry.session_op().is_some() {
         0
-    } else if entry.meta.complexity != "O(1)" {
+    } else if entry.meta.complexity != "O(1)" || entry.full_name == "pubsub|numpat" {
         LONG_STEPS
     } else if entry.concerns_client() || entry.blocks() {
         0

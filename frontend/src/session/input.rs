@@ -4,12 +4,13 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use quorate_common::hub::Take;
+use quorate_common::offload::LARGE_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep};
 
 use super::Session;
-use super::socket::{LARGE_BYTES, READ_BYTES, Socket};
+use super::socket::{READ_BYTES, Socket};
 
 /// A connection frees its buffers after one to two times this long without a request.
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);

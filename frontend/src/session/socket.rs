@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use quorate_common::hub::Take;
-use quorate_common::offload::Placement;
+use quorate_common::offload::{LARGE_BYTES, Placement};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
@@ -27,8 +27,6 @@ const NOTICE_BYTES: usize = 16 << 10;
 pub(super) const READ_BYTES: usize = 16 << 10;
 /// A read buffer that has held more is freed when it is empty.
 const KEEP_INPUT_BYTES: usize = 64 << 10;
-/// A session that holds this much input or output continues on a worker of its tenant.
-pub(super) const LARGE_BYTES: usize = 1 << 20;
 
 /// A connection with its read buffer.
 pub(super) struct BufferedStream<S> {

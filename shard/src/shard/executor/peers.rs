@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
+use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::{BoxFuture, CallError, Chain, MemberId};
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
 use super::reads::{Reads, reads_of_unit};
-use super::wire::{self, Request, Response};
+use super::wire::{self, Encoded, Request, Response};
 use super::{Attempt, Executor, ReadReplies};
 
 /// The transport needs a timeout, but the executor decides when a request is overdue.
@@ -33,15 +34,10 @@ impl Executor {
     pub fn set_command_runner(self: &Arc<Self>, runner: Arc<dyn ServerCommandRunner>) {
         self.group.serve((Arc::downgrade(self), runner), |(executor, runner), from, request| async move {
             match (executor.upgrade(), request) {
-                (Some(executor), Ok(request)) => {
-                    let mut response = executor.answer(from, request, &*runner).await;
-                    if let Response::Done { replies, .. } = &mut response {
-                        executor.metrics.local.charge_pieces(replies);
-                    }
-                    response
+                (Some(executor), Ok(Encoded(request))) => {
+                    Executor::answer_encoded(executor, from, request, runner).await
                 }
-                (_, Err(malformed)) => Response::Refused(ExecError::invalid(malformed).to_string()),
-                (None, _) => Response::NotLeader,
+                _ => Response::NotLeader,
             }
         });
         self.serve_feeds();
@@ -101,6 +97,39 @@ impl Executor {
         }
     }
 
+    /// Decodes and answers a request: a large one on the tenant's workers.
+    async fn answer_encoded(
+        self: Arc<Self>,
+        from: MemberId,
+        request: Bytes,
+        runner: Arc<dyn ServerCommandRunner>,
+    ) -> Response {
+        let (workers, is_large) = (self.long_reads.workers(), request.len() >= LARGE_BYTES);
+        let decoded = if is_large {
+            Box::pin(workers.run(async move { Request::decode(request) })).await
+        } else {
+            Request::decode(request)
+        };
+        let request = match decoded {
+            Ok(request) => request,
+            Err(malformed) => return Response::Refused(ExecError::invalid(malformed).to_string()),
+        };
+        if matches!(request, Request::Read { .. } | Request::Reads(_)) && workers.is_turn_over() {
+            workers.next_turn().await;
+        }
+        // The runner moves server commands itself.
+        let mut response = if is_large && !matches!(request, Request::Server { .. }) {
+            let executor = self.clone();
+            Box::pin(workers.run(async move { executor.answer(from, request, &*runner).await })).await
+        } else {
+            self.answer(from, request, &*runner).await
+        };
+        if let Response::Done { replies, .. } = &mut response {
+            self.metrics.local.charge_pieces(replies);
+        }
+        response
+    }
+
     /// Answers another member with a single attempt; the caller decides about retries.
     async fn answer(&self, from: MemberId, request: Request, runner: &dyn ServerCommandRunner) -> Response {
         if request != Request::Level && !self.group.is_leader() {
@@ -108,10 +137,6 @@ impl Executor {
         }
         if matches!(request, Request::Write(_) | Request::ReadIndex) {
             self.group.note_clients_of(from);
-        }
-        let workers = self.long_reads.workers();
-        if matches!(request, Request::Read { .. } | Request::Reads(_)) && workers.is_turn_over() {
-            workers.next_turn().await;
         }
         let deadline = self.deadline();
         match request {

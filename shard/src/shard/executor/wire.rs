@@ -295,6 +295,22 @@ impl PeerRequest for Request {
     }
 }
 
+/// A [`Request`] that its receiver decodes itself, because that may take long.
+pub(super) struct Encoded(pub(super) Bytes);
+
+impl PeerRequest for Encoded {
+    const SERVICE: u8 = SERVICE;
+    type Response = Response;
+
+    fn encode(&self) -> Bytes {
+        self.0.clone()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+        Ok(Self(bytes))
+    }
+}
+
 impl PeerResponse for Response {
     fn encode(self) -> Pieces {
         Response::encode(self)
