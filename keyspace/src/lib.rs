@@ -69,6 +69,7 @@ pub use entry::{
 };
 pub use keyspace::{Applied, ApplyOptions, Claim, Evictor, Keyspace, Parcel};
 pub use portable::Portable;
+pub use quorate_lua::cache::{Account as CodeAccount, CodeCache};
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::{SERVER_COMMANDS, categories_in_scripts};

@@ -23,7 +23,7 @@ use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script, flag};
 use crate::state::prefetch;
 use crate::state::programs::LONG_SOURCE;
-use crate::state::script_account::Loads;
+use crate::state::script_account::{Loads, SLOW_CODE};
 use crate::state::users::StoredUser;
 use crate::state::view::View;
 use crate::types::stream::Stream;
@@ -372,7 +372,11 @@ impl ReadRun {
         let mut reader =
             Reader { view, moment, seed, has_no_memory, calls: moment.begin_script(), is_trial: units < limit };
         let mut reply = Vec::new();
-        let ended = match Invocation::new(view, script, &mut args, &mut Loads::default()) {
+        let scope = moment.enter_code_cache();
+        // A tenant can make its small cache miss on every call.
+        let mut loads = Loads::new(!must && scope.is_some());
+        let ended = match Invocation::new(view, script, &mut args, &mut loads) {
+            Err(error) if error == SLOW_CODE => return false,
             Err(error) if error == NO_SCRIPT && !self.whole => Ok((NEEDS_LOG, 0)),
             Err(error) => {
                 out.fail(&error);

@@ -8,6 +8,9 @@
 //! Both are always reported. Their limits apply in full only to a tenant that is [enforced](Metrics::is_enforced).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use quorate_keyspace::CodeCache;
 
 use super::Metrics;
 
@@ -16,6 +19,8 @@ use super::Metrics;
 pub(super) struct Limits {
     is_enforced: AtomicBool,
     local: AtomicU64,
+    /// See [`Metrics::code_cache`].
+    pub(super) code: OnceLock<Arc<CodeCache>>,
 }
 
 impl Metrics {
@@ -24,6 +29,9 @@ impl Metrics {
         self.limits.local.store(local_limit, Relaxed);
         self.limits.is_enforced.store(is_enforced, Relaxed);
         self.local.set_limit(if is_enforced { local_limit as usize } else { 0 });
+        if let Some(cache) = self.limits.code.get() {
+            cache.shrink();
+        }
     }
 
     /// Whether both accounts are enforced. Otherwise they are only reported. Never true for `default`.

@@ -6,6 +6,7 @@
 mod accounts;
 pub mod allocator;
 pub mod backups;
+mod code;
 pub mod commands;
 pub mod cross_slot;
 pub mod histogram;

@@ -305,11 +305,11 @@ impl Arena {
         Image(used, poisoned)
     }
 
-    /// Restores the memory to its state when this arena created the image.
+    /// Restores the memory to its state when this arena, or an earlier one at its address, created the image.
     pub fn restore(&mut self, image: &Image) {
         self.reserve(image.len()).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         let start = self.header().cast::<u8>();
-        // Safety: the interpreter does not run. The image has the same addresses, because it is of this arena.
+        // Safety: the interpreter does not run. The image has the same addresses, because it is of this region.
         unsafe {
             let mapped = (*self.header()).mapped;
             sanitizer::poison(start, mapped as usize);

@@ -5,6 +5,7 @@
 mod api;
 mod arena;
 mod base;
+pub mod cache;
 #[cfg(test)]
 mod charges;
 mod convert;

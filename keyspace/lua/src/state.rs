@@ -1,18 +1,20 @@
 //! The interpreter: sets it up and runs scripts.
 //!
 //! Every run starts from an [`Image`]: of the state after the set-up, with a script or a library in it. Compiling again instead
-//! leads to the same memory, so it does not matter which images a thread has.
+//! leads to the same memory, so it does not matter which images the [`cache`] has.
 
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ptr;
+use std::sync::Arc;
 
 use mlua_sys::*;
 
 use crate::api::{Call, Function, Halt, Host, LocalFailure, Rules, Stop};
 use crate::arena::{self, Arena, Ending, Header, Image};
 use crate::base::{self, STEP, STEP_TIME};
+use crate::cache;
 use crate::convert::{write_error, write_value};
 use crate::frame::{Context, Error, Frame, Kind, Native};
 use crate::functions::{self, CODE};
@@ -25,8 +27,6 @@ unsafe extern "C-unwind" {
     fn quorate_memory(state: *mut lua_State) -> usize;
 }
 
-/// Bytes of images that a thread keeps: at least two libraries. The 64 scripts of BullMQ take 4 MB.
-const CACHE: usize = 32 << 20;
 /// Maximum memory of a library that has loaded, in bytes. Each call of its functions copies it.
 const LIBRARY: usize = 16 << 20;
 /// Nanoseconds that a script may take to compile, and for each byte of its source.
@@ -61,8 +61,16 @@ pub struct Interpreter {
     state: *mut lua_State,
     /// The memory after the set-up, for scripts and for libraries.
     fresh: [Image; 2],
-    /// Images with code in them, and its source. The last one was used last.
-    compiled: Vec<(Box<[u8]>, Option<Rules>, Image)>,
+    /// The size of the image with code that was used last.
+    last_image: usize,
+}
+
+/// An image with code in it. It suits every interpreter whose arena has this address.
+struct Compiled {
+    address: usize,
+    source: Box<[u8]>,
+    rules: Option<Rules>,
+    image: Image,
 }
 
 /// Takes the instructions since the last call from the budget.
@@ -115,7 +123,7 @@ pub fn with_interpreter<T>(run: impl FnOnce(&mut Interpreter) -> T) -> T {
     let mut interpreter = IDLE.take().unwrap_or_else(|| Box::new(Interpreter::new()));
     let result = run(&mut interpreter);
     // The next call of a large library would otherwise fault in all its pages again.
-    interpreter.arena.release(interpreter.compiled.last().map_or(0, |(.., image)| image.len().min(LIBRARY)));
+    interpreter.arena.release(interpreter.last_image.min(LIBRARY));
     IDLE.set(Some(interpreter));
     result
 }
@@ -143,7 +151,7 @@ impl Interpreter {
             frame.collect();
             arena.image()
         });
-        Interpreter { arena, state, fresh, compiled: Vec::new() }
+        Interpreter { arena, state, fresh, last_image: 0 }
     }
 
     fn header(&mut self) -> &mut Header {
@@ -220,15 +228,9 @@ impl Interpreter {
             return Err(b"Error registering functions: ERR the library needs too much memory".into());
         }
         let image = self.arena.image();
-        let mut bytes = image.len();
-        self.compiled.push((source.into(), rules, image));
-        // The oldest go first.
-        let keep = self.compiled.iter().rev().skip(1).take_while(|(source, _, image)| {
-            bytes += source.len() + image.len();
-            bytes <= CACHE
-        });
-        let keep = 1 + keep.count();
-        self.compiled.drain(..self.compiled.len() - keep);
+        self.last_image = image.len();
+        let compiled = Compiled { address: self.address(), source: source.into(), rules, image };
+        cache::add(self.key(source), Arc::new(compiled), source.len() + self.last_image);
         Ok(context.functions.unwrap_or_default())
     }
 
@@ -237,9 +239,20 @@ impl Interpreter {
         self.header().left.max(0)
     }
 
-    /// The place of this code's image.
-    fn find(&self, code: Code) -> Option<usize> {
-        self.compiled.iter().rposition(|(source, rules, _)| (&**source, *rules) == code.parts())
+    fn address(&self) -> usize {
+        self.arena.header().addr()
+    }
+
+    fn key(&self, source: &[u8]) -> u64 {
+        (self.address() ^ source.len()) as u64
+    }
+
+    /// The image of this code.
+    fn find(&self, code: Code) -> Option<Arc<Compiled>> {
+        let (source, rules) = code.parts();
+        cache::find(self.key(source), |known: &Arc<Compiled>| {
+            known.address == self.address() && known.rules == rules && *known.source == *source
+        })
     }
 
     /// Compiles a script, unless there is an image of it.
@@ -264,12 +277,9 @@ impl Interpreter {
         out: &mut Vec<u8>,
     ) -> Result<u64, Halt> {
         match self.find(code) {
-            Some(at) => {
-                if at + 1 < self.compiled.len() {
-                    self.compiled[at..].rotate_left(1);
-                }
-                let (.., image) = self.compiled.last().expect("it was found");
-                self.arena.restore(image);
+            Some(compiled) => {
+                self.arena.restore(&compiled.image);
+                self.last_image = compiled.image.len();
             }
             // The library has loaded before, so loading it again cannot fail.
             None => drop(self.load(code, i64::MAX).map_err(|_| Halt::Memory)?),

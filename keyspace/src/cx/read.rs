@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use quorate_lua::cache::{CodeCache, Scope};
 
 use super::Probe;
 use crate::base::buckets::{BUCKET_SLOTS, Obstacle};
@@ -58,6 +59,7 @@ pub struct Moment {
     /// Seed of the random choices.
     pub seed: u64,
     pub(crate) switch: Option<Arc<ScriptSwitch>>,
+    code: Option<Arc<CodeCache>>,
     hits: Cell<u64>,
     misses: Cell<u64>,
     hidden: Cell<u64>,
@@ -87,6 +89,7 @@ impl Moment {
             now_ms,
             seed,
             switch,
+            code: None,
             hits,
             misses,
             hidden,
@@ -106,6 +109,16 @@ impl Moment {
     #[must_use]
     pub fn with_switch(self, switch: Arc<ScriptSwitch>) -> Self {
         Self { switch: Some(switch), ..self }
+    }
+
+    /// Keeps compiled scripts in this cache, instead of the thread's.
+    #[must_use]
+    pub fn with_code(self, cache: Arc<CodeCache>) -> Self {
+        Self { code: Some(cache), ..self }
+    }
+
+    pub(crate) fn enter_code_cache(&self) -> Option<Scope> {
+        self.code.as_ref().map(CodeCache::enter)
     }
 
     /// Also collects the missing keys that are read.
@@ -213,7 +226,7 @@ impl Moment {
 #[derive(Clone, Copy)]
 pub struct ReadCx<'a> {
     pub(super) view: &'a View,
-    moment: Option<&'a Moment>,
+    pub(super) moment: Option<&'a Moment>,
     /// Receives the registration of a blocking command that has found no element.
     waits: Option<&'a RefCell<Option<Wait>>>,
     now_ms: u64,

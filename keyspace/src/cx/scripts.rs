@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use quorate_lua::{Library, Program};
 
-use super::{ReadCx, WriteCx};
+use super::{Moment, ReadCx, WriteCx};
 use crate::base::error::CmdError;
 use crate::state::programs;
 use crate::state::script_account::NO_WORK_LEFT;
@@ -88,6 +88,7 @@ impl<'a> ReadCx<'a> {
 
     /// Loads all libraries, in the order of their names.
     pub(crate) fn loaded_libraries(&self) -> Result<Vec<Library>, CmdError> {
+        let _scope = self.moment.and_then(Moment::enter_code_cache);
         self.view.libraries().iter().map(|source| programs::library(source, self.view.level())).collect()
     }
 }

@@ -16,6 +16,9 @@ pub(crate) const TRANSACTION_SCRIPTS: u64 = 4;
 pub(crate) const NO_WORK_LEFT: CmdError =
     CmdError::fixed("ERR no library was loaded: the request exceeds the work limit (script-work-limit)");
 
+/// See [`Loads::new`]. No client sees it.
+pub(crate) const SLOW_CODE: CmdError = CmdError::fixed("ERR the code may take long to load");
+
 /// The account of a unit. Work is counted in units of the interpreter's budget.
 #[derive(Default)]
 pub(crate) struct ScriptAccount {
@@ -75,14 +78,23 @@ pub(crate) struct Loads {
     programs: Vec<Program>,
     libraries: Vec<Library>,
     bytes: usize,
+    is_hurried: bool,
 }
 
 impl Loads {
+    /// `is_hurried`: return [`SLOW_CODE`] instead of code that may take long to load. Only for reads: it depends on the cache.
+    pub(crate) fn new(is_hurried: bool) -> Self {
+        Self { is_hurried, ..Self::default() }
+    }
+
     /// Compiles a script.
     pub(crate) fn program(&mut self, source: &[u8]) -> Result<Program, CmdError> {
         self.work += (source.len() / FIND_BYTES) as u64;
         if let Some(known) = self.programs.iter().find(|known| known.source() == source) {
             return Ok(known.clone());
+        }
+        if self.is_hurried && source.len() > programs::LONG_SOURCE {
+            return Err(SLOW_CODE);
         }
         self.work += COMPILE_WORK + (source.len() / COMPILE_BYTES) as u64;
         let program = programs::program(source)?;
@@ -96,6 +108,9 @@ impl Loads {
         self.work += (source.len() / FIND_BYTES) as u64;
         if let Some(known) = self.libraries.iter().find(|known| known.source() == source) {
             return Ok(known.clone());
+        }
+        if self.is_hurried && !programs::loads_quickly(source) {
+            return Err(SLOW_CODE);
         }
         let (library, work) = programs::stored_library(source, level);
         self.work += COMPILE_WORK + work;

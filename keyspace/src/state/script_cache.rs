@@ -86,6 +86,7 @@ impl KeyspaceState {
     /// Removes all scripts.
     pub(crate) fn flush_scripts(&mut self) {
         self.remove_script_items(&[SCRIPT]);
+        quorate_lua::cache::release();
     }
 
     /// Adds a library. The caller has removed the one that it replaces.
@@ -108,5 +109,6 @@ impl KeyspaceState {
     /// Removes all libraries.
     pub(crate) fn flush_libraries(&mut self) {
         self.remove_script_items(&[LIBRARY, FUNCTION]);
+        quorate_lua::cache::release();
     }
 }

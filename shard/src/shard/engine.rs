@@ -438,6 +438,9 @@ impl Engine {
         if interests.meets(Interests::SCRIPT_CALLS) {
             moment = moment.with_monitor();
         }
+        if let Some(cache) = self.metrics.code_cache() {
+            moment = moment.with_code(cache.clone());
+        }
         moment
     }
 

@@ -98,7 +98,9 @@ impl Engine {
             }
         };
         let options = ApplyOptions { before_unit: Some(&before_unit), ..options };
+        let scope = self.metrics.code_cache().map(|cache| cache.enter());
         let applied = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options)));
+        drop(scope);
         self.applying.end_entry(matches!(applied, Ok(Ok(_))));
         let applied = match applied {
             Ok(applied) => applied,
