@@ -24,6 +24,7 @@ const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.he
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
+const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
@@ -322,6 +323,23 @@ fn colocation_rules_are_written_unchanged() {
             &[vec![("step".to_owned(), step.to_vec())], view_files(&view)].concat(),
         );
     }
+}
+
+#[test]
+fn the_formats_of_quotas_are_written_unchanged() {
+    use quorate_keyspace::{Ceiling, entry::encode_limited_entry, steps::Step};
+    let mut member = Member::at_level(5);
+    // The expiry counts for the footprint, but not for the stored size.
+    member.run("SET key value PX 1000");
+    let (step, view, mut entry) = (Step::ClearRecords.encode(), member.keyspace.view(), BytesMut::new());
+    let (stamp, ceiling) = (Stamp { time_ms: member.now_ms, seed: 7 }, Ceiling { bytes: 300, quota: 200 });
+    encode_limited_entry(5, stamp, Some(ceiling), std::slice::from_ref(&step), &mut entry);
+    let files = [("step", step.to_vec()), ("entry", entry.to_vec()), ("outline", view.encode_outline(0))];
+    golden::check("quotas", QUOTA_V7, &files.map(|(name, bytes)| (name.to_owned(), bytes)));
+
+    let files = golden::parse(QUOTA_V7);
+    assert_eq!(member.keyspace.apply(&files[1].1, true).unwrap(), [":0\r\n"]);
+    assert_eq!(view.outline().next_outline(&files[2].1).unwrap().stored_bytes(), 64);
 }
 
 #[test]

@@ -44,3 +44,21 @@ fn nothing_escapes_a_quota_and_an_operator_can_clear_idempotency_keys() {
         wait_until("there is room", || (conn.cmd("SET a 1").unwrap() == Value::ok()).then_some(()));
     }
 }
+
+#[test]
+fn a_full_cache_evicts_for_a_value_that_exceeds_its_headroom() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    // The headroom is 16 MB.
+    create(member, "cache --maxmemory 24mb --local-memory 256mb --maxmemory-policy allkeys-lru");
+    let mut conn = log_in(member, "cache");
+    wait_until("the ceiling applies", || {
+        conn.cmd("DEL a").unwrap();
+        conn.cmd("SETRANGE a 90000000 x").unwrap().error().filter(|error| error.contains("quota")).map(drop)
+    });
+    // Gaps count, so these fill the quota without traffic.
+    for n in 0..23 {
+        assert_eq!(conn.cmd(&format!("SETRANGE {n} {} x", 1 << 20)).unwrap().error(), None);
+    }
+    assert_eq!(conn.call(&["SET", "large", &"x".repeat(18 << 20)]).unwrap(), Value::ok());
+}

@@ -33,11 +33,12 @@ impl Metrics {
         let (sizes, own) = (&self.accounting.stored_sizes, view.stored_bytes());
         self.accounting.shard_sizes.note(view.footprint(), view.layout());
         sizes.note(own, view.layout());
-        // The cap keeps a quota that was lowered from lifting the member's limit.
-        let excess = self.enforced_quota().filter(|_| is_local).map_or(0, |quota| {
+        let excess = self.enforced_quota().filter(|quota| is_local && sizes.total() > *quota).map_or(0, |quota| {
+            // Shards that grow at the same moment can each reach the ceiling. The cap keeps a quota that was lowered from lifting
+            // the member's limit further.
+            let most = sizes.owners().saturating_mul(quota.saturating_add(2 * self.headroom(quota))) - quota;
             let all = sizes.total().max(own).max(1);
-            let excess = all.saturating_sub(quota).min(2 * self.headroom(quota));
-            (u128::from(excess) * u128::from(own) / u128::from(all)) as u64
+            (u128::from(all.saturating_sub(quota).min(most)) * u128::from(own) / u128::from(all)) as u64
         });
         self.note_excess(excess);
     }
@@ -63,13 +64,25 @@ impl Metrics {
     /// The ceiling for this shard's next entry. Each shard gets all the room that the others leave, so that any value can use it.
     pub fn ceiling(&self) -> Option<Ceiling> {
         let quota = self.enforced_quota()?;
-        let bytes = (quota + self.headroom(quota)).saturating_sub(self.accounting.stored_sizes.of_others());
+        let bytes = quota.saturating_add(self.headroom(quota)).saturating_sub(self.accounting.stored_sizes.of_others());
         Some(Ceiling { bytes, quota })
     }
 
-    /// Whether the tenant can store these bytes below its ceiling, as far as this member knows.
+    /// Whether the tenant can store these bytes below its ceiling, after eviction if necessary, as far as this member knows.
     pub fn is_below_ceiling_with(&self, bytes: u64) -> bool {
-        self.ceiling().is_none_or(|ceiling| self.accounting.stored_sizes.own() + bytes <= ceiling.bytes)
+        self.ceiling().is_none_or(|ceiling| {
+            self.accounting.stored_sizes.own() + bytes <= ceiling.bytes
+                || self.has_evictable_keys() && bytes <= ceiling.quota
+        })
+    }
+
+    /// The bytes that this shard has to evict before a write of this size, which the ceiling would otherwise refuse. Half of the
+    /// headroom stays free for other writes. `None` if the write fits, or if eviction cannot make it fit.
+    pub fn eviction_before(&self, bytes: u64) -> Option<u64> {
+        let quota = self.enforced_quota().filter(|quota| bytes <= *quota && self.has_evictable_keys())?;
+        let sizes = &self.accounting.stored_sizes;
+        let lack = (sizes.total() + bytes).saturating_sub(quota.saturating_add(self.headroom(quota) / 2));
+        (1..=sizes.own()).contains(&lack).then_some(lack)
     }
 }
 
@@ -90,6 +103,17 @@ mod tests {
         tenant.set_limits(true, 0);
         other.accounting.stored_sizes.note(30 << 20, Layout::default());
         assert_eq!(tenant.ceiling(), Some(Ceiling { bytes: 60 << 20, quota: 80 << 20 }));
+    }
+
+    #[test]
+    fn a_full_cache_evicts_only_for_a_write_that_then_fits() {
+        let tenant = Arc::new(Metrics::new(Vec::new())).for_tenant();
+        tenant.memory_limit.set(80 << 20);
+        tenant.set_limits(true, 0);
+        tenant.accounting.stored_sizes.note(80 << 20, Layout::default());
+        assert_eq!(tenant.eviction_before(30 << 20), None, "it has no policy");
+        tenant.note_evictable(true);
+        assert_eq!([8, 30, 81].map(|mb| tenant.eviction_before(mb << 20)), [None, Some(22 << 20), None]);
     }
 
     #[test]

@@ -53,6 +53,11 @@ impl ShardSizes {
         self.total().saturating_sub(self.own())
     }
 
+    /// The number of shards that own buckets, at least 1.
+    pub(super) fn owners(&self) -> u64 {
+        self.all.shards.lock().iter().filter(|shard| shard.buckets != 0).count().max(1) as u64
+    }
+
     /// Records the size of this shard, and the buckets that it includes.
     pub fn note(&self, bytes: u64, layout: Layout) {
         self.replace(Some(Size { id: self.id, bytes, buckets: layout.buckets, moves: layout.moves }));

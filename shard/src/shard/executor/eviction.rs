@@ -20,6 +20,8 @@ use super::{Attempt, ExecError, Executor};
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Somewhat more than an empty member allocates. If it starts with data, the measurement includes the error of its estimate.
 const MAX_FIXED_BYTES: u64 = 40 << 20;
+/// The headroom of a quota absorbs smaller writes, and eviction follows them.
+pub(super) const LARGE_WRITE_BYTES: usize = 256 << 10;
 /// Pause after a round without progress.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -115,6 +117,21 @@ impl Executor {
         let revision = self.number_of_leader(Request::Evict { seen, bytes }, here).await?;
         self.until_applied(revision).await;
         if self.engine.applied() < revision { Err(self.too_late()) } else { Ok(revision > seen) }
+    }
+
+    /// On the leader: evicts keys until a write of this size fits below the tenant's ceiling. Returns false if the write has to be
+    /// retried, because this member no longer leads or the deadline has passed.
+    pub(super) async fn evict_before(&self, bytes: usize, deadline: Instant) -> bool {
+        while let Some(lack) = self.engine.memory().eviction_before(bytes as u64) {
+            let evicted = self.metrics.evicted_keys.get();
+            if Instant::now() >= deadline || matches!(self.evict_here(u64::MAX, lack, deadline).await, Attempt::Again) {
+                return false;
+            }
+            if self.metrics.evicted_keys.get() == evicted {
+                break;
+            }
+        }
+        true
     }
 
     /// Answers [`Request::Evict`].

@@ -389,6 +389,9 @@ impl Executor {
 
     pub(super) async fn write_here(&self, unit: impl Into<Chain>, deadline: Instant) -> Attempt<Bytes> {
         let mut unit: Chain = unit.into();
+        if unit.size() >= eviction::LARGE_WRITE_BYTES && !Box::pin(self.evict_before(unit.size(), deadline)).await {
+            return Attempt::Again;
+        }
         let mut turn = Ok(None);
         if self.may_queue(&unit.first) {
             unit = unit.joined().into();
