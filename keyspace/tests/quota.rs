@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_keyspace::entry::{encode_limited_entry, encode_users_unit, without_unit};
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
-    Admission, ApplyOptions, CallId, Ceiling, Decision, LEVEL, Lock, Proto, ShowView, Stamp, UserChange,
+    Admission, ApplyOptions, CallId, Ceiling, Decision, LEVEL, Proto, ShardLock, ShowView, Stamp, UserChange,
     encode_call_unit, encode_open_unit, level, slot_of,
 };
 
@@ -191,8 +191,13 @@ fn a_tenant_above_the_ceiling_can_make_room() {
 fn a_part_of_a_transaction_is_refused_at_its_lock_or_not_at_all() {
     let (mut shard, part) = (Shard::new(100_000), unit(&format!("MSET a {}", x(60_000))));
     let lock = |id, key: &str| {
-        let lock = Lock { coordinator: 1, slots: Some(vec![slot_of(key.as_bytes())]), part: &part, ..Lock::default() };
-        Step::Lock(id, lock, Vec::new()).encode()
+        let lock = ShardLock {
+            coordinator: 1,
+            slots: Some(vec![slot_of(key.as_bytes())]),
+            part: &part,
+            ..ShardLock::default()
+        };
+        Step::TakeLock(id, lock, Vec::new()).encode()
     };
     assert!(shard.apply(lock(1, "a")).starts_with('G'));
     shard.refuses(lock(2, "b"));

@@ -8,7 +8,7 @@ use crate::commands;
 use crate::entry::Unit;
 use crate::spec::{Group, flag};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::locks::{Lock, TransactionId};
+use crate::state::locks::{ShardLock, TransactionId};
 use crate::state::room::bytes_of_arguments;
 
 impl KeyspaceState {
@@ -16,7 +16,7 @@ impl KeyspaceState {
     pub(super) fn lack_of_room(
         &self,
         id: TransactionId,
-        lock: &Lock<'_>,
+        lock: &ShardLock<'_>,
         parts: &[Unit<'_>],
     ) -> Result<Option<CmdError>, Corrupt> {
         // A lock on slots that exists was granted before. One on the whole shard may only have been waiting.
