@@ -133,16 +133,14 @@ impl Shared {
     /// Closes the largest connections while all together exceed `maxmemory-clients`, or their part of the local account. Returns
     /// whether it did.
     pub fn evict_clients(&self) -> bool {
-        let closed =
-            self.settings.maxmemory_clients().map_or(0, |limit| self.clients.evict(limit, Client::buffer_bytes));
+        let closed = self.settings.maxmemory_clients().map_or(0, |limit| self.clients.evict(limit));
         if closed > 0 {
             self.metrics.evicted_clients.add(closed);
             if self.metrics.client_lines.admits() {
                 tracing::warn!(closed, "closed the connections with the largest buffers, because of maxmemory-clients");
             }
         }
-        let evict = |budget: usize| self.clients.evict(budget as u64, |client| Some(client.charged_bytes()));
-        let over_budget = self.metrics.local.connection_budget().map_or(0, evict);
+        let over_budget = self.clients.evict_for_account();
         self.report_local_limit(over_budget);
         closed + over_budget > 0
     }

@@ -14,8 +14,7 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::time::Instant;
 
 use crate::config::BufferLimit;
-use crate::metrics::local::{Charge, LocalAccount};
-use crate::offload::LARGE_BYTES;
+use crate::metrics::local::{Charge, LocalAccount, SMALL_BYTES};
 
 /// Approximate memory of a notice in addition to its bytes.
 const NOTICE_BYTES: usize = 128;
@@ -23,6 +22,10 @@ const NOTICE_BYTES: usize = 128;
 const INVALIDATION_BYTES: usize = 4 << 20;
 /// The capacity that an empty queue keeps.
 const KEPT_NOTICES: usize = 64;
+/// A notice counts once for each receiver if that adds up to less. It saves an allocation.
+const FANOUT_BYTES: usize = 4 << 10;
+/// A session copies this much of a long message. It sends the rest from the memory that all subscribers share.
+const HEAD_BYTES: usize = 512;
 
 /// A message that the server sends without a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,6 +122,47 @@ fn write_message(encoded: &[u8], out: &mut ReplyBuf) {
     out.raw(&encoded[1..]);
 }
 
+/// Charges a notice for several mailboxes once, because they share its memory.
+#[derive(Debug)]
+pub(super) struct Fanout {
+    /// The part of the notice's size that its mailboxes do not charge.
+    bytes: usize,
+    /// Whether the account exceeded its limit with this notice.
+    is_overdrawn: bool,
+    _charge: Charge,
+}
+
+impl Fanout {
+    /// Returns `None` if each mailbox should charge the whole notice.
+    pub(super) fn of(notice: &Notice, receivers: usize, account: &Arc<LocalAccount>) -> Option<Arc<Self>> {
+        if receivers < 2 {
+            return None;
+        }
+        let bytes = notice.bytes().saturating_sub(NOTICE_BYTES);
+        (bytes.saturating_mul(receivers) >= FANOUT_BYTES).then(|| {
+            let charge = account.message_charge(bytes);
+            Arc::new(Self { bytes, is_overdrawn: account.is_overdrawn(), _charge: charge })
+        })
+    }
+}
+
+/// A notice in a mailbox.
+#[derive(Debug)]
+struct Posted {
+    notice: Notice,
+    fanout: Option<Arc<Fanout>>,
+}
+
+impl Posted {
+    fn is_invalidation(&self) -> bool {
+        self.notice.is_invalidation()
+    }
+
+    fn shared_bytes(&self) -> usize {
+        self.fanout.as_ref().map_or(0, |fanout| fanout.bytes)
+    }
+}
+
 /// Which notices a session takes from its mailbox in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Take {
@@ -135,11 +179,15 @@ pub enum Take {
 
 #[derive(Debug, Default)]
 struct Queue {
-    notices: VecDeque<Notice>,
+    notices: VecDeque<Posted>,
     /// Bytes of all notices, including those that are being sent.
     bytes: usize,
     /// Bytes of the notices that are being sent.
     taken: usize,
+    /// The part of `bytes` that a [`Fanout`] charges for waiting notices.
+    shared: usize,
+    /// That of the long message that is being sent.
+    sending: Option<Arc<Fanout>>,
     /// Bytes of the waiting invalidations.
     invalidations: usize,
     /// The number of notices at the front that [`Take::Copies`] has passed.
@@ -150,39 +198,57 @@ struct Queue {
 }
 
 impl Queue {
-    fn push(&mut self, mut notice: Notice) {
+    /// The bytes that no [`Fanout`] charges.
+    fn own_bytes(&self) -> usize {
+        self.bytes - self.shared - self.sending.as_ref().map_or(0, |fanout| fanout.bytes)
+    }
+
+    /// Forgets the notices that were taken.
+    fn end_sending(&mut self) {
+        self.bytes -= std::mem::take(&mut self.taken);
+        self.sending = None;
+        if self.bytes as u64 <= self.limit.soft_bytes {
+            self.over_since = None;
+        }
+    }
+
+    /// Invariant: an invalidation has no `fanout`.
+    fn push(&mut self, mut notice: Notice, fanout: Option<Arc<Fanout>>) {
         if let Notice::Invalidate { keys, .. } = &mut notice
             && self.invalidations > INVALIDATION_BYTES
         {
             *keys = None;
-            self.notices.retain(|notice| !notice.is_invalidation());
+            self.notices.retain(|posted| !posted.is_invalidation());
             self.bytes -= std::mem::take(&mut self.invalidations);
             self.copied = 0;
         }
         let bytes = notice.bytes();
         self.bytes += bytes;
         self.invalidations += if notice.is_invalidation() { bytes } else { 0 };
-        self.notices.push_back(notice);
+        let posted = Posted { notice, fanout };
+        self.shared += posted.shared_bytes();
+        self.notices.push_back(posted);
     }
 
     /// Removes the next notice, which is sent now.
-    fn pop(&mut self, take: Take) -> Option<Notice> {
+    fn pop(&mut self, take: Take) -> Option<Posted> {
         match take {
             Take::Nothing => return None,
             Take::BeforeInvalidation if self.notices.front()?.is_invalidation() => return None,
             Take::Copies => {
-                let next = self.notices.range(self.copied..).position(Notice::is_invalidation)?;
+                let next = self.notices.range(self.copied..).position(Posted::is_invalidation)?;
                 self.copied += next + 1;
-                return Some(self.notices[self.copied - 1].clone());
+                return Some(Posted { notice: self.notices[self.copied - 1].notice.clone(), fanout: None });
             }
             Take::All | Take::BeforeInvalidation => {}
         }
-        let notice = self.notices.pop_front()?;
+        let posted = self.notices.pop_front()?;
         self.copied = self.copied.saturating_sub(1);
-        let bytes = notice.bytes();
+        let bytes = posted.notice.bytes();
         self.taken += bytes;
-        self.invalidations -= if notice.is_invalidation() { bytes } else { 0 };
-        Some(notice)
+        self.shared -= posted.shared_bytes();
+        self.invalidations -= if posted.is_invalidation() { bytes } else { 0 };
+        Some(posted)
     }
 
     /// When the soft limit will close the mailbox, unless the client reads notices before.
@@ -217,19 +283,26 @@ impl Mailbox {
 
     /// Adds a notice, or closes the mailbox if that exceeds the limit.
     pub fn post(&self, notice: Notice, limit: BufferLimit) {
+        self.post_shared(notice, None, limit);
+    }
+
+    /// The same for messages that other mailboxes get too.
+    pub(super) fn post_shared(&self, notice: Notice, fanout: Option<Arc<Fanout>>, limit: BufferLimit) {
         let mut queue = self.queue.lock();
         if self.is_closed() {
             return;
         }
         queue.limit = limit;
-        queue.push(notice);
+        let is_overdrawn = queue.bytes > SMALL_BYTES && fanout.as_ref().is_some_and(|fanout| fanout.is_overdrawn);
+        queue.push(notice, fanout);
         if limit.soft_bytes == 0 || queue.bytes as u64 <= limit.soft_bytes {
             queue.over_since = None;
         } else if queue.over_since.is_none() {
             queue.over_since = Some(Instant::now());
         }
         let too_many = limit.hard_bytes > 0 && queue.bytes as u64 > limit.hard_bytes;
-        if too_many || !self.charge.set(queue.bytes) || queue.soft_end().is_some_and(|end| end <= Instant::now()) {
+        let fits = !too_many && !is_overdrawn && self.charge.set(queue.own_bytes());
+        if !fits || queue.soft_end().is_some_and(|end| end <= Instant::now()) {
             return self.overflow(queue);
         }
         drop(queue);
@@ -239,13 +312,15 @@ impl Mailbox {
     /// Drops the notices that a client in RESP2 gets only while it is subscribed.
     pub fn forget_messages(&self) {
         let mut queue = self.queue.lock();
-        queue.notices.retain(|notice| {
+        queue.notices.retain(|Posted { notice, .. }| {
             !matches!(notice, Notice::Message(_) | Notice::Messages(_) | Notice::Invalidate { as_message: true, .. })
         });
         queue.copied = 0;
-        queue.bytes = queue.taken + queue.notices.iter().map(Notice::bytes).sum::<usize>();
-        queue.invalidations = queue.notices.iter().filter(|notice| notice.is_invalidation()).map(Notice::bytes).sum();
-        self.charge.set(queue.bytes);
+        let bytes = |posted: &Posted| posted.notice.bytes();
+        queue.bytes = queue.taken + queue.notices.iter().map(bytes).sum::<usize>();
+        queue.invalidations = queue.notices.iter().filter(|posted| posted.is_invalidation()).map(bytes).sum();
+        queue.shared = queue.notices.iter().map(Posted::shared_bytes).sum();
+        self.charge.set(queue.own_bytes());
     }
 
     /// Makes the session look at its state.
@@ -297,6 +372,11 @@ impl Mailbox {
         (queue.notices.len(), queue.bytes as u64)
     }
 
+    /// Its part of the local account, without the messages that it shares with other mailboxes.
+    pub fn charged_bytes(&self) -> usize {
+        self.charge.bytes()
+    }
+
     /// Returns a counter of arrivals, for [`Mailbox::beyond`].
     pub fn arrivals(&self) -> u64 {
         self.arrivals.load(SeqCst)
@@ -305,26 +385,40 @@ impl Mailbox {
     /// Writes about `bytes` bytes of notices to `out`. The notices of the previous call count as sent now. Returns
     /// whether the mailbox is empty.
     pub fn take(&self, take: Take, bytes: usize, out: &mut ReplyBuf) -> bool {
-        let mut queue = self.queue.lock();
-        queue.bytes -= std::mem::take(&mut queue.taken);
-        self.charge.set(queue.bytes);
-        if queue.bytes as u64 <= queue.limit.soft_bytes {
-            queue.over_since = None;
-        }
+        let (is_empty, rest) = self.take_with_rest(take, bytes, out);
+        out.raw(&rest);
+        is_empty
+    }
+
+    /// The same, but does not copy all of a message that is longer than `bytes`. Also returns its rest, which must follow `out`.
+    pub fn take_with_rest(&self, take: Take, bytes: usize, out: &mut ReplyBuf) -> (bool, Bytes) {
+        let (mut queue, mut rest) = (self.queue.lock(), Bytes::new());
+        queue.end_sending();
         while out.bytes().len() < bytes
-            && let Some(notice) = queue.pop(take)
+            && let Some(Posted { notice, fanout }) = queue.pop(take)
         {
-            if matches!(&notice, Notice::Message(encoded) if encoded.len() >= LARGE_BYTES) {
-                // Those who post must not wait for the copy.
-                MutexGuard::unlocked(&mut queue, || notice.write(out));
-            } else {
-                notice.write(out);
+            if let Notice::Message(encoded) = &notice
+                && encoded.len() > bytes.max(HEAD_BYTES)
+            {
+                write_message(&encoded[..HEAD_BYTES], out);
+                rest = encoded.slice(HEAD_BYTES..);
+                queue.sending = fanout;
+                break;
             }
+            notice.write(out);
         }
+        self.charge.set(queue.own_bytes());
         if queue.notices.is_empty() {
             queue.notices.shrink_to(KEPT_NOTICES);
         }
-        queue.notices.is_empty()
+        (queue.notices.is_empty(), rest)
+    }
+
+    /// The notices that were taken are sent.
+    pub fn sent(&self) {
+        let mut queue = self.queue.lock();
+        queue.end_sending();
+        self.charge.set(queue.own_bytes());
     }
 
     /// Closes the mailbox if it has exceeded the soft limit for too long. Returns when to check again.
@@ -370,6 +464,27 @@ async fn wait(waker: &AtomicWaker, condition: impl Fn() -> bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_for_many_counts_once_until_the_last_has_sent_it() {
+        let (account, notice) = (Arc::<LocalAccount>::default(), Notice::message(&[&vec![b'x'; 100_000][..]]));
+        let mailboxes: Vec<Mailbox> = (0..100).map(|_| Mailbox::charging(&account)).collect();
+        let fanout = Fanout::of(&notice, mailboxes.len(), &account);
+        for mailbox in &mailboxes {
+            mailbox.post_shared(notice.clone(), fanout.clone(), BufferLimit::default());
+        }
+        drop(fanout);
+        let mut whole = ReplyBuf::new(Proto::Resp2);
+        notice.write(&mut whole);
+        for mailbox in &mailboxes {
+            let mut head = ReplyBuf::new(Proto::Resp2);
+            let (is_empty, rest) = mailbox.take_with_rest(Take::All, 16 << 10, &mut head);
+            assert!(is_empty && [head.bytes(), &rest[..]].concat() == whole.bytes());
+            assert_eq!((account.message_bytes() / 1000, mailbox.charged_bytes()), (100, 0));
+            mailbox.sent();
+        }
+        assert_eq!(account.message_bytes(), 0);
+    }
 
     #[test]
     fn an_invalidation_is_copied_once_and_stays() {

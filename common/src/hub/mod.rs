@@ -28,7 +28,7 @@ use bytes::Bytes;
 use caches::{Broadcast, CacheFacts, Caches, Key, NOT_CACHING, Post, Reading, STEP_KEYS, Tracking};
 use deliveries::Deliveries;
 use flushes::Flushes;
-use mailbox::encode_message;
+use mailbox::{Fanout, encode_message};
 use monitors::Monitors;
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
@@ -218,6 +218,7 @@ struct Table {
     unreported: Unreported,
     announced: Announced,
     limit: BufferLimit,
+    account: Arc<LocalAccount>,
 }
 
 impl Table {
@@ -266,6 +267,7 @@ impl Table {
             [message] => Notice::Message(encode(message)),
             _ => Notice::Messages(run.iter().map(encode).collect()),
         };
+        let fanout = Fanout::of(&notice, listeners.len(), &self.account);
         let shares = place.source.and_then(|source| Some((self.shares.get(topic)?, source)));
         for (client, mailbox) in listeners.range(place.client..) {
             if *steps == 0 {
@@ -276,7 +278,7 @@ impl Table {
             if shares.is_some_and(|(all, source)| all.get(client).is_some_and(|share| !share.includes(source))) {
                 continue;
             }
-            mailbox.post(notice.clone(), self.limit);
+            mailbox.post_shared(notice.clone(), fanout.clone(), self.limit);
             place.receivers += 1;
         }
         *steps = steps.saturating_sub(bytes / STEP_BYTES);
@@ -409,7 +411,7 @@ impl Hub {
     pub fn charging(settings: Settings, account: &Arc<LocalAccount>) -> Self {
         let hub = Self {
             settings,
-            table: RwLock::default(),
+            table: RwLock::new(Table { account: account.clone(), ..Table::default() }),
             caches: Mutex::new(Caches::new(account.shared_charge())),
             flushes: Mutex::default(),
             flushed: Signal::default(),

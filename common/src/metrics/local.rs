@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
 pub const STEP_BYTES: usize = 512;
 /// A holder of less is never the cause of a full account.
-const SMALL_BYTES: usize = 256 << 10;
+pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Each log may take one of this many parts of the limit.
 const LOG_PARTS: usize = 32;
 
@@ -45,8 +45,19 @@ struct Used {
     all: usize,
     /// The part that no connection holds.
     shared: usize,
+    /// The part that several connections hold together.
+    messages: usize,
     /// The part that is included in the member's `exempt`.
     exempt: usize,
+}
+
+/// What keeps the memory of a charge.
+#[derive(Clone, Copy, Debug, Default)]
+enum Holder {
+    #[default]
+    Connection,
+    Subscribers,
+    Tenant,
 }
 
 impl LocalAccount {
@@ -88,6 +99,16 @@ impl LocalAccount {
         (used.all > most).then(|| most.saturating_sub(used.shared).max(limit / 4))
     }
 
+    /// The bytes of the messages that wait for several connections. They count for the [budget](Self::connection_budget).
+    pub fn message_bytes(&self) -> usize {
+        self.used.lock().messages
+    }
+
+    /// Whether the account exceeds its limit.
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        self.limit().is_some_and(|limit| self.bytes() > limit)
+    }
+
     /// Waits until connections may have to be closed.
     pub async fn exceeded(&self) {
         self.on_excess.notified().await;
@@ -95,12 +116,23 @@ impl LocalAccount {
 
     /// An empty charge for memory that is freed when one connection closes.
     pub fn connection_charge(self: &Arc<Self>) -> Charge {
-        Charge { account: Some(self.clone()), is_shared: false, bytes: AtomicUsize::new(0) }
+        self.charge(Holder::Connection)
+    }
+
+    /// The charge for messages that are freed when their last subscriber has read them, or closes.
+    pub(crate) fn message_charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        let charge = self.charge(Holder::Subscribers);
+        charge.set(bytes.next_multiple_of(STEP_BYTES));
+        charge
     }
 
     /// An empty charge for other memory.
     pub fn shared_charge(self: &Arc<Self>) -> Charge {
-        Charge { account: Some(self.clone()), is_shared: true, bytes: AtomicUsize::new(0) }
+        self.charge(Holder::Tenant)
+    }
+
+    fn charge(self: &Arc<Self>, holder: Holder) -> Charge {
+        Charge { account: Some(self.clone()), holder, bytes: AtomicUsize::new(0) }
     }
 
     /// Charges these pieces until all of them are dropped.
@@ -137,7 +169,7 @@ fn eviction_mark(limit: usize) -> usize {
 #[derive(Debug, Default)]
 pub struct Charge {
     account: Option<Arc<LocalAccount>>,
-    is_shared: bool,
+    holder: Holder,
     bytes: AtomicUsize,
 }
 
@@ -164,8 +196,10 @@ impl Charge {
         let mut used = account.used.lock();
         let before = self.bytes.swap(bytes, Relaxed);
         used.all = used.all - before + bytes;
-        if self.is_shared {
-            used.shared = used.shared - before + bytes;
+        match self.holder {
+            Holder::Connection => {}
+            Holder::Subscribers => used.messages = used.messages - before + bytes,
+            Holder::Tenant => used.shared = used.shared - before + bytes,
         }
         account.publish(&mut used);
         bytes <= before.max(SMALL_BYTES) || account.limit().is_none_or(|limit| used.all <= limit)

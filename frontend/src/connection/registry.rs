@@ -257,14 +257,15 @@ impl Client {
     }
 
     /// The bytes in its buffers, for `maxmemory-clients`. `None` after CLIENT NO-EVICT ON.
-    pub(crate) fn buffer_bytes(&self) -> Option<u64> {
+    fn buffer_bytes(&self) -> Option<u64> {
         let own = |view: &mut ClientView| view.input_bytes + view.transaction_bytes + view.output_bytes;
         Some(self.update(|view| (!view.no_evict).then(|| own(view)))? + self.mailbox.size().1)
     }
 
-    /// Its part of the tenant's local account.
-    pub(crate) fn charged_bytes(&self) -> u64 {
-        self.memory.bytes() as u64 + self.mailbox.size().1
+    /// Its part of the tenant's local account: with the messages that also wait for other clients, and without them.
+    fn charged_bytes(&self) -> (usize, usize) {
+        let own = self.memory.bytes();
+        (own + self.mailbox.size().1 as usize, own + self.mailbox.charged_bytes())
     }
 
     /// Records how much memory the connection needs for a purpose. Closes it if the tenant's local account cannot hold that.
@@ -564,11 +565,12 @@ impl Clients {
         self.open.lock().len()
     }
 
-    /// Closes connections, the largest first, until the others take at most `limit` bytes. Returns their number. Those without
-    /// a `size` are exempt.
-    pub(crate) fn evict(&self, limit: u64, size: impl Fn(&Client) -> Option<u64>) -> u64 {
+    /// Closes connections, the one with the largest buffers first, until the others take at most `limit` bytes. Returns their
+    /// number.
+    pub(crate) fn evict(&self, limit: u64) -> u64 {
         let open = self.list().into_iter().filter(|client| !client.is_killed());
-        let mut sizes: Vec<(u64, Arc<Client>)> = open.filter_map(|client| Some((size(&client)?, client))).collect();
+        let mut sizes: Vec<(u64, Arc<Client>)> =
+            open.filter_map(|client| Some((client.buffer_bytes()?, client))).collect();
         let (mut total, mut closed) = (sizes.iter().map(|(bytes, _)| bytes).sum::<u64>(), 0);
         if total > limit {
             sizes.sort_by_key(|(bytes, _)| *bytes);
@@ -578,6 +580,23 @@ impl Clients {
         {
             client.kill();
             (total, closed) = (total - bytes, closed + 1);
+        }
+        closed
+    }
+
+    /// Closes connections, the largest first, until the others fit into the local account. Returns their number.
+    pub(crate) fn evict_for_account(&self) -> u64 {
+        let Some(budget) = self.account.connection_budget() else { return 0 };
+        let open = self.list().into_iter().filter(|client| !client.is_killed());
+        let mut sizes: Vec<_> = open.map(|client| (client.charged_bytes(), client)).collect();
+        sizes.sort_by_key(|(bytes, _)| *bytes);
+        let (mut total, mut closed) = (sizes.iter().map(|((_, own), _)| own).sum::<usize>(), 0);
+        // A message is freed when its last subscriber closes.
+        while total + self.account.message_bytes() > budget
+            && let Some(((_, own), client)) = sizes.pop()
+        {
+            client.kill();
+            (total, closed) = (total - own, closed + 1);
         }
         closed
     }

@@ -10,12 +10,10 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep};
 
 use super::Session;
-use super::socket::{READ_BYTES, Socket};
+use super::socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
 
 /// A connection frees its buffers after one to two times this long without a request.
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);
-/// The read buffer of an idle connection.
-pub(super) const IDLE_READ_BYTES: usize = 512;
 
 /// The wait of a session for its client.
 pub(super) enum Pause<'a> {

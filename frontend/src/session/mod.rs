@@ -70,12 +70,12 @@ use crate::server::catalog_of;
 use crate::tenants;
 use effort::Size;
 use gate::is_of_http;
-use input::{IDLE_AFTER, IDLE_READ_BYTES, Pause};
+use input::{IDLE_AFTER, Pause};
 use listener::Open;
 use memory::{QueueMemory, running_bytes};
 use routing::may_block;
 use routing::{Route, Target};
-use socket::{READ_BYTES, Socket};
+use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
 use subscribe::{ends_subscriptions, is_confirmed};
 
 #[cfg(not(madsim))]

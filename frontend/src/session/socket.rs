@@ -25,6 +25,8 @@ const NOTICE_BYTES: usize = 16 << 10;
 
 /// Free space in the read buffer before each read.
 pub(super) const READ_BYTES: usize = 16 << 10;
+/// The read buffer of an idle connection.
+pub(super) const IDLE_READ_BYTES: usize = 512;
 /// A read buffer that has held more is freed when it is empty.
 const KEEP_INPUT_BYTES: usize = 64 << 10;
 
@@ -76,8 +78,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
                 if has_ended || self.input.len() >= most {
                     return Poll::Pending;
                 }
+                // A subscriber sends nothing, and needs no larger buffer.
+                let room = if self.input.is_empty() { IDLE_READ_BYTES } else { READ_BYTES };
                 // A client that has closed its side can still take replies.
-                has_ended = !ready!(self.poll_read(shared, client, READ_BYTES, cx))?;
+                has_ended = !ready!(self.poll_read(shared, client, room, cx))?;
                 client.update(|view| view.input_bytes = self.input.len() as u64);
             }
         })
@@ -143,7 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
             self.stream.placement.move_to(self.shared.long_reads.workers()).await;
         }
         let mut out = ReplyBuf::new(proto);
-        let is_empty = mailbox.take(take, NOTICE_BYTES, &mut out);
+        let (is_empty, rest) = mailbox.take_with_rest(take, NOTICE_BYTES, &mut out);
         let bytes = out.bytes().len();
         if bytes == 0 {
             if is_empty {
@@ -151,8 +155,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
             }
             return Ok(false);
         }
-        self.shared.metrics.net_out.add(bytes as u64);
-        self.send(out.bytes(), 0, None).await.map(|()| true)
+        self.shared.metrics.net_out.add((bytes + rest.len()) as u64);
+        self.send(out.bytes(), rest.len(), None).await?;
+        if !rest.is_empty() {
+            self.send(&rest, 0, None).await?;
+        }
+        self.client.mailbox.sent();
+        Ok(true)
     }
 
     /// Sends the notices that wait now. Call it only between two replies. Later notices stay queued, so that they
