@@ -11,7 +11,7 @@ use quorate_keyspace::Level;
 use quorate_raft::{
     CallError, ChangeError, CheckReport, Group, GroupStatus, Joined, Member, MemberId, ReadError, Restart, Skips,
 };
-use quorate_shard::backup::{Cut, Source};
+use quorate_shard::backup::{ClusterCut, Source};
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::Listed;
 use quorate_shard::tenant::{Router, Tenant};
@@ -180,7 +180,7 @@ impl Backend for LiveBackend {
     fn backup(&self, after: Option<u64>) -> BoxFuture<'_, Result<Source, ChangeError>> {
         Box::pin(async move {
             let group = self.group()?;
-            let state = Cut::alone(group.capture(after, APPLY_TIMEOUT).await?)?.main;
+            let state = ClusterCut::alone(group.capture(after, APPLY_TIMEOUT).await?)?.main;
             Ok(Source::new(*group.cluster().as_bytes(), group.member_id(), self.local.now_ms(), state))
         })
     }

@@ -27,7 +27,7 @@ use quorate_common::acl::Attempts;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
 use quorate_raft::{Throttle, Unauthenticated, blocking};
-use quorate_shard::backup::Cut;
+use quorate_shard::backup::ClusterCut;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -463,10 +463,10 @@ async fn backup(
         if let Some(cluster) = app.service.cluster().ok().filter(|_| !app.is_one_tenant) {
             // This member must know all tenants that were created before the request.
             group.capture(after, APPLY_TIMEOUT).await?;
-            cut = Cut::of_member(&cluster.member).await?;
+            cut = ClusterCut::of_member(&cluster.member).await?;
         }
         if cut.is_none() {
-            cut = Cut::of_shards(router).await?;
+            cut = ClusterCut::of_shards(router).await?;
         }
         if let Some(cut) = cut {
             return Ok(cut.into_source(

@@ -355,11 +355,11 @@ impl Cluster {
         };
         check_name(name).map_err(|why| refused(400, "bad_request", why))?;
         meta.group().read_index().await?;
+        self.supports_tenants()?;
         // For a restored tenant, the member that has read the backup decides.
         let enforced = restoring_on.is_none() && self.can_enforce();
         let new = TenantRecord { name: name.to_owned(), enforced, restoring_on, ..TenantRecord::default() };
         let tenant = amend(new, options)?;
-        self.supports_tenants()?;
         check(&meta.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
         let Survey { mut hosts, shards, .. } = self.survey().await?;

@@ -22,7 +22,8 @@ use quorate_keyspace::entry::is_definition;
 use quorate_keyspace::{Admission, View};
 use quorate_raft::{ChangeError, GroupId, MemberId, Node, NodeError, Pieces, ReplicaId};
 
-use crate::backup::Cut;
+use crate::backup::{ClusterCut, Cut};
+use crate::catalog::compat::ReleasedRecord;
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::member::{Member, Planted, Seed};
 use crate::shard::engine::Engine;
@@ -67,7 +68,8 @@ pub(crate) mod paths {
     }
 
     pub mod tenants {
-        pub use crate::catalog::{DEFAULT_TENANT, MAX_TENANTS, TenantRecord as Tenant, check_name};
+        pub use crate::catalog::compat::ReleasedRecord as Tenant;
+        pub use crate::catalog::{DEFAULT_TENANT, MAX_TENANTS, check_name};
         pub use crate::compat::Registry;
     }
 
@@ -126,8 +128,8 @@ pub struct Tenancy {
 }
 
 impl Tenancy {
-    pub fn record(&self) -> TenantRecord {
-        self.own.upgrade().map_or_else(|| self.first_record.clone(), |own| own.record())
+    pub fn record(&self) -> ReleasedRecord {
+        ReleasedRecord::of(self.own.upgrade().map_or_else(|| self.first_record.clone(), |own| own.record()))
     }
 
     pub fn port_on(&self, id: MemberId) -> Option<u16> {
@@ -167,8 +169,8 @@ impl OtherTenants {
         self.member.tenants.offer_seed(name, state)
     }
 
-    pub fn take_seed(&self, tenant: &TenantRecord, me: MemberId) -> Option<(View, Planted)> {
-        self.member.tenants.take_seed(tenant, me)
+    pub fn take_seed(&self, tenant: &ReleasedRecord, me: MemberId) -> Option<(View, Planted)> {
+        self.member.tenants.take_seed(&tenant.current(), me)
     }
 }
 
@@ -242,16 +244,16 @@ impl Tenant {
     }
 
     #[deprecated = "use `Member::add_tenant`"]
-    pub fn for_tenant(self: &Arc<Self>, group: GroupId, record: TenantRecord) -> Arc<Self> {
-        self.member().add_tenant(group, record)
+    pub fn for_tenant(self: &Arc<Self>, group: GroupId, record: ReleasedRecord) -> Arc<Self> {
+        self.member().add_tenant(group, record.current())
     }
 
     /// A context that only names a shard for `Shard::open`.
     #[deprecated = "use `Tenant::open_shard`"]
-    pub fn for_shard(self: &Arc<Self>, record: TenantRecord) -> Arc<Self> {
+    pub fn for_shard(self: &Arc<Self>, record: ReleasedRecord) -> Arc<Self> {
         let (settings, users) = (self.settings.clone(), Users::of_tenant(self.settings.clone()));
         let shard =
-            Self::with(record.clone(), Provision { settings, users, ..self.member().for_other(0, &record.name) });
+            Self::with(record.current(), Provision { settings, users, ..self.member().for_other(0, &record.name) });
         shard.released_fields.get_or_init(|| ReleasedFields::of(&shard, Some(self.clone())));
         shard.set_ready();
         shard
@@ -268,7 +270,9 @@ impl Tenant {
     }
 
     #[deprecated = "use `Member::apply_record`"]
-    pub fn set_record(&self, record: TenantRecord) {
+    pub fn set_record(&self, record: ReleasedRecord) {
+        let TenantRecord { local_memory, enforced, .. } = self.record();
+        let record = TenantRecord { local_memory, enforced, ..record.current() };
         if self.shard_of().is_some() { self.store_record(record) } else { self.member().apply_record(self, record) }
     }
 
@@ -434,14 +438,14 @@ impl Export {
 
 #[doc(hidden)]
 impl Cut {
-    #[deprecated = "use `of_member`"]
+    #[deprecated = "use `ClusterCut::of_member`"]
     pub async fn take(process: &Tenant) -> Result<Option<Self>, ChangeError> {
-        Self::of_member(process.member()).await
+        Ok(ClusterCut::of_member(process.member()).await?.map(Self::of))
     }
 
-    #[deprecated = "use `of_shards`"]
+    #[deprecated = "use `ClusterCut::of_shards`"]
     pub async fn of_tenant(home: &Executor) -> Result<Option<Self>, ChangeError> {
-        Self::of_shards(&home.router()).await
+        Ok(ClusterCut::of_shards(&home.router()).await?.map(Self::of))
     }
 }
 

@@ -158,7 +158,7 @@ pub fn restore_with(
         let (mut catalog, identity) = (Catalog::default(), found.identity());
         if !facts.tenants.is_empty() {
             let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
-            backup::load_each(file, File::open(file)?, is_wanted, |tenant, head, view| {
+            backup::load_tenants(file, File::open(file)?, is_wanted, |tenant, head, view| {
                 let (id, new) =
                     (catalog.next_id(), NewGroup::dependent(identity, (head.term, head.leader, head.index)));
                 let state = state_of(backup::changes::without_link(view)?);

@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
-use quorate_shard::backup::{changes::without_link, load_each};
+use quorate_shard::backup::{changes::without_link, load_tenants};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord, check_name};
 use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
@@ -223,7 +223,7 @@ fn load(upload: Upload, wanted: &str) -> Result<(View, Option<TenantRecord>), St
         names.extend(name.map(str::to_owned));
         name.is_none_or(|name| name == wanted)
     };
-    load_each("the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
+    load_tenants("the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
         found = Some((view, tenant.cloned()));
         Ok::<(), quorate_shard::backup::FileError>(())
     })
@@ -244,7 +244,7 @@ impl AdminService {
         let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };
         cluster.supports_options_in(&reserve)?;
         let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
-        let group = self.handle(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
+        let group = self.respond(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
         let password = needs_password.then(|| generate_password(member));
         let filled = async {
             let failed = |why: String| ApiError::new(500, "not_restored", why, "the new tenant was deleted again");

@@ -28,14 +28,14 @@ const ATTEMPTS: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// The states of all tenants at one instant.
-pub struct Cut {
+pub struct ClusterCut {
     /// That of `default`.
     pub main: Capture,
     /// Those of the others. The other shards of a tenant follow its primary one.
     pub tenants: Vec<(TenantRecord, State)>,
 }
 
-impl Cut {
+impl ClusterCut {
     /// Returns `None` if the cluster has only the tenant `default`.
     ///
     /// # Errors

@@ -95,7 +95,7 @@ fn io_error<'p>(what: &'static str, path: &'p Path) -> impl FnOnce(io::Error) ->
 
 /// Reads and verifies a whole backup, and loads its states as a restored member would. Needs memory for the largest one.
 pub fn verify(path: &Path) -> Result<Facts, FileError> {
-    load_each(path, File::open(path).map_err(io_error("open", path))?, |_| true, |_, _, _| Ok(()))
+    load_tenants(path, File::open(path).map_err(io_error("open", path))?, |_| true, |_, _, _| Ok(()))
 }
 
 /// Like [`verify`], but loads only the first state, and returns it.
@@ -104,7 +104,7 @@ pub fn verify(path: &Path) -> Result<Facts, FileError> {
 /// As [`verify`].
 pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
     let (file, mut first) = (File::open(path).map_err(io_error("open", path))?, None);
-    let facts = load_each(
+    let facts = load_tenants(
         path,
         file,
         |name| name.is_none_or(|name| name == DEFAULT_TENANT),
@@ -121,7 +121,7 @@ pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
 ///
 /// # Errors
 /// As [`verify`], and those of `take`.
-pub fn load_each<E: From<FileError>>(
+pub fn load_tenants<E: From<FileError>>(
     path: &Path,
     input: impl Read,
     mut is_wanted: impl FnMut(Option<&str>) -> bool,

@@ -15,6 +15,7 @@
 mod archive;
 pub mod changes;
 mod cluster;
+mod compat;
 mod file;
 mod remote;
 #[cfg(not(madsim))]
@@ -23,8 +24,11 @@ mod shards;
 mod source;
 mod state;
 
-pub use cluster::Cut;
-pub use file::{Existing, Facts, FileError, Saved, facts, load, load_each, run_at_low_priority, save, utc, verify};
+pub use cluster::ClusterCut;
+#[doc(hidden)]
+#[allow(deprecated, reason = "the paths of earlier releases")]
+pub use compat::{Cut, load_each};
+pub use file::{Existing, Facts, FileError, Saved, facts, load, load_tenants, run_at_low_priority, save, utc, verify};
 pub use remote::HeldState;
 pub(crate) use remote::serve_states;
 pub(crate) use shards::joined;

@@ -19,7 +19,7 @@ use quorate_common::metrics::Metrics;
 use quorate_raft::{Group, spawn};
 
 use super::archive::archive;
-use super::{Cut, Existing, Facts, Source, save, utc};
+use super::{ClusterCut, Existing, Facts, Source, save, utc};
 use crate::member::Member;
 use crate::shard::changes::ChangeLog;
 use crate::tenant::Tenant;
@@ -203,12 +203,12 @@ async fn take(
     env: &dyn Env,
 ) -> anyhow::Result<(PathBuf, Facts)> {
     let cut = match member {
-        Some(member) => Cut::of_member(member).await?,
+        Some(member) => ClusterCut::of_member(member).await?,
         None => None,
     };
     let cut = match cut {
         Some(cut) => cut,
-        None => Cut::alone(group.capture(None, TIMEOUT).await?)?,
+        None => ClusterCut::alone(group.capture(None, TIMEOUT).await?)?,
     };
     let (taken_ms, keep) = (env.wall_ms(), settings.backup_keep());
     let path = names.path(taken_ms, cut.main.index);

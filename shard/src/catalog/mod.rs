@@ -1,5 +1,6 @@
 //! The records of the catalog, in which the meta group lists all tenants and shards.
 
+pub(crate) mod compat;
 mod sharding;
 
 use std::collections::BTreeMap;

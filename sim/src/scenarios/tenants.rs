@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate::backup::Cut;
+use quorate::backup::ClusterCut;
 use quorate::cluster::api::{Request, TenantOptions, TenantRequest};
 use quorate::resp::Reply;
 use quorate_keyspace::View;
@@ -107,7 +107,7 @@ pub(super) async fn back_up(s: &Stage, number: usize) -> Option<(i64, i64)> {
     let machine = s.machine(number).ok()?;
     let member = machine.tenant("a").and(machine.member())?;
     let node = madsim::runtime::Handle::current().get_node(machine.built()?).filter(|_| machine.is_on())?;
-    let cut = node.spawn(async move { Cut::of_member(&member).await }).await.ok()?.ok()??;
+    let cut = node.spawn(async move { ClusterCut::of_member(&member).await }).await.ok()?.ok()??;
     let of = |name: &str| {
         // Its further shards follow it.
         let mut parts = cut.tenants.iter().skip_while(|(tenant, _)| tenant.name != name);
