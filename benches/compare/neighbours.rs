@@ -44,7 +44,7 @@ const ROWS: &[Row] = &[
     }),
     ("idempotency records of 1 MB, as five users", 300, |greedy, n| {
         if n == 0 {
-            greedy.call(&["CONFIG", "SET", "idempotency-reply-limit", "2mb", "idempotency-ttl", "100000000"]);
+            greedy.call(&["CONFIG", "SET", "idempotency-reply-limit", "1mb", "idempotency-ttl", "100000000"]);
         }
         if n % 60 == 0 {
             greedy.become_user(&format!("u{n}"), &["~*".to_owned()]);
