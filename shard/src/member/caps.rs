@@ -12,6 +12,7 @@ use quorate_keyspace::settings::Settings as GroupSettings;
 use tokio::time::sleep;
 
 use super::Member;
+use crate::shard::executor::Executor;
 use crate::tenant::Tenant;
 
 /// The pause while a tenant exceeds a cap.
@@ -66,18 +67,25 @@ impl Member {
     async fn lower(&self, tenant: &Tenant, id: Id, name: &str) {
         let may_propose = tenant.router().filter(|router| router.primary().group().is_leader());
         let Some(router) = may_propose.filter(|router| GroupSettings::level_of(name) <= router.level()) else { return };
-        // Another member may have raised the cap a moment ago.
-        if self.has_current_caps().await && tenant.settings.number(id) > self.settings.number(id) {
+        // A moment ago, the cap may have been raised, or the tenant may have chosen less.
+        if self.has_current_caps().await
+            && is_current(router.primary()).await
+            && tenant.settings.number(id) > self.settings.number(id)
+        {
             // The next round repeats what fails.
             let _ = router.change_metadata(encode_setting_unit(name, self.settings.number(id))).await;
         }
     }
 
-    /// Waits until this member has applied the acknowledged changes of `default`. Returns false if that fails.
     async fn has_current_caps(&self) -> bool {
         let Some(meta) = self.meta() else { return false };
-        let Ok(revision) = meta.latest_revision().await else { return false };
-        meta.until_applied(revision).await;
-        meta.engine().applied() >= revision
+        is_current(meta).await
     }
+}
+
+/// Waits until this member has applied the acknowledged changes of a shard. Returns false if that fails.
+async fn is_current(shard: &Executor) -> bool {
+    let Ok(revision) = shard.latest_revision().await else { return false };
+    shard.until_applied(revision).await;
+    shard.engine().applied() >= revision
 }
