@@ -1,5 +1,6 @@
 //! What the clients of a tenant cause on a member: memory, log lines, and what they learn about it.
 
+use quorate_testkit::cluster::hosts_of;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use crate::tenants::{create, log_in, run, shown};
@@ -56,7 +57,7 @@ fn buffers_are_limited_and_take_no_memory_from_other_tenants() {
     // An account that is not enforced only reports, and counts towards `maxmemory`.
     run(member, "tenant set small --local-memory 32mb --enforce no");
     until_local(member, 40 * MB..usize::MAX);
-    fails(&mut other, "SET k v", "OOM");
+    wait_until("the member is full", || other.cmd("SET k v").unwrap().error()?.starts_with("OOM").then_some(()));
     run(member, "tenant set small --enforce yes");
     assert_eq!(open.read_to_end().unwrap(), b"");
     wait_until("there is room again", || (other.cmd("SET k v").unwrap() == Value::ok()).then_some(()));
@@ -104,6 +105,53 @@ fn long_replies_and_unread_messages_are_limited() {
     let mut receivers = (0..100).map(|_| small.call(&["PUBLISH", "c", &value]).unwrap().as_int());
     assert!(receivers.any(|count| count == Some(0)));
     until_local(member, 0..MB);
+}
+
+#[test]
+fn a_message_counts_once_and_only_slow_subscribers_are_closed() {
+    let cluster = start();
+    let member = &cluster.members[0];
+    ok(&mut member.conn(), "CONFIG SET client-output-buffer-limit 'pubsub 0 0 0'");
+    let (mut publisher, value) = (log_in(member, "small"), "x".repeat(MB / 2));
+    let mut subscribers: Vec<Conn> = (0..100).map(|_| log_in(member, "small")).collect();
+    for conn in &mut subscribers {
+        conn.cmd("SUBSCRIBE c").unwrap();
+    }
+    let message = Value::Array(vec![Value::bulk("message"), Value::bulk("c"), Value::bulk(&value)]);
+    let mut publish = |readers: &mut [Conn]| {
+        let receivers = publisher.call(&["PUBLISH", "c", &value]).unwrap().as_int().unwrap();
+        assert!(readers.iter_mut().all(|conn| conn.read().unwrap() == message));
+        receivers
+    };
+    assert_eq!(publish(&mut subscribers), 100);
+    // The others stop reading.
+    assert!((0..4 * LIMIT / value.len()).any(|_| publish(&mut subscribers[..2]) == 2));
+    until_local(member, 0..MB);
+}
+
+#[test]
+fn limits_and_caps_hold_on_the_leader_the_followers_and_a_member_without_a_replica() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
+    create(&cluster.members[0], "small --maxmemory 10mb");
+    assert_eq!(hosts_of(&cluster.wait_placed(0, |_, _| true)[0]).len(), 3);
+    let mut writer = log_in(&cluster.members[0], "small");
+    assert_eq!(writer.call(&["SET", "k", &"x".repeat(MB)]).unwrap(), Value::ok());
+    ok(&mut cluster.members[3].conn(), "CONFIG SET script-work-limit 100");
+    for member in &cluster.members {
+        let mut calm = log_in(member, "small");
+        fails(&mut calm, &format!("MGET{}", " k".repeat(40)), "OOM");
+        // The leader holds the replies for other members.
+        cluster.members.iter().for_each(|member| until_local(member, 0..MB));
+        assert_eq!(calm.cmd("MGET k k k k").unwrap().items().len(), 4);
+        assert!(open_transaction(member, 40).is_none());
+        cluster.members.iter().for_each(|member| until_local(member, 0..MB));
+
+        for conn in [&mut member.conn(), &mut calm] {
+            let mut limit = || conn.cmd("CONFIG GET script-work-limit").unwrap().items().remove(1);
+            wait_until("the cap has arrived", || (limit() == Value::bulk("100")).then_some(()));
+        }
+        fails(&mut calm, "CONFIG SET script-work-limit 101", "ERR");
+    }
 }
 
 #[test]
