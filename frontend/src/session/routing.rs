@@ -82,7 +82,7 @@ pub(super) struct Route {
     pub(super) retries: Retries,
     /// Set if the present run spans shards. `target` is then that of its first command.
     pub(super) span: Option<Order>,
-    /// So many of the next commands run shard by shard, because they could not span shards.
+    /// The number of next commands that run shard by shard, because they could not span shards.
     pub(super) shard_by_shard: usize,
     /// For KEYS of a Cluster client: the buckets that this master must list.
     covered: Option<Buckets>,

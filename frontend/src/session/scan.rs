@@ -9,7 +9,7 @@ use quorate_keyspace::commands::scan::{DEFAULT_COUNT, cursor};
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, Moment, ReplyBuf, View};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, ReplyBuf};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
 use quorate_shard::tenant::Routes;
@@ -132,12 +132,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
         let unit = encode_admitted_unit(head, &self.state.admission(), std::iter::once((self.state.db, args)));
-        let run = |view: &View, moment: &Moment, budget, out: &mut ReplyBuf| {
-            view.read_unit_into(moment, &unit, budget, out).unwrap_or(0)
-        };
-        let (notices, mut out) = (self.may_notify(Take::BeforeInvalidation), ReplyBuf::new(proto));
-        let reading = shard.read(mode, &mut out, run, || Unit::of_member(unit.clone()));
-        let answer = self.socket.meanwhile(notices, reading).await?;
-        Ok(if answer.replies.is_empty() { vec![out.take()] } else { answer.replies })
+        let notices = self.may_notify(Take::BeforeInvalidation);
+        Ok(self.socket.meanwhile(notices, shard.read_unit(mode, Unit::of_member(unit))).await?.replies)
     }
 }

@@ -48,7 +48,7 @@ pub struct ShardLock<'a> {
     pub is_parallel: bool,
     /// `part` holds any number of units ([`encode_batch`](crate::steps::encode_batch)).
     pub is_batch: bool,
-    /// If all commands move an element between lists: their number. Copies then have only so many elements of each end.
+    /// If all commands move an element between lists: their number. Copies then keep that many elements of each end.
     pub list_ends: Option<u16>,
     /// The version of the colocation rules by which the member has divided the transaction.
     pub colocation: u64,

@@ -95,6 +95,11 @@ impl ExecError {
         Self::NotDone(Refusal::Unavailable(why.to_string()))
     }
 
+    /// A step that changes no key has no outcome.
+    pub(crate) fn silent_shard() -> Self {
+        Self::unavailable("A shard did not respond in time; nothing was done")
+    }
+
     pub(crate) fn unknown(why: &str) -> Self {
         Self::Unknown(format!(
             "UNKNOWN The outcome is unknown: the write may or may not take effect ({why}). Check before you repeat it"

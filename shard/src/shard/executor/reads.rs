@@ -34,19 +34,33 @@ pub(super) struct Reads<'a, R, U> {
     pub(super) deadline: Option<Instant>,
 }
 
-/// The reads of another member, under the lease. A malformed unit counts as a long read, which reports it.
+/// Runs the reads of an encoded unit. A malformed unit counts as a long read, which reports it.
+fn reads_of_bytes(unit: &Bytes) -> impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32 {
+    move |view, moment, budget, out| view.read_unit_into(moment, unit, budget, out).unwrap_or(0)
+}
+
+/// The reads of another member, under the lease.
 pub(super) fn reads_of_unit<'a>(
     unit: &'a Bytes,
     may_need_memory: bool,
     out: &'a mut ReplyBuf,
 ) -> Reads<'a, impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32, impl Fn() -> Unit> {
-    let run = |keyspace: &View, moment: &Moment, budget: Budget, out: &mut ReplyBuf| {
-        keyspace.read_unit_into(moment, unit, budget, out).unwrap_or(0)
-    };
+    let run = reads_of_bytes(unit);
     Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit: || Unit::of_member(unit.clone()), deadline: None }
 }
 
 impl Executor {
+    /// Runs an encoded unit with one read or one transaction of reads, and returns its reply.
+    pub async fn read_unit(&self, mode: ReadMode, unit: Unit) -> Result<ReadReplies, ExecError> {
+        let (mut out, bytes) = (ReplyBuf::new(Proto::Resp2), unit.bytes.joined());
+        let run = reads_of_bytes(&bytes);
+        let mut answer = self.read(mode, &mut out, run, || unit.clone()).await?;
+        if answer.replies.is_empty() {
+            answer.replies.push(out.take());
+        }
+        Ok(answer)
+    }
+
     /// Runs the first of several reads, at least one. Replies of quick reads go to `out`, others are returned.
     ///
     /// `run` gets the keyspace, the moment and a budget, writes replies, and returns their number, or 0 if the first

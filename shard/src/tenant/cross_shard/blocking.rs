@@ -16,14 +16,14 @@ use quorate_keyspace::commands::{DividedCommand, Operation};
 use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::CROSS_SLOT_CALLS;
-use quorate_keyspace::{ALL_BUCKETS, Admission, Budget, Moment, Proto, ReplyBuf, View};
+use quorate_keyspace::{ALL_BUCKETS, Admission, Proto, ReplyBuf};
 use tokio::time::{sleep, timeout};
 
 use super::CrossShardRequest;
 use super::plan::elements_of;
 use crate::shard::calls::PAUSE;
 use crate::shard::calls::notifying::Notifier;
-use crate::shard::executor::{ClientCommand, ExecError, Executor, Permitted, Refusal, Unit};
+use crate::shard::executor::{ClientCommand, ExecError, Executor, Permitted, ReadReplies, Refusal, Unit};
 use crate::tenant::router::{Retries, Router};
 
 /// No entry shows that a pending entry has become idle, so XREADGROUP with CLAIM looks again after this time at the latest.
@@ -220,7 +220,7 @@ impl CrossSlotCall {
         let probe = |(shard, sources): &KeysOfShard| {
             let (shard, lines) = (shard.clone(), Vec::from_iter(sources.iter().map(|nth| self.command.probe(*nth))));
             let unit = self.unit(&Admission { no_touch: true, ..Admission::MEMBER }, &lines);
-            async move { read(&shard, self.caller.read_mode, unit).await }
+            async move { shard.read_unit(self.caller.read_mode, unit).await.map(ReadReplies::joined) }
         };
         let mut probed = vec![Bytes::new(); self.command.sources().len()];
         for ((_, sources), reply) in shards.iter().zip(join_all(shards.iter().map(probe).collect::<Vec<_>>()).await) {
@@ -237,7 +237,7 @@ impl CrossSlotCall {
         let read_mode = (self.command.operation == Operation::Read).then_some(read_mode);
         let needs_memory = self.command.operation == Operation::Move && !self.has_waited;
         let reply = match (&self.shards_of(self.command.keys())?[..], read_mode) {
-            ([(shard, _)], Some(mode)) => read(shard, mode, self.unit(admission, lines)).await?,
+            ([(shard, _)], Some(mode)) => shard.read_unit(mode, self.unit(admission, lines)).await?.joined(),
             ([(shard, _)], None) if needs_memory && !shard.engine().has_memory() => {
                 return Err(ExecError::NotDone(Refusal::Forwarded(CmdError::OUT_OF_MEMORY.text().to_owned())));
             }
@@ -281,15 +281,6 @@ impl CrossSlotCall {
 }
 
 /// Runs a transaction of reads in one shard.
-async fn read(shard: &Executor, mode: ReadMode, unit: Unit) -> Result<Bytes, ExecError> {
-    let (mut out, bytes) = (ReplyBuf::new(Proto::Resp2), unit.bytes.joined());
-    let run = |view: &View, moment: &Moment, budget: Budget, out: &mut ReplyBuf| {
-        view.read_unit_into(moment, &bytes, budget, out).unwrap_or(0)
-    };
-    let answer = shard.read(mode, &mut out, run, || unit.clone()).await?;
-    Ok(if answer.replies.is_empty() { out.take() } else { answer.joined() })
-}
-
 /// The replies to the commands of a transaction. If it has failed as a whole, each gets that error.
 fn split(reply: &Bytes, commands: usize) -> Vec<Bytes> {
     match elements_of(reply).filter(|replies| replies.len() == commands) {
@@ -301,7 +292,7 @@ fn split(reply: &Bytes, commands: usize) -> Vec<Bytes> {
 /// The error of a step that changes no key, whether it has run or not.
 fn without_effect(error: ExecError) -> ExecError {
     match error {
-        ExecError::Unknown(_) => ExecError::unavailable("A shard did not respond in time; nothing was done"),
+        ExecError::Unknown(_) => ExecError::silent_shard(),
         error => error,
     }
 }

@@ -98,9 +98,7 @@ impl<'a> Transaction<'a> {
                 Ok(Err(reply)) => return Ok(Ended::Refused(reply)),
                 // A lock changes nothing.
                 Err(ExecError::Unknown(_)) if Instant::now() < deadline => {}
-                Err(ExecError::Unknown(_)) => {
-                    return Err(ExecError::unavailable("A shard did not respond in time; nothing was done"));
-                }
+                Err(ExecError::Unknown(_)) => return Err(ExecError::silent_shard()),
                 Err(error) => return Err(error),
             }
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
-use quorate_keyspace::{Admission, Buckets, Moment, Probe, Proto, ReplyBuf, View};
+use quorate_keyspace::{Admission, Buckets, Probe, Proto};
 use quorate_raft::GroupId;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -19,12 +19,7 @@ type Probed = (Bytes, Probe);
 
 impl Part {
     async fn probe(&self, mode: ReadMode, reads: &[u8]) -> Result<Probed, ExecError> {
-        let (unit, mut out) = (Probe::unit(reads), ReplyBuf::new(Proto::Resp2));
-        let run = |view: &View, moment: &Moment, budget, out: &mut ReplyBuf| {
-            view.read_unit_into(moment, &unit, budget, out).unwrap_or(0)
-        };
-        let answer = self.shard.read(mode, &mut out, run, || Unit::of_member(unit.clone())).await?;
-        let mut reply = if answer.replies.is_empty() { out.take() } else { answer.joined() };
+        let mut reply = self.shard.read_unit(mode, Unit::of_member(Probe::unit(reads))).await?.joined();
         let probe = Probe::take(&mut reply).ok_or_else(|| ExecError::invalid("a shard has sent a malformed reply"))?;
         Ok((reply, probe))
     }
