@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::mailbox::{Mailbox, Notice};
+use super::mailbox::{INVALIDATED_KEY_BYTES, Mailbox, Notice};
 use crate::acl::User;
 use crate::config::BufferLimit;
 use crate::metrics::local::Charge;
@@ -28,7 +28,7 @@ const NAME_BYTES_PER_KEY: usize = 256;
 /// Approximate memory of a tracked key in addition to its name, and of each client's value of it.
 const KEY_BYTES: usize = 160;
 const VALUE_BYTES: usize = 96;
-/// The tracked keys may take one of this many parts of the local account.
+/// The tracked keys may take one of this many parts of the local account, and so may an entry's invalidations for BCAST.
 const ACCOUNT_PARTS: usize = 4;
 /// Keys under one lock. The thread that applies entries waits for it.
 pub(super) const STEP_KEYS: usize = 256;
@@ -387,13 +387,19 @@ impl Caches {
             let trackers = self.trackers.values().filter(|tracker| tracker.options.prefixes.is_some());
             return trackers.for_each(|tracker| tracker.invalidate(None, post));
         }
-        let mut left = BROADCAST_STEPS - all.steps;
+        let (mut left, mut room) = (BROADCAST_STEPS - all.steps, self.charge.share(ACCOUNT_PARTS));
         for (prefix, changes) in all.changes {
             let keys: Arc<[Bytes]> = changes.keys().cloned().collect();
-            let bytes = keys.iter().map(Bytes::len).sum();
+            let bytes: usize = keys.iter().map(Bytes::len).sum();
             let authors: BTreeSet<u64> = changes.values().flatten().copied().collect();
             for client in self.prefixes.get(&prefix).into_iter().flatten() {
                 let Some(tracker) = self.trackers.get(client) else { continue };
+                // Each session encodes its own copy. If those overdrew the account, clients that read promptly would be closed.
+                let Some(rest) = room.checked_sub(bytes + keys.len() * INVALIDATED_KEY_BYTES) else {
+                    tracker.invalidate(None, post);
+                    continue;
+                };
+                room = rest;
                 let user = tracker
                     .options
                     .user

@@ -18,6 +18,8 @@ use crate::metrics::local::{Charge, LocalAccount, SMALL_BYTES};
 
 /// Approximate memory of a notice in addition to its bytes.
 const NOTICE_BYTES: usize = 128;
+/// The same for each key of an invalidation.
+pub(super) const INVALIDATED_KEY_BYTES: usize = 16;
 /// Maximum size of the waiting invalidations of a client. Above it, one that concerns all keys replaces them.
 const INVALIDATION_BYTES: usize = 4 << 20;
 /// The capacity that an empty queue keeps.
@@ -63,7 +65,9 @@ impl Notice {
         let content = match self {
             Self::Message(encoded) | Self::Push(encoded) => encoded.len(),
             Self::Messages(all) => return all.iter().map(|encoded| encoded.len() + NOTICE_BYTES).sum(),
-            Self::Invalidate { keys, .. } => keys.iter().flat_map(|keys| keys.iter()).map(|key| key.len() + 16).sum(),
+            Self::Invalidate { keys, .. } => {
+                keys.iter().flat_map(|keys| keys.iter()).map(|key| key.len() + INVALIDATED_KEY_BYTES).sum()
+            }
             Self::Command(line) => line.len(),
             Self::RedirectBroken(_) => 0,
         };

@@ -118,6 +118,15 @@ impl Topic {
             Self::ShardChannel(name) => (Kind::ShardChannel, name),
         }
     }
+
+    /// Encodes a message for the subscribers of this topic.
+    fn encode(&self, Message { channel, payload, .. }: &Message) -> Bytes {
+        match self {
+            Self::Channel(_) => encode_message(&[b"message", channel, payload]),
+            Self::Pattern(pattern) => encode_message(&[b"pmessage", pattern, channel, payload]),
+            Self::ShardChannel(_) => encode_message(&[b"smessage", channel, payload]),
+        }
+    }
 }
 
 /// The names of one kind in an ordered set of topics.
@@ -202,6 +211,9 @@ struct Place {
     client: u64,
     /// Number of receivers so far. A client counts once for each subscription that fits.
     receivers: usize,
+    /// A large message has to be encoded for this topic before the next step, without the table's lock.
+    to_encode: Option<Topic>,
+    encoded: Option<(Topic, Bytes)>,
 }
 
 #[derive(Default)]
@@ -247,23 +259,30 @@ impl Table {
         messages.iter().take(RUN_MESSAGES).take_while(belongs).count().max(1)
     }
 
-    /// Posts a run to the subscribers of a topic. `head` has the parts of each message before its payload. Returns false if
-    /// there are more subscribers for the next step.
+    /// Posts a run to the subscribers of a topic. Returns false if that needs another step.
     fn send(
         &self,
         (topic, listeners): (&Topic, &Listeners),
-        head: &[&[u8]],
         run: &[Message],
         place: &mut Place,
         steps: &mut usize,
     ) -> bool {
         let mut bytes = 0;
         let mut encode = |message: &Message| {
-            let encoded = encode_message(&[head, &[&message.payload]].concat());
+            let encoded = topic.encode(message);
             bytes += encoded.len();
             encoded
         };
         let notice = match run {
+            [Message { channel, payload, .. }]
+                if topic.parts().1.len() + channel.len() + payload.len() >= LARGE_BYTES =>
+            {
+                let Some((_, encoded)) = place.encoded.as_ref().filter(|(ready, _)| ready == topic) else {
+                    place.to_encode = Some(topic.clone());
+                    return false;
+                };
+                Notice::Message(encoded.clone())
+            }
             [message] => Notice::Message(encode(message)),
             _ => Notice::Messages(run.iter().map(encode).collect()),
         };
@@ -289,12 +308,9 @@ impl Table {
     fn deliver(&self, run: &[Message], place: &mut Place, steps: &mut usize) -> bool {
         let Message { sharded, channel, .. } = &run[0];
         if place.pattern.is_none() {
-            let (kind, word) = match sharded {
-                true => (Kind::ShardChannel, &b"smessage"[..]),
-                false => (Kind::Channel, &b"message"[..]),
-            };
+            let kind = if *sharded { Kind::ShardChannel } else { Kind::Channel };
             if let Some(listeners) = self.topics.get_key_value(&kind.topic(channel.clone()))
-                && !self.send(listeners, &[word, channel], run, place, steps)
+                && !self.send(listeners, run, place, steps)
             {
                 return false;
             }
@@ -312,7 +328,7 @@ impl Table {
                 return false;
             }
             let (fits, work) = fits(pattern, channel);
-            if fits && !self.send((topic, listeners), &[b"pmessage", pattern, channel], run, place, steps) {
+            if fits && !self.send((topic, listeners), run, place, steps) {
                 return false;
             }
             // Check the limit only here, so that each step makes progress.
@@ -415,7 +431,7 @@ impl Hub {
             caches: Mutex::new(Caches::new(account.shared_charge())),
             flushes: Mutex::default(),
             flushed: Signal::default(),
-            monitors: Monitors::default(),
+            monitors: Monitors::new(account.clone()),
             interests: AtomicU32::new(0),
             announced: AtomicU32::new(0),
             generation: AtomicU64::new(0),
@@ -654,6 +670,9 @@ impl Hub {
     async fn deliver_from(&self, messages: &[Message], sources: &[Option<Source>]) -> Vec<usize> {
         let (mut receivers, mut place) = (Vec::with_capacity(messages.len()), Place::default());
         while !self.deliver_some(messages, sources, &mut receivers, &mut place) {
+            if let Some(topic) = place.to_encode.take() {
+                place.encoded = Some((topic.clone(), topic.encode(&messages[receivers.len()])));
+            }
             yield_now().await;
         }
         receivers

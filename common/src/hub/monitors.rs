@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use parking_lot::Mutex;
 
-use super::mailbox::{Mailbox, Notice};
+use super::mailbox::{Fanout, Mailbox, Notice};
 use crate::config::BufferLimit;
+use crate::metrics::local::LocalAccount;
 
 /// Maximum number of argument bytes that a line shows.
 const SHOWN_BYTES: usize = 64 << 10;
@@ -20,9 +21,14 @@ pub struct Monitors {
     any: AtomicBool,
     clients: Mutex<BTreeMap<u64, Arc<Mailbox>>>,
     limit: Mutex<BufferLimit>,
+    account: Arc<LocalAccount>,
 }
 
 impl Monitors {
+    pub(super) fn new(account: Arc<LocalAccount>) -> Self {
+        Self { account, ..Self::default() }
+    }
+
     /// Whether there is any.
     pub fn any(&self) -> bool {
         self.any.load(Relaxed)
@@ -65,8 +71,10 @@ impl Monitors {
             }
             room -= shown;
         }
-        let (line, limit): (Bytes, _) = (line.freeze(), *self.limit.lock());
-        self.clients.lock().values().for_each(|mailbox| mailbox.post(Notice::Command(line.clone()), limit));
+        let (notice, limit) = (Notice::Command(line.freeze()), *self.limit.lock());
+        let clients = self.clients.lock();
+        let fanout = Fanout::of(&notice, clients.len(), &self.account);
+        clients.values().for_each(|mailbox| mailbox.post_shared(notice.clone(), fanout.clone(), limit));
     }
 }
 

@@ -544,3 +544,39 @@ fn a_client_cannot_use_up_the_memory_for_subscriptions_and_leaves_in_steps() {
     assert!(hub.leave(1));
     assert_eq!(hub.totals(), [1, 0, 0]);
 }
+
+#[test]
+fn a_large_message_is_encoded_between_steps() {
+    let (hub, mailbox) = (hub(&[]), Arc::<Mailbox>::default());
+    for topic in [Topic::Channel("c".into()), Topic::Pattern("*".into())] {
+        hub.subscribe(1, &mailbox, topic).unwrap();
+    }
+    let payload = Bytes::from(vec![b'x'; LARGE_BYTES]);
+    let messages = [Message { sharded: false, channel: "c".into(), payload: payload.clone() }];
+    let mut delivering = pin!(hub.deliver(&messages));
+    for posted in [0, 1] {
+        assert_eq!((delivering.as_mut().now_or_never(), mailbox.size().0), (None, posted));
+    }
+    assert_eq!(delivering.now_or_never(), Some(vec![2]));
+    let mut out = ReplyBuf::new(Proto::Resp3);
+    mailbox.take(Take::All, usize::MAX, &mut out);
+    let expected =
+        [encode_message(&[b"message", b"c", &payload]), encode_message(&[b"pmessage", b"*", b"c", &payload])];
+    assert!(out.bytes() == expected.concat());
+}
+
+#[test]
+fn monitors_and_broadcasts_do_not_overdraw_the_account() {
+    let account = Arc::<LocalAccount>::default();
+    account.set_limit(4 << 20);
+    let hub = Hub::charging(Settings::default(), &account);
+    let mailboxes: Vec<_> = (0..100).map(|_| Arc::new(Mailbox::charging(&account))).collect();
+    for (client, mailbox) in (1..).zip(&mailboxes) {
+        hub.monitor(client, mailbox);
+        hub.track(client, mailbox, Arc::new(Tracking { prefixes: Some([Bytes::new()].into()), ..Tracking::default() }));
+    }
+    let key = Bytes::from(vec![b'x'; 300_000]);
+    hub.show_command(0, 0, "client", &[&key]);
+    hub.publish_now(&[Effect::Changed { db: 0, key, by: None }], hub.interests(), 1);
+    assert!(mailboxes.iter().all(|mailbox| mailbox.size().0 == 2) && account.room() > 0);
+}

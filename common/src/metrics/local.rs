@@ -66,7 +66,7 @@ impl LocalAccount {
     }
 
     /// Sets the limit; 0: the account only reports.
-    pub(super) fn set_limit(&self, limit: usize) {
+    pub(crate) fn set_limit(&self, limit: usize) {
         let mut used = self.used.lock();
         self.limit.store(limit, Relaxed);
         self.publish(&mut used);
