@@ -200,6 +200,21 @@ fn a_lower_cap_reaches_existing_tenants() {
 }
 
 #[test]
+fn a_lower_cap_reaches_a_tenant_that_is_not_enforced() {
+    let cluster = start();
+    let member = &cluster.members[0];
+    create(member, "old --enforce no");
+    // Once `small` has followed, the member knows a cap that the second change lowers.
+    for (name, cap) in [("small", "200"), ("old", "100")] {
+        ok(&mut member.conn(), &format!("CONFIG SET script-work-limit {cap}"));
+        let mut conn = log_in(member, name);
+        let mut limit = || conn.cmd("CONFIG GET script-work-limit").unwrap().items().remove(1);
+        wait_until("the tenant follows", || (limit() == Value::bulk(cap)).then_some(()));
+    }
+    fails(&mut log_in(member, "old"), "CONFIG SET script-work-limit 101", "ERR");
+}
+
+#[test]
 fn info_shows_a_tenant_neither_the_load_nor_the_addresses_of_the_member() {
     let cluster = start();
     let member = &cluster.members[0];
