@@ -154,10 +154,11 @@ impl Keyspace {
     pub fn apply_with(&mut self, entry: &[u8], options: ApplyOptions<'_>) -> Result<Applied, Corrupt> {
         let want_replies = options.replies;
         let mut panicked = 0;
-        let mut entry = Entry::open(entry, self.known_level)?;
+        let (entry_bytes, mut entry) = (entry.len(), Entry::open(entry, self.known_level)?);
         let state = &mut self.state;
         // The caller did not take it, so free it here.
         (state.garbage, state.room) = (Garbage::default(), Room::default());
+        state.withhold_room(entry.ceiling, entry_bytes);
         state.effects = Effects::new(options.effects, options.owner);
         state.effects.recorder = Recorder::new(state.change_position.id != 0);
         state.guard = options.guard;
@@ -177,7 +178,7 @@ impl Keyspace {
             let sender = origin.and_then(|origin| Some((origin.owner, origin.client?)));
             let is_stale = origin.is_some_and(|origin| state.is_stale(origin));
             let awaited = options.awaited(origin).filter(|_| !is_stale);
-            state.room.begin_unit(entry.ceiling);
+            state.room.begin_unit(state.room.share_of(entry.ceiling));
             state.effects.begin_unit(origin.map(|origin| origin.owner));
             out.mute(!want_replies && awaited.is_none());
             if is_stale {

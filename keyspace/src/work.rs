@@ -214,9 +214,15 @@ impl KeyspaceState {
         while let Some((origin, unit)) = entry.next_unit()? {
             if let Unit::Step(step) = unit {
                 work.steps = work.steps.saturating_add(self.steps_of_step(&step));
-                let (Step::Decide(id, ..) | Step::Commit(id, _)) = *step else { continue };
-                let Some(bytes) = self.lock_of(id) else { continue };
-                let (units, mut alone) = (ShardLock::read(&mut Reader::new("lock", &bytes))?.units()?, BytesMut::new());
+                let stored =
+                    if let Step::Decide(id, ..) | Step::Commit(id, _) = *step { self.lock_of(id) } else { None };
+                let units = match (&*step, &stored) {
+                    (_, Some(bytes)) => ShardLock::read(&mut Reader::new("lock", bytes))?.units()?,
+                    // It may run its part as a trial.
+                    (Step::TakeLock(_, lock, _), _) if entry.ceiling.is_some() && !lock.gathers => lock.units()?,
+                    _ => continue,
+                };
+                let mut alone = BytesMut::new();
                 let units: Vec<Bytes> = units.into_iter().map(|(_, unit)| Bytes::copy_from_slice(unit)).collect();
                 encode_entry_at(self.level, entry.stamp, &units, &mut alone);
                 work.add(self.work_of_entry(&alone, &|_| has_reader(origin))?);

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use quorate_keyspace::entry::{encode_limited_entry, encode_users_unit, without_unit};
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
-    Admission, ApplyOptions, CallId, Ceiling, Decision, LEVEL, Proto, ShardLock, ShowView, Stamp, UserChange,
-    encode_call_unit, encode_open_unit, level, slot_of,
+    Admission, ApplyOptions, CallId, Ceiling, Decision, LEVEL, Move, Proto, ShardLock, ShowView, Stamp, UserChange,
+    bucket_of, encode_call_unit, encode_open_unit, level, slot_of,
 };
 
 use crate::common::{Member, admitted_unit, fingerprint, user_unit, words};
@@ -206,6 +206,56 @@ fn a_part_of_a_transaction_is_refused_at_its_lock_or_not_at_all() {
     let decision = Decision { revision: 100, now_ms: shard.member.now_ms, ..Decision::default() };
     assert!(shard.apply(Step::Commit(1, decision).encode()).ends_with("+OK\r\n"));
     shard.member.expect("STRLEN a", ":60000\r\n");
+}
+
+#[test]
+fn a_lock_reserves_the_room_that_arguments_do_not_show() {
+    let mut shard = Shard::new(200_000);
+    let lock = |id, key: &str, line: &str| {
+        let part = admitted_unit(&Admission::DEFAULT, &[&format!("INCR {{{key}}}count"), line]);
+        let slots = Some(vec![slot_of(key.as_bytes())]);
+        Step::TakeLock(id, ShardLock { coordinator: 1, slots, part: &part, ..ShardLock::default() }, Vec::new())
+            .encode()
+    };
+    let script = |bytes: u32| format!("EVAL \"redis.call('set', KEYS[1], string.rep('x', {bytes}))\" 1 a");
+    let before = shard.stored();
+    shard.refuses(lock(1, "a", "SETRANGE a 250000 x"));
+    shard.refuses(lock(1, "a", &script(250_000)));
+    assert!(shard.apply(lock(1, "a", &script(120_000))).starts_with('G'));
+    assert_eq!(shard.stored(), before, "a trial leaves nothing");
+    shard.refuses(lock(2, "b", "SETRANGE b 120000 x"));
+    assert!(shard.apply(lock(2, "b", "SETRANGE b 50000 x")).starts_with('G'));
+
+    // Other shards have taken the room meanwhile.
+    shard.ceiling = 0;
+    for id in [1, 2] {
+        let decision = Decision { revision: 100, now_ms: shard.member.now_ms, ..Decision::default() };
+        shard.accepts(Step::Commit(id, decision).encode());
+    }
+    for (line, reply) in [("STRLEN a", ":120000\r\n"), ("STRLEN b", ":50001\r\n"), ("GET {a}count", "$1\r\n1\r\n")] {
+        shard.member.expect(line, reply);
+    }
+}
+
+#[test]
+fn an_entry_of_one_shard_among_many_takes_only_a_share_of_the_room() {
+    let one_of_128 = || {
+        let (mut shard, buckets) = (Shard::new(1_000_000), !bucket_of(slot_of(b"a")));
+        shard.member.apply(Step::Release(Move { number: 1, to: 2, buckets, is_first: true }).encode());
+        shard
+    };
+    let mut shard = one_of_128();
+    shard.refuses(unit("SETRANGE a 20000 x"));
+    // It reaches the ceiling in steps.
+    for length in [7, 14, 28, 56, 112, 224, 448, 896, 990] {
+        shard.accepts(unit(&format!("SETRANGE a {length}000 x")));
+    }
+    shard.refuses(unit("SETRANGE a 1000000 x"));
+
+    // A value in the request can take all the room.
+    let mut shard = one_of_128();
+    shard.refuses(unit(&format!("SET a {}", x(1_000_000))));
+    shard.accepts(unit(&format!("SET a {}", x(990_000))));
 }
 
 #[test]

@@ -29,6 +29,11 @@ fn nothing_escapes_a_quota_and_an_operator_can_clear_idempotency_keys() {
             let reply = conn.cmd(&line).unwrap();
             assert!(reply.error().is_some_and(|error| error.starts_with("OOM")), "{line:.50}: {reply:?}");
         }
+        // `a` and `b` are in different halves of the slots.
+        for line in ["MULTI", "SET a 2", "SETRANGE b 600000 x"] {
+            assert_eq!(conn.cmd(line).unwrap().error(), None);
+        }
+        fails(&mut conn, "EXEC", "OOM");
         assert_eq!(conn.cmd("GET a").unwrap(), Value::bulk("1"));
 
         // Records of 50 KB fill the quota, although the keys are gone.

@@ -61,7 +61,7 @@ impl Metrics {
         (quota / HEADROOM_PARTS).max(quota.min(least))
     }
 
-    /// The ceiling for this shard's next entry. Each shard gets all the room that the others leave, so that any value can use it.
+    /// The ceiling for this shard's next entry. It includes all the room that the others leave; the keyspace takes a share of that.
     pub fn ceiling(&self) -> Option<Ceiling> {
         let quota = self.enforced_quota()?;
         let bytes = quota.saturating_add(self.headroom(quota)).saturating_sub(self.accounting.stored_sizes.of_others());

@@ -40,10 +40,17 @@ pub(crate) struct Room {
     pub(crate) undoes_command: bool,
     /// The bytes that the entry has created since its garbage was freed.
     pub(crate) created: u64,
+    /// The part of the room below the entry's ceiling that this shard leaves to the others.
+    pub(crate) withheld: u64,
 }
 
 impl Room {
     pub(crate) fn begin_unit(&mut self, ceiling: Option<Ceiling>) {
-        *self = Self { ceiling, created: self.created, ..Self::default() };
+        *self = Self { ceiling, created: self.created, withheld: self.withheld, ..Self::default() };
+    }
+
+    /// The ceiling for a unit of an entry that has this one.
+    pub(crate) fn share_of(&self, ceiling: Option<Ceiling>) -> Option<Ceiling> {
+        ceiling.map(|ceiling| Ceiling { bytes: ceiling.bytes - self.withheld, ..ceiling })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The client's member first locks the *coordinator*, and then the other shards. The transaction is committed if and only if the
 //! coordinator applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot fail as a whole, so a
-//! command that exceeds a limit fails alone.
+//! command that exceeds a limit fails alone. Only the ceiling of a quota is checked before, with the lock (`promises.rs`).
 //!
 //! If a command needs values of several shards, the transaction *gathers*: locks return the values, the coordinator runs all
 //! commands on copies, and its decision has what they have changed. `sim/tests/locks.rs` is a model of the protocol.
@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
-use crate::base::error::Corrupt;
+use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::ReplyBuf;
 use crate::base::wire::{self, Reader};
 use crate::commands;
@@ -86,7 +86,7 @@ impl KeyspaceState {
             // From now on no other transaction gets a lock, so this one cannot starve.
             let waits_for_slots = lock.slots.is_none() && self.locks.has_slots_in(ALL_BUCKETS);
             if waits_for_slots && self.locks.whole.is_none() && self.layout.closing() == 0 {
-                self.add_lock(id, lock);
+                self.add_lock(id, lock, 0);
             }
             obstacle.put(out);
             return Ok(());
@@ -105,8 +105,12 @@ impl KeyspaceState {
         if lock.is_batch && !self.lends_to_batch(keys, out) {
             return Ok(());
         }
-        if self.lock_of(id).is_none() {
-            self.add_lock(id, lock);
+        let Some(reserved) = self.room_to_reserve(id, lock)? else {
+            out.fail(&CmdError::OVER_QUOTA);
+            return Ok(());
+        };
+        if reserved > 0 || self.lock_of(id).is_none() {
+            self.add_lock(id, lock, reserved);
         }
         if !out.is_muted() {
             let items = keys.iter().flat_map(|key| self.items_named(key));
@@ -195,6 +199,7 @@ impl KeyspaceState {
         if let Some((mut decision, values)) = commit {
             let mut replies = if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
             self.room.is_promised = !lock.gathers;
+            self.make_room_for_part(lock.part.len(), self.locks.reserved.get(&id).copied().unwrap_or(0));
             if lock.is_batch {
                 self.run_batch((id, &lock), &mut decision, values, sender, &mut replies)?;
             } else {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::base::wire::Reader;
+use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::locks::{DECISION, Decision, LOCK, ShardLock, TransactionId, key_of};
@@ -50,11 +50,14 @@ impl View {
 }
 
 impl KeyspaceState {
-    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
+    pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>, reserved: u64) {
         let mut bytes = Vec::new();
         lock.put(&mut bytes);
+        if reserved > 0 {
+            wire::put_u64(&mut bytes, reserved);
+        }
         self.put_system_item(|view| &mut view.lock_items, &key_of(LOCK, id), &bytes);
-        Arc::make_mut(&mut self.view.locks).add(id, lock);
+        Arc::make_mut(&mut self.view.locks).add(id, lock, reserved);
     }
 
     pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
@@ -62,6 +65,7 @@ impl KeyspaceState {
         self.garbage.item(item);
         let locks = Arc::make_mut(&mut self.view.locks);
         locks.holders.remove(&id);
+        locks.reserved.remove(&id);
         locks.whole.take_if(|whole| *whole == id);
         lock.slots.iter().flatten().for_each(|slot| _ = locks.slots.remove(slot));
     }

@@ -152,6 +152,8 @@ impl Decision {
 pub(crate) struct Locks {
     /// The transactions with a lock, each with its coordinator and its lifetime.
     pub(super) holders: BTreeMap<TransactionId, (u64, Option<u64>)>,
+    /// The room that they have reserved, if any.
+    pub(crate) reserved: BTreeMap<TransactionId, u64>,
     pub(super) slots: BTreeSet<u16>,
     /// The transaction that has the whole shard, or gets it when the locks on slots have ended.
     pub(crate) whole: Option<TransactionId>,
@@ -171,7 +173,11 @@ impl Locks {
         let mut locks = Self::default();
         for (_, item) in items.iter() {
             match parts_of(item) {
-                Some((LOCK, id, bytes)) => locks.add(id, &ShardLock::read(&mut Reader::new("lock", &bytes))?),
+                Some((LOCK, id, bytes)) => {
+                    let mut reader = Reader::new("lock", &bytes);
+                    let lock = ShardLock::read(&mut reader)?;
+                    locks.add(id, &lock, if reader.left() > 0 { reader.u64()? } else { 0 });
+                }
                 Some((DECISION, _, bytes)) => drop(Decision::read(&mut Reader::new("decision", &bytes))?),
                 _ => return Err(Corrupt::Bytes { what: "lock", why: "unknown kind" }),
             }
@@ -179,8 +185,11 @@ impl Locks {
         Ok(locks)
     }
 
-    pub(super) fn add(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
+    pub(super) fn add(&mut self, id: TransactionId, lock: &ShardLock<'_>, reserved: u64) {
         self.holders.insert(id, (lock.coordinator, lock.lifetime_ms));
+        if reserved > 0 {
+            self.reserved.insert(id, reserved);
+        }
         match &lock.slots {
             Some(slots) => self.slots.extend(slots),
             None => self.whole = Some(id),

@@ -7,10 +7,14 @@
 //! Scripts, users, records and waiting calls are checked before they are added. Each of these kinds may always use the ceiling's
 //! spare room, so that clients can still wait for elements and delete keys.
 //!
+//! All shards of a tenant may get the same room at the same moment, so an entry may use only a share of it
+//! ([`KeyspaceState::withhold_room`]).
+//!
 //! Invariant: every number here depends only on the entry and on the contents of the state.
 
 use std::mem::take;
 
+use crate::base::buckets::ALL_BUCKETS;
 use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
 use crate::base::flags::flag;
@@ -20,6 +24,9 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::records::RECORD_HEAD;
 use crate::state::view::View;
 use crate::types::traits::ELEMENT;
+
+/// A shard may always use this many bytes of the room for each byte of a request.
+const STORED_PER_REQUEST_BYTE: u64 = 2;
 
 /// The most that a command stores of its own arguments.
 pub(crate) fn bytes_of_arguments(args: &[&[u8]]) -> u64 {
@@ -53,7 +60,7 @@ impl KeyspaceState {
     }
 
     /// [`View::stored_bytes`] within an entry.
-    fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.key_bytes() + self.record_bytes() + self.count_other_bytes()
     }
 
@@ -72,6 +79,27 @@ impl KeyspaceState {
     pub(crate) fn raise_ceiling(&mut self, bytes: u64) {
         if let Some(ceiling) = &mut self.room.ceiling {
             ceiling.bytes = ceiling.bytes.saturating_add(bytes);
+        }
+    }
+
+    /// Begins an entry of this length. It may add the shard's size, its buckets' part of the room, and what the requests hold.
+    ///
+    /// Invariant: over all shards, the first two add up to the tenant's ceiling, and local accounts limit the requests.
+    pub(crate) fn withhold_room(&mut self, ceiling: Option<Ceiling>, entry_bytes: usize) {
+        let Some(ceiling) = ceiling.filter(|_| self.layout.is_sharded()) else { return };
+        let (size, buckets) = (self.size(), u64::from(self.layout.buckets.count_ones()));
+        let room = ceiling.bytes.saturating_sub(size);
+        let of_others = room - room / u64::from(ALL_BUCKETS.count_ones()) * buckets;
+        self.room.withheld = of_others.saturating_sub(size + STORED_PER_REQUEST_BYTE * entry_bytes as u64);
+    }
+
+    /// Makes room for the part of a lock, which came with an earlier entry. The `reserved` bytes fit whatever the ceiling is now.
+    pub(crate) fn make_room_for_part(&mut self, part_bytes: usize, reserved: u64) {
+        let released = self.room.withheld.min(STORED_PER_REQUEST_BYTE * part_bytes as u64 + reserved);
+        self.room.withheld -= released;
+        self.raise_ceiling(released);
+        if let Some(ceiling) = self.room.ceiling.filter(|_| reserved > 0) {
+            self.raise_ceiling((self.size() + reserved).saturating_sub(ceiling.bytes));
         }
     }
 
