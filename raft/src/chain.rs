@@ -2,18 +2,16 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::api::Pieces;
-
 /// Data of this size is not copied on its way to the log or to a peer.
 pub(crate) const SHARED_BYTES: usize = 4 << 20;
 
-/// Consecutive pieces of one message. Unlike [`Pieces`], it allocates nothing for a single piece.
+/// Consecutive pieces of one message. Unlike [`Pieces`](crate::Pieces), it allocates nothing for a single piece.
 #[derive(Clone, Debug, Default)]
 pub struct Chain {
     /// The first piece.
     pub first: Bytes,
     /// The other pieces.
-    pub rest: Pieces,
+    pub rest: Vec<Bytes>,
 }
 
 impl Chain {
@@ -34,22 +32,22 @@ impl Chain {
     }
 
     /// Appends a small message to `out`. Returns the pieces of a large one instead.
-    pub(crate) fn put(&self, out: &mut BytesMut) -> Pieces {
+    pub(crate) fn put(&self, out: &mut BytesMut) -> Vec<Bytes> {
         if self.size() >= SHARED_BYTES {
             return self.pieces();
         }
         out.reserve(self.size());
         std::iter::once(&self.first).chain(&self.rest).for_each(|piece| out.extend_from_slice(piece));
-        Pieces::new()
+        Vec::new()
     }
 
-    fn pieces(&self) -> Pieces {
+    fn pieces(&self) -> Vec<Bytes> {
         std::iter::once(&self.first).chain(&self.rest).filter(|piece| !piece.is_empty()).cloned().collect()
     }
 }
 
 impl From<Bytes> for Chain {
     fn from(first: Bytes) -> Self {
-        Self { first, rest: Pieces::new() }
+        Self { first, rest: Vec::new() }
     }
 }

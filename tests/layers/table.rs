@@ -205,7 +205,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "load options subscribers",
             "sides",
-            "checkpoint eviction failover memory restart rounds slow soak tenants",
+            "checkpoint eviction failover memory neighbours restart rounds slow soak tenants",
             "placement plot sentinel shards bullmq",
             "report",
         ],
