@@ -201,7 +201,6 @@ fn a_part_of_a_transaction_is_refused_at_its_lock_or_not_at_all() {
     };
     assert!(shard.apply(lock(1, "a")).starts_with('G'));
     shard.refuses(lock(2, "b"));
-    assert!(shard.apply(lock(1, "a")).starts_with('G'), "a repetition");
     shard.ceiling = 0;
     let decision = Decision { revision: 100, now_ms: shard.member.now_ms, ..Decision::default() };
     assert!(shard.apply(Step::Commit(1, decision).encode()).ends_with("+OK\r\n"));

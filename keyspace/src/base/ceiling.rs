@@ -34,7 +34,7 @@ pub(crate) struct Room {
     pub(crate) ceiling: Option<Ceiling>,
     /// The unit is a committed part of a transaction across shards. Its lock has checked the arguments.
     pub(crate) is_promised: bool,
-    /// So many more bytes fit without another measurement.
+    /// The bytes that still fit without another measurement.
     pub(crate) sure: u64,
     /// The rollback point belongs to the running command.
     pub(crate) undoes_command: bool,

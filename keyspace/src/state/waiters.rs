@@ -191,6 +191,11 @@ impl<'a> Call<'a> {
     pub(super) fn weight(&self, content: usize) -> usize {
         content + CALL_HEAD + self.distinct_keys().len() * KEY_HEAD
     }
+
+    /// The copies of its keys in the queues. They count for a quota, but not for the older limits on [`Call::weight`].
+    pub(super) fn key_bytes(&self) -> usize {
+        self.keys.iter().map(|at| self.args[*at].len()).sum()
+    }
 }
 
 /// Stands for all types of values, and for a missing key.
@@ -250,6 +255,7 @@ pub(crate) struct Waiters {
     queues: BTreeMap<u16, BTreeMap<Box<[u8]>, Queue>>,
     members: BTreeMap<u128, Member>,
     bytes: usize,
+    key_bytes: usize,
     /// Keys whose calls have to run again, in the order in which they became ready.
     ready: VecDeque<(u16, Box<[u8]>)>,
     pub(crate) outcomes: Outcomes,
@@ -298,6 +304,7 @@ impl Waiters {
         }
         let bytes = call.weight(content.len());
         self.bytes += bytes;
+        self.key_bytes += call.key_bytes();
         self.member(item).bytes += bytes;
         self.calls.insert(order, item.clone()).map_or(Ok(()), |_| Err(corrupt))
     }
@@ -377,6 +384,7 @@ impl Waiters {
         }
         let bytes = call.weight(content.len());
         self.bytes -= bytes;
+        self.key_bytes -= call.key_bytes();
         self.member(item).bytes -= bytes;
         self.dequeue(&call, order);
     }
@@ -405,7 +413,7 @@ impl Waiters {
 
     /// The size of the calls and of the kept outcomes.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        (self.bytes + self.outcomes.bytes()) as u64
+        (self.bytes + self.key_bytes + self.outcomes.bytes()) as u64
     }
 
     /// Whether no call waits.

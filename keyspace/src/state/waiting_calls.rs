@@ -27,7 +27,7 @@ impl KeyspaceState {
         let (key, value) = (call_key(id.owner, id.number), call.encode());
         let bytes = call.weight(value.len());
         self.waiters.check_room(id.owner, bytes)?;
-        self.check_room_beside(self.waiters.stored_bytes(), bytes as u64)?;
+        self.check_room_beside(self.waiters.stored_bytes(), (bytes + call.key_bytes()) as u64)?;
         let item = self.put_waiting(&key, &value);
         self.waiters.add(&item).expect("an item that was just encoded");
         Ok(())
