@@ -126,7 +126,7 @@ fn no_kind_grows_beyond_the_ceiling() {
     assert_eq!(shard.stored(), before);
     let waits = |number| call(number, &format!("BLPOP {} 0", x(20_000)));
     let accepted = (1..100).take_while(|number| !shard.apply(waits(*number)).starts_with("-OOM")).count();
-    assert_eq!(accepted, 12, "they may use the spare room");
+    assert_eq!(accepted, 6, "they may use the spare room");
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn a_member_holds_at_most_three_copies_of_a_large_value() {
         for (pid, before) in pids.into_iter().zip(before) {
             let copies = (peak(pid) - before) as f64 / BYTES as f64;
             // The rest is the memory of buffers, threads and code.
-            assert!(copies < 3.5, "{copies:.1} copies; forwarded: {is_forwarded}");
+            assert!(copies < 3.25, "{copies:.1} copies; forwarded: {is_forwarded}");
         }
         assert_eq!(conn.cmd("STRLEN k").unwrap(), Value::Int(BYTES as i64));
     }

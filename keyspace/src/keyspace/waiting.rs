@@ -62,9 +62,12 @@ impl KeyspaceState {
                 Outcome::Waiting { timeout_ms: Call::read(&call)?.timeout_ms, call: call.into() }
             }
             None => {
-                let call = if is_owner || keeps { call.encode() } else { Vec::new() };
-                let outcome = KeptOutcome { call: call.into(), reply: reply.take() };
-                if keeps && !is_error(&outcome.reply) {
+                let reply = reply.take();
+                // A call that has failed has taken nothing that could be put back.
+                let has_run = !is_error(&reply);
+                let call = if has_run && (is_owner || keeps) { call.encode() } else { Vec::new() };
+                let outcome = KeptOutcome { call: call.into(), reply };
+                if keeps && has_run {
                     self.keep_outcome(OutcomeKey { owner: id.owner, number: id.number, is_held: false }, &outcome);
                 }
                 Outcome::Done { reply: outcome.reply, call: outcome.call }

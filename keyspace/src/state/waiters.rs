@@ -131,7 +131,9 @@ impl<'a> Call<'a> {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(16 + self.args.iter().map(|arg| arg.len() + 2).sum::<usize>());
+        // Effects keep this buffer, so it must not double.
+        let head = 64 + self.admission.user.map_or(0, <[u8]>::len) + 4 * self.keys.len();
+        let mut out = Vec::with_capacity(head + self.args.iter().map(|arg| arg.len() + 4).sum::<usize>());
         wire::put_u64(&mut out, u64::from(self.db));
         self.admission.put(self.proto, &mut out);
         wire::put_u64(&mut out, u64::from(self.kind));
