@@ -298,40 +298,47 @@ impl Item {
     /// A rougher estimate than [`Item::memory_bytes`], which takes no samples and is cheap enough for every write. It omits
     /// the bytes in the parts of a split table. Counting them would make tenants whose quota is not enforced evict after an upgrade.
     pub(crate) fn footprint(&self) -> u64 {
-        /// The most that an element of a table takes in addition to its weight.
-        const ELEMENT: usize = 48;
-        let bytes = match self.fixed().value.as_deref().map(Value::as_ref) {
-            Some(table @ (ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_))) => {
-                size_of::<Value>() + self.0.slice.len() + table.weight() + table.len() * ELEMENT
-            }
-            _ => self.memory_bytes(),
-        };
-        bytes as u64
+        self.sizes().0
     }
 
     /// What the item counts towards a quota. A sparse string counts with its gaps, because replies and copies contain them.
     ///
     /// Invariant: it decides results, so it depends on the contents only, and only a new feature level can change it.
-    #[inline]
     pub(crate) fn stored_bytes(&self) -> u64 {
-        /// What every key takes, and every element of a table in addition to its weight.
+        self.sizes().1
+    }
+
+    /// [`Item::footprint`] and [`Item::stored_bytes`]. Each write needs both, twice.
+    #[inline]
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        /// What every key counts towards a quota.
         const HEAD: usize = 56;
+        /// The most that an element of a table takes in addition to its weight.
         const ELEMENT: usize = 48;
-        // The expiry does not count, so that a tenant without room can set one.
-        let inline = self.0.slice.len() - if self.fixed().is_timed() { END_BYTES } else { 0 };
-        let bytes = match self.fixed().value.as_deref() {
-            None if !self.fixed().is_packed() => inline,
+        // The expiry does not count towards a quota, so that a tenant without room can set one.
+        let inline = || self.0.slice.len() - if self.fixed().is_timed() { END_BYTES } else { 0 };
+        let (footprint, stored) = match self.fixed().value.as_deref() {
+            None if self.fixed().is_packed() => (self.memory_bytes(), self.key().len() + self.value().weight()),
+            None => (self.memory_bytes(), inline()),
             // Earlier builds could create strings of any length.
-            Some(Value::String(string)) => inline + string.as_str().len().min(u32::MAX as usize),
-            own => {
-                let (value, elements) = (self.value(), own.and_then(Value::elements));
+            Some(Value::String(string)) => {
+                (self.memory_bytes(), inline() + string.as_str().len().min(u32::MAX as usize))
+            }
+            Some(own) => {
+                let (value, elements) = (own.as_ref(), own.elements());
                 let parts = elements.filter(|elements| elements.is_split()).map_or(0, Elements::full_weight);
-                let is_table =
-                    elements.is_some() && matches!(value, ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_));
-                self.key().len() + value.weight() + parts + if is_table { value.len() * ELEMENT } else { 0 }
+                let weight = value.weight();
+                let stored = self.key().len() + weight + parts;
+                if matches!(value, ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_)) {
+                    let table = value.len() * ELEMENT;
+                    let footprint = size_of::<Value>() + self.0.slice.len() + weight + table;
+                    (footprint, if elements.is_some() { stored + table } else { stored })
+                } else {
+                    (self.memory_bytes(), stored)
+                }
             }
         };
-        (HEAD + bytes) as u64
+        (footprint as u64, (HEAD + stored) as u64)
     }
 
     /// Like [`Item::footprint`], but with the parts of a split value, and with the gaps of a sparse string.

@@ -49,8 +49,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
             ready!(self.placement.poll_move(shared.long_reads.workers(), cx));
         }
         self.input.reserve(room);
-        self.input_memory = self.input_memory.max(self.input.capacity());
-        client.charge(Part::Input, self.input_memory);
+        if self.input.capacity() > self.input_memory {
+            self.input_memory = self.input.capacity();
+            client.charge(Part::Input, self.input_memory);
+        }
         if self.input_memory > KEEP_INPUT_BYTES && client.is_killed() {
             // The rest of a large request must not take more memory.
             return Poll::Ready(Ok(false));
@@ -128,6 +130,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
 
     /// Continues as a client of another tenant.
     pub(super) fn move_to(&mut self, shared: Arc<Shared>, client: Arc<Client>) {
+        client.charge(Part::Input, self.stream.input_memory);
         (self.shared, self.client, self.seen) = (shared, client, 0);
     }
 

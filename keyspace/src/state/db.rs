@@ -50,7 +50,7 @@ impl Totals {
     #[inline]
     fn of(item: &Item) -> Self {
         let end = item.expire_at();
-        let (footprint, stored) = (item.footprint(), item.stored_bytes());
+        let (footprint, stored) = item.sizes();
         Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored }
     }
 
