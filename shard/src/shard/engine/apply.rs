@@ -22,9 +22,10 @@ use crate::shard::feed::{Position, share_of};
 
 /// An entry estimated to take longer is not applied on the consensus thread, which also sends heartbeats.
 const LONG_ENTRY: Duration = Duration::from_millis(3);
-/// Cost of an argument, and of a kilobyte of an entry, in addition to the estimated steps.
+/// Cost of an argument, in addition to the estimated steps.
 const ARGUMENT_NS: u64 = 170;
-const KILOBYTE_NS: u64 = 100;
+/// Cost of a kilobyte of an entry. It may be part of a key, which a command hashes several times.
+const KILOBYTE_NS: u64 = 8000;
 
 /// The argument of [`Engine::note_data`].
 fn data_of(keyspace: &Keyspace) -> (u64, bool, bool) {
