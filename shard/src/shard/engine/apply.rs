@@ -32,6 +32,10 @@ fn data_of(keyspace: &Keyspace) -> (u64, bool, bool) {
     (keyspace.footprint(), keyspace.settings().policy().is_some(), keyspace.has_evictable_keys())
 }
 
+fn time_of_bytes(entry: &[u8]) -> Duration {
+    Duration::from_nanos(entry.len() as u64 / 1024 * KILOBYTE_NS)
+}
+
 /// The estimated duration of applying an entry.
 struct Estimate {
     whole: Duration,
@@ -44,7 +48,7 @@ impl Engine {
         let arguments = |count: u64| Duration::from_nanos(count.saturating_mul(ARGUMENT_NS));
         let steps = self.time_of(work.steps);
         let scripts = if work.runs_script { Duration::MAX } else { Duration::ZERO };
-        let bytes = Duration::from_nanos(entry.len() as u64 / 1024 * KILOBYTE_NS);
+        let bytes = time_of_bytes(entry);
         Estimate {
             whole: steps.saturating_add(arguments(work.arguments)).saturating_add(bytes).saturating_add(scripts),
             long_command: steps.max(arguments(work.most_arguments)) > LONG_ENTRY,
@@ -62,6 +66,8 @@ impl Engine {
     ) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let began = Instant::now();
         let mut keyspace = match timeout {
+            // The estimate hashes keys, too.
+            Some(_) if time_of_bytes(entry) > LONG_ENTRY => return None,
             Some(timeout) => self.keyspace.try_write_for(timeout)?,
             None => self.keyspace.write(),
         };
