@@ -148,12 +148,17 @@ impl Drop for History {
     }
 }
 
-/// Copies a reply, because it shares its buffer with others that may be long.
+/// Copies a reply, because its buffer may be much larger.
 fn kept(effect: &Effect) -> Effect {
     match effect {
         Effect::Reply { number, reply } => {
             let reply = if reply.len() > REPLY_BYTES { Bytes::new() } else { Bytes::copy_from_slice(reply) };
             Effect::Reply { number: *number, reply }
+        }
+        // A long reply fills its buffer.
+        Effect::Call { number, outcome: Outcome::Done { reply, call } } if reply.len() <= REPLY_BYTES => {
+            let outcome = Outcome::Done { reply: Bytes::copy_from_slice(reply), call: call.clone() };
+            Effect::Call { number: *number, outcome }
         }
         effect => effect.clone(),
     }
