@@ -501,6 +501,8 @@ impl Ticket {
         match (&*phase, state.epoch) {
             (Phase::Waiting(timeout_ms), _) => Step::Wait(*timeout_ms),
             (Phase::New, None) => Step::Open(None),
+            // An epoch that removes all calls and outcomes may still be on its way.
+            (Phase::New, Some(epoch)) if epoch < state.last_reset => Step::Open(Some(epoch)),
             (Phase::Proposed { epoch, .. }, current) if current.is_none_or(|current| current == *epoch) => {
                 Step::Open(Some(*epoch))
             }

@@ -41,8 +41,7 @@ impl Calls {
             return;
         }
         // Then a call that the report lacks has changed nothing.
-        let has_all_outcomes =
-            level >= KEPT_OUTCOMES && state.proposed.first().is_none_or(|next| *next > state.last_reset);
+        let has_all_outcomes = level >= KEPT_OUTCOMES;
         let (seen, epoch) = (std::mem::replace(&mut state.seen, report.revision), state.epoch);
         state.reported = Some(report.revision);
         state.enter(report.epoch);
@@ -173,14 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn a_second_first_epoch_may_have_removed_outcomes() {
+    fn no_call_is_proposed_before_a_second_first_epoch() {
         let calls = std::sync::Arc::new(Calls::default());
         calls.begin(7);
         let [(first, _), (second, _)] = [calls.next_epoch(1), calls.next_epoch(1)];
         calls.applied(&[Effect::Epoch(Some(first))]);
-        let [ticket] = proposed(&calls);
+        let ticket = calls.enter(false);
+        assert_eq!(ticket.next(), Step::Open(Some(first)));
         calls.catch_up(&report(20, Some(second), &[]), KEPT_OUTCOMES);
-        assert_eq!(ticket.next(), Step::GiveUp);
+        assert!(matches!(ticket.next(), Step::Propose(id) if id.epoch == second));
     }
 
     #[tokio::test]
