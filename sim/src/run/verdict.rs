@@ -64,7 +64,7 @@ fn precision(run: &Run) -> Option<expiry::Precision> {
     Some(expiry::Precision { percent: 5, slack: slack(run).as_nanos() as u64, epoch: now - since })
 }
 
-/// Maximum deviation of group time. Without restarts it is exact, whatever a minority of the clocks shows.
+/// Maximum deviation of group time. Without restarts, a minority of wrong clocks adds nothing to it.
 fn slack(run: &Run) -> Duration {
     const STARTS: [Fault; 10] = [
         Fault::Kill,
@@ -80,7 +80,8 @@ fn slack(run: &Run) -> Duration {
     ];
     let faults = &run.plan.faults;
     if !run.plan.tuning.forms && !faults.iter().any(|fault| STARTS.contains(fault)) {
-        Duration::from_millis(5)
+        // A member learns the time from messages, and can't know how long they took. So it lags by up to one latency.
+        Duration::from_millis(5) + run.plan.latency().1
     } else if !faults.contains(&Fault::Clock) {
         // A starting member reads the other clocks over the network, with an error of half the longest round trip.
         Duration::from_millis(500)
