@@ -54,8 +54,10 @@ impl Server {
 
     fn publish(&self, payload: &[u8]) {
         let payload = Bytes::copy_from_slice(payload);
-        let message = Message { sharded: false, channel: "news".into(), payload };
-        self.shared.hub.deliver(&[message]).now_or_never().expect("few subscribers");
+        let messages = [Message { sharded: false, channel: "news".into(), payload }];
+        let mut delivery = Box::pin(self.shared.hub.deliver(&messages));
+        // A large message is encoded between two steps.
+        (0..2).find_map(|_| delivery.as_mut().now_or_never()).expect("few subscribers");
     }
 }
 
