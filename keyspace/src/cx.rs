@@ -7,10 +7,12 @@ pub(crate) mod memory;
 mod probe;
 mod read;
 mod scripts;
+mod touches;
 
 pub(crate) use self::probe::PROBE;
 pub use self::probe::Probe;
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
+pub(crate) use self::touches::NO_STREAMS;
 use crate::base::error::CmdError;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
@@ -21,6 +23,7 @@ use crate::effects::Event;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Place};
 use crate::state::keyspace_state::KeyspaceState;
+pub(crate) use crate::state::touches::Touch;
 use crate::state::users::StoredUser;
 pub use crate::state::waiters::Wait;
 use crate::trie::{FreeInSteps, Keyed};
@@ -120,7 +123,7 @@ impl<'a> WriteCx<'a> {
         let item = self.state.dbs[usize::from(self.db)].get(place).filter(|item| item.due_at() <= self.cutoff_ms);
         match item.map(|item| item.is_expired(self.cutoff_ms)) {
             Some(true) => _ = self.state.remove_expired(self.db, place),
-            Some(false) => self.state.remove_expired_elements(self.db, place, usize::MAX),
+            Some(false) => self.state.remove_expired_elements(self.db, place, self.now_ms, usize::MAX),
             None => {}
         }
     }
@@ -313,6 +316,7 @@ impl<'a> WriteCx<'a> {
             (!in_place).then(|| Item::string(head, key, value))
         });
         self.state.expired += expired;
+        self.note_replaced(key, ttl != Ttl::Keep);
     }
 
     /// Writes bytes into a string at a position, and creates the key if it is missing and there are bytes. Zeros fill a
@@ -325,6 +329,7 @@ impl<'a> WriteCx<'a> {
         if !there && bytes.is_empty() {
             return;
         }
+        self.note_replaced(key, false);
         self.upsert(place, event, |found| match found {
             Some(item) => {
                 item.write(at, bytes, revision, now_ms);
@@ -360,6 +365,7 @@ impl<'a> WriteCx<'a> {
             let expire_at = ttl.end(found.map_or(NEVER, |item| item.head().expire_at));
             Some(Item::object(Head::new(key, revision, expire_at, flags, now_ms), key, value))
         });
+        self.note_replaced(key, ttl != Ttl::Keep);
     }
 
     /// Changes a collection in place, and removes the key if the collection is empty afterwards (see
@@ -405,6 +411,7 @@ impl<'a> WriteCx<'a> {
             })
         });
         let (gone, result) = edited.flatten().ok_or(CmdError::WRONG_TYPE)?;
+        self.note(key, |touched| touched.is_edited = true);
         self.state.changed = true;
         if gone {
             self.notify(key, event);
@@ -465,6 +472,7 @@ impl<'a> WriteCx<'a> {
     fn take_at(&mut self, place: Place<'_>, event: Event) -> Option<Item> {
         let key = place.key;
         let item = self.remove_at(place)?;
+        self.note_replaced(key, false);
         self.state.waiters.signal_removal(self.db, key);
         if item.is_expired(self.cutoff_ms) {
             self.state.expired += 1;
@@ -508,6 +516,7 @@ impl<'a> WriteCx<'a> {
             }
             None
         });
+        self.note(key, |touched| touched.has_expiry = true);
     }
 
     /// Sets the idle time of a key (RESTORE ... IDLETIME).
@@ -540,6 +549,7 @@ impl<'a> WriteCx<'a> {
         }
         let (revision, now_ms) = (self.revision, self.now_ms);
         self.upsert(place, Event::NONE, |_| Some(item.rekeyed(key, revision, ttl.end(item.head().expire_at), now_ms)));
+        self.note_replaced(key, true);
     }
 
     /// Renames a key and overwrites the destination. Returns whether the key existed.
@@ -559,6 +569,7 @@ impl<'a> WriteCx<'a> {
     /// Removes all keys of the database.
     pub fn flush_db(&mut self) {
         self.state.flush(self.db);
+        self.state.record_database(self.db);
         self.state.changed = true;
         self.state.effects.database_changed(self.db);
         self.state.waiters.signal_database(self.db);
@@ -569,6 +580,7 @@ impl<'a> WriteCx<'a> {
         self.state.swap(one, other);
         self.state.changed = true;
         for db in [one, other] {
+            self.state.record_database(db);
             self.state.effects.database_changed(db);
             self.state.waiters.signal_database(db);
         }

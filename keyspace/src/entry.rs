@@ -12,6 +12,7 @@ use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::{self, Reader};
 use crate::effects::Outcome;
+use crate::sites;
 use crate::state::link::LinkStep;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::users::UserChange;
@@ -83,6 +84,7 @@ const LINK: u8 = 19;
 const PING: u8 = 20;
 const ATTEMPT: u8 = 23;
 const NOTIFY: u8 = 24;
+pub(crate) const SITE: u8 = 25;
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
 
@@ -204,7 +206,7 @@ pub struct Origin {
 impl Origin {
     /// Whether a unit can have an origin: clients have caused it, and it does not wait.
     pub fn fits(unit: &[u8]) -> bool {
-        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK | STEP)))
+        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK | STEP | SITE)))
     }
 
     /// The bytes that go before such a unit.
@@ -740,6 +742,7 @@ impl<'a> Unit<'a> {
             SUBSCRIBERS => Unit::Subscribers(read_subscribers(reader)?),
             LINK => Unit::Link { id: reader.u64()?, version: reader.u64()?, step: LinkStep::read(reader)? },
             STEP => Unit::Step(Box::new(Step::read(reader)?)),
+            SITE => Unit::Site(Box::new(sites::Step::read(reader)?)),
             PING => reader.end().map(|()| Unit::Ping)?,
             LEVEL => {
                 let level = reader.u8()?;
@@ -797,6 +800,7 @@ pub(crate) enum Unit<'a> {
     },
     Ping,
     Step(Box<Step<'a>>),
+    Site(Box<sites::Step<'a>>),
 }
 
 impl Unit<'_> {
@@ -810,6 +814,7 @@ impl Unit<'_> {
 }
 
 /// The keys of a unit that expires or evicts them.
+#[derive(Clone)]
 pub(crate) struct KeyList<'a> {
     reader: Reader<'a>,
     left: usize,

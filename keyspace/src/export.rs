@@ -103,6 +103,7 @@ impl<'a> Export<'a> {
             (ValueRef::Hash(_), _) => 4,
             (ValueRef::Stream(_), Target::Redis6) => 15,
             (ValueRef::Stream(_), _) => 19,
+            (ValueRef::Cells(_), _) => unreachable!("invariant: only shadows hold cells"),
         };
         file.byte(rdb_type);
         file.string(item.key());
@@ -127,6 +128,7 @@ impl<'a> Export<'a> {
             }
             ValueRef::Hash(hash) => self.write_hash(rdb_type, hash, file),
             ValueRef::Stream(stream) => stream.dump_body(rdb_type, file),
+            ValueRef::Cells(_) => {}
         }
     }
 

@@ -65,7 +65,7 @@ pub enum UnitFacts {
     Evict(Vec<(u16, Vec<u8>)>),
     /// Changes or removes the users with these names; with `true`, also removes all others.
     Users(Vec<Vec<u8>>, bool),
-    /// A step of a link, with the size of its commands.
+    /// A step of a link or of a site, with the size of its commands or its page.
     Link(&'static str, usize),
     /// A step of a move, or of a transaction across shards, in words.
     Step(String),
@@ -159,6 +159,10 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             Step::ClearRecords => "clear the idempotency keys".to_owned(),
             Step::Forget(ids) => format!("forget {} decisions", ids.len()),
         })),
+        Unit::Site(step) => {
+            let (name, bytes) = step.facts();
+            Ok(UnitFacts::Link(name, bytes))
+        }
         Unit::Ping => Ok(UnitFacts::Ping),
         Unit::Bug(..) => Ok(UnitFacts::Panic),
     }

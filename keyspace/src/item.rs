@@ -446,6 +446,15 @@ impl Item {
         self.change(head, edit)
     }
 
+    /// Changes a collection in place. `edit` also gets the expiry, and returns the new one.
+    pub(crate) fn edit_with_expiry(&mut self, revision: u64, edit: impl FnOnce(&mut Value, u64) -> u64) {
+        let head = Head { revision, ..self.head() };
+        let expire_at = self.change(head, |value| edit(value, head.expire_at));
+        if expire_at != head.expire_at {
+            self.edit_head(|head| head.expire_at = expire_at);
+        }
+    }
+
     /// Writes bytes into a string at a position. Zeros fill a gap after the end.
     pub(crate) fn write(&mut self, at: usize, bytes: &[u8], revision: u64, now_ms: u64) {
         let mut head = self.head();

@@ -10,10 +10,13 @@ mod eviction;
 mod idempotency;
 mod link;
 mod list_ends;
+mod merge;
 mod moves;
 mod obstacles;
 mod promises;
 mod scripts;
+mod show;
+mod sites;
 mod transactions;
 mod units;
 mod users;
@@ -45,6 +48,7 @@ use crate::panics;
 use crate::spec::{Command, Handler, flag, keys_of};
 use crate::state::db::{Expiries, Slots};
 use crate::state::garbage::Garbage;
+use crate::state::hidden::{SHADOWS, is_shadow};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::records::RECORDS;
 use crate::state::view::{ShowView, View};
@@ -111,10 +115,9 @@ const EXPIRE_ELEMENTS: usize = 128;
 
 impl From<Keyspace> for Garbage {
     fn from(keyspace: Keyspace) -> Self {
-        let KeyspaceState { mut view, mut due, staged_due, released_due, record_index, .. } = keyspace.state;
-        view.dbs.extend(view.staged.into_iter().chain(view.released).chain([view.records]));
-        due.extend(staged_due.into_iter().chain(released_due).chain([record_index.due]));
-        Garbage::databases(view.dbs, due)
+        let KeyspaceState { view, due, staged_due, shadow_due, released_due, record_index, .. } = keyspace.state;
+        let due = [due, staged_due, shadow_due, released_due, vec![record_index.due]];
+        Garbage::databases(view.into_databases(), due.into_iter().flatten().collect())
     }
 }
 
@@ -216,28 +219,38 @@ impl Keyspace {
 
     /// Keys for an expire unit, about `limit` at most: they have expired, or elements of them have. A key is repeated
     /// if one mention cannot remove all these elements. As for reads, `now_ms` is never earlier than group time: this
-    /// must find everything that a read hides.
+    /// must find everything that a read hides. With sites, it finds only what has expired by the horizon, and also the
+    /// shadows with tombstones to collect.
     pub fn due(&self, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         self.due_in(if self.follows() { 0 } else { self.databases() }, now_ms, limit)
     }
 
     /// The earliest time at which [`Keyspace::due`] finds a key, unless the keyspace changes.
     pub fn next_due_ms(&self) -> Option<u64> {
-        let databases = self.state.dbs.iter().zip(&self.state.due).filter(|_| !self.follows());
-        let all = databases.chain([(&self.state.records, &self.state.record_index.due)]);
-        all.filter_map(|(slots, due)| due.starting(slots, 0, 0, |_| ())).min()
+        let state = &self.state;
+        let first = |(slots, due): (&Slots, &Expiries)| due.starting(slots, 0, 0, |_| ());
+        let keys = state.dbs.iter().zip(&state.due).filter(|_| !self.follows()).filter_map(first).min();
+        // Only an entry advances the peers' part of the horizon, or the stable revision.
+        let keys = keys.filter(|at_ms| *at_ms <= self.horizon_ms(u64::MAX));
+        let shadows = state.shadows.iter().zip(&state.shadow_due).filter_map(first).min();
+        let collection = self.sites().zip(shadows).filter(|(sites, due)| *due <= sites.stable()).map(|_| 0);
+        [keys, collection, first((&state.records, &state.record_index.due))].into_iter().flatten().min()
     }
 
     /// The same as [`Keyspace::due`] for this number of databases, even if only a source should remove their keys.
     pub fn due_in(&self, databases: u16, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
-        let now_ms = now_ms.max(self.state.now_ms);
-        let mut found = Vec::new();
-        let records = ((&self.state.records, &self.state.record_index.due), RECORDS);
-        for ((slots, due), number) in self.state.dbs.iter().zip(&self.state.due).zip(0..databases).chain([records]) {
+        let (state, now_ms) = (&self.state, now_ms.max(self.state.now_ms));
+        let (horizon_ms, mut found) = (self.horizon_ms(now_ms), Vec::new());
+        let keys = state.dbs.iter().zip(&state.due).zip(0..databases).map(|database| (database, horizon_ms));
+        let records = (((&state.records, &state.record_index.due), RECORDS), now_ms);
+        // The expiry of a shadow is a revision.
+        let stable = self.sites().map_or(0, |sites| sites.stable());
+        let shadows = state.shadows.iter().zip(&state.shadow_due).zip(SHADOWS..).map(|database| (database, stable));
+        for (((slots, due), number), upto) in keys.chain([records]).chain(shadows) {
             let left = limit.saturating_sub(found.len());
-            due.due(slots, now_ms, left, |item| {
+            due.due(slots, upto, left, |item| {
                 let left = limit.saturating_sub(found.len()).max(1);
-                let elements = if item.is_expired(now_ms) { 0 } else { item.expired(now_ms, left * EXPIRE_ELEMENTS) };
+                let elements = if item.is_expired(upto) { 0 } else { item.expired(upto, left * EXPIRE_ELEMENTS) };
                 let mentions = elements.div_ceil(EXPIRE_ELEMENTS).max(1);
                 let key = Bytes::copy_from_slice(item.key());
                 found.extend(std::iter::repeat_n((number, key), mentions));
@@ -426,6 +439,7 @@ impl KeyspaceState {
                 self.room.ceiling = None;
                 return self.run_link(id, version, step, out);
             }
+            Unit::Site(step) => return self.run_site_step(*step, out),
             Unit::Ping => self.effects.recorder.ping(),
             Unit::Script(source) => self.keep_script(source),
             Unit::Subscribers(report) => {
@@ -505,16 +519,21 @@ impl KeyspaceState {
             Handler::Write(run) | Handler::Publish(run) => {
                 // The unit's account covers the reply, except in a group of earlier builds.
                 out.bound(2 * reply::LARGEST);
-                if let Some(refusal) = self.read_only().filter(|_| !self.in_link && changes_data(command)) {
+                let is_exempt = || self.in_link || self.puts_back && self.sites.is_some();
+                if let Some(refusal) = self.read_only().filter(|_| !is_exempt() && changes_data(command)) {
                     return Err(refusal);
                 }
                 self.changed = false;
                 let flags = command.meta.flags;
                 let size = self.room.ceiling.is_some().then(|| self.begin_write(db, flags, args.all()));
-                let cx = &mut WriteCx::new(self, self.now_ms, db);
-                let done = match cx.is_recording() {
-                    true => commands::record::run(cx, &command.meta, run, args, out),
-                    false => run(cx, args, out),
+                let done = if self.records_cells() {
+                    self.write_with_sites(db, &command.meta, run, args, out)
+                } else {
+                    let cx = &mut WriteCx::new(self, self.now_ms, db);
+                    match cx.is_recording() {
+                        true => commands::record::run(cx, &command.meta, run, args, out),
+                        false => run(cx, args, out),
+                    }
                 };
                 self.writes += u64::from(self.changed);
                 match size {
@@ -563,15 +582,19 @@ impl KeyspaceState {
 
     fn run_expire(&mut self, mut keys: KeyList<'_>, out: &mut ReplyBuf) -> Result<(), Corrupt> {
         self.revision += 1;
-        let mut removed = 0;
+        let (mut removed, now_ms) = (0, self.horizon_ms(self.now_ms));
+        let stable = self.sites().map(|sites| sites.stable());
         while let Some((db, key)) = keys.next_key()? {
             if db == RECORDS {
                 self.live_record(key);
             }
+            if let Some(stable) = stable.filter(|_| is_shadow(db)) {
+                self.collect(db - SHADOWS, key, stable);
+            }
             if db >= self.databases() {
                 continue;
             }
-            let (place, now_ms) = (self.place(key), self.now_ms);
+            let place = self.place(key);
             let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= now_ms) else {
                 continue;
             };
@@ -581,7 +604,7 @@ impl KeyspaceState {
             if item.is_expired(now_ms) {
                 removed += i64::from(self.remove_expired(db, place));
             } else {
-                self.remove_expired_elements(db, place, EXPIRE_ELEMENTS);
+                self.remove_expired_elements(db, place, now_ms, EXPIRE_ELEMENTS);
             }
         }
         out.int(removed);

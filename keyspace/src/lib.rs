@@ -18,7 +18,7 @@
 //! | `cx` | the interface of command handlers to the keyspace |
 //! | `spec` | the description of a command |
 //! | `commands`, `types::*::commands` | the commands |
-//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `snapshot`, `export`, `work` | running scripts, entries and reads; the bytes of the log and of snapshots |
+//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `sites`, `snapshot`, `export`, `work` | running scripts, entries and reads; the bytes of the log, of pages and of snapshots |
 
 pub mod acl;
 pub mod base;
@@ -38,6 +38,7 @@ pub mod rdb;
 mod read;
 mod scripts;
 pub mod sequence;
+pub mod sites;
 pub mod snapshot;
 pub mod spec;
 mod state;

@@ -15,14 +15,18 @@ use crate::base::number::parse_int;
 use crate::base::resp::read_command;
 use crate::base::wire::Reader;
 use crate::commands;
-use crate::entry::{Commands, Entry, Origin, Unit, encode_entry_at};
-use crate::spec::{self, Command, Group, Handler, Wakes, Work, key};
+use crate::entry::{Commands, Entry, KeyList, Origin, Unit, encode_entry_at};
+use crate::item::Item;
+use crate::sites;
+use crate::spec::{self, Command, Group, Handler, Record, Wakes, Work, flag, key};
 use crate::state::db::Slots;
+use crate::state::hidden::{SHADOWS, is_shadow};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
 use crate::state::locks::ShardLock;
 use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::{LOAD_STEPS, LONG_SOURCE};
+use crate::state::shadows::cells_of;
 use crate::state::view::View;
 use crate::state::waiters::{self, Call};
 use crate::steps::Step;
@@ -35,6 +39,8 @@ const LARGE_ENTRY_BYTES: usize = 4 << 20;
 const PATTERN_FACTOR: u64 = 10;
 /// Parsing a user compares each rule with all earlier ones. The square of its size takes a step for this many.
 const RULE_PAIRS: u64 = 512;
+/// The steps to change a cell.
+const CELL_STEPS: u64 = 8;
 /// Up to this number, the arguments are part of the fixed cost of a command.
 const FEW_ARGUMENTS: usize = 32;
 /// The estimate prefetches the keys of units with up to this many commands. Longer units prefetch while they run: the keys
@@ -106,6 +112,55 @@ impl View {
 
     /// The steps of a call. `args` starts with the name.
     pub fn steps_of(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
+        self.steps_of_handler(db, command, args).saturating_add(self.steps_of_cells(db, command, args))
+    }
+
+    /// The steps to turn a write into cells, if the tenant has sites.
+    #[inline]
+    fn steps_of_cells(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
+        if self.sites.is_some() && matches!(command.handler, Handler::Write(_)) {
+            CELL_STEPS.saturating_mul(self.cells_of_write(db, command, args))
+        } else {
+            0
+        }
+    }
+
+    /// About how many cells a write changes. One that replaces or removes a key changes all of them.
+    #[inline(never)]
+    fn cells_of_write(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
+        /// The least size of a cell.
+        const CELL_BYTES: u64 = 16;
+        let meta = &command.meta;
+        if meta.group == Group::Server {
+            return self.shadows.iter().map(Slots::stored_bytes).sum::<u64>() / CELL_BYTES;
+        }
+        let keys = spec::keys_of(meta, args).unwrap_or_default();
+        let has = |wanted: u32| keys.iter().any(|(_, flags)| flags & wanted != 0);
+        let may_be_whole = has(key::OW | key::RM)
+            || matches!(meta.group, Group::Generic | Group::String) && !matches!(meta.record, Record::Expiry)
+            || has(key::DELETE) && meta.flags & (flag::FAST | flag::BLOCKING) == 0 && !matches!(meta.work, Work::Of(_));
+        let cells_of_key = |(at, _): &(usize, u32)| {
+            let place = self.place(args[*at]);
+            let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
+            let is_whole = item.is_some_and(|item| may_be_whole || item.due_at() <= self.now_ms);
+            self.shadow(db, place).filter(|_| is_whole).map_or(0, Item::elements) as u64
+        };
+        keys.iter().map(cells_of_key).sum::<u64>().saturating_add(self.steps_of_handler(db, command, args))
+    }
+
+    /// The steps to cancel the cells of keys that expire or are evicted, and to collect tombstones.
+    fn steps_of_removals(&self, mut keys: KeyList<'_>) -> Result<u64, Corrupt> {
+        let mut cells = 0;
+        while let Some((db, key)) = keys.next_key()? {
+            cells += match is_shadow(db) {
+                true => cells_of(self.shadow(db - SHADOWS, self.place(key))).tombstones().len(),
+                false => self.shadow(db, self.place(key)).map_or(0, Item::elements),
+            };
+        }
+        Ok(CELL_STEPS * cells as u64)
+    }
+
+    fn steps_of_handler(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
         match command.meta.work {
             Work::Constant | Work::Arguments | Work::Grows => 0,
             Work::Values => self.steps_of_values(db, command, args),
@@ -245,7 +300,16 @@ impl KeyspaceState {
                     self.steps_of_link(*shard, bytes).unwrap_or(u64::MAX)
                 }
                 Unit::Link { .. } => u64::MAX,
+                Unit::Expire(keys) | Unit::Evict(_, keys) if self.sites.is_some() => {
+                    self.steps_of_removals(keys.clone())?
+                }
                 Unit::Evict(_, keys) => 10 * keys.len() as u64,
+                Unit::Site(step) => match **step {
+                    // A page can serve any of the waiting calls.
+                    sites::Step::Merge { page, .. } => page.len() as u64 + 10 * self.waiting.len() as u64,
+                    sites::Step::Record => u64::MAX,
+                    _ => 0,
+                },
                 // A later unit may serve calls, whose permissions are then checked again.
                 Unit::Users(..) if entry.len() > 0 && !self.waiters.is_empty() => u64::MAX,
                 Unit::Users(_, change) => {
@@ -277,6 +341,7 @@ impl KeyspaceState {
                     continue;
                 }
                 work.steps = work.steps.saturating_add(self.steps_of_calls(db, command, &args));
+                work.steps = work.steps.saturating_add(self.steps_of_cells(db, command, &args));
                 let steps = match (command.handler, command.meta.work) {
                     (Handler::Write(_), Work::Constant | Work::Arguments) => continue,
                     (Handler::Write(_), Work::Grows) => {
@@ -288,7 +353,7 @@ impl KeyspaceState {
                         work.steps = work.steps.saturating_add(steps(&args));
                         continue;
                     }
-                    (Handler::Write(_), _) => self.steps_of(db, command, &args),
+                    (Handler::Write(_), _) => self.steps_of_handler(db, command, &args),
                     (Handler::Publish(_), _) => self.steps_of(db, command, &args).saturating_mul(PATTERN_FACTOR),
                     // The reply is built here in any case: no budget limits it.
                     (Handler::Read(_), _) if has_reader(origin) || commands.admission.idempotency_key.is_some() => {

@@ -30,6 +30,7 @@ mod reads;
 mod replies;
 mod scripts;
 mod sets;
+mod sites;
 mod snapshot;
 mod state_machine;
 mod streams;

@@ -221,6 +221,12 @@ pub fn calls_of_each_command(member: &Member, each: u64) -> Vec<Vec<Vec<u8>>> {
     calls.map(call).collect()
 }
 
+/// The random call that a number stands for. Most calls of one `focus` belong to one group.
+pub fn random_call(member: &Member, focus: usize, number: u64) -> Vec<Vec<u8>> {
+    static ALL: std::sync::LazyLock<Vec<Callable>> = std::sync::LazyLock::new(callables);
+    call(&ALL, GROUPS[focus % GROUPS.len()], number, member).1
+}
+
 fn newest() -> Member {
     let mut member = Member::default();
     member.apply(encode_level_unit(LEVEL));
@@ -230,7 +236,7 @@ fn newest() -> Member {
 }
 
 /// Lowers all limits of small values, so that most values change their form.
-fn lower_limits(member: &mut Member) {
+pub fn lower_limits(member: &mut Member) {
     let names: Vec<&str> = member.keyspace.settings().all().map(|(name, _)| name).collect();
     for name in names {
         match name.rsplit('-').next() {

@@ -52,7 +52,7 @@ impl Member {
 
 /// Each writing command, and its events as Redis 7.2 announces them, or the first later version that has the command. `~k`
 /// is a change of `k` without an event. [`filled`] creates the keys.
-const EVENTS: &[(&str, &str)] = &[
+pub const EVENTS: &[(&str, &str)] = &[
     ("APPEND s 2", "append s"),
     ("BITFIELD s SET u8 0 5 SET u8 8 6", "setbit s"),
     ("BITFIELD s SET u8 0 49", ""),
@@ -223,7 +223,7 @@ const EVENTS: &[(&str, &str)] = &[
     ("ZUNIONSTORE new 1 z", "zunionstore new"),
 ];
 
-fn filled() -> Member {
+pub fn filled() -> Member {
     filled_with("")
 }
 

@@ -25,6 +25,7 @@ const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
+const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
@@ -447,4 +448,22 @@ fn data_of_another_version_is_refused() {
     let apply = |version| Keyspace::new(16, [0, 0]).apply(&of_version(&entry, version), true).unwrap_err();
     check("entry", apply(0), 0, 1);
     newer(apply(LEVEL + 2));
+}
+
+#[test]
+fn sites_have_the_bytes_of_version_7() {
+    let [mut eu, mut us] = crate::sites::sites();
+    let lines = ["SET s text PX 5000", "INCRBY n -3", "INCRBYFLOAT n 0.5", "HSETEX h PX 70 FIELDS 1 f 1", "SADD m a b"];
+    lines.iter().chain(&["SREM m a", "ZADD z 1.5 a", "RPUSH l a b"]).for_each(|line| drop(eu.run(line)));
+    let page = crate::sites::pages(&eu, &mut us, usize::MAX).remove(0);
+    let unit = quorate_keyspace::sites::Step::Merge { page: &page, has_memory: true }.encode();
+    us.apply(unit.clone());
+    let view = us.keyspace.view();
+    let mut files = vec![("merge".to_owned(), unit.to_vec()), ("header".to_owned(), view.header())];
+    for (chunk, _) in view.chunks().filter(|(chunk, _)| chunk >> 112 == 8192) {
+        let mut bytes = Vec::new();
+        view.encode(chunk, &mut bytes);
+        files.push((format!("{chunk:032x}"), bytes));
+    }
+    golden::check("sites", SITES_V7, &files);
 }

@@ -51,7 +51,7 @@ pub const CRATES: &[Crate] = &[
             "compat cx",
             "spec",
             "commands types::*::commands",
-            "entry export keyspace inspect panics portable read scripts snapshot steps work",
+            "entry export keyspace inspect panics portable read scripts sites snapshot steps work",
         ],
     },
     Crate {

@@ -14,7 +14,7 @@ const MAX_RULES: usize = 64;
 const MAX_RULE_BYTES: usize = 128;
 
 /// Begins the rules in the header of a view. The first byte of a link is lower, and that of a layout higher.
-const MARKER: u8 = 0x7f;
+pub(crate) const MARKER: u8 = 0x7f;
 
 /// The bits of a SCAN cursor below the version of the rules.
 const POSITION_BITS: u32 = 46;
@@ -125,10 +125,7 @@ impl Colocation {
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
-        if !matches!(reader.clone().u8(), Ok(MARKER)) {
-            return Ok(Self::NONE);
-        }
-        reader.u8()?;
+        reader.version(MARKER)?;
         let (version, old_records_until_ms) = (reader.u64()?, reader.u64()?);
         if version == 0 {
             return Err(reader.corrupt("version of the colocation rules"));

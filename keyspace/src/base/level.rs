@@ -120,3 +120,6 @@ pub const CEILING: Level = 5;
 
 /// From this level on, RESTORE omits the pages of a long string that hold only zeros.
 pub(crate) const SPARSE_RESTORE: Level = 5;
+
+/// From this level on, a tenant can have [sites](crate::sites).
+pub const SITES: Level = 5;

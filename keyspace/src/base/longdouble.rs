@@ -2,11 +2,13 @@
 //!
 //! Redis uses C's `long double`; with 64 bits clients would see other digits. Rust has no such type, so this module
 //! implements parsing, addition and printing with integers: exact, and rounded once to the nearest, ties to even, as
-//! the hardware does. Replicas on different platforms therefore agree. Invariant: no native floats are used here.
+//! the hardware does. Replicas on different platforms therefore agree. Invariant: no native float arithmetic is used here.
 
 use std::cmp::Ordering;
 
+use crate::base::error::Corrupt;
 use crate::base::meter::Meter;
+use crate::base::wire::{self, Reader};
 use std::ops::Neg;
 
 /// Maximum length of a number, the size of Redis' buffer.
@@ -169,6 +171,62 @@ impl LongDouble {
             whole.push_str(format!("{decimals:017}").trim_end_matches('0'));
         }
         if whole == "0" { whole } else { format!("{sign}{whole}") }
+    }
+}
+
+/// What the sums of cells need.
+impl LongDouble {
+    pub(crate) const ZERO: Self = Self { negative: false, kind: ZERO };
+
+    /// The nearest number.
+    pub(crate) fn from_wide(value: i128) -> Self {
+        Self { negative: value < 0, kind: round(value.unsigned_abs(), 0) }
+    }
+
+    /// Converts a finite double, which is always exact.
+    pub(crate) fn from_f64(value: f64) -> Option<Self> {
+        let (fraction, biased) = (value.to_bits() & ((1 << 52) - 1), (value.to_bits() >> 52 & 0x7ff).cast_signed());
+        let kind = Kind::Finite { mantissa: fraction | u64::from(biased > 0) << 52, exponent: biased.max(1) - 1075 };
+        value.is_finite().then_some(Self { negative: value.is_sign_negative(), kind })
+    }
+
+    /// The nearest finite double.
+    pub(crate) fn to_f64(self) -> f64 {
+        let bits = match self.kind {
+            Kind::Finite { mantissa: 0, .. } => 0,
+            Kind::Finite { mantissa, exponent } => {
+                let (_, mantissa, exponent) = normalised((false, mantissa, exponent));
+                let lowest = (exponent + 11).max(-1074);
+                // The highest bit of a normal number adds 1 to the exponent's field.
+                (((lowest + 1074) as u128) << 52)
+                    + shift_right_even(mantissa.into(), (lowest - exponent).unsigned_abs())
+            }
+            Kind::Infinite => u128::MAX,
+        };
+        f64::from_bits(bits.min(f64::MAX.to_bits().into()) as u64 | u64::from(self.negative) << 63)
+    }
+
+    /// The sum of two finite numbers, or the largest number with their sign.
+    pub(crate) fn saturating_plus(self, other: Self) -> Self {
+        self.plus(other).unwrap_or(Self { negative: self.negative, ..Self::MAX })
+    }
+
+    /// Encodes a finite number, or none.
+    pub(crate) fn put(number: Option<Self>, out: &mut Vec<u8>) {
+        let Some(Self { negative, kind: Kind::Finite { mantissa, exponent } }) = number else { return out.push(0) };
+        out.push(1 + u8::from(negative));
+        [mantissa, (exponent - MIN_EXPONENT).unsigned_abs()].into_iter().for_each(|field| wire::put_u64(out, field));
+    }
+
+    /// The inverse of [`LongDouble::put`].
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Option<Self>, Corrupt> {
+        let sign = reader.u8()?;
+        if sign == 0 {
+            return Ok(None);
+        }
+        let (mantissa, exponent) = (reader.u64()?, i64::from(reader.u16()?) + MIN_EXPONENT);
+        let number = Self { negative: sign == 2, kind: Kind::Finite { mantissa, exponent } };
+        if sign <= 2 && fits_high(mantissa, exponent) { Ok(Some(number)) } else { Err(reader.corrupt("number")) }
     }
 }
 

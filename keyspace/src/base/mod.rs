@@ -16,10 +16,25 @@ pub mod hasher;
 pub mod level;
 pub mod longdouble;
 pub(crate) mod meter;
-#[cfg(madsim)]
+#[cfg(any(madsim, test))]
 pub mod mutants;
 pub mod number;
 pub mod reply;
 pub mod resp;
 pub mod settings;
 pub(crate) mod wire;
+
+/// Whether a deliberate fault is on. Only the simulator and this crate's unit tests have any.
+#[cfg(any(madsim, test))]
+macro_rules! mutant {
+    ($name:ident) => {
+        $crate::base::mutants::on($crate::base::mutants::Mutant::$name)
+    };
+}
+#[cfg(not(any(madsim, test)))]
+macro_rules! mutant {
+    ($name:ident) => {
+        false
+    };
+}
+pub(crate) use mutant;

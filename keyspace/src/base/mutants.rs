@@ -1,4 +1,4 @@
-//! Deliberate faults for the simulator, like `quorate_storage::mutants`. This crate must not depend on that one.
+//! Deliberate faults for the simulator and for unit tests, like `quorate_storage::mutants`. This crate must not depend on that one.
 
 use std::cell::Cell;
 
@@ -19,6 +19,36 @@ pub enum Mutant {
     OnlyOneCallNotified,
     /// The removal of a notified call does not notify the next one.
     NoCheckAfterCancel,
+    /// All runs of increments in a cell have the same number.
+    RunReused,
+    /// A write leaves the cells of other types alive.
+    OtherTypesKept,
+    /// A round omits the cells that came from other sites.
+    NoRelay,
+    /// A site merges a page whose round starts after its cursor.
+    GapAccepted,
+    /// A site merges a page from a view before its cursor.
+    StalePageAccepted,
+    /// Collection waits for only one peer.
+    OneAckIsEnough,
+    /// A merge stores tombstones that were collected.
+    TombstonesAlwaysStored,
+    /// Expiry does not wait for the peers.
+    ExpiredEarly,
+    /// A round reports the latest time of any site.
+    HorizonFromHybridClock,
+    /// The removal of a key cancels its TTL.
+    DeleteCancelsTtl,
+    /// Collection drops a TTL without a tombstone.
+    LiveTtlDropped,
+    /// Collection cancels a TTL whose data may still arrive.
+    UnstableTtlCancelled,
+    /// A site accepts the list of a site that it does not know.
+    StrangerAccepted,
+    /// A change of the list of sites keeps the acks and times.
+    NewListKeepsAcks,
+    /// A site merges a page from a sender with another list.
+    OtherListAccepted,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

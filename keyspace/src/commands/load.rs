@@ -69,7 +69,7 @@ pub(crate) fn extend(cx: &mut WriteCx<'_>, key: &[u8], piece: &[u8]) -> Result<(
             list.settle(ListLimits::new(group));
             true
         }),
-        ValueRef::String(_) | ValueRef::Stream(_) => Ok(false),
+        ValueRef::String(_) | ValueRef::Stream(_) | ValueRef::Cells(_) => Ok(false),
     };
     if are_all_new? { Ok(()) } else { Err(DAMAGED) }
 }

@@ -22,6 +22,7 @@
 //! * Time is `cx.now_ms()`, randomness is `cx.rng()`. No method of `cx` returns an expired key.
 //! * Look at a collection with `cx.collection`. Call `cx.edit` or `cx.edit_or_create` only if there is something to change:
 //!   both mark the value as changed, and copy what a view shares. They remove a collection that has become empty.
+//! * With each `cx.edit`, report the elements that the command writes to `cx.touch`. Sites merge them one by one.
 //! * A change names the event that Redis announces for it (`Event`). `cx.notify` adds further ones.
 //! * Call `cx.reserve` before a command creates more memory than its arguments take.
 //! * Charge `out.meter()` for work that is not proportional to the arguments or to the reply. Scripts pay for it.

@@ -10,7 +10,7 @@ use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
-use crate::cx::{ReadCx, Ttl, WriteCx};
+use crate::cx::{NO_STREAMS, ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
 use crate::rdb::{self, Encodings, Payload};
@@ -205,6 +205,9 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         true => CmdError::TOO_MUCH_MEMORY,
         false => CmdError::fixed("ERR Bad data format"),
     })?;
+    if cx.has_sites() && matches!(value, Restored::Collection(Value::Stream(_))) {
+        return Err(NO_STREAMS);
+    }
     let ttl = match time {
         0 => Ttl::Clear,
         at if options.absolute => Ttl::At(at),

@@ -79,7 +79,7 @@ pub(crate) fn run(
 }
 
 /// Records a key as it is now.
-fn record_key(cx: &mut WriteCx<'_>, key: &[u8]) {
+pub(crate) fn record_key(cx: &mut WriteCx<'_>, key: &[u8]) {
     let Some(item) = cx.get(key).cloned() else { return cx.record(&[b"DEL", key]) };
     let end = item.expire_at().map(|at| at.to_string());
     match (item.as_str(), end) {
@@ -103,7 +103,7 @@ fn record_key(cx: &mut WriteCx<'_>, key: &[u8]) {
     }
 }
 
-fn record_expiry(cx: &mut WriteCx<'_>, key: &[u8]) {
+pub(crate) fn record_expiry(cx: &mut WriteCx<'_>, key: &[u8]) {
     match cx.get(key).map(|item| item.expire_at()) {
         None => cx.record(&[b"DEL", key]),
         Some(None) => cx.record(&[b"PERSIST", key]),
@@ -113,7 +113,12 @@ fn record_expiry(cx: &mut WriteCx<'_>, key: &[u8]) {
 
 /// Records the expiries of fields as they are now, and `with_values` these too. Removals come last, because the key must not
 /// vanish in between.
-fn record_fields<'a>(cx: &mut WriteCx<'_>, key: &[u8], names: impl Iterator<Item = &'a [u8]>, with_values: bool) {
+pub(crate) fn record_fields<'a>(
+    cx: &mut WriteCx<'_>,
+    key: &[u8],
+    names: impl Iterator<Item = &'a [u8]>,
+    with_values: bool,
+) {
     // A copy shares a large hash.
     let item = cx.get(key).cloned();
     let hash = item.as_ref().and_then(|item| Hash::from_ref(item.value()));

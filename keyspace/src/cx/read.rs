@@ -346,7 +346,9 @@ impl<'a> ReadCx<'a> {
 
     /// Records that a read omits something that has expired, unless only a source can remove it. See [`Moment::hidden`].
     pub(crate) fn hide(&self) {
-        if let Some(moment) = self.moment.filter(|_| !self.view.follows()) {
+        // With sites, expired fields stay until the horizon reaches them. It is enough that the group's time has.
+        let is_settled = self.view.follows() || self.view.sites.is_some() && self.now_ms <= self.view.now_ms;
+        if let Some(moment) = self.moment.filter(|_| !is_settled) {
             moment.hidden.set(moment.hidden.get() + 1);
         }
     }

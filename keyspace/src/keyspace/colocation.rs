@@ -11,6 +11,7 @@ use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
 use crate::base::reply::ReplyBuf;
 use crate::item::Item;
+use crate::keyspace::sites::HAS_SITES;
 use crate::state::db::{Database, Place};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::trie::Keyed;
@@ -23,6 +24,8 @@ impl KeyspaceState {
             out.ok();
         } else if self.layout.is_sharded() || self.layout.outgoing.is_some() || !self.layout.is_home {
             out.fail(&Colocation::HAS_SHARDS);
+        } else if self.sites.is_some() {
+            out.fail(&HAS_SITES);
         } else if self.link().is_some_and(|link| link.is_loading) {
             out.fail(&IS_LOADING);
         } else if !self.locks.is_empty() {

@@ -129,6 +129,7 @@ impl KeyspaceState {
             }
             let item = self.database(db).remove(place, revision);
             self.garbage.item(item);
+            self.record_removal(db, place);
             self.evicted += 1;
             self.effects.recorder.command(db, &[b"DEL", key]);
             self.effects.changed(db, key);

@@ -69,6 +69,8 @@ impl KeyspaceState {
             (LinkStep::Set(_), Some(_)) => Ok(None),
             (_, Some(link)) if !link.error.is_empty() => Err(CmdError::new(format!("ERR {}", link.error))),
             (_, Some(link)) if link.version != version => Ok(None),
+            // The link of a finished import stays, but must not write keys without their cells.
+            _ if self.sites.is_some() => Ok(None),
             (LinkStep::Commands { shard, is_partial, bytes }, Some(link)) if shard < link.positions.len() => {
                 let next;
                 (next, is_cut) = self.run_stream(link, shard, is_partial, bytes)?;
@@ -124,8 +126,13 @@ impl KeyspaceState {
         }
     }
 
-    /// The error if a new link would discard keys although it may not.
+    /// The error if a new link would discard keys although it may not, or write keys without their cells.
     fn in_the_way(&self, link: &Link) -> Option<CmdError> {
+        if self.sites.is_some() {
+            return Some(CmdError::fixed(
+                "ERR a tenant with sites cannot import or follow; nothing was changed. Do that before `quorate site create`",
+            ));
+        }
         let error = CmdError::fixed("ERR the group is not empty: to discard its keys, pass --replace");
         (link.follows && !link.replaces && !link.has_loaded && self.keys() > 0).then_some(error)
     }

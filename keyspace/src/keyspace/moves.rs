@@ -13,6 +13,7 @@ use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::commands::{self, Reach};
 use crate::keyspace::Keyspace;
+use crate::keyspace::sites::HAS_SITES;
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::{Layout, Move};
@@ -71,6 +72,9 @@ impl View {
     pub fn why_unsplittable(&self) -> Option<CmdError> {
         if self.settings.get(Setting::ChangeLog) != 0 {
             return Some(HAS_CHANGE_LOG);
+        }
+        if self.sites.is_some() {
+            return Some(HAS_SITES);
         }
         if self.now_ms < self.colocation.old_records_until_ms() {
             return Some(HAS_OLD_RECORDS);
@@ -142,6 +146,7 @@ impl Keyspace {
         }
         if buckets != ALL_BUCKETS {
             joined.take_buckets(joined.layout.buckets & !buckets);
+            joined.drop_sites();
         }
         let (layout, released, lock_items, locks) = Default::default();
         Ok(View { layout, released, lock_items, locks, ..joined.view })

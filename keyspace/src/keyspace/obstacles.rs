@@ -18,6 +18,8 @@ impl View {
             Unit::Call(_, commands) => self.obstacle_to_commands(commands.clone(), true, args),
             Unit::Notify(_, call) => Ok(self.obstacle_to_notifying(call)),
             Unit::Users(..) | Unit::Setting(..) | Unit::Link { .. } => Ok(self.obstacle_to_all()),
+            // A tenant with several shards has no sites, so the step itself fails.
+            Unit::Site(_) if !self.layout.is_sharded() => Ok(self.obstacle_to_all()),
             _ => Ok(None),
         }
     }

@@ -303,6 +303,7 @@ impl KeyspaceState {
         let read_only = self.settings.get(Setting::ReadOnly);
         self.settings.set("read-only", 0)?;
         let ceiling = self.room.ceiling.take();
+        self.puts_back = true;
         for key in self.waiters.outcomes.up_to(owner, u64::MAX).into_iter().rev().filter(|key| key.is_held) {
             let Some(KeptOutcome { call, reply }) = self.take_outcome(key)? else { continue };
             for (db, command) in commands::undo_pop(&call, &reply) {
@@ -310,6 +311,7 @@ impl KeyspaceState {
                 self.answer(db, &command, &mut ReplyBuf::muted(), false)?;
             }
         }
+        self.puts_back = false;
         self.room.begin_unit(ceiling);
         self.settings.set("read-only", read_only)
     }

@@ -2,6 +2,8 @@
 
 use std::ops::RangeBounds;
 
+use triomphe::Arc;
+
 use super::Sequence;
 use super::page::{PAGE_HEAD, Page};
 use super::pages::{Pages, Place};
@@ -14,6 +16,15 @@ impl<P: Page> Sequence<P> {
             Pages::Trie(pages) => (None, Some(pages.trie().iter().map(|(_, page)| page.page()))),
         };
         one.into_iter().chain(many.into_iter().flatten())
+    }
+
+    /// The pages that may have changed after a moment, in order. Skips unchanged parts.
+    pub(crate) fn changed_pages(&self, since: u64) -> Vec<Arc<P>> {
+        let pages = match &self.pages {
+            Pages::One { page, .. } => return vec![page.clone()],
+            Pages::Trie(pages) => pages.trie(),
+        };
+        pages.changed_items(since).map(|page| page.page.clone()).collect()
     }
 
     /// Weight of all elements together. O(1).

@@ -10,12 +10,8 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::base::{level, wire};
 use crate::chunking::{self, Address, Change, ChangeCollector};
-use crate::effects::ChangePosition;
 use crate::item::Item;
-use crate::state::db::{Slot, Slots};
-use crate::state::layout::{Layout, RELEASED};
-use crate::state::link::STAGED;
-use crate::state::records::RECORDS;
+use crate::state::db::Slot;
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -67,31 +63,8 @@ impl View {
             wire::put_len(&mut out, self.user_items.len());
             wire::put_u64(&mut out, self.records.len());
         }
-        let has_layout = self.level >= level::SHARDS && (self.layout != Layout::default() || self.has_obstacles());
-        if self.link.is_some() || self.change_position.id != 0 || has_layout || self.colocation.version() > 0 {
-            let ChangePosition { id, index, offset, checksum } = self.change_position;
-            [id, index, offset, checksum].into_iter().for_each(|field| wire::put_u64(&mut out, field));
-        }
-        self.colocation.put(&mut out);
-        if has_layout {
-            self.layout.put(&mut out);
-            wire::put_len(&mut out, self.lock_items.len());
-            for db in self.layout.released().into_iter().flat_map(|_| 0..=self.dbs.len()) {
-                wire::put_u64(&mut out, self.released.get(db).map_or(0, Slots::len));
-            }
-        }
-        if let Some(link) = &self.link {
-            link.put(&mut out);
-            wire::put_len(&mut out, self.link_items.len());
-            self.staged.iter().filter(|_| link.is_loading).for_each(|db| wire::put_u64(&mut out, db.len()));
-        }
+        self.put_sections(&mut out);
         out
-    }
-
-    /// All databases with their numbers, including the hidden ones.
-    fn numbered(&self) -> impl Iterator<Item = (u16, &Slots)> {
-        let hidden = (STAGED..).zip(&self.staged).chain((RELEASED..).zip(&self.released));
-        (0..).zip(&self.dbs).chain(hidden).chain([(RECORDS, &self.records)])
     }
 
     fn system_slots(&self) -> impl Iterator<Item = (u16, &Slot)> {
@@ -144,10 +117,7 @@ impl View {
         let Some(address) = Address::of(chunk) else { return };
         let slot = match address.db {
             SYSTEM => self.system_slots().find(|(slot, _)| *slot == address.slot).map(|(_, items)| items),
-            RECORDS => self.records.slot(address.slot),
-            db @ RELEASED.. => self.released.get(usize::from(db - RELEASED)).and_then(|db| db.slot(address.slot)),
-            db @ STAGED.. => self.staged.get(usize::from(db - STAGED)).and_then(|db| db.slot(address.slot)),
-            db => self.dbs.get(usize::from(db)).and_then(|db| db.slot(address.slot)),
+            db => self.slots(db).and_then(|db| db.slot(address.slot)),
         };
         let Some(keys) = slot else { return };
         let Some(value) = address.value else {

@@ -4,6 +4,7 @@ mod chunks;
 mod outline;
 mod pack;
 mod restore;
+mod sections;
 
 pub use self::chunks::digest_of;
 pub use self::restore::{Decoded, Decoder, Restore};

@@ -1,6 +1,7 @@
 //! Restores a view from its header and chunks.
 
 use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::sections::Expected;
 use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
@@ -8,30 +9,26 @@ use crate::base::level::{self, Level};
 use crate::base::settings::Settings;
 use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart};
-use crate::effects::ChangePosition;
+
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
 use crate::state::garbage::Garbage;
-use crate::state::layout::{LAYOUT, Layout, RELEASED};
-use crate::state::link::{Link, STAGED};
+use crate::state::hidden::{DatabaseCounts, is_shadow};
+use crate::state::layout::RELEASED;
 use crate::state::locks::Locks;
-use crate::state::records::RECORDS;
+
 use crate::state::scripts::ScriptUse;
 use crate::state::users::StoredUsers;
 use crate::state::view::View;
 use crate::state::waiters::Waiters;
 use crate::trie::Keyed;
 use crate::trie::parts::Subtree;
-use crate::types::value::PARTS;
+use crate::types::value::{PARTS, ValueRef};
 
 /// A view being restored from a header and chunks in ascending order of their ids.
 pub struct Restore {
     view: View,
-    /// The expected numbers of keys in the databases, then in the released ones, and then in the staged ones.
-    expected: Vec<u64>,
-    /// The same for [`View::link_items`] and [`View::lock_items`].
-    link_items: u64,
-    lock_items: u64,
+    expected: Expected,
     /// The expected numbers of items in [`View::waiting`] and [`View::scripts`].
     waiting: usize,
     scripts: usize,
@@ -80,50 +77,16 @@ impl Restore {
         if databases == 0 || databases > usize::from(u16::MAX) {
             return Err(reader.corrupt("number of databases"));
         }
-        let mut expected: Vec<_> = (0..databases).map(|_| reader.u64()).collect::<Result<_, _>>()?;
+        let mut expected = Expected::default();
+        expected.family(&mut reader, 0, databases)?;
         let waiting = if level >= level::COLLECTIONS { reader.u64()? as usize } else { 0 };
         let (scripts, script_us) =
             if level >= level::SCRIPTS { (reader.u64()? as usize, reader.u64()?) } else { (0, 0) };
         let topics = if level >= level::COUNTED_RECEIVERS { reader.u64()? as usize } else { 0 };
         let users_and_records = if level >= level::USERS { [reader.u64()?, reader.u64()?] } else { [0; 2] };
         let mut view = View { settings, level, revision, now_ms, script_us, ..View::new(databases, seed) };
-        if level >= level::LINKS && reader.end().is_err() {
-            let (id, index, offset, checksum) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
-            view.change_position = ChangePosition { id, index, offset, checksum };
-        }
-        if level >= level::COLOCATION {
-            view.colocation = Colocation::read(&mut reader)?;
-        }
-        let (mut link_items, mut lock_items) = (0, 0);
-        if level >= level::SHARDS && reader.clone().u8().is_ok_and(|first| first >= LAYOUT) {
-            (view.layout, lock_items) = (Layout::read(&mut reader)?, reader.u64()?);
-            for _ in view.layout.released().into_iter().flat_map(|_| 0..=databases) {
-                expected.push(reader.u64()?);
-                view.released.push(Slots::default());
-            }
-        }
-        if level >= level::LINKS && reader.end().is_err() {
-            let link = Link::read(&mut reader)?;
-            link_items = reader.u64()?;
-            for _ in 0..if link.is_loading { databases } else { 0 } {
-                expected.push(reader.u64()?);
-                view.staged.push(Slots::default());
-            }
-            view.link = Some(link.into());
-        }
-        reader.end()?;
-        Ok(Self {
-            view,
-            expected,
-            link_items,
-            lock_items,
-            waiting,
-            scripts,
-            topics,
-            users_and_records,
-            last: None,
-            open: None,
-        })
+        view.read_sections(&mut reader, &mut expected)?;
+        Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None })
     }
 
     /// Whether the users of the state were ever changed.
@@ -139,15 +102,9 @@ impl Restore {
 
     /// Returns a decoder, so that several threads can decode chunks.
     pub fn decoder(&self) -> Decoder {
-        let View { hasher, colocation, revision, dbs, staged, released, .. } = &self.view;
-        Decoder {
-            hasher: *hasher,
-            colocation: colocation.clone(),
-            revision: *revision,
-            databases: dbs.len(),
-            staged: staged.len(),
-            released: released.len(),
-        }
+        let (View { hasher, revision, .. }, colocation) = (&self.view, self.view.colocation.clone());
+        let (databases, counts) = (self.view.dbs.len(), self.view.database_counts());
+        Decoder { hasher: *hasher, colocation, revision: *revision, databases, counts }
     }
 
     /// Adds a decoded chunk.
@@ -203,10 +160,7 @@ impl Restore {
             (SYSTEM, LINK) => self.view.link_items = keys,
             (SYSTEM, LOCKS) => self.view.lock_items = keys,
             (SYSTEM, _) => self.view.scripts = keys,
-            (RECORDS, _) => self.view.records.restore_slot(slot, keys),
-            (RELEASED.., _) => self.view.released[usize::from(db - RELEASED)].restore_slot(slot, keys),
-            (STAGED.., _) => self.view.staged[usize::from(db - STAGED)].restore_slot(slot, keys),
-            _ => self.view.dbs[usize::from(db)].restore_slot(slot, keys),
+            _ => self.view.slots_mut(db).ok_or(corrupt("number of the chunk"))?.restore_slot(slot, keys),
         }
         Ok(())
     }
@@ -214,8 +168,8 @@ impl Restore {
     /// Returns the view, if all keys counted in the header are there.
     pub fn finish(mut self) -> Result<View, Corrupt> {
         self.close()?;
-        let counts = self.view.dbs.iter().chain(&self.view.released).chain(&self.view.staged).map(Slots::len);
-        if counts.ne(self.expected.iter().copied()) || self.view.link_items.len() as u64 != self.link_items {
+        let has_all = |(db, keys): &(u16, u64)| self.view.slots(*db).map_or(0, Slots::len) == *keys;
+        if !self.expected.keys.iter().all(has_all) || self.view.link_items.len() as u64 != self.expected.link_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "keys are missing or too many" });
         }
         if self.view.waiting.len() != self.waiting {
@@ -230,7 +184,7 @@ impl Restore {
         if [self.view.user_items.len() as u64, self.view.records.len()] != self.users_and_records {
             return Err(Corrupt::Bytes { what: "snapshot", why: "users or idempotency keys are missing or too many" });
         }
-        if self.view.lock_items.len() as u64 != self.lock_items {
+        if self.view.lock_items.len() as u64 != self.expected.lock_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "locks are missing or too many" });
         }
         self.view.locks = Locks::of(&self.view.lock_items)?.into();
@@ -265,8 +219,7 @@ pub struct Decoder {
     colocation: Colocation,
     revision: u64,
     databases: usize,
-    staged: usize,
-    released: usize,
+    counts: DatabaseCounts,
 }
 
 impl Decoder {
@@ -274,9 +227,7 @@ impl Decoder {
     pub fn decode(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
             SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS),
-            db @ RELEASED.. => usize::from(db - RELEASED) < self.released || db == RECORDS,
-            db @ STAGED.. => usize::from(db - STAGED) < self.staged,
-            db => usize::from(db) < self.databases,
+            db => self.counts.contains(db),
         };
         let address = Address::of(chunk).filter(is_known);
         let address = address.ok_or(corrupt("number of the chunk"))?;
@@ -287,6 +238,9 @@ impl Decoder {
                     && self.colocation.slot_of(item.key()) != address.slot
                 {
                     return Err(corrupt("a key of another slot"));
+                }
+                if matches!(item.value(), ValueRef::Cells(_)) != is_shadow(address.db) {
+                    return Err(corrupt("a value of another kind of database"));
                 }
                 if item.revision() == 0 || item.revision() > self.revision {
                     return Err(corrupt("a revision that can't be"));

@@ -76,13 +76,15 @@ impl Totals {
 struct Row {
     slots: [Slot; WIDTH],
     totals: Totals,
+    /// In a shadow database, no slot has changed after this revision. See [`Slots::mark_bucket`].
+    changed_at: u64,
 }
 
 impl Row {
     const BYTES: u64 = (size_of::<Self>() + size_of::<usize>()).next_multiple_of(1024) as u64;
 
     fn empty() -> Arc<Self> {
-        Arc::new(Self { slots: [const { Slot::EMPTY }; WIDTH], totals: Totals::default() })
+        Arc::new(Self { slots: [const { Slot::EMPTY }; WIDTH], totals: Totals::default(), changed_at: 0 })
     }
 }
 
@@ -239,6 +241,19 @@ impl Slots {
         })
     }
 
+    /// Records a change in the bucket of a slot. Only shadows need that, so other writes do not pay for it.
+    pub(crate) fn mark_bucket(&mut self, slot: u16, revision: u64) {
+        let row = self.row_mut(slot);
+        row.changed_at = row.changed_at.max(revision);
+    }
+
+    /// The items of a bucket that have changed after a revision. Finds only changes that were marked.
+    pub(crate) fn changed_in_bucket(&self, bucket: usize, since: u64) -> impl Iterator<Item = &Item> {
+        let row = self.root.rows[bucket].iter().filter(move |row| row.changed_at > since);
+        let slots = row.flat_map(|row| &row.slots).filter(move |slot| slot.changed_at() > since);
+        slots.flat_map(move |slot| slot.changed_items(since)).filter(move |item| item.revision() > since)
+    }
+
     fn filled_from(&self, first: usize) -> impl Iterator<Item = (u16, &Slot)> {
         let rows = (first / WIDTH..WIDTH).filter(|row| self.root.counts[*row] > 0);
         let numbers = rows.flat_map(move |row| (row * WIDTH).max(first)..(row + 1) * WIDTH);
@@ -366,6 +381,7 @@ impl Slots {
     /// Inserts a restored slot.
     pub(crate) fn restore_slot(&mut self, number: u16, slot: Slot) {
         self.counted(number, slot.len() as isize);
+        self.mark_bucket(number, slot.changed_at());
         *self.slot_mut(number) = slot;
     }
 }

@@ -24,6 +24,11 @@ impl Expiries {
         &mut self.0[bucket]
     }
 
+    /// Whether no key of the database has ever had an expiry. Not part of the state: it must not change a result.
+    pub(crate) fn was_never_used(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The entries from one time up to another, the earliest first.
     pub(super) fn between(&self, from_ms: u64, to_ms: u64) -> impl Iterator<Item = Due> + '_ {
         let is_due = move |set: &&BTreeSet<Due>| set.first().is_some_and(|(at, ..)| *at <= to_ms);

@@ -92,8 +92,7 @@ impl Garbage {
 }
 
 impl From<View> for Garbage {
-    fn from(mut view: View) -> Self {
-        view.dbs.extend(view.staged.into_iter().chain(view.released).chain([view.records]));
-        Garbage::databases(view.dbs, Vec::new())
+    fn from(view: View) -> Self {
+        Garbage::databases(view.into_databases(), Vec::new())
     }
 }

@@ -14,6 +14,7 @@ use crate::state::records::RecordIndex;
 use crate::state::rollback_point::RollbackPoint;
 use crate::state::script_account::{ScriptAccount, TRANSACTION_SCRIPTS};
 use crate::state::scripts::ScriptUse;
+use crate::state::touches::{Touch, Touched, Touches};
 use crate::state::view::{ShowView, View};
 use crate::state::waiters::{Wait, Waiters};
 use crate::types::value::ValueRef;
@@ -25,6 +26,8 @@ pub(crate) struct KeyspaceState {
     /// One per database.
     pub(crate) due: Vec<Expiries>,
     pub(crate) staged_due: Vec<Expiries>,
+    /// Finds the shadows that have something to collect.
+    pub(crate) shadow_due: Vec<Expiries>,
     /// One for each of [`View::released`], until the target of the move has taken them.
     pub(crate) released_due: Vec<Expiries>,
     /// The number and the buckets of the move that an entry is about to adopt.
@@ -36,8 +39,11 @@ pub(crate) struct KeyspaceState {
     /// Counts what may have ended an obstacle. No part of the state.
     pub(crate) unlocks: u64,
     pub(crate) record_index: RecordIndex,
-    /// The commands that run are those of a link: they may write, and for them nothing has expired.
+    /// The commands that run are those of a link, or of a merge: they may write, and for them nothing has expired.
     pub(crate) in_link: bool,
+    /// The commands that run put popped elements back.
+    pub(crate) puts_back: bool,
+    pub(crate) touches: Touches,
     pub(crate) rng: Rng,
     /// Bytes that the current unit may still create.
     pub(crate) memory_left: u64,
@@ -93,6 +99,7 @@ impl KeyspaceState {
         let mut view = view.clone();
         let due = view.dbs.iter_mut().map(Expiries::of).collect();
         let staged_due = view.staged.iter_mut().map(Expiries::of).collect();
+        let shadow_due = view.shadows.iter_mut().map(Expiries::of).collect();
         let released_due = view.released.iter_mut().map(Expiries::of).collect();
         view.loaded_at = view.revision;
         let record_index = RecordIndex::of(&mut view.records, &view.hasher);
@@ -104,6 +111,7 @@ impl KeyspaceState {
             view,
             due,
             staged_due,
+            shadow_due,
             released_due,
             parcel: None,
             users_version: None,
@@ -111,6 +119,8 @@ impl KeyspaceState {
             unlocks: 0,
             record_index,
             in_link: false,
+            puts_back: false,
+            touches: Touches::default(),
             rng: Rng::new(0),
             memory_left: 0,
             calls_memory_left: 0,
@@ -154,22 +164,27 @@ impl KeyspaceState {
         item.report_expired(&mut self.effects, db, now_ms);
         self.effects.recorder.command(db, &[b"DEL", place.key]);
         self.waiters.signal_removal(db, place.key);
+        self.record_removal(db, place);
         self.expired += 1;
         self.garbage.item(Some(item))
     }
 
-    /// Removes up to `most` expired elements of a key that has others, too.
-    pub(crate) fn remove_expired_elements(&mut self, db: u16, place: Place<'_>, most: usize) {
-        let (revision, now_ms) = (self.revision, self.now_ms);
-        if self.effects.recorder.is_on()
+    /// Removes up to `most` elements that have expired by this time, of a key that has others, too.
+    pub(crate) fn remove_expired_elements(&mut self, db: u16, place: Place<'_>, now_ms: u64, most: usize) {
+        let (revision, mut names) = (self.revision, Vec::new());
+        if (self.effects.recorder.is_on() || self.records_cells())
             && let Some(ValueRef::Hash(hash)) = self.view.value(db, place.key)
         {
-            let names = hash.expired_names(now_ms, most);
+            names = hash.expired_names(now_ms, most);
             let command: Vec<&[u8]> = [b"HDEL", place.key].into_iter().chain(names.iter().map(Vec::as_slice)).collect();
             self.effects.recorder.command(db, &command);
         }
         let dropped = self.database(db).edit(place, revision, |item| item.drop_expired(revision, now_ms, most));
         self.expired_elements += dropped.unwrap_or(0) as u64;
+        if self.records_cells() {
+            let touches = names.into_iter().map(Touch::Element).collect();
+            self.record_key(db, place, &Touched { touches, ..Touched::default() });
+        }
         self.effects.changed(db, place.key);
         self.effects.event(db, place.key, Event::ELEMENTS_EXPIRED);
     }

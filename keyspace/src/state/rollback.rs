@@ -9,7 +9,8 @@
 use std::mem::{replace, take};
 
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Expiries, Slots};
+use crate::state::db::{Database, Expiries, Slots};
+use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::rollback_point::{FormerDatabase, RollbackPoint};
 
@@ -27,6 +28,7 @@ impl KeyspaceState {
             memory_left: self.memory_left,
             key_bytes: if self.room.ceiling.is_some() { self.key_bytes() } else { 0 },
             expired: [self.expired, self.expired_elements],
+            shadow_state: self.view.shadow_state,
         });
     }
 
@@ -43,13 +45,22 @@ impl KeyspaceState {
         self.view.revision = before.revision;
         let restored: Vec<_> = before.dbs.into_iter().map(|former| self.restore(former)).collect();
         for (number, slots, due) in restored {
-            (self.view.dbs[usize::from(number)], self.due[usize::from(number)]) = (slots, due);
+            let database = self.numbered_database(number);
+            (*database.slots, *database.due) = (slots, due);
         }
-        self.view.writes = before.writes;
+        (self.view.writes, self.view.shadow_state) = (before.writes, before.shadow_state);
         self.effects.truncate(before.effects);
         self.waiters.forget_ready(before.ready);
         self.memory_left = before.memory_left;
         [self.expired, self.expired_elements] = before.expired;
+    }
+
+    /// Write access to a visible database or to a shadow.
+    fn numbered_database(&mut self, number: u16) -> Database<'_> {
+        match number.checked_sub(SHADOWS) {
+            Some(db) => self.shadow_database(db),
+            None => self.database(number),
+        }
     }
 
     /// Takes out a database as it was, with its number.
@@ -61,7 +72,7 @@ impl KeyspaceState {
         }
         for (key, item) in former.keys.into_items() {
             let place = self.view.place(&key);
-            let mut database = self.database(former.now);
+            let mut database = self.numbered_database(former.now);
             let changed = match item {
                 Some(item) => database.upsert(place, revision, |_| Some(item)),
                 None => {
@@ -74,8 +85,9 @@ impl KeyspaceState {
             };
             self.garbage.item(changed);
         }
-        self.view.dbs[at].moved(former.floor);
-        (former.number, take(&mut self.view.dbs[at]), take(&mut self.due[at]))
+        let Database { slots, due, .. } = self.numbered_database(former.now);
+        slots.moved(former.floor);
+        (former.number, take(slots), take(due))
     }
 
     /// Removes all keys of a database.

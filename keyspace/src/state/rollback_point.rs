@@ -3,6 +3,7 @@
 use crate::effects::EffectsMark;
 use crate::state::db::{Expiries, Slots};
 use crate::state::former_keys::FormerKeys;
+use crate::state::shadows::ShadowState;
 
 /// The state before a script, as far as the script has changed it.
 pub(crate) struct RollbackPoint {
@@ -15,9 +16,10 @@ pub(crate) struct RollbackPoint {
     /// The size of all keys, if there is a ceiling.
     pub(super) key_bytes: u64,
     pub(super) expired: [u64; 2],
+    pub(super) shadow_state: ShadowState,
 }
 
-/// A database that a script has changed.
+/// A database that a script has changed. It can be a shadow.
 pub(super) struct FormerDatabase {
     /// Its number before the script.
     pub(super) number: u16,

@@ -41,7 +41,7 @@ impl View {
     }
 
     pub(crate) fn key_bytes(&self) -> u64 {
-        self.dbs.iter().chain(&self.staged).map(Slots::stored_bytes).sum()
+        self.charged().map(Slots::stored_bytes).sum()
     }
 
     pub(crate) fn record_bytes(&self) -> u64 {
@@ -137,7 +137,13 @@ impl KeyspaceState {
             self.raise_ceiling((self.size() + bytes).saturating_sub(ceiling));
         }
         self.expect_growth(bytes);
-        self.dbs[usize::from(db)].stored_bytes()
+        self.bytes_of_database(db)
+    }
+
+    /// The size of a database with its shadow.
+    #[inline]
+    fn bytes_of_database(&self, db: u16) -> u64 {
+        self.dbs[usize::from(db)].stored_bytes() + self.shadows.get(usize::from(db)).map_or(0, Slots::stored_bytes)
     }
 
     /// Ends that write. After [`CmdError::OVER_QUOTA`] it has changed nothing, or its script or transaction must be rolled back.
@@ -148,7 +154,7 @@ impl KeyspaceState {
         flags: u32,
         done: Result<(), CmdError>,
     ) -> Result<(), CmdError> {
-        let grown = self.dbs[usize::from(db)].stored_bytes().saturating_sub(before);
+        let grown = self.bytes_of_database(db).saturating_sub(before);
         self.room.sure = self.room.sure.saturating_sub(grown);
         let Some(ceiling) =
             self.room.ceiling.filter(|_| self.room.sure == 0 || self.room.undoes_command || done.is_err())

@@ -16,6 +16,8 @@ use crate::state::db::{Place, Slot, Slots};
 use crate::state::layout::Layout;
 use crate::state::link::Link;
 use crate::state::locks::Locks;
+use crate::state::shadows::ShadowState;
+use crate::state::sites::Sites;
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 
@@ -40,6 +42,10 @@ pub struct View {
     pub(crate) link: Option<Arc<Link>>,
     pub(crate) link_items: Slot,
     pub(crate) staged: Vec<Slots>,
+    /// The state of a site, and the cells of its keys ([`crate::state::sites`], [`crate::state::shadows`]).
+    pub(crate) sites: Option<Arc<Sites>>,
+    pub(crate) shadows: Vec<Slots>,
+    pub(crate) shadow_state: ShadowState,
     /// What this shard owns, and the keys and then the records that it has released ([`crate::state::layout`]).
     pub(crate) layout: Layout,
     pub(crate) released: Vec<Slots>,
@@ -78,6 +84,9 @@ impl View {
             link: None,
             link_items: Slot::default(),
             staged: Vec::new(),
+            sites: None,
+            shadows: Vec::new(),
+            shadow_state: ShadowState::default(),
             layout: Layout::default(),
             released: Vec::new(),
             lock_items: Slot::default(),
@@ -180,6 +189,11 @@ impl View {
         self.link.as_ref().is_none_or(|link| !link.follows && !link.is_loading)
     }
 
+    /// Expire units remove what has expired by this time. With sites, they wait for all writes before it.
+    pub(crate) fn horizon_ms(&self, now_ms: u64) -> u64 {
+        self.sites.as_ref().map_or(now_ms, |sites| sites.horizon_ms(now_ms))
+    }
+
     /// The number of keys that the link has loaded and not swapped in yet.
     pub fn staged_keys(&self) -> u64 {
         self.staged.iter().map(Slots::len).sum()
@@ -196,7 +210,8 @@ impl View {
     #[inline]
     pub fn read_only(&self) -> Option<CmdError> {
         let is_read_only = self.follows() || self.settings.get(Setting::ReadOnly) != 0;
-        is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."))
+        let error = is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."));
+        error.or_else(|| self.sites.as_ref()?.refusal())
     }
 
     /// The end of the change log.
@@ -226,12 +241,12 @@ impl View {
 
     /// A rough estimate of the memory of all keys and values, in bytes. Not part of the state: members may differ.
     pub fn footprint(&self) -> u64 {
-        self.dbs.iter().chain(&self.staged).map(Slots::footprint).sum()
+        self.charged().map(Slots::footprint).sum()
     }
 
     /// The size of the tables of slots. Removing keys does not free them.
     pub fn table_bytes(&self) -> u64 {
-        self.dbs.iter().map(Slots::row_bytes).sum()
+        self.dbs.iter().chain(&self.shadows).map(Slots::row_bytes).sum()
     }
 
     /// The number of keys in each database.

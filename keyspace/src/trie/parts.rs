@@ -159,6 +159,15 @@ impl<I: Items> Trie<I> {
         Changes { ahead: vec![self.whole()], since }
     }
 
+    /// The items in the parts that have changed since that moment.
+    pub(crate) fn changed_items(&self, since: u64) -> impl Iterator<Item = I::Ref<'_>> {
+        let parts = self.changes(Some(since)).filter_map(|range| match range {
+            DiffRange::Changed(part) => Some(part),
+            DiffRange::Same(..) => None,
+        });
+        parts.flat_map(|part| part.iter()).map(|(_, item)| item)
+    }
+
     /// The part that begins at this hash, if it exists.
     pub fn part(&self, start: u32) -> Option<Part<'_, I>> {
         let mut part = self.whole();

@@ -13,6 +13,7 @@
 //! Then declare the folder below and add its row. Strings have no row: `item.rs` stores them in one allocation with their
 //! key, so it knows them by name. A small collection gets the same if its type has a form in one piece (`Collection::packed`).
 
+pub(crate) mod cells;
 pub(crate) mod hash;
 pub(crate) mod head;
 pub(crate) mod list;
@@ -23,15 +24,16 @@ pub(crate) mod traits;
 pub(crate) mod value;
 pub(crate) mod zset;
 
-/// The list of types, in the order of the command tables. Passes all rows to a macro.
+/// The list of types, in the order of the command tables. Passes all rows to a macro, and then any further ones.
 macro_rules! for_each_type {
-    ($define:ident) => {
+    ($define:ident $(, $module:ident::$Type:ident)*) => {
         $define! {
             hash::Hash,
             set::Set,
             zset::ZSet,
             list::List,
             stream::Stream,
+            $($module::$Type,)*
         }
     };
 }

@@ -181,7 +181,7 @@ macro_rules! define_value {
     };
 }
 
-for_each_type!(define_value);
+for_each_type!(define_value, cells::Cells);
 
 impl From<StringValue> for Value {
     fn from(value: StringValue) -> Self {

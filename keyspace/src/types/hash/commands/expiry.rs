@@ -8,7 +8,7 @@ use crate::base::level::{self, Level};
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::commands::expire::Conditions;
-use crate::cx::{ReadCx, WriteCx};
+use crate::cx::{ReadCx, Touch, WriteCx};
 use crate::effects::Event;
 use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Record, Work, WriteFn, flag, key};
 use crate::types::hash::{Entry, Hash, HashLimits, LATEST_END};
@@ -152,11 +152,14 @@ fn change_each(
     let hash = index.as_ref().map(Hash::get_ref).or(hash);
     let found = |field: &&[u8]| hash.and_then(|hash| hash.get(field, cutoff_ms));
     out.array(fields.len());
-    let (mut first, mut copied) = (Change::Nothing, 0);
+    let (mut first, mut copied, mut touches) = (Change::Nothing, 0, Vec::new());
     for entry in fields.iter().filter_map(found) {
         let change = decide(&entry);
         if first == Change::Nothing {
             first = change;
+        }
+        if change != Change::Nothing && cx.has_sites() {
+            touches.push(Touch::FieldExpiry(entry.name.to_vec()));
         }
         if matches!(change, Change::End(end) if end != entry.end) {
             copied += entry.name.len() + entry.value.len();
@@ -185,6 +188,7 @@ fn change_each(
             }
         }
     })?;
+    cx.touch(key, || touches);
     Ok(())
 }
 
@@ -421,6 +425,7 @@ fn hsetex(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
             hash.insert(Entry { name, value, end: options.end.or(kept).unwrap_or(NEVER) }, &limits);
         }
     })?;
+    cx.touch(key, || pairs.iter().map(|[name, _]| Touch::element(name)));
     if options.end.is_some() {
         cx.notify(key, EXPIRE);
     }

@@ -12,7 +12,7 @@ use crate::base::longdouble::LongDouble;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::scan;
-use crate::cx::{ReadCx, WriteCx};
+use crate::cx::{ReadCx, Touch, WriteCx};
 use crate::effects::Event;
 use crate::spec::{Arg, Command, Deprecated, Group, Handler, KeySpec, Meta, Record, Work, acl, flag, key};
 use crate::state::view::View;
@@ -36,10 +36,12 @@ fn set_pairs(cx: &mut WriteCx<'_>, args: &mut Args<'_>, name: &str) -> Result<us
     }
     cx.reserve(pairs.len() * ELEMENT)?;
     let (limits, cutoff_ms) = (HashLimits::new(cx.group()), cx.cutoff_ms());
-    cx.edit_or_create(key, SET, |hash: &mut Hash| {
+    let new = cx.edit_or_create(key, SET, |hash: &mut Hash| {
         hash.expect(pairs.len(), &limits);
         pairs.iter().filter(|[field, value]| set_field(hash, field, value, &limits, cutoff_ms)).count()
-    })
+    })?;
+    cx.touch(key, || pairs.iter().map(|[field, _]| Touch::element(field)));
+    Ok(new)
 }
 
 fn hset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -61,6 +63,7 @@ fn hsetnx(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     if set {
         let limits = HashLimits::new(cx.group());
         cx.edit_or_create(key, SET, |hash: &mut Hash| set_field(hash, field, value, &limits, cutoff_ms))?;
+        cx.touch_elements(key, &[field]);
     }
     out.int(i64::from(set));
     Ok(())
@@ -146,6 +149,7 @@ fn delete_fields(cx: &mut WriteCx<'_>, key: &[u8], fields: &[&[u8]]) -> Result<u
         let mut remove = |field: &[u8]| exists(field) && hash.remove(field).is_some_and(|end| end > cutoff_ms);
         fields.iter().filter(|field| remove(field)).count()
     })?;
+    cx.touch_elements(key, fields);
     Ok(removed.unwrap_or(0))
 }
 
@@ -168,6 +172,7 @@ fn hincrby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     let mut digits = [0; number::INT_LEN];
     let entry = Entry { name: field, value: number::write_int(sum, &mut digits), end };
     cx.edit_or_create(key, Event::hash("hincrby"), |hash: &mut Hash| hash.insert(entry, &limits))?;
+    cx.touch(key, || [Touch::Increment(field.to_vec(), Some(by))]);
     out.int(sum);
     Ok(())
 }
@@ -190,6 +195,7 @@ fn hincrbyfloat(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -
     cx.reserve(sum.len())?;
     let entry = Entry { name: field, value: sum.as_bytes(), end };
     cx.edit_or_create(key, Event::hash("hincrbyfloat"), |hash: &mut Hash| hash.insert(entry, &limits))?;
+    cx.touch(key, || [Touch::Increment(field.to_vec(), None)]);
     out.bulk(sum.as_bytes());
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::base::error::CmdError;
 use crate::base::meter::{Meter, cost};
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
-use crate::cx::{ReadCx, WriteCx};
+use crate::cx::{ReadCx, Touch, WriteCx};
 use crate::sequence::Text;
 use crate::state::view::View;
 use crate::types::list::commands::{list_event, steps_of};
@@ -59,6 +59,7 @@ pub(super) fn lset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     let element = args.next()?;
     let limits = ListLimits::new(cx.group());
     cx.edit(key, list_event("lset"), |list: &mut List| list.set(position, element, limits))?;
+    cx.touch(key, || [Touch::Replace(position)]);
     out.ok();
     Ok(())
 }
@@ -69,9 +70,12 @@ pub(super) fn ltrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     // As in Redis, this counts as a change even if nothing goes.
     let removed = cx.edit(key, list_event("ltrim"), |list: &mut List| {
         let (kept, len) = (list.get_ref().positions(first, last), list.len());
-        [list.take(kept.end..len, limits), list.take(0..kept.start, limits)]
+        [kept.end..len, 0..kept.start].map(|positions| (list.take(positions.clone(), limits), positions))
     })?;
-    removed.into_iter().flatten().for_each(|elements| cx.discard(elements));
+    for (elements, positions) in removed.into_iter().flatten() {
+        cx.touch(key, || [Touch::removed(positions)]);
+        cx.discard(elements);
+    }
     out.ok();
     Ok(())
 }
@@ -98,6 +102,7 @@ pub(super) fn linsert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
         list.insert(position + usize::from(after), element, limits);
         list.len()
     })?;
+    cx.touch(key, || [Touch::inserted(position + usize::from(after), 1)]);
     out.len(len.unwrap_or(0));
     Ok(())
 }
@@ -132,6 +137,16 @@ pub(super) fn lrem(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     };
     out.meter().charge_each(positions.len(), 2 * cost::SCAN)?;
     if removed > 0 {
+        if cx.has_sites() {
+            // From the end, so that the earlier indexes stay.
+            let found = list
+                .range(positions.clone())
+                .rev()
+                .zip(positions.clone().rev())
+                .filter(|(element, _)| *element == wanted);
+            let touches: Vec<_> = found.map(|(_, index)| Touch::removed(index..index + 1)).collect();
+            cx.touch(key, || touches);
+        }
         let limits = ListLimits::new(cx.group());
         cx.edit(key, list_event("lrem"), |list: &mut List| list.remove_equal(positions, wanted, limits))?;
     }

@@ -4,7 +4,7 @@ use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
-use crate::cx::WriteCx;
+use crate::cx::{Touch, WriteCx};
 use crate::effects::Event;
 use crate::state::view::View;
 use crate::types::list::commands::{list_event, steps_of};
@@ -22,6 +22,16 @@ const fn popped(end: End) -> Event {
         End::Left => list_event("lpop"),
         End::Right => list_event("rpop"),
     }
+}
+
+/// The touch of a push of `count` elements, after which the list has `len`.
+fn push_touch(end: End, count: usize, len: usize) -> Touch {
+    Touch::inserted(if end == End::Left { 0 } else { len - count }, count)
+}
+
+/// The same for a pop.
+fn pop_touch(end: End, count: usize, len: usize) -> Touch {
+    Touch::removed(if end == End::Left { 0..count } else { len..len + count })
 }
 
 /// LPUSH and RPUSH; with `only_existing`, LPUSHX and RPUSHX.
@@ -42,6 +52,7 @@ pub(super) fn push(
         list.push(end, args.rest(), limits);
         list.len()
     })?;
+    cx.touch(key, || [push_touch(end, args.remaining(), len)]);
     out.len(len);
     Ok(())
 }
@@ -49,12 +60,12 @@ pub(super) fn push(
 /// Pops `count` elements of a list that has them, and writes an array.
 fn take(cx: &mut WriteCx<'_>, key: &[u8], end: End, count: usize, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let limits = ListLimits::new(cx.group());
-    let taken = cx.edit(key, popped(end), |list: &mut List| match end {
-        End::Left => list.take(0..count, limits),
-        End::Right => list.take(list.len() - count..list.len(), limits),
+    let taken = cx.edit(key, popped(end), |list: &mut List| {
+        (list.take(list.get_ref().positions_at(end, count), limits), list.len())
     })?;
     out.array(count);
-    let Some(taken) = taken else { return Ok(()) };
+    let Some((taken, len)) = taken else { return Ok(()) };
+    cx.touch(key, || [pop_touch(end, count, len)]);
     if !out.is_muted() {
         match end {
             End::Left => taken.iter().for_each(|element| element.reply(out)),
@@ -80,7 +91,11 @@ pub(crate) fn pop(cx: &mut WriteCx<'_>, key: &[u8], end: End, out: &mut ReplyBuf
         return Ok(false);
     }
     let limits = ListLimits::new(cx.group());
-    cx.edit(key, popped(end), |list: &mut List| list.pop(end, limits, |element| element.reply(out)))?;
+    let len = cx.edit(key, popped(end), |list: &mut List| {
+        list.pop(end, limits, |element| element.reply(out));
+        list.len()
+    })?;
+    cx.touch(key, || len.map(|len| pop_touch(end, 1, len)));
     Ok(true)
 }
 
@@ -188,20 +203,22 @@ pub(crate) fn move_one(
     [from, to]: [End; 2],
     out: &mut ReplyBuf,
 ) -> Result<bool, CmdError> {
-    let element = match cx.collection::<List>(source)? {
-        None => return Ok(false),
-        Some(list) => list.get(if from == End::Left { 0 } else { list.len() - 1 }).map(|element| element.to_vec()),
-    };
-    let element = element.unwrap_or_default();
-    cx.collection::<List>(destination)?;
+    let Some(list) = cx.collection::<List>(source)? else { return Ok(false) };
+    let len = list.len();
+    let element =
+        list.get(if from == End::Left { 0 } else { len - 1 }).map(|element| element.to_vec()).unwrap_or_default();
+    let destination_len = cx.collection::<List>(destination)?.map_or(0, |list| list.len());
     cx.reserve_reply(element.len())?;
     let limits = ListLimits::new(cx.group());
     if source == destination {
         cx.edit(source, pushed(to), |list: &mut List| list.rotate(from, to))?;
+        cx.touch(source, || [pop_touch(from, 1, len - 1), push_touch(to, 1, len)]);
         cx.notify(source, popped(from));
     } else {
         cx.edit_or_create(destination, pushed(to), |list: &mut List| list.push(to, &[&element], limits))?;
+        cx.touch(destination, || [push_touch(to, 1, destination_len + 1)]);
         cx.edit(source, popped(from), |list: &mut List| list.pop(from, limits, |_| ()))?;
+        cx.touch(source, || [pop_touch(from, 1, len - 1)]);
     }
     out.bulk(&element);
     Ok(true)

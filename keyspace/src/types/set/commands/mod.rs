@@ -11,7 +11,7 @@ use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::random::{self, Selectable};
 use crate::commands::scan;
-use crate::cx::{ReadCx, WriteCx};
+use crate::cx::{ReadCx, Touch, WriteCx};
 use crate::effects::{Event, event};
 use crate::types::set::{Member, Set, SetLimits, SetRef};
 use crate::types::traits::ELEMENT;
@@ -36,6 +36,8 @@ fn sadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
             new.iter().filter(|member| set.add(member, &limits)).count()
         })?;
     }
+    // A member that exists is written again, so that it survives a concurrent removal.
+    cx.touch_elements(key, members);
     out.len(added);
     Ok(())
 }
@@ -48,6 +50,7 @@ fn srem(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         true => cx.edit(key, REMOVED, |set: &mut Set| members.iter().filter(|member| set.remove(member)).count())?,
         false => None,
     };
+    cx.touch_elements(key, if any { members } else { &[] });
     out.len(removed.unwrap_or(0));
     Ok(())
 }
@@ -64,12 +67,14 @@ fn smove(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     if found && from != to {
         let limits = SetLimits::new(cx.group());
         cx.edit(from, REMOVED, |set: &mut Set| set.remove(member))?;
+        cx.touch_elements(from, &[member]);
         if !known {
             cx.edit_or_create(to, ADDED, |set: &mut Set| {
                 set.expect(&[member], &limits);
                 set.add(member, &limits)
             })?;
         }
+        cx.touch_elements(to, &[member]);
     }
     out.int(i64::from(found));
     Ok(())
@@ -131,9 +136,10 @@ fn spop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         random::at(set.iter(), &positions).for_each(|member| out.bulk(&member));
     }
     if !positions.is_empty() {
-        if let Some(set) = cx.collection::<Set>(key)?.filter(|_| cx.is_recording()) {
+        if let Some(set) = cx.collection::<Set>(key)?.filter(|_| cx.is_recording() || cx.has_sites()) {
             let members: Vec<_> = random::at(set.iter(), &positions).map(|member| member.to_vec()).collect();
             cx.record(&[b"SREM", key].into_iter().chain(members.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+            cx.touch(key, || members.into_iter().map(Touch::Element));
         }
         let removed = cx.edit(key, POPPED, |set: &mut Set| set.remove_at(&positions))?.unwrap_or_default();
         cx.discard_content(removed.len(), Box::new(removed));
@@ -151,6 +157,7 @@ fn pop_one(cx: &mut WriteCx<'_>, key: &[u8], out: &mut ReplyBuf) -> Result<(), C
     cx.reserve_reply(member.as_ref().map_or(0, Vec::len))?;
     cx.edit(key, POPPED, |set: &mut Set| set.remove_at(&[position]))?;
     cx.record(&[b"SREM", key, member.as_deref().unwrap_or_default()]);
+    cx.touch(key, || member.as_deref().map(Touch::element));
     out.bulk_or_null(member.as_deref());
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::base::error::CmdError;
 use crate::base::longdouble::LongDouble;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
-use crate::cx::{Ttl, WriteCx};
+use crate::cx::{Touch, Ttl, WriteCx};
 use crate::effects::Event;
 
 fn add(cx: &mut WriteCx<'_>, key: &[u8], by: i64, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -17,6 +17,7 @@ fn add(cx: &mut WriteCx<'_>, key: &[u8], by: i64, out: &mut ReplyBuf) -> Result<
     let new = old.checked_add(by).ok_or(CmdError::OVERFLOW)?;
     let mut digits = [0; number::INT_LEN];
     cx.set_string(key, number::write_int(new, &mut digits), Ttl::Keep, Event::string("incrby"));
+    cx.touch(key, || [Touch::Increment(Vec::new(), Some(by))]);
     out.int(new);
     Ok(())
 }
@@ -54,6 +55,7 @@ pub(super) fn incrbyfloat(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut R
     // A short number such as 1e4000 has thousands of digits.
     cx.reserve(text.len())?;
     cx.set_text(key, text.as_bytes(), Ttl::Keep, Event::string("incrbyfloat"));
+    cx.touch(key, || [Touch::Increment(Vec::new(), None)]);
     out.bulk(text.as_bytes());
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::base::longdouble::LongDouble;
 use crate::base::meter::Meter;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
-use crate::cx::{Ttl, WriteCx};
+use crate::cx::{Touch, Ttl, WriteCx};
 use crate::effects::Event;
 
 /// The arguments as they are written. Each may occur once.
@@ -149,6 +149,7 @@ pub(super) fn increx(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
         } else {
             cx.set_string(key, text.as_bytes(), ttl, Event::string("incrby"));
         }
+        cx.touch(key, || [Touch::Increment(Vec::new(), applied.to_int().filter(|_| !options.is_float))]);
         match ttl {
             Ttl::At(_) => cx.notify(key, EXPIRE),
             Ttl::Clear if had_end => cx.notify(key, Event::generic("persist")),

@@ -13,7 +13,7 @@ use std::ops::{Deref, Range};
 use crate::base::error::CmdError;
 use crate::base::meter::{Meter, cost};
 use crate::base::reply::{Proto, ReplyBuf};
-use crate::cx::{Ttl, WriteCx};
+use crate::cx::{Touch, Ttl, WriteCx};
 use crate::effects::{Event, event};
 use crate::spec::{Arg, Command, Group, Handler, Meta, acl};
 use crate::state::view::View;
@@ -118,6 +118,10 @@ fn remove_range(
         cx.remove(key);
     } else if count > 0 {
         meter.charge_each(count, cost::CHANGE)?;
+        if let Some(set) = cx.has_sites().then(|| cx.collection::<ZSet>(key)).transpose()?.flatten() {
+            let touches: Vec<_> = set.range(positions.clone()).map(|(member, _)| Touch::element(member)).collect();
+            cx.touch(key, || touches);
+        }
         let removed = cx.edit(key, event, |set: &mut ZSet| set.remove_range(positions))?;
         removed.flatten().into_iter().for_each(|removed| cx.discard_content(count, removed));
     }

@@ -5,7 +5,7 @@ use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
-use crate::cx::WriteCx;
+use crate::cx::{Touch, WriteCx};
 use crate::spec::{Arg, Command, Handler, KeySpec, Meta, Work, flag, key};
 use crate::types::traits::ELEMENT;
 use crate::types::zset::{Entry, ZSet, ZSetLimits};
@@ -114,6 +114,13 @@ pub(super) fn add(
             break;
         }
     }
+    // A score that stays is written again, so that its member survives a concurrent removal.
+    let mut touches = Vec::new();
+    for (member, given) in entries.iter().take_while(|_| cx.has_sites()) {
+        if options.score(set.and_then(|set| set.get(member)), *given)?.is_some() {
+            touches.push(if options.add { Touch::Increment(member.to_vec(), None) } else { Touch::element(member) });
+        }
+    }
     let (mut added, mut changed) = (0, 0);
     if let Some((first, first_old)) = first_change {
         cx.reserve(entries.len() * ELEMENT)?;
@@ -132,6 +139,7 @@ pub(super) fn add(
             }
         })?;
     }
+    cx.touch(key, || touches);
     match (options.add, last) {
         (false, _) => out.len(if options.changes { added + changed } else { added }),
         (true, Some(score)) => out.double(score),
@@ -158,6 +166,7 @@ fn zrem(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         }
         false => None,
     };
+    cx.touch_elements(key, if any { members } else { &[] });
     out.len(removed.unwrap_or(0));
     Ok(())
 }

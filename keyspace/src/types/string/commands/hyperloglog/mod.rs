@@ -99,6 +99,17 @@ fn pfmerge(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     Ok(())
 }
 
+/// The dense union of strings, if all of them are valid HyperLogLogs.
+pub(crate) fn union<'a>(strings: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+    let mut registers: Registers = [0; REGISTERS];
+    for string in strings {
+        HyperLogLog::open(Str::Flat(string)).ok()?.merge_into(&mut registers).ok()?;
+    }
+    let mut value = HyperLogLog::new();
+    value.make_dense().and_then(|()| value.raise_all(&registers, 0)).ok()?;
+    value.into_changed()
+}
+
 /// Steps of work to visit all registers of a value.
 const STEPS: u64 = 100;
 

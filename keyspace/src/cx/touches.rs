@@ -1,0 +1,50 @@
+//! How handlers report which parts of a key they write, in a tenant with sites ([`crate::state::touches`]).
+
+use super::WriteCx;
+use crate::base::error::CmdError;
+use crate::state::touches::{Touch, Touched};
+
+/// The error for a write that involves a stream.
+pub(crate) const NO_STREAMS: CmdError = CmdError::fixed(
+    "ERR a tenant with sites does not support streams; nothing was changed. Use a list, or a tenant without sites",
+);
+
+impl WriteCx<'_> {
+    /// Whether the command's writes become cells. Check it before work that only [`WriteCx::touch`] needs.
+    #[inline]
+    pub(crate) fn has_sites(&self) -> bool {
+        self.state.records_cells()
+    }
+
+    /// Reports the parts of a key that the command writes, even if they keep their values. Call it directly before or after
+    /// the change, when nothing can fail any more. Without it, a change counts as a write of the whole key.
+    #[inline]
+    pub(crate) fn touch<T: IntoIterator<Item = Touch>>(&mut self, key: &[u8], touches: impl FnOnce() -> T) {
+        if self.has_sites() {
+            let mut touches = touches().into_iter().peekable();
+            if touches.peek().is_some() {
+                self.state.touches.of(self.db, key).touches.extend(touches);
+            }
+        }
+    }
+
+    /// Like [`WriteCx::touch`], for fields or members that the command sets or removes.
+    #[inline]
+    pub(crate) fn touch_elements(&mut self, key: &[u8], names: &[&[u8]]) {
+        self.touch(key, || names.iter().map(|name| Touch::element(name)));
+    }
+
+    /// Notes a change that this context makes.
+    #[inline]
+    pub(super) fn note(&mut self, key: &[u8], note: impl FnOnce(&mut Touched)) {
+        if self.has_sites() {
+            note(self.state.touches.of(self.db, key));
+        }
+    }
+
+    /// Notes that the command sets or removes a value, and whether it sets or clears the TTL.
+    #[inline]
+    pub(super) fn note_replaced(&mut self, key: &[u8], has_expiry: bool) {
+        self.note(key, |touched| (touched.is_replaced, touched.has_expiry) = (true, touched.has_expiry || has_expiry));
+    }
+}

@@ -1,0 +1,241 @@
+//! Applies the steps of a site, and runs the writes of a tenant with sites ([`crate::sites`]).
+
+use std::mem::take;
+use std::sync::Arc;
+
+use crate::base::args::Args;
+use crate::base::error::{CmdError, Corrupt};
+use crate::base::meter::cost;
+use crate::base::reply::ReplyBuf;
+use crate::base::{level, mutant};
+use crate::commands;
+use crate::cx::{NO_STREAMS, WriteCx};
+use crate::keyspace::show::show;
+use crate::sites::page::NO_SITES;
+use crate::sites::{MAX_SITES, OTHER_LIST, REMOVED, Reply, Site, Sites, Step};
+use crate::spec::{Group, Meta, WriteFn, keys_of};
+use crate::state::db::{Expiries, Slots};
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::shadow::kind_of;
+use crate::state::touches::Touched;
+use crate::trie::Keyed;
+
+/// The error for what a tenant with sites cannot do.
+pub(super) const HAS_SITES: CmdError = CmdError::fixed("ERR it has sites: run `quorate site leave` first");
+
+/// A batch of [`Step::Record`] ends after about this many keys and cells. Part of the replicated rules.
+const BATCH_WORK: usize = 4096;
+/// The price of a changed cell for a script.
+const CELL_COST: u64 = 2 * cost::CHANGE;
+
+impl KeyspaceState {
+    /// Runs a write, and turns its touches into cells.
+    #[inline(never)]
+    pub(super) fn write_with_sites(
+        &mut self,
+        db: u16,
+        meta: &Meta,
+        handler: WriteFn,
+        args: &mut Args<'_>,
+        out: &mut ReplyBuf,
+    ) -> Result<(), CmdError> {
+        if meta.group == Group::Stream {
+            return Err(NO_STREAMS);
+        }
+        self.touches.work = 0;
+        let (line, may_expire) = (args.all(), !self.due[usize::from(db)].was_never_used());
+        let cx = &mut WriteCx::new(self, self.now_ms, db);
+        let done = if cx.is_recording() {
+            commands::record::run(cx, meta, handler, args, out)
+        } else {
+            // Touches do not cover what has expired, so that goes first.
+            if may_expire {
+                keys_of(meta, line).unwrap_or_default().iter().for_each(|(at, _)| cx.drop_due(line[*at]));
+            }
+            handler(cx, args, out)
+        };
+        let mut keys = take(&mut self.touches.keys);
+        for (db, key, touched) in keys.drain(..) {
+            if let Some(sum) = self.record_key(db, self.place(&key), &touched) {
+                let kind = self.value(db, &key).and_then(kind_of);
+                self.without_touches(db, |cx| kind.into_iter().for_each(|kind| show(cx, &key, kind, &[&sum], false)));
+            }
+        }
+        // The list keeps a little memory for the next command.
+        keys.shrink_to(16);
+        self.touches.keys = keys;
+        out.meter().allows((self.touches.work as u64).saturating_mul(CELL_COST));
+        done
+    }
+
+    /// Changes visible keys to match their cells, at a new revision. Nothing counts as expired meanwhile.
+    pub(super) fn without_touches(&mut self, db: u16, change: impl FnOnce(&mut WriteCx<'_>)) {
+        self.in_link = true;
+        change(&mut WriteCx::new(self, self.now_ms, db));
+        self.in_link = false;
+        self.effects.recorder.take_replaced();
+    }
+
+    pub(super) fn run_site_step(&mut self, step: Step<'_>, out: &mut ReplyBuf) -> Result<(), Corrupt> {
+        self.revision += 1;
+        self.site_step(step).unwrap_or_else(Reply::Refused).put(out);
+        self.serve_ready()
+    }
+
+    fn sites_mut(&mut self) -> Result<&mut Sites, CmdError> {
+        self.view.sites.as_mut().map(Arc::make_mut).ok_or(NO_SITES)
+    }
+
+    fn site_step(&mut self, step: Step<'_>) -> Result<Reply, CmdError> {
+        match step {
+            Step::Begin { token, own, credentials, list } => {
+                self.begin_site(Sites::new(token, own, credentials, &list)?)?
+            }
+            Step::Record => return self.record_batch(),
+            Step::Add { site, databases } => return self.add_site(site, databases),
+            Step::Hello { from, list } => {
+                let sites = self.sites_mut()?;
+                match sites.get(from) {
+                    Some(peer) if peer.is_removed => return Err(REMOVED),
+                    // A site that only a removed one knew may hold data whose tombstones were collected.
+                    _ if sites.cursor(from).is_none() && !mutant!(StrangerAccepted) => return Err(OTHER_LIST),
+                    _ => sites.adopt(&list)?,
+                }
+                return Ok(Reply::List(sites.list().to_vec()));
+            }
+            Step::Set { addresses, credentials } => {
+                let sites = self.sites_mut()?;
+                let own = sites.get(sites.own()).cloned().unwrap_or_default();
+                sites.adopt(&[Site { addresses, version: own.version.saturating_add(1), ..own }])?;
+                sites.credentials = credentials;
+            }
+            Step::Remove(id) => {
+                const UNKNOWN: CmdError =
+                    CmdError::fixed("ERR there is no such site; nothing was changed. See `quorate site status`");
+                let sites = self.sites_mut()?;
+                let site = sites.get(id).cloned().ok_or(UNKNOWN)?;
+                sites.adopt(&[Site { is_removed: true, ..site }])?;
+            }
+            Step::Pause(is_paused) => {
+                let revision = self.revision;
+                let sites = self.sites_mut()?;
+                if sites.is_paused() != is_paused {
+                    sites.paused_at = if is_paused { revision } else { 0 };
+                }
+            }
+            Step::Leave => self.drop_sites(),
+            Step::Merge { page, has_memory } => return self.merge_page(page, has_memory),
+        }
+        Ok(Reply::Done)
+    }
+
+    fn begin_site(&mut self, sites: Sites) -> Result<(), CmdError> {
+        let is_first = sites.list().len() == 1;
+        let (why, remedy) = match self.sites() {
+            Some(present) if present.own() == sites.own() && present.has_token(sites.token()) => return Ok(()),
+            Some(_) => ("is a site already", "Run `quorate site leave` first"),
+            None if self.level < level::SITES => ("has a feature level without sites", "Upgrade all members"),
+            None if self.layout.is_sharded() || self.layout.outgoing.is_some() || !self.layout.is_home => {
+                ("has several shards, which sites do not support", "Reshard it to one")
+            }
+            None if !self.may_evict() => {
+                ("imports data or follows a source", "Finish the import, or promote the tenant")
+            }
+            None if !is_first && self.keys() > 0 => {
+                ("is not empty, so it cannot join", "Delete its keys with FLUSHALL")
+            }
+            None => {
+                self.view.shadows.resize_with(self.view.dbs.len(), Slots::default);
+                self.shadow_due.resize_with(self.view.dbs.len(), Expiries::default);
+                self.view.shadow_state.unrecorded = (self.keys() > 0).then_some((0, 0));
+                self.view.sites = Some(sites.into());
+                return Ok(());
+            }
+        };
+        Err(CmdError::new(format!("ERR the tenant {why}; nothing was changed. {remedy}")))
+    }
+
+    fn record_batch(&mut self) -> Result<Reply, CmdError> {
+        self.sites().ok_or(NO_SITES)?;
+        self.touches.work = 0;
+        while let Some((db, cursor)) = self.shadow_state.unrecorded {
+            if self.touches.work >= BATCH_WORK {
+                return Ok(Reply::Recording(self.site_counts().shadows));
+            }
+            let mut items = Vec::new();
+            let next = self
+                .dbs
+                .get(usize::from(db))
+                .map_or(0, |keys| keys.scan_page(cursor, 16, |item| items.push(item.clone())));
+            for item in items {
+                if kind_of(item.value()).is_none() {
+                    self.drop_sites();
+                    return Err(CmdError::new(format!(
+                        "ERR the key '{}' of database {db} is a stream, which sites do not support. The tenant is not a \
+                         site, and its keys are unchanged. Delete all streams, and create the site again",
+                        item.key()[..item.key().len().min(100)].escape_ascii()
+                    )));
+                }
+                // Without touches, this records only a key that has no live cell.
+                self.touches.work += 1;
+                self.record_key(db, self.place(item.key()), &Touched::default());
+            }
+            let next = if next == 0 { (db + 1, 0) } else { (db, next) };
+            self.view.shadow_state.unrecorded = Some(next).filter(|(db, _)| *db < self.databases());
+        }
+        Ok(Reply::Done)
+    }
+
+    fn add_site(&mut self, site: Site, databases: u16) -> Result<Reply, CmdError> {
+        const RECORDING: CmdError =
+            CmdError::fixed("TRYAGAIN the first site is still recording its keys; nothing was changed. Retry shortly");
+        let (own_databases, is_recording) = (self.databases(), self.shadow_state.unrecorded.is_some());
+        let sites = self.sites_mut()?;
+        let others = || sites.list().iter().filter(|other| !other.is_removed && other.id != site.id);
+        let why = if is_recording {
+            return Err(RECORDING);
+        } else if sites.refusal().is_some() {
+            "this site is leaving or was removed. Join through another site".to_owned()
+        } else if databases != own_databases {
+            format!("the sites have {own_databases} databases, but the new one has {databases}. Give it as many")
+        } else if others().any(|other| other.name == site.name) {
+            "a site has this name. Choose another name, or remove that site".to_owned()
+        } else if others().count() >= MAX_SITES {
+            format!("there are {MAX_SITES} sites, which is the limit. Remove one")
+        } else if site.id == sites.own()
+            || sites.get(site.id).is_some_and(|known| known.is_removed || known.name != site.name)
+            || sites.cursor(site.id).is_some_and(|cursor| cursor.revision > 0)
+        {
+            "its random id was used before. Join again".to_owned()
+        } else {
+            sites.adopt(&[site])?;
+            return Ok(Reply::List(sites.list().to_vec()));
+        };
+        Err(CmdError::new(format!("ERR the site was not added, because {why}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::effects::Event;
+    use crate::state::view::View;
+    use crate::types::set::{Set, SetLimits};
+
+    #[test]
+    #[cfg_attr(debug_assertions, should_panic(expected = "without a touch"))]
+    fn an_edit_without_a_touch_is_detected() {
+        let mut state = KeyspaceState::of(&View { level: level::SITES, ..View::new(1, [1, 2]) });
+        let list = [Site { id: 1, name: "eu".into(), ..Site::default() }];
+        state.begin_site(Sites::new(&[0; 16], 1, 0, &list).unwrap()).unwrap();
+        let forgetful: WriteFn = |cx, args, _| {
+            let (member, limits) = (args.next()?, SetLimits::new(cx.group()));
+            cx.edit_or_create(b"k", Event::NONE, |set: &mut Set| _ = set.add(member, &limits))
+        };
+        for member in [b"a", b"b"] {
+            let (line, out) = ([&member[..]], &mut ReplyBuf::muted());
+            state.write_with_sites(0, &Meta::BASE, forgetful, &mut Args::new(&line, 0), out).unwrap();
+        }
+        assert_eq!(state.check_shadows(), Ok(()), "a release build records the whole key");
+    }
+}

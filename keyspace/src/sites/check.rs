@@ -1,0 +1,112 @@
+//! Checks and inspection of shadows, for tests and the simulator.
+
+use super::value_of;
+use crate::base::number::format_double;
+use crate::item::NEVER;
+use crate::state::shadow::{element, kind_of};
+use crate::state::shadows::cells_of;
+use crate::state::view::View;
+use crate::trie::Keyed;
+use crate::types::cells::{Content, Kind};
+use crate::types::value::ValueRef;
+
+/// A visible key in a form that is equal at all sites.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contents {
+    /// Its type.
+    pub kind: Kind,
+    /// The name, value and expiry of each element, in the order of the list or of the names. Strings and list elements have
+    /// no name, members of a set have no value, and a score is text. `u64::MAX` stands for no expiry.
+    pub elements: Vec<(Vec<u8>, Vec<u8>, u64)>,
+    /// Its expiry, or `u64::MAX`.
+    pub expiry: u64,
+}
+
+impl View {
+    /// A key, even if it has expired. `None` if it is missing or a stream.
+    pub fn contents(&self, db: u16, key: &[u8]) -> Option<Contents> {
+        let item = self.dbs.get(usize::from(db))?.get(self.place(key))?;
+        let mut elements: Vec<_> = match item.value() {
+            ValueRef::String(string) => vec![(Vec::new(), string.whole().into_owned(), NEVER)],
+            ValueRef::List(list) => list.range(..).map(|element| (Vec::new(), element.to_vec(), NEVER)).collect(),
+            ValueRef::Hash(hash) => {
+                hash.iter().map(|field| (field.name.into(), field.value.into(), field.end)).collect()
+            }
+            ValueRef::Set(set) => set.iter().map(|member| (member.to_vec(), Vec::new(), NEVER)).collect(),
+            ValueRef::ZSet(set) => {
+                set.iter().map(|(member, score)| (member.into(), format_double(score + 0.0).into(), NEVER)).collect()
+            }
+            ValueRef::Stream(_) | ValueRef::Cells(_) => return None,
+        };
+        elements.sort_by(|one, other| one.0.cmp(&other.0));
+        Some(Contents { kind: kind_of(item.value())?, elements, expiry: item.head().expire_at })
+    }
+
+    /// The kind and name of each cell of a key, and whether it is live.
+    pub fn paths(&self, db: u16, key: &[u8]) -> Vec<(Kind, Vec<u8>, bool)> {
+        let cells = cells_of(self.shadow(db, self.place(key)));
+        cells.records().iter().map(|record| (record.kind(), record.name.to_vec(), record.is_live())).collect()
+    }
+
+    /// Checks that a key equals the value of its shadow, and that collection can find its tombstones.
+    ///
+    /// # Errors
+    /// A description of the first difference.
+    pub fn check_shadow(&self, db: u16, key: &[u8]) -> Result<(), String> {
+        let place = self.place(key);
+        let (item, shadow) = (self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place)), self.shadow(db, place));
+        let (cells, due) = (cells_of(shadow), shadow.map_or(NEVER, |shadow| shadow.head().expire_at));
+        let fail = |what: &str| Err(format!("key {} of database {db}: {what}", key.escape_ascii()));
+        let kind = cells.visible_kind();
+        if self.sites.is_none() || kind.is_none() && self.shadow_state.unrecorded.is_some() {
+            return Ok(());
+        }
+        if item.map(|item| kind_of(item.value())) != kind.map(Some) {
+            return fail(&format!("its cells have the type {kind:?}"));
+        }
+        let expiry = |kind, name: &[u8]| cells.find_live(kind, name).map_or(NEVER, |record| record.cell().expiry(kind));
+        if let Some((item, kind)) = item.zip(kind) {
+            if item.head().expire_at != expiry(Kind::Expiry, &[]) {
+                return fail("its expiry differs");
+            }
+            if kind != Kind::String && item.elements() != cells.positions(kind).len() {
+                return fail("its number of elements differs");
+            }
+        }
+        for (index, record) in cells.records().iter().enumerate() {
+            let (cell, name) = (record.cell(), record.name);
+            let is_omitted = cell.shares.iter().any(|share| share.content == Content::Visible);
+            let is_visible = record.is_live() && Some(record.kind()) == kind;
+            if is_omitted && (!is_visible || cell.writes().count() > 1) {
+                return fail("a cell omits bytes that are not visible");
+            }
+            if is_visible {
+                let end = if kind == Some(Kind::Hash) { expiry(Kind::FieldExpiry, name) } else { NEVER };
+                let shown = item.and_then(|item| element(item.value(), name, index)).filter(|shown| shown.1 == end);
+                if !shown.is_some_and(|(bytes, _)| is_omitted || value_of(record.kind(), &cell) == Some(bytes.into())) {
+                    return fail(&format!("the element {} differs", name.escape_ascii()));
+                }
+            }
+            let has_data = record.kind() != Kind::FieldExpiry || cells.find(Kind::Hash, name).is_some();
+            if if record.is_live() { !has_data } else { due == NEVER } {
+                return fail("collection cannot find a cell");
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs [`View::check_shadow`] for all keys, and checks the number of tombstones.
+    ///
+    /// # Errors
+    /// A description of the first difference.
+    pub fn check_shadows(&self) -> Result<(), String> {
+        let mut tombstones = 0;
+        for ((visible, shadows), db) in self.dbs.iter().zip(&self.shadows).zip(0..) {
+            let unshadowed = visible.iter().filter(|item| shadows.get(self.place(item.key())).is_none());
+            unshadowed.chain(shadows.iter()).try_for_each(|item| self.check_shadow(db, item.key()))?;
+            tombstones += shadows.iter().map(|shadow| cells_of(Some(shadow)).tombstones().len() as u64).sum::<u64>();
+        }
+        let counted = self.shadow_state.tombstones;
+        if tombstones == counted { Ok(()) } else { Err(format!("there are {tombstones} tombstones, not {counted}")) }
+    }
+}

@@ -1,0 +1,90 @@
+//! Sites: tenants of several clusters that all accept writes, and converge by CRDTs.
+//!
+//! Handlers work on the ordinary databases. Hidden *shadow* databases hold each key's *cells*, which are both the CRDT state
+//! and the backlog. Invariant: a key's visible value is a function of its cells ([`View::check_shadow`]).
+//!
+//! | to | use |
+//! |---|---|
+//! | create, join, change or leave sites | propose [`Step::encode`], and decode the [`Reply`] |
+//! | send changes to a peer | [`View::probe`], then [`View::round`]; the peer proposes [`Step::Merge`] for each page |
+//! | collect tombstones, and expire keys | ordinary expire units: [`Keyspace::due`](crate::Keyspace::due) finds both |
+//! | report the state | [`View::sites`], [`View::site_counts`], [`View::backlog`] |
+//!
+//! A site's revisions must never go back. So a round may use only a view whose entries a majority has synced, and a restored
+//! tenant has no sites ([`View::without_sites`]).
+
+mod check;
+pub(crate) mod page;
+mod round;
+mod step;
+#[cfg(test)]
+mod tests;
+
+pub use self::check::Contents;
+pub use self::page::{CellAddress, PAGE_BYTES, Progress};
+pub use self::round::{Page, Round};
+pub use self::step::{MAX_SITES, Reply, Step};
+pub(crate) use self::step::{OTHER_LIST, REMOVED};
+pub use crate::state::sites::{Cursor, Site, Sites};
+pub use crate::types::cells::Kind;
+
+use crate::state::db::Slots;
+use crate::state::view::View;
+use crate::types::cells::Cell;
+use crate::types::string::commands::hyperloglog;
+
+/// Figures of a site, for its status and for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Keys with a shadow, including deleted ones that wait for collection.
+    pub shadows: u64,
+    /// The estimated memory of the shadows.
+    pub shadow_bytes: u64,
+    /// Cancelled cells that wait for collection.
+    pub tombstones: u64,
+    /// Concurrent writes to one element, or of different types to one key, that merges have found since the site began.
+    pub conflicts: u64,
+    /// Whether the first site still records the keys that it had before ([`Step::Record`]).
+    pub is_recording: bool,
+}
+
+impl View {
+    /// The state of this site, if the tenant has sites.
+    pub fn sites(&self) -> Option<&Sites> {
+        self.sites.as_deref()
+    }
+
+    /// The figures of this site.
+    pub fn site_counts(&self) -> Counts {
+        Counts {
+            shadows: self.shadows.iter().map(Slots::len).sum(),
+            shadow_bytes: self.shadows.iter().map(Slots::footprint).sum(),
+            tombstones: self.shadow_state.tombstones,
+            conflicts: self.shadow_state.conflicts,
+            is_recording: self.shadow_state.unrecorded.is_some(),
+        }
+    }
+
+    /// No cell has changed after this revision. A sender starts a round when it exceeds the revision of the last one.
+    pub fn cells_changed_at(&self) -> u64 {
+        self.shadow_state.changed_at
+    }
+
+    /// The state without sites and shadows, for a new group: a restored or a recovered one.
+    #[must_use]
+    pub fn without_sites(self) -> Self {
+        Self { sites: None, shadows: Vec::new(), shadow_state: Default::default(), ..self }
+    }
+}
+
+/// The bytes of the visible element that a cell defines. `None` for a tombstone. The cell must omit nothing.
+pub(crate) fn value_of(kind: Kind, cell: &Cell) -> Option<Vec<u8>> {
+    if kind == Kind::String
+        && cell.writes().count() > 1
+        && let Some(union) = hyperloglog::union(cell.writes())
+    {
+        return Some(union);
+    }
+    cell.sum(kind).or_else(|| cell.latest().map(<[u8]>::to_vec))
+}

@@ -1,0 +1,224 @@
+//! The format of a page, which carries cells from one site to another, and its validation.
+//!
+//! A page is input like any other. Invariant: merging a page that [`View::open_page`] accepts cannot fail.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::step::{OTHER_LIST, REMOVED};
+use crate::base::buckets::{Buckets, bucket_of};
+use crate::base::colocation::put_rules;
+use crate::base::error::{CmdError, Corrupt};
+use crate::base::mutant;
+use crate::base::wire::{self, Reader};
+use crate::state::sites::{BUCKETS, Sites, put_runs, read_runs};
+use crate::state::view::View;
+use crate::types::cells::{Content, Kind, read_shares};
+
+const VERSION: u8 = 1;
+/// Maximum size of the keys and cells in a page, unless it holds a single share.
+pub const PAGE_BYTES: usize = 4 << 20;
+/// Ends the cells of a key, in place of a kind.
+pub(super) const END: u8 = 0;
+
+pub(crate) const NO_SITES: CmdError =
+    CmdError::fixed("ERR the tenant is not a site; nothing was changed. Check the tenant, or run `quorate site join`");
+const FOREIGN: CmdError = CmdError::fixed(
+    "ERR the page is meant for another site; nothing was changed. Check the addresses with `quorate site status`",
+);
+const UNLIKE: CmdError = CmdError::fixed(
+    "ERR the sites differ in their number of databases or their colocation rules; nothing was changed. Let the newer site \
+     leave and join again",
+);
+const NEWER: CmdError = CmdError::fixed(
+    "SITEVERSION the page has an unknown version or type; nothing was changed. Upgrade the receiving site",
+);
+const OVERSIZED: CmdError =
+    CmdError::fixed("ERR the page exceeds 4 MB; nothing was changed. The sender must split it into several pages");
+const WENT_BACK: CmdError = CmdError::fixed(
+    "ERR the sender knows writes of this site that this site has lost; nothing was changed. Remove this site, and let it \
+     leave and join again empty",
+);
+
+fn damaged(error: Corrupt) -> CmdError {
+    CmdError::new(format!("ERR the page is damaged ({error}); nothing was changed. Send it again"))
+}
+
+/// The buckets of a receiving shard, and for each the revision of the sender up to which it has all changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Progress {
+    pub(crate) buckets: Buckets,
+    pub(crate) revisions: [u64; BUCKETS],
+}
+
+impl Progress {
+    /// The lowest revision.
+    pub fn revision(&self) -> u64 {
+        indexes(self.buckets).map(|bucket| self.revisions[bucket]).min().unwrap_or(0)
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = self.buckets.to_le_bytes().to_vec();
+        put_runs(&self.revisions.map(|revision| [revision]), &mut out);
+        out
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("cursors", bytes);
+        let progress =
+            Self { buckets: reader.u128_le()?, revisions: read_runs(&mut reader)?.map(|[revision]| revision) };
+        reader.end().map(|()| progress)
+    }
+}
+
+/// The numbers of the buckets in a set.
+pub(crate) fn indexes(buckets: Buckets) -> impl Iterator<Item = usize> {
+    (0..BUCKETS).filter(move |bucket| buckets >> bucket & 1 == 1)
+}
+
+/// What a page says about its round.
+pub(crate) struct Head {
+    /// The buckets that it covers; none for a probe.
+    pub(crate) buckets: Buckets,
+    /// Whether it completes them.
+    pub(crate) is_last: bool,
+    /// The revision and the group time of the sender's view.
+    pub(crate) revision: u64,
+    pub(crate) time_ms: u64,
+    /// For each bucket, the revision after which the round starts, and the sender's ack.
+    pub(crate) rows: [[u64; 2]; BUCKETS],
+}
+
+/// The cells of a key in a page: kind, name and encoded shares.
+pub(crate) struct PageKey<'a> {
+    pub(crate) db: u16,
+    pub(crate) key: &'a [u8],
+    pub(crate) cells: Vec<(Kind, &'a [u8], &'a [u8])>,
+}
+
+/// A valid page.
+pub(crate) struct OpenPage<'a> {
+    pub(crate) sender: u16,
+    pub(crate) head: Head,
+    pub(crate) keys: Vec<PageKey<'a>>,
+}
+
+impl View {
+    /// A hash of what all sites must have in common, so that a key has the same database and bucket everywhere.
+    fn shape(&self) -> u64 {
+        let mut bytes = self.databases().to_le_bytes().to_vec();
+        put_rules(self.colocation.rules(), &mut bytes);
+        xxh3_64(&bytes)
+    }
+
+    pub(super) fn encode_page(&self, sites: &Sites, peer: u16, head: &Head, body: &[u8]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(body.len() + 128);
+        out.push(VERSION);
+        [sites.fingerprint(), self.shape()].into_iter().for_each(|hash| out.extend_from_slice(&hash.to_le_bytes()));
+        [sites.own(), peer].into_iter().for_each(|id| wire::put_u64(&mut out, id.into()));
+        wire::put_bytes(&mut out, &sites.membership());
+        out.extend_from_slice(&head.buckets.to_le_bytes());
+        [head.is_last.into(), head.revision, head.time_ms].into_iter().for_each(|field| wire::put_u64(&mut out, field));
+        put_runs(&head.rows, &mut out);
+        out.extend_from_slice(body);
+        out.extend_from_slice(&xxh3_64(&out).to_le_bytes());
+        out
+    }
+
+    /// Validates a page before it is proposed, so that the log holds no invalid one. An outline is enough for this. The
+    /// work is proportional to the page.
+    ///
+    /// # Errors
+    /// The reply for the sender.
+    pub fn check_page(&self, page: &[u8]) -> Result<(), CmdError> {
+        // This member's view may be older than the one that the sender has seen.
+        self.open_page(page, u64::MAX).map(drop)
+    }
+
+    /// The buckets that a page completes, and the database, key, kind and name of each cell in it. For oracles.
+    ///
+    /// # Errors
+    /// As [`View::check_page`].
+    pub fn paths_of_page<'a>(&self, page: &'a [u8]) -> Result<(Buckets, Vec<CellAddress<'a>>), CmdError> {
+        let OpenPage { head, keys, .. } = self.open_page(page, u64::MAX)?;
+        let paths = keys.iter().flat_map(|key| key.cells.iter().map(|(kind, name, _)| (key.db, key.key, *kind, *name)));
+        Ok((if head.is_last { head.buckets } else { 0 }, paths.collect()))
+    }
+
+    /// Decodes and validates a page. It must not name a later revision of this site than `own_revision`.
+    pub(crate) fn open_page<'a>(&self, page: &'a [u8], own_revision: u64) -> Result<OpenPage<'a>, CmdError> {
+        let sites = self.sites().ok_or(NO_SITES)?;
+        // Every version ends with the checksum, so damage never looks like a newer version.
+        let checked = page.split_last_chunk().filter(|(rest, sum)| xxh3_64(rest) == u64::from_le_bytes(**sum));
+        let (page, _) = checked.ok_or_else(|| damaged(Corrupt::Bytes { what: "page", why: "wrong checksum" }))?;
+        let mut reader = Reader::new("page", page);
+        reader.version(VERSION).map_err(|_| NEWER)?;
+        let mut read_route = || Ok((reader.u64_le()?, reader.u64_le()?, reader.u16()?, reader.u16()?, reader.bytes()?));
+        let (fingerprint, shape, sender, receiver, membership) = read_route().map_err(damaged)?;
+        if fingerprint != sites.fingerprint() || receiver != sites.own() {
+            return Err(FOREIGN);
+        }
+        if shape != self.shape() {
+            return Err(UNLIKE);
+        }
+        if sites.get(sender).is_some_and(|sender| sender.is_removed) {
+            return Err(REMOVED);
+        }
+        if sites.cursors(sender).is_none() || membership != sites.membership() && !mutant!(OtherListAccepted) {
+            return Err(OTHER_LIST);
+        }
+        let head = read_head(&mut reader).map_err(damaged)?;
+        let (size, mut keys) = (reader.left(), Vec::new());
+        while reader.left() > 0 {
+            keys.push(read_key(&mut reader).map_err(damaged)?.ok_or(NEWER)?);
+            if size > PAGE_BYTES && (keys.len() > 1 || keys[0].cells.len() > 1) {
+                return Err(OVERSIZED);
+            }
+        }
+        let mut latest_own = indexes(head.buckets).map(|bucket| head.rows[bucket][1]).max().unwrap_or(0);
+        for PageKey { db, key, cells } in &keys {
+            if *db >= self.databases() || head.buckets & bucket_of(self.slot_of(key)) == 0 || cells.is_empty() {
+                return Err(damaged(reader.corrupt("a key outside its round")));
+            }
+            for (kind, name, shares) in cells {
+                let shares = read_shares(shares).map_err(damaged)?;
+                if size > PAGE_BYTES && shares.len() > 1 {
+                    return Err(OVERSIZED);
+                }
+                let is_possible = shares.iter().all(|share| {
+                    let is_early = share.site != sender || share.revision() <= head.revision;
+                    share.content != Content::Visible && sites.get(share.site).is_some() && is_early
+                });
+                if shares.is_empty() || !is_possible || !kind.allows(name, &shares) {
+                    return Err(damaged(reader.corrupt("an invalid cell")));
+                }
+                let own = shares.iter().find(|share| share.site == sites.own());
+                latest_own = latest_own.max(own.map_or(0, |own| own.revision()));
+            }
+        }
+        if latest_own > own_revision { Err(WENT_BACK) } else { Ok(OpenPage { sender, head, keys }) }
+    }
+}
+
+/// The database, key, kind and name of a cell.
+pub type CellAddress<'a> = (u16, &'a [u8], Kind, &'a [u8]);
+
+fn read_head(reader: &mut Reader<'_>) -> Result<Head, Corrupt> {
+    let (buckets, is_last) = (reader.u128_le()?, reader.u64()? != 0);
+    Ok(Head { buckets, is_last, revision: reader.u64()?, time_ms: reader.u64()?, rows: read_runs(reader)? })
+}
+
+/// `None` if a cell has an unknown kind.
+fn read_key<'a>(reader: &mut Reader<'a>) -> Result<Option<PageKey<'a>>, Corrupt> {
+    let mut key = PageKey { db: reader.u16()?, key: reader.bytes()?, cells: Vec::new() };
+    loop {
+        match (reader.u8()?, reader.left()) {
+            (END, _) => return Ok(Some(key)),
+            // Two cells are enough to reject an oversized page.
+            (_, left) if left > PAGE_BYTES && key.cells.len() > 1 => return Ok(Some(key)),
+            (code, _) => match Kind::of_code(code) {
+                Some(kind) => key.cells.push((kind, reader.bytes()?, reader.bytes()?)),
+                None => return Ok(None),
+            },
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Rounds: the cells that have changed since a peer's cursors, all from one view, as pages.
+//!
+//! A round skips unchanged buckets, slots and parts by their revisions, so its work depends on the changes and not on the
+//! number of keys. Only the first round after a restart can visit all keys, because loaded parts count as changed.
+
+use std::collections::VecDeque;
+use std::mem::take;
+
+use bytes::Bytes;
+use triomphe::Arc;
+
+use super::page::{END, Head, PAGE_BYTES, Progress};
+use crate::base::buckets::Buckets;
+use crate::base::{mutant, wire};
+use crate::item::Item;
+use crate::sequence::Page as _;
+use crate::state::shadow::complete_cell;
+use crate::state::shadows::cells_of;
+use crate::state::sites::{BUCKETS, Sites};
+use crate::state::view::View;
+use crate::trie::Keyed;
+use crate::types::cells::{CellPage, Cells, Kind, Share, put_shares};
+
+/// A page for `SITE MERGE`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Page {
+    /// Its bytes.
+    pub bytes: Bytes,
+    /// It completes a bucket that has earlier pages in this round. Send it only after the peer has accepted all of those.
+    pub must_wait: bool,
+}
+
+/// The pages of a round, at least one. It holds its view, and encodes each page on demand.
+pub struct Round {
+    view: View,
+    peer: u16,
+    since: Progress,
+    page_bytes: usize,
+    /// The next bucket, and the earlier ones that no page has completed yet.
+    bucket: usize,
+    finished: Buckets,
+    /// Whether one of these has earlier pages.
+    has_parts: bool,
+    /// The changed shadows of the next bucket with their databases, once they are known, and how many were sent.
+    keys: Option<Vec<(u16, Item)>>,
+    sent_keys: usize,
+    /// The key within which the last page has ended.
+    open: Option<OpenKey>,
+}
+
+impl View {
+    /// A page that the peer always answers with [`Reply::Resume`](super::Reply::Resume). `None` if that is no peer.
+    pub fn probe(&self, peer: u16) -> Option<Bytes> {
+        let sites = self.sites().filter(|sites| sites.cursors(peer).is_some())?;
+        let head = Head { buckets: 0, is_last: false, revision: 0, time_ms: 0, rows: [[0; 2]; BUCKETS] };
+        Some(self.encode_page(sites, peer, &head, &[]).into())
+    }
+
+    /// The changes that a peer lacks, in pages of about `page_bytes` and at most [`PAGE_BYTES`]. `None` if that is no peer.
+    pub fn round(&self, peer: u16, since: &Progress, page_bytes: usize) -> Option<Round> {
+        self.sites()?.cursors(peer)?;
+        Some(Round {
+            view: self.clone(),
+            peer,
+            since: Progress { buckets: since.buckets & self.layout.buckets, ..*since },
+            page_bytes: page_bytes.min(PAGE_BYTES),
+            bucket: 0,
+            finished: 0,
+            has_parts: false,
+            keys: None,
+            sent_keys: 0,
+            open: None,
+        })
+    }
+
+    /// The number of keys with changes that a peer has not acknowledged, counted up to `most`. It can be too high, because
+    /// collection also changes shadows.
+    pub fn backlog(&self, peer: u16, most: usize) -> usize {
+        let cursors = self.sites().and_then(|sites| sites.cursors(peer)).into_iter().flatten();
+        let unacknowledged = cursors.enumerate().filter(|(_, cursor)| cursor.ack < self.shadow_state.changed_at);
+        unacknowledged.flat_map(|(bucket, cursor)| self.changed_shadows(bucket, cursor.ack)).take(most).count()
+    }
+
+    fn changed_shadows(&self, bucket: usize, since: u64) -> impl Iterator<Item = (u16, &Item)> {
+        let databases = self.shadows.iter().zip(0..);
+        databases.flat_map(move |(slots, db)| slots.changed_in_bucket(bucket, since).map(move |item| (db, item)))
+    }
+}
+
+impl Round {
+    /// Where the next round starts if the peer accepts all pages of this one.
+    pub fn progress(&self) -> Progress {
+        Progress { buckets: self.since.buckets, revisions: [self.view.revision; BUCKETS] }
+    }
+
+    fn page(&self, sites: &Sites, buckets: Buckets, is_last: bool, body: &[u8]) -> Option<Page> {
+        let (view, cursors) = (&self.view, sites.cursors(self.peer)?);
+        // A transaction that holds a lock can still run at an earlier time.
+        let mut time_ms = if view.locks.is_empty() { view.now_ms } else { 0 };
+        if mutant!(HorizonFromHybridClock) {
+            time_ms =
+                sites.peers().filter_map(|peer| sites.cursor(peer.id)).fold(time_ms, |all, of| all.max(of.time_ms));
+        }
+        let rows = std::array::from_fn(|bucket| [self.since.revisions[bucket], cursors[bucket].revision]);
+        let head = Head { buckets, is_last, revision: view.revision, time_ms, rows };
+        Some(Page {
+            bytes: view.encode_page(sites, self.peer, &head, body).into(),
+            must_wait: is_last && self.has_parts,
+        })
+    }
+
+    /// Appends the next keys of the bucket. Returns whether all of them fit. Only the first key of a page is ever cut.
+    fn fill(&mut self, body: &mut Vec<u8>) -> bool {
+        let (view, bucket, since) = (&self.view, self.bucket, self.since.revisions[self.bucket]);
+        let changed = || view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())).collect();
+        for (db, shadow) in &self.keys.get_or_insert_with(changed)[self.sent_keys..] {
+            let mut key = self.open.take().unwrap_or_else(|| OpenKey::new(view, *db, shadow, since));
+            let start = body.len();
+            wire::put_u64(body, (*db).into());
+            wire::put_bytes(body, shadow.key());
+            let first_cell = body.len();
+            while let Some(cell) = key.next_cell(since, self.peer, first_cell - start) {
+                let is_full = body.len() + cell.len() >= self.page_bytes;
+                if is_full && start > 0 {
+                    body.truncate(start);
+                    return false;
+                }
+                if is_full && body.len() > first_cell {
+                    body.push(END);
+                    key.encoded.push_front(cell);
+                    self.open = Some(key);
+                    return false;
+                }
+                body.extend_from_slice(&cell);
+            }
+            if body.len() == first_cell {
+                body.truncate(start)
+            } else {
+                body.push(END)
+            }
+            self.sent_keys += 1;
+        }
+        true
+    }
+}
+
+impl Iterator for Round {
+    type Item = Page;
+
+    fn next(&mut self) -> Option<Page> {
+        let (sites, mut body) = (self.view.sites.clone()?, Vec::new());
+        while self.bucket < BUCKETS {
+            let (bit, start): (Buckets, _) = (1 << self.bucket & self.since.buckets, body.len());
+            if bit != 0 && !self.fill(&mut body) {
+                if start == 0 {
+                    self.has_parts = true;
+                    return self.page(&sites, bit, false, &body);
+                }
+                // The bucket begins again on a page of its own.
+                body.truncate(start);
+                self.sent_keys = 0;
+                break;
+            }
+            self.finished |= bit;
+            (self.bucket, self.keys, self.sent_keys) = (self.bucket + 1, None, 0);
+        }
+        let buckets = Some(take(&mut self.finished)).filter(|buckets| *buckets != 0)?;
+        let page = self.page(&sites, buckets, true, &body);
+        self.has_parts = false;
+        page
+    }
+}
+
+/// The changed cells of a key that were not sent yet.
+struct OpenKey {
+    cells: Cells,
+    visible: Option<Item>,
+    pages: std::vec::IntoIter<Arc<CellPage>>,
+    /// The paths from the current page, and the pieces of the current cell.
+    paths: VecDeque<(Kind, Vec<u8>)>,
+    encoded: VecDeque<Vec<u8>>,
+}
+
+impl OpenKey {
+    fn new(view: &View, db: u16, shadow: &Item, since: u64) -> Self {
+        let cells = cells_of(Some(shadow));
+        let visible = view.dbs[usize::from(db)].get(view.place(shadow.key())).cloned();
+        let pages = cells.records().changed_pages(since).into_iter();
+        Self { cells, visible, pages, paths: VecDeque::new(), encoded: VecDeque::new() }
+    }
+
+    /// The next cell in the format of a page. `key_bytes` is the size of what precedes the first one.
+    fn next_cell(&mut self, since: u64, peer: u16, key_bytes: usize) -> Option<Vec<u8>> {
+        while self.encoded.is_empty() {
+            let Some((kind, name)) = self.paths.pop_front() else {
+                let page = self.pages.next()?;
+                // The peer has the cells that still equal what it has sent.
+                let is_known = |source: u16| source == peer || mutant!(NoRelay) && source != 0;
+                let changed = page.iter().filter(|record| record.changed() > since && !is_known(record.source()));
+                self.paths.extend(changed.map(|record| (record.kind(), record.name.to_vec())));
+                continue;
+            };
+            let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &name);
+            let encode = |shares: &[Share]| {
+                let (mut out, mut bytes) = (vec![kind as u8], Vec::new());
+                put_shares(shares, &mut bytes);
+                wire::put_bytes(&mut out, &name);
+                wire::put_bytes(&mut out, &bytes);
+                out
+            };
+            match encode(&cell.shares) {
+                _ if cell.shares.is_empty() => {}
+                whole if cell.shares.len() == 1 || key_bytes + whole.len() < PAGE_BYTES => {
+                    self.encoded.push_back(whole)
+                }
+                _ => self.encoded.extend(cell.shares.chunks(1).map(encode)),
+            }
+        }
+        self.encoded.pop_front()
+    }
+}

@@ -1,0 +1,173 @@
+//! Runs scripts of [steps](world) against the oracle: fixed examples, one for each deliberate fault, and random ones.
+
+mod oracle;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use self::world::{Member, World, site};
+use crate::base::hasher::Rng;
+use crate::base::mutants::{self, Mutant};
+use crate::sites::Step;
+use crate::state::shadows::cells_of;
+
+/// The conflict rules by example.
+const EXAMPLES: &[&str] = &[
+    "1 SET k a; 2 tick; 2 SET k b; all GET k b; 1 SET k c; all GET k c; 2 SET k d; all GET k d",
+    "1 INCRBY k 7; 2 INCRBY k 3; 1 GET k 7; 2 GET k 3; all GET k 10; 1 INCRBY k -3; 2 INCRBY k 6; all GET k 13",
+    "1 SET k a; 1 EXPIRE k 5; all; 1 EXPIRE k 10; 2 EXPIRE k 50; 3 PERSIST k; 2 > 1; 1 TTL k 50; all TTL k -1",
+    "1 SADD k a; 2 SADD k b; all GET k a b; 1 SREM k a; 2 SADD k c; 1 SREM k c; all GET k b c; 1 SADD k d; 2 DEL k; \
+     all GET k d",
+    "1 ZADD k x 11; all; 2 ZADD k y 12; all GET k x=11 y=12; 1 ZINCRBY k x 10; 2 ZINCRBY k x 10; all GET k x=31 y=12",
+    "1 ZADD j x 11; 2 ZADD j x 21; all GET j x=11; 1 ZADD k x 11; 2 tick; 2 ZADD k x 21; all GET k x=21",
+    "1 ZADD k x 41; all; 1 ZREM k x; 2 ZINCRBY k x 20; 2 GET k x=61; all GET k x=20",
+    "1 LPUSH k hello; all; 2 LPUSH k world; all GET k world hello; 1 LPUSH k y; 2 DEL k; all GET k y",
+    "1 LPUSH k x; all; 1 LINSERT k 1 y1; 2 tick; 2 LINSERT k 1 y2; all GET k x y1 y2",
+    "1 LPUSH k x; 1 LPUSH k y; 1 LPUSH k z; all; 2 RPOP k; all; 1 RPOP k; all GET k z; 1 RPOP k; 2 RPOP k; all GET k",
+    "1 PFADD j x; all; 2 PFADD j y; all GET j 2; 1 PFADD k x; 2 PFADD k y; all GET k 2",
+    "1 PFADD k x; all; 1 PFADD k y; 2 DEL k; all GET k 2",
+    // Only a round's ack counts, and neither a time nor a removal shows that a tombstone was seen.
+    "1 SET k a; 1 send 2 9 zero; 1 > 3; 3 > 2; 2 DEL k; 2 > 1; 2 > 3; 2 clean; page 0 0",
+    "1 add 4; all; 4 SET k a; 1 tick; 2 tick; 3 tick; 2 > 1; 3 > 1; 4 > 2; 4 > 3; 2 DEL k; 1 remove 4; 2 > 1; 3 > 1",
+    // A hidden type gets its bytes back, and reappears.
+    "1 HSET k f text; 2 RPUSH k a; 2 > 1; 1 GET k a; 2 LPOP k; all GET k f=text",
+];
+
+/// Each script passes without its fault, and fails with it.
+const MUTANTS: &[(Mutant, &str)] = &[
+    (Mutant::RunReused, "1 INCRBY k 5; all; 1 DEL k; 1 > 2; 1 > 3; 2 > 1; 3 > 1; 1 INCRBY k 1"),
+    (Mutant::OtherTypesKept, "1 SET k a; 2 SADD k a; 2 SADD k b; all; 1 SREM k a; 2 SREM k b"),
+    (Mutant::NoRelay, "1 SET k a; 1 > 2; 2 remove 1; 2 > 3"),
+    (Mutant::GapAccepted, "1 SET k a; 1 send 2 9 next; 1 SET j b; 1 send 2 9 next; page 1 0"),
+    (Mutant::StalePageAccepted, "1 SET k a; 1 send 2 9 zero; 1 DEL k; all; all; all; page 0 0"),
+    (Mutant::OneAckIsEnough, "1 SET k a; all; 1 DEL k; 1 > 2; 2 > 1; 1 > 3"),
+    (
+        Mutant::TombstonesAlwaysStored,
+        "1 SET k a; all tick; 2 DEL k; 2 > 1; 2 > 3; 1 > 2; 3 > 2; 1 add 4; all; all; all",
+    ),
+    (Mutant::ExpiredEarly, "1 SETEX k a 1; all; 2 EXPIRE k 9; 1 tick; 1 clean; all GET k a"),
+    (
+        Mutant::HorizonFromHybridClock,
+        "1 SETEX k a 1; all; 1 tick; 1 > 2; 1 > 3; 2 > 1; 3 > 1; 2 EXPIRE k 9; all GET k a",
+    ),
+    (
+        Mutant::DeleteCancelsTtl,
+        "1 INCRBY k 1; 1 EXPIRE k 9; all; 1 DEL k; 2 INCRBY k 1; all; all; all GET k 1; 1 TTL k 9",
+    ),
+    (Mutant::LiveTtlDropped, "2 SETEX k a 9; all; 1 DEL k; 1 > 2; 1 > 3; 2 > 1; 3 > 1; 1 SETEX k b 2; all TTL k 2"),
+    (Mutant::UnstableTtlCancelled, "1 ZADD k a 1; 1 ZADD k b 1; 1 ZREM k b; 1 send 2 1 zero; page 0 1; 2 clean"),
+    (Mutant::StrangerAccepted, "1 SET k a; all; 3 add 4; 3 > 4; 1 DEL k; 1 remove 3; 1 > 2; 2 > 1; 4 > 1"),
+    (
+        Mutant::NewListKeepsAcks,
+        "1 SET k a; all; 3 add 4; 3 > 4; 1 DEL k; 1 > 2; 2 > 1; 3 > 2; 1 remove 3; 1 clean; 2 > 1; 4 > 1",
+    ),
+    (
+        Mutant::OtherListAccepted,
+        "1 SET k a; all; 1 add 4; 1 > 4; 2 DEL k; 2 > 3; 3 > 2; 2 send 1 9 zero; page 0 0; 1 send 2 9 zero; page 1 0; \
+         2 clean; 1 > 2; 4 > 2",
+    ),
+];
+
+/// The commands of a random script come from a few of these. `$` is a new value.
+const FAMILIES: &[&str] = &[
+    "INCRBY k 2; SET k 10; DEL k",
+    "SET k $; INCRBY k 1; PFADD k $",
+    "HSET k g $; HINCRBY k f 2; DEL k",
+    "SADD k a; SADD k b; SREM k a",
+    "ZADD k a 5; ZINCRBY k a 2; ZREM k a",
+    "RPUSH k $; LINSERT k 1 $; LPOP k",
+    "INCRBY k 1; EXPIRE k 2; DEL k; tick",
+    "SET k $; SADD k a; SREM k a",
+];
+const MORE: &str = "DEL k; PERSIST k; EXPIRE k 1; SETEX k 3 2; INCRBY k -1; HDEL k f; HSET k f 7; LPUSH k $; RPOP k; \
+                    LSET k 0 $; LINSERT k 2 $; RESTORE k $ z";
+
+/// Whether the sites equal the oracle after each step, and converge in the end.
+fn passes(mut world: World, script: &str) -> bool {
+    let play = || {
+        script.split("; ").for_each(|step| world.step(step));
+        world.settle();
+    };
+    catch_unwind(AssertUnwindSafe(play)).is_ok()
+}
+
+#[test]
+fn sites_follow_the_conflict_rules() {
+    let scripts = EXAMPLES.iter().copied().chain(MUTANTS.iter().map(|(_, script)| *script));
+    let failed: Vec<_> = scripts.filter(|script| !passes(World::new(3), script)).collect();
+    assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn the_oracle_finds_each_deliberate_fault() {
+    let survives = |(mutant, script): &&(Mutant, &str)| {
+        mutants::set(Some(*mutant));
+        let has_passed = passes(World::new(3), script);
+        mutants::set(None);
+        has_passed
+    };
+    let survivors: Vec<_> = MUTANTS.iter().filter(survives).collect();
+    assert!(survivors.is_empty(), "{survivors:#?}");
+
+    let (script, mut hasty) = ("1 SET k a; 1 send 2 1 zero; page 0 1", World::new(3));
+    hasty.sends_early = true;
+    assert!(passes(World::new(3), script) && !passes(hasty, script), "a last page must wait for the others");
+}
+
+fn pick<T: Copy>(rng: &mut Rng, all: &[T]) -> T {
+    all[rng.below(all.len() as u64) as usize]
+}
+
+/// The number of sites, and a script.
+fn random_script(seed: u64) -> (u16, String) {
+    let rng = &mut Rng::new(seed);
+    let (first, keys, changes) = (pick(rng, &[2, 3, 3]), pick(rng, &["k", "k", "jk", "km"]), rng.below(3) == 0);
+    let mut commands: Vec<&str> = (0..=rng.below(3)).flat_map(|_| pick(rng, FAMILIES).split("; ")).collect();
+    commands.extend((0..4).map(|_| pick(rng, &MORE.split("; ").collect::<Vec<_>>())));
+    let (mut count, old, mut steps) = (first, 1 + rng.below(first), Vec::new());
+    for number in 0..10 + rng.below(60) {
+        let from = rng.below(count);
+        let (a, b) = (from + 1, (from + 1 + rng.below(count - 1)) % count + 1);
+        let key = format!(" {}", pick(rng, keys.as_bytes()) as char);
+        steps.push(match rng.below(if changes { 39 } else { 37 }) {
+            0..10 => format!("{a} {}", pick(rng, &commands).replace(" k", &key).replace('$', &format!("v{number}"))),
+            10..20 => format!("{a} > {b}"),
+            20..24 => format!("{a} send {b} {} {}", pick(rng, &[1, 2, 9]), pick(rng, &["cursor", "next", "zero"])),
+            24..32 => format!("page {} {}", pick(rng, &[-1, -1, -1, -2, -2, 0, 1, 2]), rng.below(4)),
+            32..34 => format!("{a} clean"),
+            34..36 => format!("{a} tick"),
+            36 => format!("{a} restart"),
+            37 if count < 5 => {
+                count += 1;
+                format!("{a} add {count}")
+            }
+            _ => format!("{a} remove {old}"),
+        });
+    }
+    (first as u16, steps.join("; "))
+}
+
+#[test]
+fn random_sites_equal_the_oracle() {
+    for (count, script) in (0..300).map(random_script) {
+        assert!(passes(World::new(count), &script), "{count} sites: {script}");
+    }
+}
+
+#[test]
+fn finding_a_change_visits_one_part() {
+    let mut member = Member::new(1);
+    member.step(&Step::Begin { token: &[7; 16], own: 1, credentials: 0, list: vec![site(1), site(2)] });
+    for n in 0..4000 {
+        member.run(&["SADD", "{k}set", &format!("member{n}")]);
+        member.run(&["SET", &format!("{{k}}{n}"), "v"]);
+    }
+    let since = member.keyspace.revision();
+    member.run(&["SADD", "{k}set", "new"]);
+    let (view, place) = (&member.keyspace, member.keyspace.place(b"{k}set"));
+    assert_eq!((0..128).flat_map(|bucket| view.shadows[0].changed_in_bucket(bucket, since)).count(), 1);
+    let keys = view.shadows[0].slot(place.slot).unwrap().changed_items(since).count();
+    let cells = cells_of(view.shadow(0, place));
+    let (changed, all) = (cells.records().changed_pages(since).len(), cells.records().pages().count());
+    assert!((1..400).contains(&keys) && (1..all / 3).contains(&changed), "{keys} keys, {changed} of {all} pages");
+}

@@ -1,0 +1,254 @@
+//! An oracle for sites. It keeps every operation with all that its site had seen, and forgets nothing. It knows no cursors,
+//! runs or tombstones.
+//!
+//! It uses only `std`, so that the simulator can include this file. Numbers are integers, and fields have no TTL.
+//!
+//! | command | arguments |
+//! |---|---|
+//! | `SET`, `PFADD`, `SADD`, `SREM`, `HDEL`, `ZREM`, `LPUSH`, `RPUSH`, `INCRBY` | one value, name or amount |
+//! | `HSET`, `ZADD`, `HINCRBY`, `ZINCRBY` | the name, then the value or amount |
+//! | `SETEX`, `EXPIRE` | the value (`SETEX` only), then the TTL in milliseconds |
+//! | `LSET`, `LINSERT` | an index, then the value |
+//! | `RESTORE` | the elements of a list that replaces the key |
+//! | `DEL`, `PERSIST`, `LPOP`, `RPOP` | none |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The codes of the kinds of cells. The first type with a live element is visible.
+pub const LIST: u8 = 2;
+pub const ZSET: u8 = 3;
+pub const SET: u8 = 4;
+pub const HASH: u8 = 5;
+pub const STRING: u8 = 6;
+pub const TTL: u8 = 7;
+/// The expiry of a key without a TTL.
+pub const NEVER: u64 = u64::MAX;
+
+/// A kind, and a field, a member or a list position.
+pub type Path = (u8, Vec<u8>);
+/// The operations that a site has seen: their numbers for each key and path.
+pub type Seen = BTreeMap<String, BTreeMap<Path, BTreeSet<usize>>>;
+
+/// The value of an element.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Datum {
+    Int(i64),
+    Text(String),
+    /// A HyperLogLog of these elements.
+    Sketch(BTreeSet<String>),
+    Expiry(u64),
+}
+
+/// A visible key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Value {
+    pub kind: u8,
+    /// In the order of the names, which for a list are positions.
+    pub elements: BTreeMap<Vec<u8>, Datum>,
+    pub expiry: u64,
+}
+
+/// Where and when a command runs. The revision only makes list positions unique.
+#[derive(Clone, Copy)]
+pub struct Place {
+    pub site: u16,
+    pub now_ms: u64,
+    pub revision: u64,
+}
+
+struct Op {
+    site: u16,
+    time_ms: u64,
+    /// `None` removes.
+    value: Option<Datum>,
+    is_increment: bool,
+    /// The operations on the same element that its site had seen.
+    seen: BTreeSet<usize>,
+}
+
+/// All operations of all sites.
+#[derive(Default)]
+pub struct Oracle {
+    ops: Vec<Op>,
+    seen: BTreeMap<u16, Seen>,
+}
+
+impl Oracle {
+    /// What a site has seen now. Take it together with the view of a round.
+    pub fn seen(&self, site: u16) -> Seen {
+        self.seen.get(&site).cloned().unwrap_or_default()
+    }
+
+    /// A site has merged a page. It sees all that the sender had seen of the elements that the page `covers`.
+    pub fn deliver(&mut self, site: u16, sent: &Seen, covers: impl Fn(&str, &Path) -> bool) {
+        let seen = self.seen.entry(site).or_default();
+        for (key, paths) in sent {
+            for (path, numbers) in paths.iter().filter(|(path, _)| covers(key, path)) {
+                seen.entry(key.clone()).or_default().entry(path.clone()).or_default().extend(numbers);
+            }
+        }
+    }
+
+    fn paths(&self, site: u16, key: &str) -> impl Iterator<Item = (&Path, &BTreeSet<usize>)> {
+        self.seen.get(&site).and_then(|seen| seen.get(key)).into_iter().flatten()
+    }
+
+    /// An operation counts unless a write or a removal of the same element has seen it.
+    fn surviving(&self, site: u16, key: &str) -> BTreeMap<Path, Vec<&Op>> {
+        let of_path = |(path, numbers): (&Path, &BTreeSet<usize>)| {
+            let writes = || numbers.iter().map(|number| &self.ops[*number]).filter(|op| !op.is_increment);
+            let counts =
+                |number: &&usize| self.ops[**number].value.is_some() && !writes().any(|op| op.seen.contains(number));
+            (path.clone(), numbers.iter().filter(counts).map(|number| &self.ops[*number]).collect::<Vec<_>>())
+        };
+        self.paths(site, key).map(of_path).filter(|(_, ops)| !ops.is_empty()).collect()
+    }
+
+    /// The value that a site must hold, even if it has expired.
+    pub fn expected(&self, site: u16, key: &str) -> Option<Value> {
+        let found = self.surviving(site, key);
+        let kind = found.keys().next().map(|(kind, _)| *kind).filter(|kind| *kind != TTL)?;
+        let of_kind = found.iter().filter(|((other, _), _)| *other == kind);
+        let elements = of_kind.map(|((_, name), ops)| (name.clone(), combine(ops))).collect();
+        let expiries = found.get(&(TTL, Vec::new())).into_iter().flatten();
+        let expiries = expiries.filter_map(|op| if let Some(Datum::Expiry(at)) = op.value { Some(at) } else { None });
+        Some(Value { kind, elements, expiry: expiries.max().unwrap_or(NEVER) })
+    }
+
+    /// The time of the earliest operation on a key that a peer has seen but the site has not, by one of the `authors`. The
+    /// site must not expire the key after that time.
+    pub fn earliest_unseen(&self, site: u16, peer: u16, key: &str, authors: &[u16]) -> u64 {
+        let numbers = |site| self.paths(site, key).flat_map(|(_, numbers)| numbers).collect::<BTreeSet<_>>();
+        let (own, others) = (numbers(site), numbers(peer));
+        let unseen = others.difference(&own).map(|number| &self.ops[**number]);
+        unseen.filter(|op| authors.contains(&op.site)).map(|op| op.time_ms).min().unwrap_or(NEVER)
+    }
+
+    fn push(&mut self, at: Place, key: &str, path: Path, value: Option<Datum>, is_increment: bool) {
+        let seen = self.seen.entry(at.site).or_default().entry(key.into()).or_default().entry(path).or_default();
+        self.ops.push(Op { site: at.site, time_ms: at.now_ms, value, is_increment, seen: seen.clone() });
+        seen.insert(self.ops.len() - 1);
+    }
+
+    /// Collection has cancelled the TTL of a key without data.
+    pub fn cancel_ttl(&mut self, at: Place, key: &str) {
+        self.push(at, key, (TTL, Vec::new()), None, false);
+    }
+
+    /// A site has run a command. Omit a `PFADD` that has changed no register. Expiry and eviction are `DEL`.
+    pub fn command(&mut self, at: Place, name: &str, key: &str, args: &[&str]) {
+        if name != "DEL" && self.expected(at.site, key).is_some_and(|old| old.expiry <= at.now_ms) {
+            self.command(at, "DEL", key, &[]);
+        }
+        let old = self.expected(at.site, key);
+        let Some(Intent { kind, is_whole, changes, mut expiry }) = intent(old.as_ref(), at, name, args) else { return };
+        for path in self.surviving(at.site, key).into_keys().collect::<Vec<_>>() {
+            if path.0 != TTL && (is_whole || path.0 != kind) {
+                self.push(at, key, path, None, false);
+            }
+        }
+        for (element, value) in changes {
+            self.push(at, key, (kind, element), value, name.ends_with("INCRBY"));
+        }
+        expiry = expiry.or(old.is_none().then_some(NEVER));
+        expiry.into_iter().for_each(|expiry| self.push(at, key, (TTL, Vec::new()), Some(Datum::Expiry(expiry)), false));
+    }
+}
+
+/// The value of an element with these surviving operations.
+fn combine(ops: &[&Op]) -> Datum {
+    let writes = || ops.iter().filter(|op| !op.is_increment);
+    let latest = writes().max_by_key(|op| (op.time_ms, u16::MAX - op.site)).and_then(|op| op.value.clone());
+    let amount =
+        |op: &&Op| if let (true, Some(Datum::Int(amount))) = (op.is_increment, &op.value) { *amount } else { 0 };
+    let sketch = |op: &&Op| if let Some(Datum::Sketch(elements)) = &op.value { Some(elements.clone()) } else { None };
+    match (latest.unwrap_or(Datum::Int(0)), writes().map(sketch).collect::<Option<Vec<_>>>()) {
+        (Datum::Int(base), _) => Datum::Int(base + ops.iter().map(amount).sum::<i64>()),
+        (_, Some(sketches)) => Datum::Sketch(sketches.into_iter().flatten().collect()),
+        (latest, None) => latest,
+    }
+}
+
+/// What a command means for each element.
+struct Intent {
+    kind: u8,
+    is_whole: bool,
+    changes: Vec<(Vec<u8>, Option<Datum>)>,
+    expiry: Option<u64>,
+}
+
+/// `None` if the command fails or writes nothing.
+fn intent(old: Option<&Value>, at: Place, name: &str, args: &[&str]) -> Option<Intent> {
+    let datum = |text: &str| Some(text.parse().map_or_else(|_| Datum::Text(text.into()), Datum::Int));
+    let number = |nth: usize| args[nth].parse::<u64>().expect("a number");
+    let is_whole = matches!(name, "SET" | "SETEX" | "RESTORE" | "PFADD" | "DEL");
+    let kind = match name {
+        "DEL" | "EXPIRE" | "PERSIST" => old?.kind,
+        "SET" | "SETEX" | "PFADD" | "INCRBY" => STRING,
+        _ => {
+            [('H', HASH), ('S', SET), ('Z', ZSET)].into_iter().find(|of| name.starts_with(of.0)).map_or(LIST, |of| of.1)
+        }
+    };
+    let replaces = matches!(name, "SET" | "SETEX" | "RESTORE");
+    let old = old.filter(|_| !replaces);
+    if old.is_some_and(|old| old.kind != kind) {
+        return None;
+    }
+    let element =
+        if kind == STRING { Vec::new() } else { args.first().map(|name| name.as_bytes().to_vec()).unwrap_or_default() };
+    let present = old.and_then(|old| old.elements.get(&element));
+    let row: Vec<&Vec<u8>> = old.iter().flat_map(|old| old.elements.keys()).collect();
+    let insert = |index: usize, values: &[&str]| {
+        let mut before = index.checked_sub(1).map(|index| row[index].clone());
+        let mut place = |value: &&str| {
+            let new = position(before.as_deref(), row.get(index).map(|after| after.as_slice()), at);
+            (before.insert(new).clone(), datum(value))
+        };
+        values.iter().map(&mut place).collect()
+    };
+    let changes = match (name, present) {
+        ("DEL" | "EXPIRE", _) => Vec::new(),
+        ("PERSIST", _) if old?.expiry != NEVER => Vec::new(),
+        ("SET" | "SETEX", _) => vec![(element, datum(args[0]))],
+        ("PFADD", None) => vec![(element, Some(Datum::Sketch([args[0].to_owned()].into())))],
+        ("PFADD", Some(Datum::Sketch(known))) => {
+            vec![(element, Some(Datum::Sketch(known.iter().cloned().chain([args[0].to_owned()]).collect())))]
+        }
+        ("INCRBY" | "HINCRBY" | "ZINCRBY", None | Some(Datum::Int(_))) | ("HSET" | "ZADD", _) => {
+            vec![(element, datum(args.last()?))]
+        }
+        ("SADD", _) => vec![(element, datum(""))],
+        ("HDEL" | "SREM" | "ZREM", Some(_)) => vec![(element, None)],
+        ("LPOP", _) => vec![(row.first()?.to_vec(), None)],
+        ("RPOP", _) => vec![(row.last()?.to_vec(), None)],
+        ("LSET", _) => vec![(row.get(number(0) as usize)?.to_vec(), datum(args[1]))],
+        ("LPUSH" | "RESTORE", _) => insert(0, args),
+        ("RPUSH", _) => insert(row.len(), args),
+        ("LINSERT", _) if number(0) as usize <= row.len() => insert(number(0) as usize, &args[1..]),
+        _ => return None,
+    };
+    let expiry = match name {
+        "SETEX" | "EXPIRE" => Some(at.now_ms + number(args.len() - 1)),
+        _ => (replaces || name == "PERSIST").then_some(NEVER),
+    };
+    Some(Intent { kind, is_whole, changes, expiry })
+}
+
+/// A list position between two others. Each part is a number, a site and a revision.
+fn position(before: Option<&[u8]>, after: Option<&[u8]>, at: Place) -> Vec<u8> {
+    let numbers = |position: &[u8]| -> Vec<i64> {
+        position.chunks(18).map(|part| i64::from_be_bytes(part[..8].try_into().expect("a part")) ^ i64::MIN).collect()
+    };
+    let extended = |prefix: &[u8], number: i64| {
+        [prefix, &(number ^ i64::MIN).to_be_bytes(), &at.site.to_be_bytes(), &at.revision.to_be_bytes()].concat()
+    };
+    let now = at.now_ms.cast_signed();
+    let Some(after) = after else { return extended(&[], before.map_or(now, |before| now.max(numbers(before)[0] + 1))) };
+    let Some(before) = before else { return extended(&[], (-now).min(numbers(after)[0] - 1)) };
+    let depth = before.len() / 18;
+    if after.starts_with(before) {
+        return extended(before, numbers(after)[depth] - 1);
+    }
+    let beside = extended(&before[..before.len() - 18], numbers(before)[depth - 1] + 1);
+    if beside.as_slice() < after { beside } else { extended(before, 0) }
+}

@@ -1,0 +1,126 @@
+//! The optional sections at the end of a view's header.
+//!
+//! The first byte of a section is its tag. Sections come in a fixed order, each at most once. The layout and the link have
+//! flags in their tags; a new section takes the next free tag below [`SITES`].
+
+use crate::base::colocation::{self, Colocation};
+use crate::base::error::Corrupt;
+use crate::base::level::{self, Level};
+use crate::base::wire::{self, Reader};
+use crate::effects::ChangePosition;
+use crate::state::db::Slots;
+use crate::state::hidden::SHADOWS;
+use crate::state::layout::{LAYOUT, Layout, RELEASED};
+use crate::state::link::{Link, STAGED};
+use crate::state::shadows::ShadowState;
+use crate::state::sites::Sites;
+use crate::state::view::View;
+
+const SITES: u8 = 0x7e;
+
+/// The sections in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Section {
+    Colocation,
+    Sites,
+    Layout,
+    Link,
+}
+
+impl Section {
+    fn of(tag: u8, level: Level) -> Option<Self> {
+        let (section, since) = match tag {
+            ..0x20 => (Self::Link, level::LINKS),
+            SITES => (Self::Sites, level::SITES),
+            colocation::MARKER => (Self::Colocation, level::COLOCATION),
+            LAYOUT.. => (Self::Layout, level::SHARDS),
+            _ => return None,
+        };
+        (level >= since).then_some(section)
+    }
+}
+
+/// The numbers of items that a header announces.
+#[derive(Default)]
+pub(super) struct Expected {
+    /// The number of each database, and that of its keys.
+    pub(super) keys: Vec<(u16, u64)>,
+    pub(super) link_items: u64,
+    pub(super) lock_items: u64,
+}
+
+impl Expected {
+    /// Reads the numbers of keys in a family of databases, and returns that many empty ones.
+    pub(super) fn family(&mut self, reader: &mut Reader<'_>, first: u16, count: usize) -> Result<Vec<Slots>, Corrupt> {
+        for number in (first..=u16::MAX).take(count) {
+            self.keys.push((number, reader.u64()?));
+        }
+        Ok(vec![Slots::default(); count])
+    }
+}
+
+impl View {
+    /// Appends the end of the change log and the sections; nothing if there are none of these.
+    pub(super) fn put_sections(&self, out: &mut Vec<u8>) {
+        let mut sections = Vec::new();
+        let put_family = |family: &[Slots], count: usize, out: &mut Vec<u8>| {
+            (0..count).for_each(|db| wire::put_u64(out, family.get(db).map_or(0, Slots::len)));
+        };
+        self.colocation.put(&mut sections);
+        if let Some(sites) = &self.sites {
+            sections.push(SITES);
+            sites.put(&mut sections);
+            self.shadow_state.put(&mut sections);
+            put_family(&self.shadows, self.dbs.len(), &mut sections);
+        }
+        if self.level >= level::SHARDS && (self.layout != Layout::default() || self.has_obstacles()) {
+            self.layout.put(&mut sections);
+            wire::put_len(&mut sections, self.lock_items.len());
+            put_family(&self.released, self.layout.released().map_or(0, |_| self.dbs.len() + 1), &mut sections);
+        }
+        if let Some(link) = &self.link {
+            link.put(&mut sections);
+            wire::put_len(&mut sections, self.link_items.len());
+            put_family(&self.staged, if link.is_loading { self.staged.len() } else { 0 }, &mut sections);
+        }
+        if !sections.is_empty() || self.change_position.id != 0 {
+            let ChangePosition { id, index, offset, checksum } = self.change_position;
+            [id, index, offset, checksum].into_iter().for_each(|field| wire::put_u64(out, field));
+            out.extend_from_slice(&sections);
+        }
+    }
+
+    /// The inverse of [`View::put_sections`]. It reads to the end.
+    pub(super) fn read_sections(&mut self, reader: &mut Reader<'_>, expected: &mut Expected) -> Result<(), Corrupt> {
+        if self.level < level::LINKS || reader.left() == 0 {
+            return reader.end();
+        }
+        let (id, index, offset, checksum) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
+        self.change_position = ChangePosition { id, index, offset, checksum };
+        let (databases, mut last) = (self.dbs.len(), None);
+        while let Ok(tag) = reader.clone().u8() {
+            last = Section::of(tag, self.level).filter(|section| Some(*section) > last);
+            match last.ok_or(reader.corrupt("an unknown section, or one out of order"))? {
+                Section::Colocation => self.colocation = Colocation::read(reader)?,
+                Section::Sites => {
+                    reader.u8()?;
+                    self.sites = Some(Sites::read(reader)?.into());
+                    self.shadow_state = ShadowState::read(reader, self.revision)?;
+                    self.shadows = expected.family(reader, SHADOWS, databases)?;
+                }
+                Section::Layout => {
+                    (self.layout, expected.lock_items) = (Layout::read(reader)?, reader.u64()?);
+                    self.released =
+                        expected.family(reader, RELEASED, self.layout.released().map_or(0, |_| databases + 1))?;
+                }
+                Section::Link => {
+                    let link = Link::read(reader)?;
+                    expected.link_items = reader.u64()?;
+                    self.staged = expected.family(reader, STAGED, if link.is_loading { databases } else { 0 })?;
+                    self.link = Some(link.into());
+                }
+            }
+        }
+        Ok(())
+    }
+}

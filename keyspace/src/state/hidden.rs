@@ -1,0 +1,83 @@
+//! The table of all databases of a view: those of clients, and the hidden ones.
+//!
+//! Each has a number, which names it in the ids of chunks, in expire units and in rollback points.
+
+use crate::state::db::Slots;
+use crate::state::layout::RELEASED;
+use crate::state::link::STAGED;
+use crate::state::records::RECORDS;
+use crate::state::view::View;
+
+/// The number of the shadow of database 0.
+pub(crate) const SHADOWS: u16 = 8192;
+
+/// The number of the first database of each family, in ascending order.
+const FIRST: [u16; 5] = [0, STAGED, SHADOWS, RELEASED, RECORDS];
+
+/// The family of a database, and its index in that family.
+fn locate(number: u16) -> (usize, usize) {
+    let family = FIRST.partition_point(|first| *first <= number) - 1;
+    (family, usize::from(number - FIRST[family]))
+}
+
+/// Whether a database holds cells.
+pub(crate) fn is_shadow(number: u16) -> bool {
+    (SHADOWS..RELEASED).contains(&number)
+}
+
+/// The number of databases in each family of a view.
+#[derive(Clone, Copy)]
+pub(crate) struct DatabaseCounts([usize; FIRST.len()]);
+
+impl DatabaseCounts {
+    pub(crate) fn contains(self, number: u16) -> bool {
+        let (family, index) = locate(number);
+        index < self.0[family]
+    }
+}
+
+impl View {
+    fn families(&self) -> [&[Slots]; FIRST.len()] {
+        [&self.dbs, &self.staged, &self.shadows, &self.released, std::slice::from_ref(&self.records)]
+    }
+
+    fn families_mut(&mut self) -> [&mut [Slots]; FIRST.len()] {
+        [
+            &mut self.dbs,
+            &mut self.staged,
+            &mut self.shadows,
+            &mut self.released,
+            std::slice::from_mut(&mut self.records),
+        ]
+    }
+
+    pub(crate) fn database_counts(&self) -> DatabaseCounts {
+        DatabaseCounts(self.families().map(<[Slots]>::len))
+    }
+
+    /// All databases in the order of their numbers.
+    pub(crate) fn numbered(&self) -> impl Iterator<Item = (u16, &Slots)> {
+        FIRST.into_iter().zip(self.families()).flat_map(|(first, family)| (first..=RECORDS).zip(family))
+    }
+
+    /// The database with this number.
+    pub(crate) fn slots(&self, number: u16) -> Option<&Slots> {
+        let (family, index) = locate(number);
+        self.families()[family].get(index)
+    }
+
+    pub(crate) fn slots_mut(&mut self, number: u16) -> Option<&mut Slots> {
+        let (family, index) = locate(number);
+        self.families_mut().into_iter().nth(family)?.get_mut(index)
+    }
+
+    /// The databases whose size counts as that of the keys.
+    pub(crate) fn charged(&self) -> impl Iterator<Item = &Slots> {
+        self.dbs.iter().chain(&self.staged).chain(&self.shadows)
+    }
+
+    /// All databases, to free them.
+    pub(crate) fn into_databases(mut self) -> Vec<Slots> {
+        self.families_mut().into_iter().flatten().map(std::mem::take).collect()
+    }
+}

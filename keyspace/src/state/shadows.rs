@@ -1,0 +1,161 @@
+//! The shadow databases of a tenant with sites. Each has the keys of its visible database, and their cells as values.
+//!
+//! The expiry of a shadow is no time, but the revision that must be stable before it has something to collect. So the index
+//! of expiries finds tombstones.
+
+use std::mem::take;
+
+use crate::base::error::Corrupt;
+use crate::base::wire::{self, Reader};
+use crate::item::{Head, Item, NEVER};
+use crate::state::db::{Database, Place};
+use crate::state::hidden::SHADOWS;
+use crate::state::keyspace_state::KeyspaceState;
+use crate::state::shadow::{Difference, Shadow, kind_of};
+use crate::state::touches::Touched;
+use crate::state::view::View;
+use crate::trie::Keyed;
+use crate::types::cells::{Author, Cells};
+use crate::types::traits::Collection;
+use crate::types::value::Variant;
+
+/// The state that changes with the shadows, and that a rollback restores with them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ShadowState {
+    pub(crate) tombstones: u64,
+    pub(crate) conflicts: u64,
+    /// While a first site records its keys: the database and the cursor from which keys may lack a shadow.
+    pub(crate) unrecorded: Option<(u16, u64)>,
+    /// No shadow has changed after this revision. Not part of the state.
+    pub(crate) changed_at: u64,
+}
+
+impl ShadowState {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        let (db, cursor) = self.unrecorded.map_or((0, 0), |(db, cursor)| (u64::from(db) + 1, cursor));
+        [self.tombstones, self.conflicts, db, cursor].into_iter().for_each(|field| wire::put_u64(out, field));
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>, revision: u64) -> Result<Self, Corrupt> {
+        let (tombstones, conflicts, db, cursor) = (reader.u64()?, reader.u64()?, reader.u16()?, reader.u64()?);
+        Ok(Self { tombstones, conflicts, unrecorded: db.checked_sub(1).map(|db| (db, cursor)), changed_at: revision })
+    }
+}
+
+/// A copy of a shadow's cells. Drop it before the shadow changes, or that change copies what both share.
+pub(crate) fn cells_of(shadow: Option<&Item>) -> Cells {
+    shadow.and_then(|item| Cells::from_ref(item.value())).map(Cells::copy).unwrap_or_default()
+}
+
+impl View {
+    /// The shadow of a key.
+    pub(crate) fn shadow(&self, db: u16, place: Place<'_>) -> Option<&Item> {
+        self.shadows.get(usize::from(db))?.get(place)
+    }
+}
+
+impl KeyspaceState {
+    /// Whether writes become cells. Those of a merge come from cells.
+    #[inline]
+    pub(crate) fn records_cells(&self) -> bool {
+        self.view.sites.is_some() && !self.in_link
+    }
+
+    /// Write access to a shadow database, by the number of its visible one.
+    pub(super) fn shadow_database(&mut self, db: u16) -> Database<'_> {
+        let slots = &mut self.view.shadows[usize::from(db)];
+        let former = self.rollback.as_mut().and_then(|point| point.keys(SHADOWS + db, slots));
+        Database { slots, due: &mut self.shadow_due[usize::from(db)], former, frequency: None }
+    }
+
+    /// Changes the cells of a key at the present revision. A shadow exists while it has cells.
+    pub(crate) fn edit_shadow(&mut self, db: u16, place: Place<'_>, edit: impl FnOnce(&mut Shadow<'_>)) {
+        let (revision, site) = (self.revision, self.sites.as_ref().map_or(0, |sites| sites.own()));
+        let author = Author { site, revision, now_ms: self.now_ms };
+        let (mut work, mut tombstones, mut is_empty) = (0, 0, false);
+        let run = |cells: &mut Cells, due: u64| {
+            let mut shadow = Shadow { cells, author, due, work: 0, tombstones: 0 };
+            edit(&mut shadow);
+            (work, tombstones, is_empty) = (shadow.work, shadow.tombstones, shadow.cells.records().is_empty());
+            shadow.due.min(shadow.lone_expiry().unwrap_or(NEVER))
+        };
+        let mut database = self.shadow_database(db);
+        database.upsert(place, revision, |found| {
+            let Some(item) = found else {
+                let mut cells = Cells::new(revision);
+                let head = Head::new(place.key, revision, run(&mut cells, NEVER), 0, 0);
+                return (!cells.records().is_empty()).then(|| Item::object(head, place.key, cells.into()));
+            };
+            item.edit_with_expiry(revision, |value, due| {
+                run(Cells::from_mut(value).expect("invariant: shadows hold cells"), due)
+            });
+            None
+        });
+        if is_empty {
+            database.remove(place, revision);
+        }
+        database.slots.mark_bucket(place.slot, revision);
+        self.touches.work += work;
+        let state = &mut self.view.shadow_state;
+        state.tombstones = state.tombstones.saturating_add_signed(tombstones);
+        if work > 0 {
+            state.changed_at = revision;
+        }
+    }
+
+    /// Turns a change of a visible key into cells. Returns what the key must change in turn.
+    #[cold]
+    pub(crate) fn record_key(&mut self, db: u16, place: Place<'_>, touched: &Touched) -> Option<Difference> {
+        let item = self.dbs[usize::from(db)].get(place).cloned();
+        if item.as_ref().is_some_and(|item| kind_of(item.value()).is_none()) {
+            // A stream from before the first site has moved, perhaps behind the cursor. The batches must find it.
+            self.view.shadow_state.unrecorded = Some((0, 0));
+        }
+        let (may_be_unrecorded, mut difference) = (self.shadow_state.unrecorded.is_some(), None);
+        self.edit_shadow(db, place, |shadow| difference = shadow.record(item.as_ref(), touched, may_be_unrecorded));
+        difference
+    }
+
+    /// Records that a key was removed outside a handler.
+    #[inline]
+    pub(crate) fn record_removal(&mut self, db: u16, place: Place<'_>) {
+        if self.records_cells() {
+            self.record_key(db, place, &Touched::WHOLE);
+        }
+    }
+
+    /// Records all keys of a database whose content was replaced.
+    pub(crate) fn record_database(&mut self, db: u16) {
+        if !self.records_cells() {
+            return;
+        }
+        let (visible, shadows) = (self.dbs[usize::from(db)].clone(), self.shadows[usize::from(db)].clone());
+        for shadow in shadows.iter() {
+            let place = self.place(shadow.key());
+            self.touches.work += 1;
+            if visible.get(place).is_none() && cells_of(Some(shadow)).visible_kind().is_some() {
+                self.record_key(db, place, &Touched::WHOLE);
+            }
+        }
+        for item in visible.iter() {
+            self.record_key(db, self.place(item.key()), &Touched::WHOLE);
+        }
+    }
+
+    /// Collects the tombstones of a key up to the stable revision.
+    pub(crate) fn collect(&mut self, db: u16, key: &[u8], stable: u64) {
+        let place = self.place(key);
+        if self.shadow(db, place).is_some() {
+            self.edit_shadow(db, place, |shadow| shadow.collect(stable));
+        }
+    }
+
+    /// Removes the sites and empties the shadows. These stay in the view, so that the next checkpoint removes their chunks.
+    pub(crate) fn drop_sites(&mut self) {
+        for (slots, due) in self.view.shadows.iter_mut().zip(&mut self.shadow_due) {
+            self.garbage.database((take(slots), take(due)));
+            slots.moved(self.view.revision);
+        }
+        (self.view.sites, self.view.shadow_state) = (None, ShadowState::default());
+    }
+}

@@ -1,0 +1,468 @@
+//! A cell: a part of a key that merges independently. It has a *share* for each site that has written to it.
+//!
+//! Invariant: [`join`] is commutative, associative and idempotent, and a cell's value depends only on its shares.
+
+use std::cmp::{Ordering, Reverse};
+
+use super::position;
+use crate::base::error::Corrupt;
+use crate::base::longdouble::LongDouble;
+use crate::base::mutant;
+use crate::base::number::parse_int;
+use crate::base::wire::{self, Reader};
+use crate::types::hash::LATEST_END;
+use crate::types::traits::NEVER;
+
+/// What a cell holds. If a key has live cells of several types, the first type is visible.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Kind {
+    /// An element of a list, named by its position.
+    List = 2,
+    /// A member of a sorted set, with its score.
+    ZSet,
+    /// A member of a set.
+    Set,
+    /// A field of a hash.
+    Hash,
+    /// A string. Its name is empty.
+    String,
+    /// The expiry of the key. Its name is empty.
+    Expiry,
+    /// The expiry of the field with the same name.
+    FieldExpiry,
+}
+
+impl Kind {
+    /// The types of values, in order.
+    pub(crate) const DATA: [Self; 5] = [Self::List, Self::ZSet, Self::Set, Self::Hash, Self::String];
+
+    pub(crate) fn of_code(code: u8) -> Option<Self> {
+        Self::DATA.into_iter().chain([Self::Expiry, Self::FieldExpiry]).find(|kind| *kind as u8 == code)
+    }
+
+    /// Whether the later of two concurrent writes replaces the other. Writes of other kinds need no time.
+    pub(crate) fn has_conflicts(self) -> bool {
+        matches!(self, Self::List | Self::ZSet | Self::Hash | Self::String)
+    }
+
+    /// Whether a cell of this kind can have this name and these shares.
+    pub(crate) fn allows(self, name: &[u8], shares: &[Share]) -> bool {
+        let allows_share = |share: &Share| {
+            let has_sums = matches!(self, Self::ZSet | Self::Hash | Self::String);
+            let allows_content = match (&share.content, self) {
+                (Content::Cancelled, _) | (_, Self::List | Self::Hash | Self::String) => true,
+                (Content::Visible, _) => false,
+                (Content::Bytes(bytes), Self::Set) => bytes.is_empty(),
+                (Content::Bytes(bytes), Self::ZSet) => bytes.len() <= 8 && !score_of(bytes).is_nan(),
+                (Content::Bytes(bytes), Self::Expiry | Self::FieldExpiry) => bytes.len() <= 8,
+            };
+            allows_content && (has_sums || share.run == 0)
+        };
+        let allows_name = match self {
+            Self::List => position::is_valid(name),
+            Self::String | Self::Expiry => name.is_empty(),
+            _ => true,
+        };
+        allows_name && shares.iter().all(allows_share)
+    }
+}
+
+/// The site, revision and group time of a local write.
+#[derive(Clone, Copy)]
+pub(crate) struct Author {
+    pub(crate) site: u16,
+    pub(crate) revision: u64,
+    pub(crate) now_ms: u64,
+}
+
+/// The value of a write.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Content {
+    #[default]
+    Cancelled,
+    /// The visible key has the bytes. Invariant: this is the cell's only live write, and no increment counts.
+    Visible,
+    Bytes(Vec<u8>),
+}
+
+impl Content {
+    /// The content of a cell's only live write, if its kind is visible.
+    pub(crate) fn of_visible(kind: Kind, bytes: &[u8]) -> Self {
+        if is_omitted(kind, bytes) { Self::Visible } else { Self::Bytes(bytes.to_vec()) }
+    }
+}
+
+/// A number stays in its cell, because an increment changes the visible value. The test accepts more than numbers.
+fn is_omitted(kind: Kind, bytes: &[u8]) -> bool {
+    let may_be_number = || match bytes.strip_prefix(b"-").or(bytes.strip_prefix(b"+")).unwrap_or(bytes) {
+        [b'0', b'x' | b'X', ..] => true,
+        rest => rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')),
+    };
+    kind == Kind::List || matches!(kind, Kind::Hash | Kind::String) && (bytes.len() > 5120 || !may_be_number())
+}
+
+/// The sum of a run of increments up to a revision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Sum {
+    revision: u64,
+    int: i128,
+    /// `None` stands for zero.
+    float: Option<LongDouble>,
+}
+
+/// What one site has put into a cell. All revisions are that site's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Share {
+    pub(crate) site: u16,
+    /// The revision and the time of its last write. A cancelled write has no time.
+    written: u64,
+    time_ms: u64,
+    pub(crate) content: Content,
+    /// The revision of the first increment in `total`, or 0.
+    run: u64,
+    total: Sum,
+    /// The total that was cancelled.
+    reset: Sum,
+}
+
+impl Share {
+    fn has_write(&self) -> bool {
+        self.content != Content::Cancelled
+    }
+
+    fn has_increments(&self) -> bool {
+        self.total.revision != self.reset.revision
+    }
+
+    pub(crate) fn is_live(&self) -> bool {
+        self.has_write() || self.has_increments()
+    }
+
+    /// The revision of the site's last write or increment.
+    pub(crate) fn revision(&self) -> u64 {
+        self.written.max(self.total.revision)
+    }
+
+    fn join(&mut self, other: &Self) {
+        if (other.written, !other.has_write()) > (self.written, !self.has_write()) {
+            (self.written, self.time_ms, self.content) = (other.written, other.time_ms, other.content.clone());
+        }
+        let later = |own: Sum, other: Sum| if other.revision > own.revision { other } else { own };
+        match other.run.cmp(&self.run) {
+            Ordering::Less => {}
+            Ordering::Equal => {
+                (self.total, self.reset) = (later(self.total, other.total), later(self.reset, other.reset))
+            }
+            Ordering::Greater => (self.run, self.total, self.reset) = (other.run, other.total, other.reset),
+        }
+    }
+}
+
+/// The share of a site, which is added if it is missing. Shares ascend by site.
+fn share_of(shares: &mut Vec<Share>, site: u16) -> &mut Share {
+    let at = shares.partition_point(|share| share.site < site);
+    if shares.get(at).is_none_or(|share| share.site != site) {
+        shares.insert(at, Share { site, ..Share::default() });
+    }
+    &mut shares[at]
+}
+
+/// Merges the shares of two copies of a cell.
+pub(crate) fn join(ours: &[Share], theirs: &[Share]) -> Vec<Share> {
+    let mut shares = ours.to_vec();
+    theirs.iter().for_each(|share| share_of(&mut shares, share.site).join(share));
+    shares
+}
+
+/// A cell. One without shares stands for a path that has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Cell {
+    pub(crate) shares: Vec<Share>,
+    /// The local revision of its last change.
+    pub(crate) changed: u64,
+    /// The site that has sent exactly these shares, or 0.
+    pub(crate) source: u16,
+}
+
+impl Cell {
+    /// Whether anything in it is not cancelled. Otherwise it is a *tombstone*.
+    pub(crate) fn is_live(&self) -> bool {
+        self.shares.iter().any(Share::is_live)
+    }
+
+    /// The bytes of the live writes. Omitted ones are empty.
+    pub(crate) fn writes(&self) -> impl Iterator<Item = &[u8]> {
+        self.shares.iter().filter(|share| share.has_write()).map(bytes_of)
+    }
+
+    /// The bytes of the live write that wins: the latest, and then that of the lowest site.
+    pub(crate) fn latest(&self) -> Option<&[u8]> {
+        let live = self.shares.iter().filter(|share| share.has_write());
+        live.max_by_key(|share| (share.time_ms, Reverse(share.site))).map(bytes_of)
+    }
+
+    /// Cancels all that the cell holds.
+    pub(crate) fn cancel(&mut self, revision: u64) {
+        for share in &mut self.shares {
+            (share.content, share.time_ms, share.reset) = (Content::Cancelled, 0, share.total);
+        }
+        (self.changed, self.source) = (revision, 0);
+    }
+
+    /// Replaces all that the cell holds.
+    pub(crate) fn write(&mut self, kind: Kind, author: Author, content: Content) {
+        self.cancel(author.revision);
+        let time_ms = if kind.has_conflicts() { author.now_ms } else { 0 };
+        let own = share_of(&mut self.shares, author.site);
+        (own.written, own.time_ms, own.content) = (author.revision, time_ms, content);
+    }
+
+    /// Adds to the site's total. Returns false, without a change, if the total would not be finite.
+    pub(crate) fn add(&mut self, author: Author, int: i64, float: LongDouble) -> bool {
+        let own = self.shares.iter().find(|share| share.site == author.site);
+        // Other sites may have collected a run that was cancelled, so a new one begins.
+        let continued = own.filter(|own| own.has_increments());
+        let new_run = if mutant!(RunReused) { 1 } else { author.revision };
+        let (run, total, reset) =
+            continued.map_or((new_run, Sum::default(), Sum::default()), |own| (own.run, own.total, own.reset));
+        let Some(float) = total.float.unwrap_or(LongDouble::ZERO).plus(float) else { return false };
+        let float = Some(float).filter(|float| float.compare(LongDouble::ZERO).is_ne());
+        let total = Sum { revision: author.revision, int: total.int.wrapping_add(int.into()), float };
+        let own = share_of(&mut self.shares, author.site);
+        (own.run, own.total, own.reset) = (run, total, reset);
+        (self.changed, self.source) = (author.revision, 0);
+        true
+    }
+
+    fn increments(&self) -> impl Iterator<Item = (Sum, Sum)> {
+        self.shares.iter().filter(|share| share.has_increments()).map(|share| (share.total, share.reset))
+    }
+
+    fn int_increments(&self) -> i128 {
+        self.increments().fold(0, |sum, (total, reset)| sum.wrapping_add(total.int).wrapping_sub(reset.int))
+    }
+
+    /// The winning write plus all increments, before rounding. `None` if that write is no finite number.
+    pub(crate) fn number(&self, kind: Kind) -> Option<LongDouble> {
+        let mut number = self.latest().map_or(Some(LongDouble::ZERO), |bytes| number_of(kind, bytes))?;
+        for (total, reset) in self.increments() {
+            let [total, reset] = [total, reset].map(|sum| sum.float.unwrap_or(LongDouble::ZERO));
+            number = number.saturating_plus(total.saturating_plus(-reset));
+        }
+        Some(number.saturating_plus(LongDouble::from_wide(self.int_increments())))
+    }
+
+    /// The visible bytes of a cell in which increments count.
+    pub(crate) fn sum(&self, kind: Kind) -> Option<Vec<u8>> {
+        self.increments().next()?;
+        if kind == Kind::ZSet {
+            return Some(score_bytes(self.number(kind)?.to_f64()));
+        }
+        let is_int = self.increments().all(|(total, reset)| total.float == reset.float);
+        let text = match self.latest().map_or(Some(0), parse_int).filter(|_| is_int) {
+            Some(base) => {
+                self.int_increments().saturating_add(base.into()).clamp(i64::MIN.into(), i64::MAX.into()).to_string()
+            }
+            None => self.number(kind)?.to_text(),
+        };
+        Some(text.into_bytes())
+    }
+
+    /// The latest expiry of the live writes, or [`NEVER`].
+    pub(crate) fn expiry(&self, kind: Kind) -> u64 {
+        match self.writes().map(|bytes| untrimmed(bytes).wrapping_sub(1)).max() {
+            None | Some(NEVER) => NEVER,
+            Some(at) => at.clamp(1, if kind == Kind::FieldExpiry { LATEST_END } else { NEVER }),
+        }
+    }
+
+    /// Drops the bytes that the visible key has. The cell's kind must be visible.
+    pub(crate) fn omit(&mut self, kind: Kind) {
+        let mut live = self.shares.iter_mut().filter(|share| share.has_write());
+        if let (Some(only), None) = (live.next(), live.next())
+            && is_omitted(kind, bytes_of(only))
+        {
+            only.content = Content::Visible;
+        }
+    }
+
+    /// The inverse of [`Cell::omit`].
+    pub(crate) fn complete(&mut self, visible: impl FnOnce() -> Vec<u8>) {
+        if let Some(share) = self.shares.iter_mut().find(|share| share.content == Content::Visible) {
+            share.content = Content::Bytes(visible());
+        }
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        wire::put_u64(out, self.changed);
+        wire::put_u64(out, self.source.into());
+        put_shares(&self.shares, out);
+    }
+
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("cell", bytes);
+        let (changed, source) = (reader.u64()?, reader.u16()?);
+        Ok(Self { changed, source, shares: read_shares(reader.take(reader.left())?)? })
+    }
+}
+
+fn bytes_of(share: &Share) -> &[u8] {
+    if let Content::Bytes(bytes) = &share.content { bytes } else { &[] }
+}
+
+/// The finite number that the bytes of a write stand for.
+pub(crate) fn number_of(kind: Kind, bytes: &[u8]) -> Option<LongDouble> {
+    let number = match (kind, parse_int(bytes)) {
+        (Kind::ZSet, _) => LongDouble::from_f64(score_of(bytes)),
+        (_, Some(int)) => Some(LongDouble::from_int(int)),
+        (_, None) => LongDouble::parse(bytes),
+    };
+    number.filter(|number| number.is_finite())
+}
+
+/// A number in little endian, without the zeros at the end.
+fn trimmed(number: u64) -> Vec<u8> {
+    number.to_le_bytes()[..8 - number.leading_zeros() as usize / 8].to_vec()
+}
+
+fn untrimmed(bytes: &[u8]) -> u64 {
+    bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// The bytes of a score in a write. Both zeros have the same, because a small sorted set does not keep -0.
+pub(crate) fn score_bytes(score: f64) -> Vec<u8> {
+    trimmed(if score == 0.0 { 0 } else { score.to_bits().swap_bytes() })
+}
+
+pub(crate) fn score_of(bytes: &[u8]) -> f64 {
+    f64::from_bits(untrimmed(bytes).swap_bytes())
+}
+
+/// The bytes of an expiry in a write. [`NEVER`] has none.
+pub(crate) fn expiry_bytes(at_ms: u64) -> Vec<u8> {
+    trimmed(at_ms.wrapping_add(1))
+}
+
+/// The flags of a share: the content of its write, and which sums follow.
+const BYTES: u8 = 1;
+const VISIBLE: u8 = 2;
+const TOTAL: u8 = 4;
+const RESET: u8 = 8;
+
+pub(crate) fn put_shares(shares: &[Share], out: &mut Vec<u8>) {
+    for share in shares {
+        let content = match share.content {
+            Content::Cancelled => 0,
+            Content::Bytes(_) => BYTES,
+            Content::Visible => VISIBLE,
+        };
+        let [total, reset] = [share.total, share.reset].map(|sum| u8::from(sum.revision > 0));
+        out.extend_from_slice(&share.site.to_le_bytes());
+        out.push(content + total * TOTAL + reset * RESET);
+        wire::put_u64(out, share.written);
+        if share.has_write() {
+            wire::put_u64(out, share.time_ms);
+        }
+        if let Content::Bytes(bytes) = &share.content {
+            wire::put_bytes(out, bytes);
+        }
+        if share.total.revision > 0 {
+            wire::put_u64(out, share.run);
+        }
+        for sum in [share.total, share.reset].iter().filter(|sum| sum.revision > 0) {
+            let zigzag = (sum.int << 1 ^ sum.int >> 127).cast_unsigned();
+            [sum.revision, zigzag as u64, (zigzag >> 64) as u64].into_iter().for_each(|n| wire::put_u64(out, n));
+            LongDouble::put(sum.float, out);
+        }
+    }
+}
+
+fn read_sum(reader: &mut Reader<'_>) -> Result<Sum, Corrupt> {
+    let (revision, low, high) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    let zigzag = u128::from(high) << 64 | u128::from(low);
+    let int = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
+    Ok(Sum { revision, int, float: LongDouble::read(reader)? })
+}
+
+fn read_share(reader: &mut Reader<'_>) -> Result<Share, Corrupt> {
+    let (site, flags) = (u16::from_le_bytes([reader.u8()?, reader.u8()?]), reader.u8()?);
+    let mut share = Share { site, written: reader.u64()?, ..Share::default() };
+    match flags & !(TOTAL | RESET) {
+        0 => {}
+        BYTES => (share.time_ms, share.content) = (reader.u64()?, Content::Bytes(reader.bytes()?.to_vec())),
+        VISIBLE => (share.time_ms, share.content) = (reader.u64()?, Content::Visible),
+        _ => return Err(reader.corrupt("flags of a share")),
+    }
+    if flags & TOTAL != 0 {
+        (share.run, share.total) = (reader.u64()?, read_sum(reader)?);
+    }
+    if flags & RESET != 0 {
+        share.reset = read_sum(reader)?;
+    }
+    let Share { written, run, total, reset, .. } = share;
+    let is_sound = (written > 0 || !share.has_write())
+        && (flags & TOTAL == 0 || (1..=total.revision).contains(&run))
+        && (flags & RESET == 0 || (run.max(1)..=total.revision).contains(&reset.revision));
+    if is_sound && share.revision() > 0 { Ok(share) } else { Err(reader.corrupt("revisions of a share")) }
+}
+
+pub(crate) fn read_shares(bytes: &[u8]) -> Result<Vec<Share>, Corrupt> {
+    let mut reader = Reader::new("cell", bytes);
+    let shares = reader.rest(read_share)?;
+    if shares.is_sorted_by(|one, next| one.site < next.site) {
+        Ok(shares)
+    } else {
+        Err(reader.corrupt("order of shares"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::hasher::Rng;
+
+    /// All states that a cell passes through while three sites change it and merge at random.
+    fn history(seed: u64) -> Vec<Vec<Share>> {
+        let (mut rng, mut cells, mut states) = (Rng::new(seed), vec![Cell::default(); 3], vec![Vec::new()]);
+        for revision in 1..16 {
+            let at = rng.below(3) as usize;
+            let author = Author { site: at as u16 + 1, revision, now_ms: rng.below(3) };
+            let (cell, amount) = (&mut cells[at], rng.below(9) as i64 - 4);
+            match rng.below(6) {
+                0 => cell.cancel(revision),
+                1 => cell.write(Kind::String, author, Content::Bytes(amount.to_string().into_bytes())),
+                2 => assert!(cell.add(author, amount, LongDouble::ZERO)),
+                3 => assert!(cell.add(author, 0, LongDouble::from_f64(amount as f64 / 3.0).unwrap())),
+                _ => cell.shares = join(&cell.shares, &states[rng.below(states.len() as u64) as usize]),
+            }
+            states.push(cell.shares.clone());
+        }
+        states
+    }
+
+    #[test]
+    fn merging_is_commutative_associative_and_idempotent() {
+        for states in (0..20).map(history) {
+            for (one, two) in states.iter().flat_map(|one| states.iter().map(move |two| (one, two))) {
+                let both = join(one, two);
+                assert_eq!(both, join(two, one));
+                assert_eq!(join(&both, one), both);
+                states.iter().for_each(|three| assert_eq!(join(&both, three), join(one, &join(two, three))));
+                let mut bytes = Vec::new();
+                put_shares(&both, &mut bytes);
+                assert_eq!(read_shares(&bytes), Ok(both));
+            }
+        }
+    }
+
+    #[test]
+    fn every_score_survives_a_sum() {
+        let mut rng = Rng::new(1);
+        let edges = [0.0, 5e-324, f64::MIN_POSITIVE, -f64::MAX, 1.0];
+        for score in (0..2000).map(|_| f64::from_bits(rng.next_u64())).filter(|score| score.is_finite()).chain(edges) {
+            assert_eq!(number_of(Kind::ZSet, &score_bytes(score)).map(LongDouble::to_f64), Some(score));
+        }
+        assert_eq!(LongDouble::MAX.to_f64(), f64::MAX);
+    }
+}

@@ -1,0 +1,14 @@
+//! Cells: the values of shadow databases, which hold the CRDT state of a tenant with sites ([`crate::sites`]).
+//!
+//! No command works on them, so the type has no row in the list of types.
+
+mod cell;
+mod encoding;
+pub(crate) mod position;
+mod value;
+
+pub use self::cell::Kind;
+pub(crate) use self::cell::{
+    Author, Cell, Content, Share, expiry_bytes, join, number_of, put_shares, read_shares, score_bytes, score_of,
+};
+pub(crate) use self::value::{CellPage, Cells};

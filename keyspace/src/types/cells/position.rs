@@ -1,0 +1,41 @@
+//! Positions: the names of list elements. Their bytes sort like the elements, and there is always room between two.
+//!
+//! A position is a series of parts. Each has a number, a site and a revision, so no position is used twice.
+
+use super::cell::Author;
+
+/// The size of a part.
+const PART: usize = 18;
+/// Added to a number, so that its bytes sort like its value.
+const ZERO: u64 = 1 << 63;
+
+/// The number of the part at this offset.
+fn number_at(position: &[u8], offset: usize) -> u64 {
+    position[offset..].first_chunk().map_or(ZERO, |bytes| u64::from_be_bytes(*bytes))
+}
+
+/// A new position between two others. `None` stands for an end of the list.
+pub(crate) fn between(before: Option<&[u8]>, after: Option<&[u8]>, author: Author) -> Vec<u8> {
+    let with = |prefix: &[u8], number: u64| {
+        [prefix, &number.to_be_bytes(), &author.site.to_be_bytes(), &author.revision.to_be_bytes()].concat()
+    };
+    // At the ends, the time orders the pushes of different sites.
+    let now = author.now_ms.min(ZERO / 4);
+    match (before, after) {
+        (None, None) => with(&[], ZERO + now),
+        (Some(before), None) => with(&[], (ZERO + now).max(number_at(before, 0) + 1)),
+        (None, Some(after)) => with(&[], (ZERO - now).min(number_at(after, 0) - 1)),
+        (Some(before), Some(after)) if after.starts_with(before) => with(before, number_at(after, before.len()) - 1),
+        (Some(before), Some(after)) => {
+            let last = before.len() - PART;
+            let beside = with(&before[..last], number_at(before, last) + 1);
+            if beside.as_slice() < after { beside } else { with(before, ZERO) }
+        }
+    }
+}
+
+/// Whether these bytes are a position whose numbers cannot overflow.
+pub(super) fn is_valid(position: &[u8]) -> bool {
+    let is_moderate = |part: &[u8]| number_at(part, 0).abs_diff(ZERO) < ZERO / 2;
+    !position.is_empty() && position.len().is_multiple_of(PART) && position.chunks(PART).all(is_moderate)
+}

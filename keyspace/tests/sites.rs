@@ -1,0 +1,544 @@
+//! Tenants with sites: their steps, their pages, and how they combine with other features. `src/sites/tests` checks the
+//! conflict rules against an oracle.
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+use quorate_keyspace::base::hasher::Rng;
+use quorate_keyspace::entry::encode_limited_entry;
+use quorate_keyspace::sites::{Contents, PAGE_BYTES, Progress, Reply, Site, Step};
+use quorate_keyspace::{
+    ApplyOptions, CallId, Ceiling, Evictor, Keyspace, LEVEL, LinkStep, Moment, Proto, Stamp, UnitKind,
+    encode_call_unit, encode_level_unit, encode_open_unit,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::chunking::Checkpoint;
+use crate::common::{Member, fingerprint, restore, words};
+use crate::{determinism, effects, links};
+
+const TOKEN: &[u8] = b"0123456789abcdef";
+
+fn site(id: u16) -> Site {
+    Site { id, name: format!("site{id}"), addresses: vec![format!("host{id}:7100")], ..Site::default() }
+}
+
+fn step(member: &mut Member, step: &Step<'_>) -> Reply {
+    let entry = member.entry(&[step.encode()]);
+    Reply::decode(&member.keyspace.apply(&entry, true).unwrap()[0]).unwrap()
+}
+
+fn merge(member: &mut Member, page: &[u8]) -> Reply {
+    step(member, &Step::Merge { page, has_memory: true })
+}
+
+#[track_caller]
+fn assert_refused(reply: Reply, why: &str) {
+    assert!(matches!(&reply, Reply::Refused(error) if error.text().contains(why)), "{reply:?}");
+}
+
+fn begin(member: &mut Member, own: u16, list: Vec<Site>) -> Reply {
+    step(member, &Step::Begin { token: TOKEN, own, credentials: 5, list })
+}
+
+/// Makes a member the first site.
+fn create(mut member: Member) -> Member {
+    assert_eq!(begin(&mut member, 1, vec![site(1)]), Reply::Done);
+    while matches!(step(&mut member, &Step::Record), Reply::Recording(_)) {}
+    member
+}
+
+/// A site with another hash seed that joins through this one.
+fn join(through: &mut Member, id: u16) -> Member {
+    let Reply::List(list) = step(through, &Step::Add { site: site(id), databases: 16 }) else { panic!("not added") };
+    let mut member = Member::over(Keyspace::new(16, [id.into(), 3]));
+    member.apply(encode_level_unit(LEVEL));
+    assert_eq!(begin(&mut member, id, list), Reply::Done);
+    member
+}
+
+pub fn sites() -> [Member; 2] {
+    let mut first = create(Member::newest());
+    let second = join(&mut first, 2);
+    [first, second]
+}
+
+fn id(member: &Member) -> u16 {
+    member.keyspace.sites().unwrap().own()
+}
+
+fn probe(from: &Member, to: &mut Member) -> Progress {
+    match merge(to, &from.keyspace.probe(id(to)).unwrap()) {
+        Reply::Resume(progress) => *progress,
+        other => panic!("a probe got the reply {other:?}"),
+    }
+}
+
+/// The pages that a peer lacks.
+pub fn pages(from: &Member, to: &mut Member, page_bytes: usize) -> Vec<Bytes> {
+    let since = probe(from, to);
+    from.keyspace.round(id(to), &since, page_bytes).unwrap().map(|page| page.bytes).collect()
+}
+
+fn send(from: &Member, to: &mut Member, page_bytes: usize) {
+    pages(from, to, page_bytes).iter().for_each(|page| assert_eq!(merge(to, page), Reply::Done));
+    assert_eq!(to.keyspace.check_shadows(), Ok(()));
+}
+
+type AllKeys = BTreeMap<(u16, Vec<u8>), Option<Contents>>;
+
+fn contents(member: &Member) -> AllKeys {
+    let keys =
+        (0..16).flat_map(|db| member.keyspace.stored_keys(db, 0, 1 << 20).0.into_iter().map(move |key| (db, key)));
+    keys.map(|(db, key)| ((db, key.clone()), member.keyspace.contents(db, &key))).collect()
+}
+
+/// Exchanges rounds until the sites are equal, and have collected all that they can.
+#[track_caller]
+fn settle([one, other]: &mut [Member; 2]) {
+    for _ in 0..6 {
+        send(one, other, PAGE_BYTES);
+        other.expire_due(1 << 20);
+        send(other, one, PAGE_BYTES);
+        one.expire_due(1 << 20);
+    }
+    assert!(contents(one) == contents(other), "the sites differ");
+    for member in [one, other] {
+        let counts = member.keyspace.site_counts();
+        assert_eq!((counts.tombstones, counts.shadows), (0, member.keyspace.keys()));
+        assert_eq!(member.keyspace.check_shadows(), Ok(()));
+    }
+}
+
+fn run_all(member: &mut Member, lines: &str) {
+    lines.split("; ").for_each(|line| assert!(!member.run(line).starts_with('-'), "{line}"));
+}
+
+fn numbered(prefix: &str, count: usize) -> String {
+    (0..count).map(|n| format!(" {prefix}{n}")).collect()
+}
+
+/// In a debug build, a handler that edits a key without a touch panics here.
+#[test]
+fn each_write_reaches_the_peer_and_its_change_log() {
+    for ((line, _), age_ms) in effects::EVENTS.iter().flat_map(|event| [(event, 0), (event, 200_000)]) {
+        let [mut plain, mut first] = [effects::filled(), effects::filled()];
+        [&mut plain, &mut first].into_iter().for_each(|member| drop(member.run("DEL q")));
+        let mut first = create(first);
+        let (mut second, mut replica) = (join(&mut first, 2), Member::newest());
+        second.set("change-log", 1);
+        links::step(&mut replica, &LinkStep::Set(links::following()));
+        let mut changes = Vec::new();
+        let mut sync = |first: &Member, second: &mut Member| {
+            for page in pages(first, second, PAGE_BYTES) {
+                changes.extend(links::recorded(second, Step::Merge { page: &page, has_memory: true }.encode()));
+            }
+        };
+        sync(&first, &mut second);
+        [&mut plain, &mut first].into_iter().for_each(|member| member.now_ms += age_ms);
+        let reply = first.run(line);
+        assert!(
+            reply == plain.run(line) || line.starts_with('X') && reply.contains("does not support streams"),
+            "{line}"
+        );
+        sync(&first, &mut second);
+        links::send(&mut replica, &changes);
+        assert_eq!([&first, &second].map(|member| member.keyspace.check_shadows()), [Ok(()), Ok(())], "{line}");
+        assert!(contents(&first) == contents(&second) && contents(&first) == contents(&replica), "{line}");
+    }
+}
+
+fn is_stream_call(call: &[Vec<u8>]) -> bool {
+    let is_stream = |word: &Vec<u8>| quorate_keyspace::commands::lookup(word).is_some() && word.starts_with(b"x");
+    call.iter().any(is_stream)
+}
+
+#[test]
+fn one_site_answers_like_a_tenant_without_sites() {
+    for seed in 0..32 {
+        let (mut rng, mut plain) = (Rng::new(seed), Member::newest());
+        plain.set("script-work-limit", 5);
+        if seed % 2 == 0 {
+            determinism::lower_limits(&mut plain);
+        }
+        let mut site = create(plain.restored());
+        // With a change log, a plain tenant also removes the expired keys of a write first.
+        plain.set("change-log", 1);
+        for nth in 0..150 {
+            let call = determinism::random_call(&plain, seed as usize / 2, rng.next_u64());
+            if is_stream_call(&call) {
+                continue;
+            }
+            let line =
+                Vec::from_iter(call.iter().map(|word| format!("{:.40}", word.escape_ascii().to_string()))).join(" ");
+            (plain.now_ms, plain.seed) = (plain.now_ms + rng.below(60), nth);
+            (site.now_ms, site.seed) = (plain.now_ms, nth);
+            assert_eq!(site.run_args(&call), plain.run_args(&call), "seed {seed}: {line}");
+            assert_eq!(site.keyspace.check_shadows(), Ok(()), "seed {seed}: {line}");
+            if contents(&site) != contents(&plain) {
+                assert!(line.contains("incr"), "seed {seed}: only rounding may differ, not {line}");
+                break;
+            }
+            if nth % 20 == 0 {
+                [&mut plain, &mut site].into_iter().for_each(|member| _ = member.expire_due(1000));
+            }
+        }
+    }
+}
+
+#[test]
+fn sites_converge_after_random_commands_and_restarts() {
+    for seed in 0..24 {
+        let (mut rng, mut both, mut checkpoint) = (Rng::new(seed), sites(), Checkpoint::default());
+        both.iter_mut().for_each(|member| member.set("script-work-limit", 5));
+        determinism::lower_limits(&mut both[0]);
+        let mut twin = both[0].restored();
+        for _ in 0..150 {
+            let at = rng.below(2) as usize;
+            let [one, other] = both.get_disjoint_mut([at, 1 - at]).unwrap();
+            one.now_ms += rng.below(60);
+            let units = match rng.below(10) {
+                0 => {
+                    let pages = pages(other, &mut one.restored(), 1 << rng.below(14));
+                    pages.iter().map(|page| Step::Merge { page, has_memory: true }.encode()).collect()
+                }
+                1 => {
+                    let due = one.keyspace.due(one.now_ms, 100);
+                    vec![quorate_keyspace::encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..])))]
+                }
+                _ => {
+                    let call = determinism::random_call(one, seed as usize, rng.next_u64());
+                    let head = quorate_keyspace::UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+                    vec![quorate_keyspace::encode_unit(head, [(0, &call[..])].into_iter())]
+                }
+            };
+            let entry = one.entry(&units);
+            one.keyspace.apply(&entry, true).unwrap();
+            assert_eq!(one.keyspace.check_shadows(), Ok(()), "seed {seed}");
+            if at == 0 {
+                // Another member of the first site, which restarts from its checkpoints.
+                twin.keyspace.apply(&entry, false).unwrap();
+                if rng.below(12) == 0 {
+                    checkpoint.take(&one.keyspace.view());
+                    assert!(fingerprint(&twin.keyspace) == fingerprint(&one.keyspace), "seed {seed}");
+                    assert_eq!(twin.keyspace.stored_bytes(), one.keyspace.stored_bytes());
+                    twin.keyspace = Keyspace::from_view(&checkpoint.load().unwrap());
+                }
+            }
+        }
+        assert_eq!(twin.keyspace.header(), both[0].keyspace.header());
+        let now_ms = both[0].now_ms.max(both[1].now_ms);
+        both.iter_mut().for_each(|member| member.now_ms = now_ms);
+        settle(&mut both);
+    }
+}
+
+#[test]
+fn the_first_site_records_its_keys_in_batches() {
+    let mut first = Member::newest();
+    run_all(&mut first, &format!("MSET{}; RPUSH l a b; SET n 5 EX 100; SADD m a", numbered("k", 6000)));
+    assert_eq!(begin(&mut first, 1, vec![site(1)]), Reply::Done);
+    assert_refused(step(&mut first, &Step::Add { site: site(2), databases: 16 }), "still recording");
+    run_all(&mut first, "INCR n; LPUSH l c; EXPIRE m 50; DEL k0");
+    assert!(matches!(step(&mut first, &Step::Record), Reply::Recording(1000..3000)));
+    run_all(&mut first, "SWAPDB 0 3");
+    let mut first = first.restored();
+    while step(&mut first, &Step::Record) != Reply::Done {}
+    let second = join(&mut first, 2);
+    let mut both = [first, second];
+    settle(&mut both);
+    assert_eq!(both[1].keyspace.dbsize(3), 3002);
+}
+
+#[test]
+fn streams_are_refused() {
+    let mut member = Member::newest();
+    run_all(&mut member, "XADD q 1-1 f v; SET k v");
+    let payload = member.dump("q");
+    assert_eq!(begin(&mut member, 1, vec![site(1)]), Reply::Done);
+    run_all(&mut member, "RENAME q r");
+    assert_refused(step(&mut member, &Step::Record), "the key 'r' of database 0 is a stream");
+    assert!(member.keyspace.sites().is_none() && member.keyspace.keys() == 2);
+
+    run_all(&mut member, "DEL r");
+    let mut member = create(member);
+    let restore = [words("RESTORE q 0"), vec![payload]].concat();
+    for call in [restore, words("XADD q * f v"), words("XGROUP CREATE q g 0 MKSTREAM")] {
+        assert!(member.run_args(&call).starts_with("-ERR a tenant with sites does not support streams"));
+    }
+}
+
+#[test]
+fn steps_refuse_what_would_break_a_site() {
+    assert_refused(begin(&mut Member::at_level(4), 1, vec![site(1)]), "Upgrade all members");
+    assert_refused(begin(&mut effects::filled(), 2, vec![site(1), site(2)]), "not empty");
+    assert_refused(begin(&mut Member::newest(), 3, vec![site(1)]), "an entry in the list");
+    assert_refused(step(&mut Member::newest(), &Step::Record), "not a site");
+    let mut follower = Member::newest();
+    links::step(&mut follower, &LinkStep::Set(links::following()));
+    assert_refused(begin(&mut follower, 1, vec![site(1)]), "follows a source");
+
+    let [mut eu, _] = sites();
+    assert_eq!(begin(&mut eu, 1, vec![site(1)]), Reply::Done, "a retry");
+    assert_refused(begin(&mut eu, 9, vec![site(9)]), "a site already");
+    let mut add = |site, databases| step(&mut eu, &Step::Add { site, databases });
+    assert_refused(add(site(3), 4), "16 databases");
+    assert_refused(add(Site { id: 3, ..site(2) }, 16), "has this name");
+    assert_refused(add(Site { id: 2, ..site(3) }, 16), "used before");
+    assert_refused(add(Site { name: "a b".into(), ..site(3) }, 16), "invalid site");
+    (3..=8).for_each(|id| assert!(matches!(add(site(id), 16), Reply::List(_))));
+    assert_refused(add(site(9), 16), "the limit");
+    assert_refused(step(&mut eu, &Step::Hello { from: 2, list: vec![Site { id: 3, ..site(9) }] }), "the same id");
+    assert_eq!(step(&mut eu, &Step::Hello { from: 9, list: vec![site(9)] }), Reply::OtherList);
+    assert!(links::step(&mut eu, &LinkStep::Set(links::following())).contains("cannot import or follow"));
+    assert!(crate::colocation::colocate(&mut eu, &["user:*:"]).contains("it has sites"));
+    assert!(eu.keyspace.why_unsplittable().is_some());
+}
+
+#[test]
+fn a_site_changes_its_addresses_and_leaves() {
+    let [mut eu, mut us] = sites();
+    let hello = |from: &Member| Step::Hello { from: id(from), list: from.keyspace.sites().unwrap().list().to_vec() };
+    step(&mut us, &Step::Set { addresses: vec!["new:1".into()], credentials: 6 });
+    step(&mut eu, &hello(&us));
+    assert_eq!(eu.keyspace.sites().unwrap().get(2).unwrap().addresses, ["new:1"]);
+    assert!(us.keyspace.outline().sites().is_some_and(|sites| sites.credentials() == 6 && sites.has_token(TOKEN)));
+    assert!(!us.keyspace.sites().unwrap().has_token(&TOKEN[1..]));
+
+    let mut checkpoint = Checkpoint::default();
+    run_all(&mut us, "SET k v");
+    checkpoint.take(&us.keyspace.view());
+    step(&mut us, &Step::Pause(true));
+    assert!(us.run("SET k w").starts_with("-READONLY This site is leaving"));
+    send(&us, &mut eu, PAGE_BYTES);
+    assert!(!us.keyspace.sites().unwrap().has_delivered() && us.keyspace.backlog(1, 9) == 1);
+    send(&eu, &mut us, PAGE_BYTES);
+    assert!(us.keyspace.sites().unwrap().has_delivered() && us.keyspace.backlog(1, 9) == 0);
+
+    let late = us.keyspace.probe(1).unwrap();
+    step(&mut us, &Step::Remove(2));
+    assert!(us.run("SET k w").starts_with("-READONLY This site was removed"));
+    step(&mut eu, &hello(&us));
+    assert_eq!([merge(&mut eu, &late), step(&mut eu, &hello(&us))], [Reply::Removed, Reply::Removed]);
+    let restored = restore(&us.keyspace.view().without_sites());
+    step(&mut us, &Step::Leave);
+    checkpoint.take(&us.keyspace.view());
+    for view in [checkpoint.load().unwrap(), restored] {
+        assert!(view.sites().is_none() && view.chunks().count() == 1 && view.keys() == 1);
+    }
+    us.expect("SET k w", "+OK\r\n");
+    eu.expect("GET k", "$1\r\nv\r\n");
+}
+
+#[test]
+fn increments_add_up_and_saturate() {
+    let mut both = sites();
+    let max = i64::MAX;
+    run_all(
+        &mut both[0],
+        &format!("INCRBYFLOAT f 0.25; INCRBY n {max}; HINCRBYFLOAT h f 1.5; ZINCRBY z 1e308 a; INCREX x"),
+    );
+    run_all(
+        &mut both[1],
+        "INCRBY f 2; INCRBY n 2; HINCRBY h f 1; ZINCRBY z 1e308 a; INCREX x BYINT 4; ZINCRBY z inf b",
+    );
+    settle(&mut both);
+    let [eu, _] = &mut both;
+    eu.expect("MGET f n x", &format!("*3\r\n$4\r\n2.25\r\n$19\r\n{max}\r\n$1\r\n5\r\n"));
+    eu.expect("HGET h f", "$3\r\n2.5\r\n");
+    eu.expect("ZMSCORE z a b", "*2\r\n$23\r\n1.7976931348623157e+308\r\n$3\r\ninf\r\n");
+    run_all(eu, "DECR n");
+    eu.expect("GET n", &format!("$19\r\n{max}\r\n"));
+    settle(&mut both);
+    assert_eq!(both[1].keyspace.site_counts().conflicts, 0);
+}
+
+#[test]
+fn the_ttls_of_fields_merge_and_wait_for_the_horizon() {
+    let mut both = sites();
+    run_all(&mut both[0], "HSETEX h PX 100 FIELDS 5 a 1 b 1 c 1 d 1 e 1; HSET h f 1");
+    settle(&mut both);
+    let [eu, us] = &mut both;
+    run_all(eu, "HPEXPIRE h 200 FIELDS 2 a b; HDEL h c");
+    run_all(us, "HPEXPIRE h 900 FIELDS 2 a e; HPERSIST h FIELDS 1 b; HINCRBY h c 5");
+    eu.now_ms += 150;
+    assert_eq!(eu.expire_due(10), 0, "the peer may still extend a TTL");
+    eu.expect("HEXISTS h e", ":0\r\n");
+    let (moment, mut out) = (Moment::new(eu.now_ms, 0), quorate_keyspace::ReplyBuf::new(Proto::Resp2));
+    let (hlen, args) = (quorate_keyspace::commands::lookup(b"hlen").unwrap(), [&b"hlen"[..], b"h"]);
+    eu.keyspace.read_at(&moment, 0, 0, hlen, quorate_keyspace::Args::new(&args, 1), &mut out);
+    assert_eq!((&out.take()[..], moment.hidden()), (&b":3\r\n"[..], 0), "a read does not wait for the removal");
+    us.now_ms += 150;
+    settle(&mut both);
+    both[0].expect("HPTTL h FIELDS 6 a b c d e f", "*6\r\n:750\r\n:-1\r\n:-2\r\n:-2\r\n:750\r\n:-1\r\n");
+    assert_eq!(both[0].keyspace.paths(0, b"h").len(), 4 + 3 + 1, "the TTLs of removed fields are collected");
+}
+
+#[test]
+fn large_values_travel_in_bounded_pages() {
+    let mut both = sites();
+    let elements = numbered("element", 3000);
+    run_all(&mut both[0], &format!("RPUSH l{elements}; SADD m{elements}; HSET h{elements}"));
+    let [eu, us] = &mut both;
+    assert!(pages(eu, us, 8000).iter().all(|page| page.len() < 8200));
+    send(eu, us, 8000);
+    run_all(eu, "LSET l 1500 x; LREM l 0 element7; LTRIM l 2 -3; SREM m element9");
+    assert_eq!(us.keyspace.paths_of_page(&pages(eu, &mut us.restored(), PAGE_BYTES)[0]).unwrap().1.len(), 7);
+    run_all(us, "LINSERT l AFTER element2000 y; LPUSH l z; RENAME h m");
+    *eu = eu.restored();
+    settle(&mut both);
+
+    // A cell that exceeds a page ends between its shares.
+    let mut third = join(&mut both[0], 3);
+    let [eu, us] = &mut both;
+    step(us, &Step::Hello { from: 1, list: eu.keyspace.sites().unwrap().list().to_vec() });
+    run_all(eu, "SETRANGE s 3000000 a");
+    run_all(us, "SETRANGE s 5000000 b");
+    send(us, eu, PAGE_BYTES);
+    send(eu, &mut third, PAGE_BYTES);
+    assert!(contents(eu) == contents(&third));
+    assert_eq!(third.keyspace.site_counts().conflicts, 1);
+}
+
+/// Replaces the checksum of a page.
+fn sealed(mut page: Vec<u8>) -> Vec<u8> {
+    page.truncate(page.len().saturating_sub(8));
+    page.extend(xxh3_64(&page).to_le_bytes());
+    page
+}
+
+#[test]
+fn invalid_pages_are_rejected_and_change_nothing() {
+    let [mut eu, mut us] = sites();
+    let backup = us.restored();
+    run_all(&mut eu, "SET k v");
+    let page = pages(&eu, &mut us, PAGE_BYTES).remove(0).to_vec();
+    let changed = |at: usize, byte: u8| [&page[..at], &[byte], &page[at + 1..]].concat();
+    let key = page.windows(2).rposition(|two| two == b"\x01k").unwrap() - 1;
+    let repeated = [&page[..key], &page[key..page.len() - 8].repeat(PAGE_BYTES / 20), &[0; 8]].concat();
+    let cases = [
+        (changed(page.len() - 12, 0xee), "wrong checksum"),
+        (sealed(page[..page.len() - 3].to_vec()), "damaged"),
+        (sealed(changed(0, 2)), "SITEVERSION"),
+        (sealed(changed(key + 3, 1)), "SITEVERSION"),
+        (sealed(changed(1, !page[1])), "another site"),
+        (sealed(changed(9, !page[9])), "colocation rules"),
+        (sealed(changed(key, 16)), "outside its round"),
+        (sealed(repeated), "exceeds 4 MB"),
+    ];
+    for (page, why) in cases {
+        assert!(us.keyspace.outline().check_page(&page).is_err());
+        assert_refused(merge(&mut us, &page), why);
+    }
+    assert_refused(merge(&mut eu, &page), "another site");
+    assert_eq!((us.keyspace.chunks().count(), us.keyspace.sites().unwrap().cursor(1).unwrap().revision), (0, 0));
+
+    send(&us, &mut eu, PAGE_BYTES);
+    let page = pages(&eu, &mut us, PAGE_BYTES).remove(0);
+    assert_refused(merge(&mut backup.restored(), &page), "this site has lost");
+}
+
+#[test]
+fn no_mutation_of_a_page_breaks_a_site() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut us, "SET s old; RPUSH l x y; HSET h f old; ZADD z 2 a; PFADD p b");
+    send(&us, &mut eu, PAGE_BYTES);
+    run_all(&mut eu, "SET s new PX 50; LINSERT l AFTER x w; LPOP l; HSETEX h PX 90 FIELDS 1 f 1; HINCRBYFLOAT h f 0.5");
+    run_all(&mut eu, "ZINCRBY z 1.5 a; PFADD p a; SADD m a; INCR n; DEL n");
+    let (page, mut rng, mut merged) = (pages(&eu, &mut us, PAGE_BYTES).remove(0), Rng::new(1), 0);
+    let (view, before) = (us.keyspace.view(), fingerprint(&us.keyspace));
+    for _ in 0..800 {
+        let mut mutated = page.to_vec();
+        for _ in 0..=rng.below(2) {
+            let (at, byte) = (rng.below(mutated.len() as u64) as usize, rng.next_u64() as u8);
+            match rng.below(8) {
+                0 => _ = mutated.remove(at),
+                1 => mutated.insert(at, byte),
+                2..5 => mutated[at] = byte % 10,
+                _ => mutated[at] ^= 1 << (byte % 8),
+            }
+        }
+        us.keyspace = Keyspace::from_view(&view);
+        if merge(&mut us, &sealed(mutated)) != Reply::Done {
+            assert!(fingerprint(&us.keyspace) == before);
+            continue;
+        }
+        merged += 1;
+        for line in ["LINSERT l BEFORE y v", "RPUSH l u", "LPUSH l t", "ZINCRBY z 1 a", "HINCRBYFLOAT h f 1", "INCR n"]
+        {
+            us.run(line);
+        }
+        assert_eq!(restore(&us.keyspace.view()).check_shadows(), Ok(()));
+    }
+    assert!((50..750).contains(&merged), "{merged}");
+}
+
+#[test]
+fn shadows_count_for_the_quota_and_roll_back() {
+    let [mut eu, mut us] = sites();
+    let mut plain = Member::newest();
+    for member in [&mut eu, &mut plain] {
+        (0..1000).for_each(|n| run_all(member, &format!("SET key:{n:08} {}", "x".repeat(400))));
+    }
+    let extra = |size: fn(&Keyspace) -> u64| (size(&eu.keyspace) - size(&plain.keyspace)) / 1000;
+    assert!([extra(|of| of.stored_bytes()), extra(|of| of.footprint())].iter().all(|bytes| (80..125).contains(bytes)));
+
+    let apply = |member: &mut Member, bytes: u64, unit: Bytes| {
+        let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: 1 }, BytesMut::new());
+        encode_limited_entry(LEVEL, stamp, Some(Ceiling { bytes, quota: bytes }), &[unit], &mut entry);
+        member.keyspace.apply(&entry, true).unwrap().remove(0)
+    };
+    let (before, stored) = (fingerprint(&eu.keyspace), eu.keyspace.stored_bytes());
+    let grow = format!("SADD m{}", numbered("member", 9000));
+    let unit = eu.unit(UnitKind::Transaction, &[], &["DEL key:00000001", "SWAPDB 0 1", &grow]);
+    assert!(apply(&mut eu, stored, unit).starts_with(b"-OOM"));
+    eu.set("script-work-limit", 1);
+    assert!(eu.run("EVAL redis.call('flushall') 0").starts_with('-'), "a script pays for the cells");
+    let keys = |all: Vec<(u128, u128)>| Vec::from_iter(all.into_iter().filter(|(chunk, _)| chunk >> 112 < 0xffff));
+    assert!(keys(fingerprint(&eu.keyspace)) == before && eu.keyspace.check_shadows().is_ok());
+
+    let page = pages(&eu, &mut us, PAGE_BYTES).remove(0);
+    assert!(apply(&mut us, 1000, Step::Merge { page: &page, has_memory: true }.encode()).starts_with(b"-OOM"));
+    assert_refused(step(&mut us, &Step::Merge { page: &page, has_memory: false }), "maxmemory");
+    assert_eq!((us.keyspace.stored_bytes(), probe(&eu, &mut us).revision()), (0, 0));
+    send(&eu, &mut us, PAGE_BYTES);
+
+    eu.set("maxmemory-policy", 6);
+    let unit = Evictor::new(1).choose(&eu.keyspace, eu.now_ms, 10_000).unwrap();
+    eu.apply(unit);
+    let page = pages(&eu, &mut us, PAGE_BYTES).remove(0);
+    assert_eq!(step(&mut us, &Step::Merge { page: &page, has_memory: false }), Reply::Done);
+    assert!(us.keyspace.keys() < 1000 && contents(&us) == contents(&eu));
+}
+
+#[test]
+fn a_merge_serves_waiting_calls_and_fails_watches() {
+    let mut both = sites();
+    let [eu, us] = &mut both;
+    us.apply(encode_open_unit(7, 1, false));
+    us.apply(encode_call_unit(CallId { owner: 7, epoch: 1, number: 1 }, Proto::Resp2, 0, &words("BLPOP l 0")));
+    let watch = us.watch("k");
+    run_all(eu, "RPUSH l a b; SET k v");
+    send(eu, us, PAGE_BYTES);
+    assert_eq!(us.transaction(&[watch], &["SET k w"]), r"*-1\r\n");
+    settle(&mut both);
+    both[0].expect("LRANGE l 0 -1", "*1\r\n$1\r\nb\r\n");
+}
+
+#[test]
+fn estimates_count_the_cells_of_whole_values() {
+    let [mut eu, _] = sites();
+    run_all(&mut eu, &format!("RPUSH l{}", numbered("e", 2000)));
+    let mut steps = |line: &str| {
+        let entry = eu.entry(&[eu.unit(UnitKind::Batch, &[], &[line])]);
+        eu.keyspace.work_of_entry(&entry, ApplyOptions::default()).unwrap().steps
+    };
+    for line in
+        ["DEL l", "UNLINK l", "SET l v", "RENAME l m", "COPY l m", "MOVE l 1", "LTRIM l 0 0", "FLUSHDB", "SWAPDB 0 1"]
+    {
+        assert!(steps(line) >= 10_000, "{line}");
+    }
+    for line in ["LPUSH l a", "LPOP l", "EXPIRE l 5", "LMOVE l m LEFT LEFT", "BLPOP l 0"] {
+        assert!(steps(line) < 100, "{line}");
+    }
+}
