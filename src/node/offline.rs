@@ -220,14 +220,20 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
                 continue;
             };
             let new = NewGroup::dependent(found.identity(), survey.last);
-            node.add(&first_replica_dir(part, *id), *id, &new, Catalog::default(), &*survey.view)?;
+            node.add(&first_replica_dir(part, *id), *id, &new, Catalog::default(), &*recovered_state(survey))?;
             catalog.apply(&CatalogChange::Update(*id, only_on(old.member, tenant)));
         }
-        Ok(node.add(part, META_GROUP, &new, catalog, &*survey.view)?)
+        Ok(node.add(part, META_GROUP, &new, catalog, &*recovered_state(survey))?)
     })?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
     Ok((CreatedGroup { group, member, index: report.last_index, kept }, report))
+}
+
+/// The state of a recovered group. It has no sites: they may know later writes of it, and its revisions must never go back.
+fn recovered_state(survey: &Survey) -> Arc<dyn quorate_raft::View> {
+    let site = keyspace_of(&*survey.view).filter(|view| view.sites().is_some());
+    site.map_or_else(|| survey.view.clone(), |view| state_of(view.clone().without_sites()))
 }
 
 /// Fails if the directory has only a part of a tenant. Each shard has its own log, so they may also end on both sides of a move.

@@ -109,11 +109,13 @@ fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Res
     Ok(())
 }
 
-/// The state of a backup without its link, which would replace the restored data with that of its source.
+/// The state of a backup without its link, which would replace the restored data with that of its source. It also loses its sites,
+/// because the revisions of a site must never go back.
 ///
 /// # Errors
 /// Never for a state that was loaded.
 pub fn without_link(view: View) -> anyhow::Result<View> {
+    let view = view.without_sites();
     if view.link().is_none() {
         return Ok(view);
     }
