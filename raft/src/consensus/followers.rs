@@ -166,6 +166,11 @@ impl Followers {
         self.unsynced.lock().insert(id, vote);
     }
 
+    /// Returns whether [`Followers::syncs_later`] was called for any member under the leadership `vote`.
+    pub(crate) fn any_syncs_later(&self, vote: &Vote) -> bool {
+        self.unsynced.lock().values().any(|known| known == vote)
+    }
+
     /// A member's log conflicts at `index`. Returns `None` if that is normal. Otherwise this replica had acknowledged
     /// this entry under the same leadership, so it has lost data: returns whether this is reported for the first time.
     pub(crate) fn conflicts(&self, id: MemberId, replica: u32, vote: Vote, index: u64) -> Option<bool> {

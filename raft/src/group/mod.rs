@@ -343,6 +343,17 @@ impl Group {
         self.handle.with(|replica| replica.consensus.machine.applied_index())?
     }
 
+    /// Returns whether this member leads, and a majority has synced all that it has committed. That is unknown once any
+    /// member has acknowledged an entry before syncing it (`appendfsync`), until the next election.
+    pub fn commits_synced(&self) -> bool {
+        let Some(replica) = self.handle.replica() else { return false };
+        let consensus = &replica.consensus;
+        let vote = consensus.raft.metrics().borrow_watched().vote;
+        consensus.raft.is_leader()
+            && consensus.log.sync_policy() == quorate_storage::wal::SyncPolicy::Always
+            && !consensus.followers.any_syncs_later(&vote)
+    }
+
     /// Waits until `wanted` other voters have on their disks everything that this member had applied at the time of the
     /// call, at most for `timeout` (`None`: without a limit). Returns how many have. This is what WAIT returns.
     pub async fn wait_synced(&self, wanted: usize, timeout: Option<Duration>) -> usize {
