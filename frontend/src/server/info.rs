@@ -1,4 +1,4 @@
-//! INFO: Redis' sections and fields where they apply, and a section about Raft.
+//! INFO: Redis' sections and fields where they apply, and sections about Raft and sites.
 //!
 //! For features that Quorate lacks, fields that monitoring tools require have the value of a server that does not use
 //! the feature. No value is made up. `tests/peers/fields.rs` lists the fields of Redis that are missing, and why.
@@ -55,6 +55,7 @@ static SECTIONS: &[Section] = &[
     section("stats", "Stats", true, stats),
     section("replication", "Replication", true, replication),
     section("raft", "Raft", true, raft),
+    section("sites", "Sites", false, sites),
     section("cpu", "CPU", true, cpu),
     section("modules", "Modules", true, modules),
     section("commandstats", "Commandstats", false, commandstats),
@@ -134,6 +135,31 @@ fn server(facts: &Facts<'_>, out: &mut String) {
     let bind: String = setting(facts, "bind").split_whitespace().map(|host| format!("bind={host},")).collect();
     let bind = if facts.cx.controls_member() { &bind } else { "" };
     let _ = write!(out, "listener0:name=tcp,{bind}port={}\r\n", server.port);
+}
+
+fn sites(facts: &Facts<'_>, out: &mut String) {
+    let (view, Ok(executor)) = (facts.cx.keyspace(), facts.cx.executor()) else { return };
+    let (Some(sites), counts) = (view.sites(), view.site_counts()) else { return };
+    fields!(out,
+        "site_name" => sites.get(sites.own()).map_or("", |own| &own.name),
+        "site_state" => match () {
+            () if sites.is_removed() => "removed",
+            () if sites.is_paused() => "leaving",
+            () if counts.is_recording => "recording",
+            () => "active",
+        },
+        "site_peers" => sites.peers().count(),
+        "site_tombstones" => counts.tombstones,
+        "site_conflicts" => counts.conflicts,
+        "site_shadow_bytes" => counts.shadow_bytes,
+    );
+    for (nth, peer) in sites.peers().enumerate() {
+        let cursor = sites.cursor(peer.id).unwrap_or_default();
+        let lag =
+            if cursor.time_ms == 0 { -1 } else { executor.engine().now_ms().saturating_sub(cursor.time_ms) as i64 };
+        let _ =
+            write!(out, "site_peer{nth}:name={},copied={},lag_ms={lag}\r\n", peer.name, u8::from(cursor.revision > 0));
+    }
 }
 
 fn clients(facts: &Facts<'_>, out: &mut String) {

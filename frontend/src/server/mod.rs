@@ -29,6 +29,7 @@ pub(crate) mod replication;
 mod scripts;
 mod secrets;
 mod sentinel;
+mod site;
 
 use std::sync::{Arc, LazyLock};
 
@@ -71,6 +72,7 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
     pubsub::TABLE,
     replication::TABLE,
     scripts::TABLE,
+    site::TABLE,
 ];
 
 /// The command tables of this module.
