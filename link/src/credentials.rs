@@ -1,4 +1,4 @@
-//! Keeps the credentials of a link outside the log: each member has them in a file, and gets them from another member.
+//! Keeps the credentials of a link or a site outside the log: each member has them in a file, and gets them from another member.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,6 +33,10 @@ impl CredentialStore {
         self.held.lock().clone().filter(|(id, _)| *id == link).map(|(_, credentials)| credentials)
     }
 
+    pub(crate) fn held(&self) -> Option<(u64, Credentials)> {
+        self.held.lock().clone()
+    }
+
     /// The link to which they belong.
     pub(crate) fn owner(&self) -> Option<u64> {
         self.held.lock().as_ref().map(|(id, _)| *id)
@@ -46,8 +50,8 @@ impl CredentialStore {
         stored.flatten().map_err(|error| Error::Temporary(format!("cannot write {}: {error}", self.path.display())))
     }
 
-    /// The credentials of a link, if necessary from another member.
-    pub(crate) async fn fetch(&self, link: u64, executor: &Executor) -> Result<Credentials> {
+    /// The credentials of a link, if necessary from another member. `lost` is the error if none has them.
+    pub(crate) async fn fetch(&self, link: u64, executor: &Executor, lost: &str) -> Result<Credentials> {
         if let Some(credentials) = self.get(link) {
             return Ok(credentials);
         }
@@ -59,7 +63,6 @@ impl CredentialStore {
                 .await;
         let found =
             answers.into_iter().flatten().find_map(|answer| serde_json::from_slice::<Credentials>(&answer).ok());
-        let lost = "no member has the credentials of the source: run 'quorate follow resume' with its URL";
         let credentials = found.ok_or_else(|| Error::Temporary(lost.into()))?;
         self.set(Some((link, credentials.clone()))).await.map(|()| credentials)
     }

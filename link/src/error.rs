@@ -14,6 +14,13 @@ pub enum Error {
     Fatal(String),
 }
 
+impl Error {
+    /// Whether a write may or may not have taken effect.
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Self::Temporary(text) if text.starts_with("UNKNOWN ") || text.contains(": UNKNOWN "))
+    }
+}
+
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 impl From<std::io::Error> for Error {

@@ -38,7 +38,7 @@ const ABANDONED_MS: u64 = 60_000;
 /// Runs on every member, as long as the process does.
 pub async fn run(links: Arc<Links>) {
     let (engine, group) = (links.executor.engine(), links.executor.group());
-    let identity = || links.link().map(|link| (link.id, link.error.is_empty()));
+    let identity = || (links.link().map(|link| (link.id, link.error.is_empty())), links.site_credentials_id());
     loop {
         let (seen, leads) = (identity(), group.is_leader());
         tokio::select! {
@@ -51,12 +51,13 @@ pub async fn run(links: Arc<Links>) {
     }
 }
 
-/// Does what the present link needs. Never returns.
+/// Does what the present link needs, and keeps this member's copy of the credentials current, also for a site. Never returns.
 async fn attend(links: &Links, leads: bool) {
     let mut pause = PAUSES[0];
     loop {
         let link = links.link();
-        let is_unused = || links.credentials.owner().is_some_and(|id| links.link().is_none_or(|link| link.id != id));
+        let is_used = |id| links.link().is_some_and(|link| link.id == id) || links.site_credentials_id() == Some(id);
+        let is_unused = || links.credentials.owner().is_some_and(|id| !is_used(id));
         if is_unused() {
             let _changing = links.changing.lock().await;
             // This member may lag, or replay its log.
@@ -67,7 +68,7 @@ async fn attend(links: &Links, leads: bool) {
             }
         }
         match link {
-            None if links.credentials.owner().is_none() => std::future::pending().await,
+            None if links.credentials.owner() == links.site_credentials_id() => std::future::pending().await,
             Some(link) if leads && link.follows && link.error.is_empty() => {
                 let Err(error) = replicate(links).await;
                 let was_connected = !std::mem::take(&mut links.progress.lock().spools).is_empty();
@@ -89,6 +90,7 @@ async fn attend(links: &Links, leads: bool) {
                 if let Some(link) = link {
                     let _ = links.credentials_of(&link).await;
                 }
+                let _ = links.site_credentials().await;
                 pause = PAUSES[1];
             }
         }

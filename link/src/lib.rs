@@ -1,6 +1,6 @@
-//! Links: they copy data into a group, from files or from a live server.
+//! Links: they copy data into a group, from files or from a live server, and exchange changes between sites.
 //!
-//! Every source becomes a stream of Redis commands, which the keyspace applies exactly once ([`quorate_keyspace::Link`]).
+//! Every file or server becomes a stream of Redis commands, which the keyspace applies exactly once ([`quorate_keyspace::Link`]).
 //!
 //! | module | contents |
 //! |---|---|
@@ -11,6 +11,8 @@
 //! | [`state`], [`links`] | the link's replicated state, and what operators do with it |
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
+//! | [`sites`] | what operators do with a site |
+//! | [`sender`], `peer` | the leader's task that sends a site's changes, and its connections |
 
 pub mod address;
 mod cluster;
@@ -21,8 +23,11 @@ pub mod follow;
 pub mod import;
 pub mod input;
 pub mod links;
+mod peer;
 pub mod promote;
 pub mod rdb;
+pub mod sender;
+pub mod sites;
 mod source;
 mod spool;
 pub mod state;

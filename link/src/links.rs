@@ -1,11 +1,13 @@
 //! What operators do with the link of a group. Only [`Links::import`] works on a follower.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
+use quorate_keyspace::sites::Sites;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use quorate_raft::services::CREDENTIALS;
 use quorate_shard::shard::executor::Executor;
@@ -17,6 +19,7 @@ use crate::address::{Credentials, host_of};
 use crate::connection::greet;
 use crate::credentials::CredentialStore;
 use crate::error::{Error, Result};
+use crate::peer::SenderStatus;
 use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
 use crate::state::{Description, Writer};
@@ -110,13 +113,15 @@ pub struct Links {
     pub(crate) executor: Arc<Executor>,
     pub(crate) credentials: Arc<CredentialStore>,
     pub(crate) progress: Mutex<Progress>,
-    /// Held while an operator changes the link, or this member its credentials.
+    /// By the id of the peer, if the tenant is a site.
+    pub(crate) senders: Mutex<BTreeMap<u16, SenderStatus>>,
+    /// Held while an operator changes the link or the site, or this member its credentials.
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
 
 impl Links {
-    /// Also starts to answer other members. [`crate::follow::run`] does the rest. `executor` is the primary shard of the tenant,
-    /// which must be open.
+    /// Also starts to answer other members. [`crate::follow::run`] and [`crate::sender::run`] do the rest. `executor` is the
+    /// primary shard of the tenant, which must be open.
     pub fn new(tenant: Arc<Tenant>, executor: Arc<Executor>) -> Arc<Self> {
         let credentials = CredentialStore::open(tenant.settings.dir().join("link-credentials"));
         executor.node().serve(executor.group().service(CREDENTIALS), credentials.clone());
@@ -127,8 +132,14 @@ impl Links {
             executor,
             credentials,
             progress: Mutex::default(),
+            senders: Mutex::default(),
             changing: Default::default(),
         })
+    }
+
+    /// The tenant that this belongs to.
+    pub fn tenant(&self) -> &Arc<Tenant> {
+        &self.tenant
     }
 
     /// The link as this member has applied it. A load that has met a moving key does not count as stopped.
@@ -147,9 +158,36 @@ impl Links {
     }
 
     pub(crate) async fn credentials_of(&self, link: &Link) -> Result<Credentials> {
+        let lost = "no member has the credentials of the source: run 'quorate follow resume' with its URL";
         match Description::of(link).has_credentials {
-            true => self.credentials.fetch(link.id, &self.executor).await,
+            true => self.credentials.fetch(link.id, &self.executor, lost).await,
             false => Ok(Credentials::default()),
+        }
+    }
+
+    /// The sites as this member has applied them.
+    pub(crate) fn sites(&self) -> Option<Sites> {
+        self.executor.engine().known(|view| view.sites().cloned())
+    }
+
+    /// The id of the site's credentials, if it has any.
+    pub(crate) fn site_credentials_id(&self) -> Option<u64> {
+        self.executor.engine().known(|view| view.sites().map(Sites::credentials)).filter(|id| *id != 0)
+    }
+
+    /// How this site logs in at its peers. The caller must not hold [`Links::changing`].
+    pub(crate) async fn site_credentials(&self) -> Result<Credentials> {
+        if let Some(held) =
+            self.site_credentials_id().map_or(Some(Credentials::default()), |id| self.credentials.get(id))
+        {
+            return Ok(held);
+        }
+        // Fetching must not replace credentials that an operator is about to commit.
+        let _changing = self.changing.lock().await;
+        let lost = "no member has the credentials for the other sites: run 'quorate site set' with this site's URLs";
+        match self.site_credentials_id() {
+            Some(id) => self.credentials.fetch(id, &self.executor, lost).await,
+            None => Ok(Credentials::default()),
         }
     }
 
@@ -221,6 +259,9 @@ impl Links {
         let _changing = self.changing.lock().await;
         if self.link().is_some_and(|link| link.follows || link.is_loading) {
             return Err(has_link());
+        }
+        if self.sites().is_some() {
+            return Err(Error::Fatal("a site cannot follow a source: run 'quorate site leave' first".into()));
         }
         let (replaces, mut description) = (origin.replace, Description::default());
         let (id, warnings) = self.adopt(origin, &mut description).await?;
@@ -314,8 +355,14 @@ impl Links {
         }
     }
 
-    /// A warning for the status of a member, if clients cannot write because of the link.
+    /// A warning for the status of a member, if clients cannot write because of the link or the site.
     pub fn warning(&self) -> Option<String> {
+        if self.sites().is_some_and(|sites| sites.is_removed() || sites.is_paused()) {
+            return Some(
+                "the group rejects writes, because its site is leaving or was removed: see 'quorate site status'"
+                    .into(),
+            );
+        }
         let stopped =
             if self.link().filter(|link| link.follows)?.error.is_empty() { "" } else { ", and its link has stopped" };
         Some(format!(

@@ -122,10 +122,11 @@ pub const CRATES: &[Crate] = &[
             "address input",
             "stream",
             "connection rdb state",
-            "cluster",
+            "cluster peer",
             "credentials import source spool",
             "links",
-            "follow promote verify",
+            "follow promote sites verify",
+            "sender",
         ],
     },
     Crate {
@@ -161,7 +162,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "inventory tenant_events",
             "load",
-            "activity link metrics skip",
+            "activity link metrics site skip",
             "backend local",
             "service",
             "cluster_metrics summary",

@@ -81,7 +81,7 @@ pub struct Engine {
     changes: Arc<ChangeLog>,
     /// See [`Engine::lacks_data`].
     pub(super) lacks_data: AtomicBool,
-    /// Changes when a link begins, stops, resumes or ends.
+    /// Changes when a link begins, stops, resumes or ends, and when a site begins, ends or gets other credentials.
     link_state: AtomicU64,
     pub(super) reconfigured: Signal,
     pub(super) feed: Feed,
@@ -246,11 +246,12 @@ impl Engine {
             self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
         }
         let state = view.link().map_or(0, |link| link.id << 1 | u64::from(link.error.is_empty()));
+        let state = state ^ view.sites().map_or(0, |sites| sites.credentials() << 16 | u64::from(sites.own()));
         self.link_state.swap(state, Ordering::Relaxed) != state
     }
 
-    /// Signals that the eviction policy has begun or ended, or that a link has begun, stopped, resumed or ended. Unlike
-    /// [`Engine::progress`], it wakes nobody for each entry.
+    /// Signals that the eviction policy has begun or ended, that a link has begun, stopped, resumed or ended, or that a site has
+    /// begun, ended or got other credentials. Unlike [`Engine::progress`], it wakes nobody for each entry.
     pub fn reconfigured(&self) -> &Signal {
         &self.reconfigured
     }

@@ -1,0 +1,174 @@
+//! A connection to a member of another site. Invariant: no error of this module contains the token.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_keyspace::CmdError;
+use quorate_keyspace::base::resp::put_command;
+use quorate_keyspace::sites::{Cursor, Reply, Site};
+use tokio::time::{Instant, timeout};
+
+use crate::address::{Credentials, host_of};
+use crate::connection::{self, Connection};
+use crate::error::{Error, Result, shown};
+
+/// How long a peer may take for a small request. Its `write-timeout` is usually shorter.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Each write has its own timeout, so a slow network can carry a page of any size.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// What the leader knows about its sender for one peer.
+#[derive(Clone, Default)]
+pub(crate) struct SenderStatus {
+    /// Whether the peer has accepted a page on the present connection.
+    pub(crate) is_connected: bool,
+    pub(crate) sent_bytes: u64,
+    pub(crate) error: Option<String>,
+    /// The last cursor for the peer's rounds, and when the sender has seen it change.
+    pub(crate) cursor: Option<Cursor>,
+    pub(crate) advanced_at: Option<Instant>,
+}
+
+impl SenderStatus {
+    pub(crate) fn observe(&mut self, cursor: Cursor) {
+        if self.cursor.replace(cursor).is_some_and(|before| before != cursor) {
+            self.advanced_at = Some(Instant::now());
+        }
+    }
+}
+
+pub(crate) struct Peer {
+    connection: Connection,
+    token: Vec<u8>,
+}
+
+impl Peer {
+    /// Connects and logs in.
+    pub(crate) async fn open(address: &str, credentials: &Credentials, token: &[u8]) -> Result<Self> {
+        if host_of(address).is_none() {
+            return Err(Error::Fatal(format!("the address {} is not HOST:PORT", shown(address.as_bytes()))));
+        }
+        Ok(Self { connection: Connection::open(address, credentials).await?, token: token.to_vec() })
+    }
+
+    /// Sends a subcommand of SITE, without waiting for its reply. Returns its size.
+    pub(crate) async fn send(&mut self, name: &str, args: &[&[u8]]) -> Result<usize> {
+        let mut command = Vec::new();
+        put_command(&mut command, &[&[&b"SITE"[..], name.as_bytes(), &self.token[..]][..], args].concat());
+        for part in command.chunks(WRITE_BYTES) {
+            self.connection.send(part).await.map_err(|error| self.lost(&error))?;
+        }
+        Ok(command.len())
+    }
+
+    /// Waits until a reply begins, or the connection fails. Cancelling this loses nothing.
+    pub(crate) async fn readable(&mut self) -> Result<()> {
+        self.connection.input.has(1).await.map(drop).map_err(|error| self.lost(&error))
+    }
+
+    async fn receive(&mut self) -> Result<connection::Reply> {
+        let reply = timeout(REPLY_TIMEOUT, self.connection.reply()).await;
+        reply.map_err(|_| self.silent())?.map_err(|error| self.lost(&error))
+    }
+
+    /// The reply to the oldest request.
+    pub(crate) async fn reply(&mut self) -> Result<Reply> {
+        let reply = self.receive().await?;
+        Ok(decode(&reply, &self.token))
+    }
+
+    /// Exchanges the lists of sites.
+    pub(crate) async fn hello(&mut self, from: u16, to: u16, list: &[Site]) -> Result<Reply> {
+        self.send("HELLO", &[from.to_string().as_bytes(), to.to_string().as_bytes(), &Site::encode_list(list)]).await?;
+        self.reply().await
+    }
+
+    /// Adds a site. Returns the list of sites, and the colocation rules.
+    pub(crate) async fn join(&mut self, site: &Site, databases: u16) -> Result<(Vec<Site>, Vec<String>)> {
+        self.send("JOIN", &[&Site::encode_list(std::slice::from_ref(site)), databases.to_string().as_bytes()]).await?;
+        let reply = self.receive().await?;
+        let (first, rules) = reply.items().split_first().unwrap_or((&reply, &[]));
+        match decode(first, &self.token) {
+            Reply::List(list) => Ok((list, rules.iter().map(|rule| rule.text().to_owned()).collect())),
+            other => Err(self.unexpected(&other)),
+        }
+    }
+
+    fn lost(&self, error: &Error) -> Error {
+        Error::Temporary(format!("lost the connection to {}: {error}", self.connection.address))
+    }
+
+    pub(crate) fn silent(&self) -> Error {
+        Error::Temporary(format!("{} does not respond", self.connection.address))
+    }
+
+    /// The error for a reply that ends the exchange. It is fatal if an operator has to act.
+    pub(crate) fn unexpected(&self, reply: &Reply) -> Error {
+        let address = &self.connection.address;
+        match reply {
+            Reply::Refused(error) => {
+                let text = format!("{address} replies: {}", error.text());
+                match error.text().split(' ').next().unwrap_or_default() {
+                    "NOAUTH" | "NOPERM" => {
+                        Error::Fatal(format!("{text}. The URLs of a site need a user with the permission +site"))
+                    }
+                    "TRYAGAIN" | "CLUSTERDOWN" | "LOADING" | "BUSY" | "UNKNOWN" => Error::Temporary(text),
+                    _ => Error::Fatal(text),
+                }
+            }
+            Reply::OtherList => Error::Temporary(format!(
+                "{address} has another list of sites. If this lasts, that site was removed, or this one has joined \
+                 through a site that was removed: let the affected site leave and join again"
+            )),
+            Reply::Resume(_) => Error::Temporary(format!("{address} expects other changes; the sender starts again")),
+            _ => {
+                Error::Temporary(format!("{address} sends an unexpected reply: check that it is a site's client port"))
+            }
+        }
+    }
+}
+
+/// Converts a reply. A server that lacks SITE quotes the arguments, so errors are stripped of the token.
+fn decode(reply: &connection::Reply, token: &[u8]) -> Reply {
+    let resp: Bytes = match reply {
+        connection::Reply::Error(text) if text.starts_with("ERR unknown command") => {
+            "-ERR unknown command SITE. Check the address, and upgrade that server".into()
+        }
+        connection::Reply::Error(text) => format!("-{}", text.replace(&shown(token), "(redacted)")).into(),
+        connection::Reply::Text(text) if &text[..] == b"OK" => return Reply::Done,
+        other => [&b"$\r\n"[..], other.bytes(), b"\r\n"].concat().into(),
+    };
+    const FOREIGN: CmdError = CmdError::fixed("ERR this is no reply of a site. Check the address");
+    Reply::decode(&resp).unwrap_or(Reply::Refused(FOREIGN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::Reply::{Error as Failure, Null, Text};
+
+    const TOKEN: &str = "0123456789abcdef0123";
+
+    #[test]
+    fn replies_are_decoded() {
+        let list = vec![Site { id: 7, name: "eu\n".into(), ..Site::default() }];
+        let encoded = [&b"L"[..], &Site::encode_list(&list)].concat();
+        let decoded = |reply| decode(&reply, TOKEN.as_bytes());
+        assert_eq!(decoded(Text("OK".into())), Reply::Done);
+        assert_eq!(decoded(Text(encoded.into())), Reply::List(list));
+        assert_eq!(decoded(Failure("SITELIST they differ".into())), Reply::OtherList);
+        assert_eq!(decoded(Failure("SITEREMOVED it is gone".into())), Reply::Removed);
+        for foreign in [Null, Text("PONG".into()), Text("L\u{7f}".into())] {
+            assert!(matches!(decoded(foreign), Reply::Refused(_)));
+        }
+    }
+
+    #[test]
+    fn an_error_never_quotes_the_token() {
+        let cut_short = format!("ERR unknown command 'SITE', with args beginning with: 'HELLO' '{}", &TOKEN[..12]);
+        for text in [cut_short, format!("ERR cannot run SITE HELLO {TOKEN} here")] {
+            let Reply::Refused(error) = decode(&Failure(text), TOKEN.as_bytes()) else { panic!("no error") };
+            assert!(!error.text().contains(&TOKEN[..8]), "{}", error.text());
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! The leader's task that sends a site's changes to its peers.
+//!
+//! It stores nothing: after any error, and on a new leader, it asks the peer where to continue. Invariant: it sends only what a
+//! majority has synced, because the revisions of a site must never go back.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::iter::Peekable;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_keyspace::sites::{PAGE_BYTES, Page, Progress, Reply, Round, Site, Sites, Step};
+use quorate_keyspace::{View, steps};
+use quorate_raft::blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{Error, Result};
+use crate::links::Links;
+use crate::peer::{Peer, REPLY_TIMEOUT, SenderStatus};
+
+/// The minimum time between two rounds, and the maximum for a peer that merges slowly.
+const PACE: Duration = Duration::from_millis(10);
+const SLOWEST_PACE: Duration = Duration::from_millis(250);
+/// The time between two rounds without changes. They carry acks and time.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The time in such a round is at most this old.
+const STALE_MS: u64 = 250;
+/// No page is sent while this many bytes or pages have no reply.
+const WINDOW_BYTES: usize = 16 << 20;
+const WINDOW_PAGES: usize = 128;
+/// A network that carries fewer bytes per millisecond counts as down.
+const SLOWEST_BYTES_PER_MS: usize = 64;
+/// The first pause before another attempt, the longest, and the longest if an operator has to act.
+const PAUSES: [Duration; 3] = [Duration::from_millis(50), Duration::from_secs(1), Duration::from_secs(5)];
+/// Minimum time between two checks of the list of sites.
+const LIST_PACE: Duration = Duration::from_millis(50);
+/// Interval of the requests that keep the group awake.
+const WAKE_EVERY: Duration = Duration::from_millis(250);
+
+/// Runs on every member, as long as the tenant is open. It wakes only on the leader of a site.
+pub async fn run(links: Arc<Links>) {
+    let (engine, group) = (links.executor.engine(), links.executor.group());
+    loop {
+        engine.reconfigured().until(|| engine.known(|view| view.sites().is_some())).await;
+        group.leadership().until(|| group.is_leader()).await;
+        tokio::select! {
+            biased;
+            () = group.leadership().until(|| !group.is_leader()) => {}
+            () = lead(&links) => {}
+        }
+        for status in links.senders.lock().values_mut() {
+            *status = SenderStatus { sent_bytes: status.sent_bytes, ..SenderStatus::default() };
+        }
+    }
+}
+
+/// Runs a sender for each peer. Returns when the list of sites or the credentials have changed.
+async fn lead(links: &Links) {
+    let (engine, group) = (links.executor.engine(), links.executor.group());
+    let is_recording = || engine.known(|view| view.site_counts().is_recording);
+    while is_recording() {
+        let changing = links.changing.lock().await;
+        if is_recording()
+            && let Err(error) = links.record().await
+        {
+            tracing::warn!(%error, "the site cannot record its keys");
+            drop(changing);
+            sleep(PAUSES[1]).await;
+        }
+    }
+    let Some(sites) = links.sites() else { return links.senders.lock().clear() };
+    links.senders.lock().retain(|id, _| sites.cursor(*id).is_some());
+    let is_same = |now: &Sites| now.list() == sites.list() && now.credentials() == sites.credentials();
+    let changed = async {
+        loop {
+            let applied = engine.progress().next();
+            if !engine.known(|view| view.sites().is_some_and(is_same)) {
+                return;
+            }
+            sleep(LIST_PACE).await;
+            applied.await;
+        }
+    };
+    // A group that sleeps would delay the next write and the next page by a round trip.
+    let stay_awake = async {
+        loop {
+            let _ = group.read_index().await;
+            sleep(WAKE_EVERY).await;
+        }
+    };
+    let mut senders = Vec::new();
+    for peer in sites.peers() {
+        senders.push(Sender { links, sites: &sites, peer }.run());
+    }
+    tokio::select! {
+        biased;
+        () = changed => {}
+        _ = futures_util::future::join(join_all(senders), stay_awake) => {}
+    }
+}
+
+/// Sends to one peer.
+struct Sender<'a> {
+    links: &'a Links,
+    sites: &'a Sites,
+    peer: &'a Site,
+}
+
+impl Sender<'_> {
+    /// Tries the peer's addresses in turn. Never returns.
+    async fn run(self) {
+        let (mut pause, mut logged) = (PAUSES[0], Vec::new());
+        for attempt in 0_usize.. {
+            let began = Instant::now();
+            let address = self.peer.addresses.get(attempt % self.peer.addresses.len().max(1));
+            let Err(error) = self.connect(address.map_or("", String::as_str)).await;
+            let text = error.to_string();
+            let was_connected = self.update(|status| {
+                status.error = Some(text.clone());
+                std::mem::take(&mut status.is_connected)
+            });
+            if was_connected && began.elapsed() > PAUSES[2] {
+                (pause, logged) = (PAUSES[0], Vec::new());
+            }
+            if !logged.contains(&text) && logged.len() < 32 {
+                tracing::warn!(peer = %self.peer.name, error = %text, "cannot send changes to another site; retrying");
+                logged.push(text);
+            }
+            sleep(pause).await;
+            pause = (2 * pause).min(if matches!(error, Error::Fatal(_)) { PAUSES[2] } else { PAUSES[1] });
+        }
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut SenderStatus) -> T) -> T {
+        change(self.links.senders.lock().entry(self.peer.id).or_default())
+    }
+
+    /// Exchanges the lists, asks where to continue, and sends rounds until something fails.
+    async fn connect(&self, address: &str) -> Result<Infallible> {
+        let (links, id) = (self.links, self.peer.id);
+        let mut peer = Peer::open(address, &links.site_credentials().await?, self.sites.token()).await?;
+        // A new leader may not have applied all that its predecessor has sent.
+        links.executor.group().read_index().await.map_err(not_leading)?;
+        drop(self.synced_view().await?);
+        match peer.hello(self.sites.own(), id, self.sites.list()).await? {
+            Reply::List(list) if list == self.sites.list() => {}
+            Reply::List(list) => drop(links.site_step(Step::Hello { from: id, list }).await?),
+            other => return Err(self.rejected(&mut peer, other).await),
+        }
+        let probe = links.executor.engine().with(|view| view.probe(id)).ok_or_else(no_peer)?;
+        peer.send("MERGE", &[&probe]).await?;
+        match peer.reply().await? {
+            Reply::Resume(progress) => self.send_rounds(&mut peer, *progress).await,
+            other => Err(self.rejected(&mut peer, other).await),
+        }
+    }
+
+    async fn send_rounds(&self, peer: &mut Peer, mut progress: Progress) -> Result<Infallible> {
+        let (engine, mut window) = (self.links.executor.engine(), Window::new(Instant::now()));
+        loop {
+            let began = Instant::now();
+            let round = self.synced_view().await?.round(self.peer.id, &progress, PAGE_BYTES).ok_or_else(no_peer)?;
+            progress = round.progress();
+            let cursor = engine.with(|view| view.sites()?.cursor(self.peer.id)).ok_or_else(no_peer)?;
+            self.update(|status| status.observe(cursor));
+            let mut rest = Some(Box::new(round.peekable()));
+            while let Some(pages) = rest {
+                let (page, later) = blocking(move || next_page(pages)).await?;
+                rest = later;
+                let Some(page) = page else { break };
+                while window.is_full() || page.must_wait && !window.pages.is_empty() {
+                    self.await_reply(peer, &mut window).await?;
+                }
+                let bytes = peer.send("MERGE", &[&page.bytes]).await?;
+                window.sent(bytes, Instant::now());
+                self.update(|status| status.sent_bytes += bytes as u64);
+            }
+            let (pace, sent) = (window.pace, progress.revision());
+            let mut due = std::pin::pin!(async {
+                sleep(pace.saturating_sub(began.elapsed())).await;
+                let changed = engine.progress().until(|| engine.with(View::cells_changed_at) > sent);
+                let _ = timeout(HEARTBEAT.saturating_sub(began.elapsed()), changed).await;
+            });
+            // The next view is taken only when its first page can leave.
+            let mut is_due = false;
+            while !is_due || window.is_full() {
+                let patience = window.patience(Instant::now());
+                tokio::select! {
+                    biased;
+                    readable = timeout(patience, peer.readable()) => readable.map_err(|_| peer.silent())??,
+                    () = &mut due, if !is_due => {
+                        is_due = true;
+                        continue;
+                    }
+                }
+                self.take_reply(peer, &mut window).await?;
+            }
+        }
+    }
+
+    async fn await_reply(&self, peer: &mut Peer, window: &mut Window) -> Result<()> {
+        timeout(window.patience(Instant::now()), peer.readable()).await.map_err(|_| peer.silent())??;
+        self.take_reply(peer, window).await
+    }
+
+    async fn take_reply(&self, peer: &mut Peer, window: &mut Window) -> Result<()> {
+        match peer.reply().await? {
+            Reply::Done if window.accepted(Instant::now()) => {}
+            other => return Err(self.rejected(peer, other).await),
+        }
+        self.update(|status| (status.is_connected, status.error) = (true, None));
+        Ok(())
+    }
+
+    /// Handles a reply that ends the connection. It borrows the peer mutably, because a connection is not `Sync`.
+    async fn rejected(&self, peer: &mut Peer, reply: Reply) -> Error {
+        if reply != Reply::Removed {
+            return peer.unexpected(&reply);
+        }
+        tracing::warn!(peer = %self.peer.name, "another site has removed this one: run 'quorate site leave'");
+        let removed = self.links.site_step(Step::Remove(self.sites.own())).await;
+        removed.err().unwrap_or_else(no_peer)
+    }
+
+    /// A view with a recent time, whose entries a majority has synced.
+    async fn synced_view(&self) -> Result<View> {
+        let (engine, group) = (self.links.executor.engine(), self.links.executor.group());
+        // Members sync an entry with a step, and all before it, whatever their `appendfsync`. This one does nothing else. It
+        // must not be forwarded: another leader may lack the entries of the view.
+        let commit_step = || group.propose_upkeep(steps::Step::Forget(Vec::new()).encode());
+        if engine.now_ms() > engine.with(View::now_ms) + STALE_MS {
+            commit_step().await.map_err(not_leading)?;
+        }
+        let view = engine.progress().find(|| engine.between_entries()).await;
+        if !group.commits_synced() {
+            commit_step().await.map_err(not_leading)?;
+        }
+        Ok(view)
+    }
+}
+
+type Pages = Box<Peekable<Round>>;
+
+/// Encodes the next page. Also returns the rest, if there is any; otherwise this thread drops the round's view.
+fn next_page(mut pages: Pages) -> (Option<Page>, Option<Pages>) {
+    let page = pages.next();
+    (page, pages.peek().is_some().then_some(pages))
+}
+
+fn no_peer() -> Error {
+    Error::Temporary("the list of sites has changed".into())
+}
+
+fn not_leading(error: impl std::fmt::Display) -> Error {
+    Error::Temporary(format!("this site's own group does not confirm its changes: {error}"))
+}
+
+/// The pages that have no reply yet.
+struct Window {
+    /// The size of each, and when it was sent.
+    pages: VecDeque<(usize, Instant)>,
+    bytes: usize,
+    /// Since when the sender waits for the next reply.
+    waits_since: Instant,
+    /// The shortest time that a reply has taken.
+    fastest: Duration,
+    /// The time between two rounds. It grows while pages queue at the peer, which commits them one by one.
+    pace: Duration,
+}
+
+impl Window {
+    fn new(now: Instant) -> Self {
+        Self { pages: VecDeque::new(), bytes: 0, waits_since: now, fastest: Duration::MAX, pace: PACE }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= WINDOW_BYTES || self.pages.len() >= WINDOW_PAGES
+    }
+
+    fn sent(&mut self, bytes: usize, now: Instant) {
+        if self.pages.is_empty() {
+            self.waits_since = now;
+        }
+        self.pages.push_back((bytes, now));
+        self.bytes += bytes;
+    }
+
+    /// Records a reply. Returns false if no page has waited for one.
+    fn accepted(&mut self, now: Instant) -> bool {
+        let Some((bytes, sent_at)) = self.pages.pop_front() else { return false };
+        let took = now.saturating_duration_since(sent_at);
+        (self.bytes, self.waits_since, self.fastest) = (self.bytes - bytes, now, self.fastest.min(took));
+        self.pace = ((took - self.fastest) / 4).clamp(PACE, SLOWEST_PACE);
+        true
+    }
+
+    /// The time until the peer counts as unreachable.
+    fn patience(&self, now: Instant) -> Duration {
+        let waited =
+            if self.pages.is_empty() { Duration::ZERO } else { now.saturating_duration_since(self.waits_since) };
+        (REPLY_TIMEOUT + Duration::from_millis((self.bytes / SLOWEST_BYTES_PER_MS) as u64)).saturating_sub(waited)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn the_window_limits_bytes_and_pages() {
+        let now = Instant::now();
+        for (bytes, fitting) in [(PAGE_BYTES, 4), (100, WINDOW_PAGES), (60 << 20, 1)] {
+            let mut window = Window::new(now);
+            while !window.is_full() {
+                window.sent(bytes, now);
+            }
+            assert_eq!(window.pages.len(), fitting);
+            assert!(window.accepted(now) && !window.is_full());
+        }
+        assert!(!Window::new(now).accepted(now), "a reply without a request");
+    }
+
+    #[test]
+    fn only_replies_extend_the_timeout() {
+        let start = Instant::now();
+        let (mut window, at) = (Window::new(start), |seconds: u64| start + Duration::from_secs(seconds));
+        assert_eq!(window.patience(at(100)), REPLY_TIMEOUT);
+        (100..110).for_each(|second| window.sent(1, at(second)));
+        assert_eq!(window.patience(at(110)), Duration::ZERO);
+        window.accepted(at(110));
+        assert_eq!(window.patience(at(110)), REPLY_TIMEOUT);
+        window.sent(PAGE_BYTES, at(110));
+        assert!(window.patience(at(110)) > 6 * REPLY_TIMEOUT, "a large page takes longer");
+    }
+
+    #[test]
+    fn queueing_slows_the_rounds_and_distance_does_not() {
+        let start = Instant::now();
+        let mut window = Window::new(start);
+        for (took, pace) in [(300, PACE), (310, PACE), (500, 50 * MS), (9000, SLOWEST_PACE), (300, PACE)] {
+            window.sent(100, start);
+            window.accepted(start + took * MS);
+            assert_eq!(window.pace, pace, "after {took} ms");
+        }
+    }
+}
