@@ -54,6 +54,8 @@ impl AdminService {
         let mut page = Page::new();
         self.backend().local().metrics(&mut page);
         self.cluster_metrics(&mut page).await;
+        let sites = self.sites().await;
+        crate::site::metrics(&mut page, &sites);
         group_metrics(&mut page, &self.backend().status().await);
         let at_risk = self.members_here(false).await.zone_warning().is_some();
         page.gauge(

@@ -22,7 +22,7 @@ use axum::extract::{DefaultBodyLimit, Extension, Path, RawQuery, Request as Http
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, delete, get, patch, post};
+use axum::routing::{MethodFilter, MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
@@ -39,7 +39,9 @@ use self::connection::Connection;
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
-use quorate_cluster::api::{AddMember, ApiError, LinkRequest, Request, ShardRequest, TenantRequest, TransferTo};
+use quorate_cluster::api::{
+    AddMember, ApiError, LinkRequest, Request, ShardRequest, SiteRequest, TenantRequest, TransferTo,
+};
 
 /// Limits and the token.
 #[derive(Clone)]
@@ -97,6 +99,12 @@ enum Route {
     ResumeLink,
     VerifyLink,
     PromoteLink,
+    Site,
+    CreateSite,
+    SetSite,
+    JoinSites,
+    RemoveSite,
+    LeaveSites,
     Import,
     Export,
     Skips,
@@ -136,6 +144,12 @@ impl Route {
         Self::ResumeLink,
         Self::VerifyLink,
         Self::PromoteLink,
+        Self::Site,
+        Self::CreateSite,
+        Self::SetSite,
+        Self::JoinSites,
+        Self::RemoveSite,
+        Self::LeaveSites,
         Self::Import,
         Self::Export,
         Self::Skips,
@@ -175,6 +189,12 @@ impl Route {
             Self::ResumeLink => ("post", "/v1/link/resume"),
             Self::VerifyLink => ("post", "/v1/link/verify"),
             Self::PromoteLink => ("post", "/v1/link/promote"),
+            Self::Site => ("get", "/v1/site"),
+            Self::CreateSite => ("post", "/v1/site"),
+            Self::SetSite => ("patch", "/v1/site"),
+            Self::JoinSites => ("post", "/v1/site/join"),
+            Self::RemoveSite => ("post", "/v1/site/remove"),
+            Self::LeaveSites => ("post", "/v1/site/leave"),
             Self::Import => ("post", "/v1/import"),
             Self::Export => ("get", "/v1/export"),
             Self::Skips => ("get", "/v1/skip"),
@@ -203,7 +223,7 @@ impl Route {
             Status | Members | Leader | Snapshot | Backup | Check | Import | Export | Skips | Skip | Metrics
         );
         let path = self.method_and_path().1;
-        (is_of_group || path.starts_with("/v1/link"))
+        (is_of_group || path.starts_with("/v1/link") || path.starts_with("/v1/site"))
             .then(|| format!("/v1/tenants/{{name}}{}", path.trim_start_matches("/v1")))
     }
 
@@ -227,6 +247,12 @@ impl Route {
             Self::ResumeLink => data::with_body(LinkRequest::Resume),
             Self::VerifyLink => data::with_body(LinkRequest::Verify),
             Self::PromoteLink => data::with_body(LinkRequest::Promote),
+            Self::Site => get(|app| ask(app, Request::Site(SiteRequest::Status))),
+            Self::CreateSite => data::of_site(MethodFilter::POST, SiteRequest::Create),
+            Self::SetSite => data::of_site(MethodFilter::PATCH, SiteRequest::Set),
+            Self::JoinSites => data::of_site(MethodFilter::POST, SiteRequest::Join),
+            Self::RemoveSite => data::of_site(MethodFilter::POST, SiteRequest::Remove),
+            Self::LeaveSites => data::of_site(MethodFilter::POST, SiteRequest::Leave),
             Self::Import => post(data::import).layer(DefaultBodyLimit::max(UNIT_BYTES)),
             Self::Export => get(data::export),
             Self::Skips => get(skips),
@@ -536,7 +562,7 @@ fn read_body<T: DeserializeOwned>(
             413,
             "too_large",
             "the request body is too large",
-            "send at most 64 KB; 1 MB for a link, and 4 MB for an import",
+            "send at most 64 KB; 1 MB for a link or a site, and 4 MB for an import",
         ),
         _ => ApiError::bad_request("cannot read the request body", "send the complete body"),
     })?;

@@ -22,6 +22,7 @@ mod local;
 mod metrics;
 mod overview;
 pub mod service;
+mod site;
 pub mod skip;
 pub mod summary;
 mod tenant_events;

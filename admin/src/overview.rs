@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::activity::raise_local_bytes;
 use crate::service::AdminService;
-use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, TenantRequest};
+use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, SiteRequest, TenantRequest};
 use quorate_cluster::{Cluster, REPORT_TIMEOUT};
 
 /// A member that hangs must not hold up the page.
@@ -27,7 +27,7 @@ impl AdminService {
         self.overview_of(None).await
     }
 
-    /// With a tenant, the activity and the link are those of that tenant.
+    /// With a tenant, the activity, the link and the site are those of that tenant.
     pub(crate) async fn overview_of(&self, tenant: Option<&str>) -> Value {
         let (status, known) = (self.status().await, self.members_here(false).await);
         let member = self.cluster().ok().map(|cluster| &cluster.member);
@@ -52,8 +52,7 @@ impl AdminService {
             // The leader itself waits for a member that hangs.
             ask(self, leader, Request::Shards(ShardRequest::List), REPORT_TIMEOUT + TIMEOUT).await
         };
-        let link = async {
-            let request = Request::Link(LinkRequest::Status);
+        let ask_tenant = async |request: Request| {
             let Some(name) = tenant.filter(|name| *name != DEFAULT_TENANT) else {
                 return ask(self, status.leader?, request, TIMEOUT).await;
             };
@@ -61,7 +60,9 @@ impl AdminService {
             let (leader, _) = service.backend().local().main()?.group().leader()?;
             ask(&service, leader, request, TIMEOUT).await
         };
-        let (reports, members, link, placement) = tokio::join!(join_all(reports), members, link, placement);
+        let (link, site) =
+            (ask_tenant(Request::Link(LinkRequest::Status)), ask_tenant(Request::Site(SiteRequest::Status)));
+        let (reports, members, link, site, placement) = tokio::join!(join_all(reports), members, link, site, placement);
         let reports: Vec<Value> = reports.into_iter().flatten().collect();
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
         let placement: Option<ShardsView> = placement.and_then(|placement| serde_json::from_value(placement).ok());
@@ -83,6 +84,7 @@ impl AdminService {
             "placement": placement,
             "knows_link": link.is_some(),
             "link": link,
+            "site": site,
         })
     }
 }

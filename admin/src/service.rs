@@ -23,8 +23,9 @@ use serde_json::{Value, json};
 use crate::activity::{Activity, raise_local_bytes};
 use crate::backend::{Backend, BoxFuture, LiveBackend};
 use crate::local::ShardFacts;
+use crate::site::SiteRow;
 use quorate_cluster::api::{
-    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, Request, StatusView,
+    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, Request, SiteRequest, StatusView,
     TenantRequest, WantedRole, address_view,
 };
 
@@ -129,7 +130,7 @@ impl AdminService {
         self.backend.local().all_shards()
     }
 
-    /// Answers requests about links from now on.
+    /// Answers requests about links and sites from now on.
     pub fn serve_links(&self, links: Arc<Links>) {
         self.links.get_or_init(|| links);
     }
@@ -137,6 +138,25 @@ impl AdminService {
     pub(super) fn links(&self) -> Result<&Arc<Links>, ApiError> {
         self.router()?;
         self.links.get().ok_or_else(ApiError::loading)
+    }
+
+    /// The site of this tenant. The service of `default` also returns those of all other tenants.
+    pub(super) async fn sites(&self) -> Vec<SiteRow> {
+        let tenants = match &self.cluster {
+            Some(cluster) => cluster.member.tenants.all(),
+            None => Vec::from_iter(self.links.get().map(|links| links.tenant().clone())),
+        };
+        let mut rows = Vec::new();
+        for tenant in tenants {
+            let links = tenant.attachments.get::<Self>().and_then(|service| service.links.get().cloned());
+            if let Some(links) = links
+                && let Some(site) = links.site().await
+            {
+                let leads = tenant.router().is_some_and(|router| router.primary().group().is_leader());
+                rows.push(SiteRow { tenant: tenant.name().to_owned(), site, leads });
+            }
+        }
+        rows
     }
 
     /// Marks this member as not ready because an orderly stop has begun.
@@ -206,7 +226,9 @@ impl AdminService {
                 Some(leader) => {
                     let is_long = matches!(
                         request,
-                        Request::Check | Request::Link(LinkRequest::Verify(_) | LinkRequest::Promote(_))
+                        Request::Check
+                            | Request::Link(LinkRequest::Verify(_) | LinkRequest::Promote(_))
+                            | Request::Site(SiteRequest::Join(_) | SiteRequest::Leave(_))
                     );
                     let timeout = if is_long { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
                     self.ask(leader, &request, timeout).await
@@ -322,8 +344,11 @@ impl AdminService {
                 tracing::warn!("the user 'default' was reset on request");
                 Ok(json!({ "user": "default" }))
             }
-            Request::Link(_) if self.backend.status().await.role != Role::Leader => Err(ApiError::not_leader()),
+            Request::Link(_) | Request::Site(_) if self.backend.status().await.role != Role::Leader => {
+                Err(ApiError::not_leader())
+            }
             Request::Link(request) => crate::link::answer(self.links()?, request).await,
+            Request::Site(request) => crate::site::answer(self.links()?, request).await,
             Request::Barrier => {
                 self.backend.barrier().await?;
                 Ok(Value::Null)

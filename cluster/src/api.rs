@@ -4,6 +4,7 @@ use hmac::{Hmac, Mac};
 use quorate_keyspace::Level;
 use quorate_link::links::{Origin, Resume};
 use quorate_link::promote::Promote;
+pub use quorate_link::sites::SiteRequest;
 use quorate_link::verify::Cursor;
 use quorate_raft::{CallError, ChangeError, CheckReport, Comparison, Member, MemberId, ReadError, SnapshotProgress};
 use quorate_shard::catalog::TenantRecord;
@@ -542,6 +543,8 @@ pub enum Request {
     Barrier,
     /// Look at the link, or change it.
     Link(LinkRequest),
+    /// Look at the site, or change it.
+    Site(SiteRequest),
     /// Look at the tenants, or change them.
     Tenant(TenantRequest),
     /// Look at the placement, or change it.

@@ -1,4 +1,4 @@
-//! The routes that move data in and out: links, imports and exports.
+//! The routes that move data in and out: links, sites, imports and exports.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,7 +8,7 @@ use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::extract::{DefaultBodyLimit, Extension, Query};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
-use axum::routing::{MethodRouter, post};
+use axum::routing::{MethodFilter, MethodRouter, on};
 use quorate_link::links::ImportStep;
 use quorate_shard::tenant::export::{Export, Target, series_id};
 use serde::Deserialize;
@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{App, Connection, answer, read_body, refuse};
 use crate::link::api_error;
-use quorate_cluster::api::{ApiError, LinkRequest, Request};
+use quorate_cluster::api::{ApiError, LinkRequest, Request, SiteRequest};
 
 /// Room for a system's bundle of certificate authorities.
 const LINK_BODY_BYTES: usize = 1 << 20;
@@ -25,13 +25,31 @@ const LINK_BODY_BYTES: usize = 1 << 20;
 pub(super) fn with_body<T: DeserializeOwned + Default + Send + 'static>(
     request: fn(T) -> LinkRequest,
 ) -> MethodRouter<App> {
+    route(MethodFilter::POST, request, Request::Link)
+}
+
+pub(super) fn of_site<T: DeserializeOwned + Default + Send + 'static>(
+    method: MethodFilter,
+    request: fn(T) -> SiteRequest,
+) -> MethodRouter<App> {
+    route(method, request, Request::Site)
+}
+
+fn route<T: DeserializeOwned + Default + Send + 'static, R: 'static>(
+    method: MethodFilter,
+    request: fn(T) -> R,
+    wrap: fn(R) -> Request,
+) -> MethodRouter<App> {
     let handler = move |Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>| async move {
         match read_body(&headers, body, Some(T::default())) {
-            Ok(body) => answer(app.service.respond(Request::Link(request(body))).await),
+            Ok(body) => {
+                let request = wrap(request(body));
+                answer(app.service.respond(request).await)
+            }
             Err(error) => refuse(error),
         }
     };
-    post(handler).layer(DefaultBodyLimit::max(LINK_BODY_BYTES))
+    on(method, handler).layer(DefaultBodyLimit::max(LINK_BODY_BYTES))
 }
 
 pub(super) fn read_query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, ApiError> {
