@@ -85,8 +85,33 @@ struct Source {
 
 impl Source {
     fn origin(&self, replace: bool) -> Result<Origin, Problem> {
-        let invalid = |why: String| refused("bad_source", why, "nothing was changed");
-        let urls = self.urls.iter().flat_map(|urls| urls.split_whitespace());
+        let login = Login {
+            of: "source",
+            password: self.source_password.as_deref(),
+            cacert: self.source_cacert.as_deref(),
+            identity: self.source_cert.as_deref().zip(self.source_key.as_deref()),
+        };
+        let (sources, credentials) = login.with_urls(&self.urls)?;
+        Ok(Origin { sources, credentials, replace, skip_unsupported: self.skip_unsupported })
+    }
+}
+
+/// The flags that say how to log in at other servers.
+pub(super) struct Login<'a> {
+    /// How their names begin: `source` or `site`.
+    pub(super) of: &'static str,
+    pub(super) password: Option<&'a str>,
+    pub(super) cacert: Option<&'a Path>,
+    /// A client certificate and its key.
+    pub(super) identity: Option<(&'a Path, &'a Path)>,
+}
+
+impl Login<'_> {
+    /// Returns the addresses in the URLs, and the credentials for all of them.
+    pub(super) fn with_urls(&self, urls: &[String]) -> Result<(Vec<String>, Credentials), Problem> {
+        let of = self.of;
+        let invalid = |why: String| refused(&format!("bad_{of}"), why, "nothing was changed");
+        let urls = urls.iter().flat_map(|urls| urls.split_whitespace());
         let urls: Vec<Url> =
             urls.map(Url::parse).collect::<Result<_, _>>().map_err(|why| invalid(format!("invalid URL: {why}")))?;
         let read = |path: &Path| {
@@ -95,19 +120,18 @@ impl Source {
         let mut logins = urls.iter().map(|url| &url.credentials).filter(|login| **login != Credentials::default());
         let mut credentials = logins.next().cloned().unwrap_or_default();
         if logins.any(|other| *other != credentials) {
-            return Err(invalid("all nodes of the source need the same user and password".into()));
+            return Err(invalid(format!("all nodes of the {of} need the same user and password")));
         }
-        credentials.password = credentials.password.or(self.source_password.clone());
-        if urls.iter().any(|url| url.has_tls) || self.source_cacert.is_some() || self.source_cert.is_some() {
-            let file = self.source_cacert.as_deref().or(BUNDLES.iter().map(Path::new).find(|path| path.exists()));
+        credentials.password = credentials.password.or(self.password.map(str::to_owned));
+        if urls.iter().any(|url| url.has_tls) || self.cacert.is_some() || self.identity.is_some() {
+            let file = self.cacert.or(BUNDLES.iter().map(Path::new).find(|path| path.exists()));
             credentials.authorities =
-                Some(read(file.ok_or_else(|| invalid("TLS needs --source-cacert FILE".into()))?)?);
+                Some(read(file.ok_or_else(|| invalid(format!("TLS needs --{of}-cacert FILE")))?)?);
         }
-        if let (Some(certificate), Some(key)) = (&self.source_cert, &self.source_key) {
+        if let Some((certificate, key)) = self.identity {
             credentials.identity = Some(read(certificate)? + "\n" + &read(key)?);
         }
-        let sources = urls.into_iter().map(|url| url.address).collect();
-        Ok(Origin { sources, credentials, replace, skip_unsupported: self.skip_unsupported })
+        Ok((urls.into_iter().map(|url| url.address).collect(), credentials))
     }
 }
 

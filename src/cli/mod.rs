@@ -23,6 +23,7 @@ mod recover;
 mod reference;
 mod serve;
 mod shard;
+mod site;
 mod skip;
 mod status;
 mod summary;
@@ -61,6 +62,7 @@ enum Command {
     Import(import::Import),
     Export(export::Export),
     Follow(follow::Follow),
+    Site(site::SiteCommand),
     Backup(backup::Backup),
     Restore(recover::Restore),
     Recover(recover::Recover),
@@ -154,6 +156,7 @@ pub fn main() -> ExitCode {
         Command::Import(import) => answer(&import.target, import.run()),
         Command::Export(export) => answer(&export.target, export.run()),
         Command::Follow(follow) => answer(&follow.target, follow.run()),
+        Command::Site(site) => answer(&site.target, site.run()),
         Command::Skip(skip) => answer(&skip.target, skip.run()),
         Command::Log(log) => log.run(),
         Command::Completions(completions) => report(completions.run(Cli::command())),

@@ -13,6 +13,10 @@ use super::certificates::Certificates;
 const MARKER: &str = ".quorate-dev";
 const DEFAULT_MEMBERS: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7001;
+pub(super) const MAX_BASE_PORT: u16 = 55_000;
+pub(super) const MAX_SITES: u16 = quorate_keyspace::sites::MAX_SITES as u16;
+/// The distance between the ports of two sites.
+const SITE_PORTS: u16 = 100;
 
 /// The requested options; `None` keeps the previous value or uses the default.
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,6 +88,32 @@ impl DevDir {
         Ok(())
     }
 
+    /// The number of sites to run: as requested, or as before. `None` for a single group.
+    pub(super) fn sites(&self, wished: Option<u16>) -> anyhow::Result<Option<u16>> {
+        let shown = self.path.display();
+        let kept = (0..MAX_SITES).rfind(|index| has_members(&site_path(&self.path, *index)).unwrap_or(false));
+        match (kept.map(|last| (last + 1).max(2)), wished) {
+            (None, Some(_)) if has_members(&self.path)? => {
+                bail!("{shown} holds a group without sites: delete it with --fresh, or choose another --dir")
+            }
+            (Some(kept), Some(wished)) if wished < kept => {
+                bail!("{shown} holds {kept} sites: omit --sites, or delete them with --fresh")
+            }
+            (kept, wished) => Ok(wished.or(kept)),
+        }
+    }
+
+    /// The directory of a site, counted from 0. It shares the lock and the certificates.
+    pub(super) fn site(&self, index: u16) -> anyhow::Result<Self> {
+        let (path, base_port) = (site_path(&self.path, index), self.base_port + SITE_PORTS * index);
+        if base_port > MAX_BASE_PORT {
+            bail!("the ports of site {} would be too high: lower --base-port", site_name(index));
+        }
+        std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        let (certificates, _marker) = (self.certificates.clone(), self._marker.try_clone()?);
+        Ok(Self { path, members: self.members, base_port, certificates, _marker })
+    }
+
     pub(super) fn slots(&self) -> Vec<Slot> {
         let slot = |number| Slot {
             number,
@@ -95,6 +125,15 @@ impl DevDir {
     }
 }
 
+/// The name of a site, counted from 0.
+pub(super) fn site_name(index: u16) -> char {
+    char::from(b'a' + index as u8)
+}
+
+fn site_path(root: &Path, index: u16) -> PathBuf {
+    root.join(format!("site-{}", site_name(index)))
+}
+
 fn read_marker(text: &str) -> Shape {
     let value = |name: &str| {
         let line = text.lines().filter_map(|line| line.split_once(" = ")).find(|(key, _)| *key == name)?;
@@ -103,8 +142,17 @@ fn read_marker(text: &str) -> Shape {
     Shape { members: value("members"), base_port: value("base-port") }
 }
 
+/// The existing directories of sites, without links.
+fn site_dirs(root: &Path) -> impl Iterator<Item = PathBuf> {
+    let paths = (0..MAX_SITES).map(move |index| site_path(root, index));
+    paths.filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_dir()))
+}
+
 /// Whether a member was ever started here.
 fn has_members(path: &Path) -> std::io::Result<bool> {
+    if site_dirs(path).any(|site| has_members(&site).unwrap_or(false)) {
+        return Ok(true);
+    }
     for entry in std::fs::read_dir(path)? {
         if entry?.file_name().to_str().is_some_and(|name| name.starts_with("member-")) {
             return Ok(true);
@@ -115,6 +163,11 @@ fn has_members(path: &Path) -> std::io::Result<bool> {
 
 /// Deletes the files of members, and nothing else.
 fn wipe(path: &Path) -> anyhow::Result<()> {
+    for site in site_dirs(path) {
+        wipe(&site)?;
+        // It stays if it has other files.
+        let _ = std::fs::remove_dir(site);
+    }
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -167,6 +220,15 @@ impl Slot {
     /// The certificate authority, if it uses TLS.
     pub(super) fn cacert(&self) -> Option<PathBuf> {
         self.certificates.as_ref().map(|certificates| certificates.authority.clone())
+    }
+
+    /// The flags with which other commands reach this member, each after a space.
+    pub(super) fn admin_flags(&self) -> String {
+        match self.cacert() {
+            Some(cacert) => format!(" --admin {} --cacert {}", self.admin_url(), cacert.display()),
+            None if self.admin_port() == 8001 => String::new(),
+            None => format!(" --admin {}", self.admin_url()),
+        }
     }
 
     /// The command that connects a client.

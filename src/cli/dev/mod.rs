@@ -8,6 +8,8 @@ mod certificates;
 mod child;
 mod dir;
 mod monitor;
+mod network;
+mod sites;
 mod watch;
 
 use std::io::Write;
@@ -22,12 +24,13 @@ use quorate_cluster::api::TenantOptions;
 use quorate_shard::catalog::DEFAULT_TENANT;
 
 use self::child::Child;
-use self::dir::{DevDir, Shape};
+use self::dir::{DevDir, MAX_BASE_PORT, MAX_SITES, Shape};
 use self::monitor::GroupMonitor;
 use super::http::{self, Client, Problem};
 use super::shard::follow_resharding;
 use super::table::table;
 
+const DEFAULT_DIR: &str = "./quorate-dev";
 /// Timeout until every process answers and one leads.
 const FIRST_START: Duration = Duration::from_secs(60);
 /// Timeout until all members vote.
@@ -43,7 +46,7 @@ const SHORT_LIVES: u32 = 3;
 ///
 /// Every member is a separate process: kill one and watch the group recover. Ctrl-C stops all members. The next start
 /// continues with the same data.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(super) struct Dev {
     /// Number of members [default: 3, or that of the existing group]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
@@ -51,12 +54,26 @@ pub(super) struct Dev {
     /// Number of shards of the tenant 'default' [default: 1, or that of the existing group]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=128))]
     shards: Option<u8>,
+    /// Run this many groups as sites, which all accept writes. The ports of each are 100 above those of the one before
+    /// [default: as before]
+    #[arg(long, value_name = "N", conflicts_with = "shards")]
+    #[arg(value_parser = clap::value_parser!(u16).range(2..=i64::from(MAX_SITES)))]
+    sites: Option<u16>,
+    /// Round-trip time of the network between the sites, such as 100ms
+    #[arg(long, value_name = "TIME", value_parser = sites::parse_delay)]
+    site_delay: Option<Duration>,
+    /// Cut the network between the sites that already run in --dir, and exit
+    #[arg(long, conflicts_with_all = ["heal", "sites", "site_delay", "fresh"])]
+    cut: bool,
+    /// Undo --cut, and exit
+    #[arg(long, conflicts_with_all = ["sites", "site_delay", "fresh"])]
+    heal: bool,
     /// Client port of the first member; peer ports are 10000 higher, admin ports 1000, Sentinel ports 19378, and ports
     /// for cluster clients 20000 [default: 7001]
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=55_000))]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_BASE_PORT)))]
     base_port: Option<u16>,
     /// Directory for the data and logs of the members
-    #[arg(long, value_name = "DIR", default_value = "./quorate-dev")]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Do not restart members that die
     #[arg(long)]
@@ -93,6 +110,9 @@ enum Wait {
 
 impl Dev {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        if self.cut || self.heal {
+            return sites::request(&self.dir, self.cut);
+        }
         let (sender, messages) = channel();
         // Before the first child starts: a signal must never end this process without its children.
         watch::signals(sender.clone())?;
@@ -101,19 +121,16 @@ impl Dev {
         if self.tls {
             dir.use_tls()?;
         }
+        if let Some(count) = dir.sites(self.sites)? {
+            return sites::run(&self, &dir, count, &messages);
+        }
+        if self.site_delay.is_some() {
+            bail!("--site-delay needs sites: add --sites 2");
+        }
         for slot in dir.slots() {
             slot.check_ports()?;
         }
-        let mut group = Group {
-            children: Vec::new(),
-            sentinels: Vec::new(),
-            cluster_ports: Vec::new(),
-            monitor: GroupMonitor::new(Instant::now()),
-            dir,
-            options: self,
-            messages,
-            sender,
-        };
+        let mut group = Group::new(self, dir, String::new(), sender, messages);
         let result = group.live();
         group.stop();
         result
@@ -121,6 +138,8 @@ impl Dev {
 }
 
 struct Group {
+    /// What its lines begin with: the name of its site, if it is one.
+    label: String,
     children: Vec<Child>,
     /// The addresses of the Sentinel ports.
     sentinels: Vec<String>,
@@ -134,15 +153,35 @@ struct Group {
 }
 
 impl Group {
+    fn new(options: Dev, dir: DevDir, label: String, sender: Sender<Message>, messages: Receiver<Message>) -> Self {
+        let (children, monitor) = (Vec::new(), GroupMonitor::new(Instant::now()));
+        Self {
+            label,
+            children,
+            sentinels: Vec::new(),
+            cluster_ports: Vec::new(),
+            monitor,
+            dir,
+            options,
+            messages,
+            sender,
+        }
+    }
+
     /// Starts everything and observes it until a request to stop.
     fn live(&mut self) -> anyhow::Result<()> {
         if !self.start()? {
             return Ok(());
         }
-        let mut resharding = self.options.shards.map(|shards| self.reshard(shards)).transpose()?;
+        let resharding = self.options.shards.map(|shards| self.reshard(shards)).transpose()?;
         if resharding.is_none() {
             self.introduce();
         }
+        self.observe(resharding)
+    }
+
+    /// Reports events and restarts members until a request to stop.
+    fn observe(&mut self, mut resharding: Option<JoinHandle<()>>) -> anyhow::Result<()> {
         loop {
             if resharding.take_if(|thread| thread.is_finished()).is_some() {
                 self.introduce();
@@ -162,7 +201,8 @@ impl Group {
         let slots = self.dir.slots();
         let is_new = slots.iter().all(|slot| !slot.has_identity());
         say(format_args!(
-            "{} {} members in {}; connect with {}",
+            "{}{} {} members in {}; connect with {}",
+            self.label,
             if is_new { "Starting a new group of" } else { "Restarting the group of" },
             slots.len(),
             self.options.dir.display(),
@@ -199,7 +239,7 @@ impl Group {
             }
             arguments.extend(self.options.serve_flags.iter().cloned());
             let child = Child::start(slot.clone(), arguments)?;
-            say(format_args!("  member {}: process {}, port {}", slot.number, child.pid(), slot.port));
+            say(format_args!("  {}member {}: process {}, port {}", self.label, slot.number, child.pid(), slot.port));
             watch::member(slot.number, &slot.admin_url(), slot.cacert(), self.sender.clone())?;
             self.children.push(child);
             // One after the other, so that ids have the order of the ports.
@@ -249,7 +289,7 @@ impl Group {
             }
             for child in &mut self.children {
                 if let Some(end) = child.ended()? {
-                    bail!("member {} {end}\n{}", child.slot.number, child.log_tail());
+                    bail!("{}member {} {end}\n{}", self.label, child.slot.number, child.log_tail());
                 }
             }
             if begun.elapsed() > timeout {
@@ -287,8 +327,8 @@ impl Group {
         Ok(())
     }
 
-    /// Prints the table of members and some commands to try.
-    fn introduce(&self) {
+    /// The table of members.
+    fn members(&self) -> String {
         let rows: Vec<Vec<String>> = self
             .children
             .iter()
@@ -303,10 +343,15 @@ impl Group {
                 ]
             })
             .collect();
+        table(&["member", "process", "clients", "peers", "admin", "role"], &rows)
+    }
+
+    /// Prints the table of members and some commands to try.
+    fn introduce(&self) {
         let first = &self.children[0].slot;
         let victim = self.children.iter().find(|child| self.monitor.role(child.slot.number) == "leader");
         say(format_args!(""));
-        say(format_args!("{}", table(&["member", "process", "clients", "peers", "admin", "role"], &rows)));
+        say(format_args!("{}", self.members()));
         say(format_args!("Connect:      {}      (or any other member)", first.redis_cli()));
         if !self.cluster_ports.is_empty() {
             say(format_args!("Cluster:      {}", self.cluster_ports.join(", ")));
@@ -314,11 +359,7 @@ impl Group {
         if !self.sentinels.is_empty() {
             say(format_args!("Sentinel:     {}", self.sentinels.join(", ")));
         }
-        let admin = match first.cacert() {
-            Some(cacert) => format!(" --admin {} --cacert {}", first.admin_url(), cacert.display()),
-            None if first.admin_port() == 8001 => String::new(),
-            None => format!(" --admin {}", first.admin_url()),
-        };
+        let admin = first.admin_flags();
         say(format_args!("Dashboard:    {}/", first.admin_url()));
         say(format_args!("Inspect:      quorate status{admin}"));
         if let Some(victim) = victim {
@@ -354,7 +395,7 @@ impl Group {
     }
 
     fn note(&self, line: &str) {
-        say(format_args!("{:>9.2} s  {line}", self.monitor.age().as_secs_f64()));
+        say(format_args!("{:>9.2} s  {}{line}", self.monitor.age().as_secs_f64(), self.label));
     }
 
     /// Stops all members at once. Kills them after a timeout or on a second signal.
@@ -363,7 +404,7 @@ impl Group {
         if !running(&mut self.children) {
             return;
         }
-        say(format_args!("\nStopping…"));
+        say(format_args!("\n{}Stopping…", self.label));
         self.children.iter_mut().for_each(Child::terminate);
         let begun = Instant::now();
         while running(&mut self.children) {
@@ -378,9 +419,9 @@ impl Group {
         }
         let how = self.children.iter().filter(|child| child.failed).count();
         if how == 0 {
-            say(format_args!("All members have stopped. The data is in {}.", self.options.dir.display()));
+            say(format_args!("{}All members have stopped. The data is in {}.", self.label, self.options.dir.display()));
         } else {
-            say(format_args!("All members have stopped, {how} with an error; see the logs."));
+            say(format_args!("{}All members have stopped, {how} with an error; see the logs.", self.label));
         }
     }
 }

@@ -163,3 +163,24 @@ fn a_second_start_knows_the_first() {
     assert!(open(None, Some(7201), false).unwrap_err().to_string().contains("7101"));
     assert_eq!(open(None, Some(7201), true).unwrap(), [7201, 7202, 7203]);
 }
+
+#[test]
+fn a_second_start_knows_the_sites_of_the_first() {
+    let root = tempfile::tempdir().unwrap();
+    let open = |base_port, fresh| DevDir::open(root.path(), Shape { members: Some(1), base_port }, fresh).unwrap();
+    let dir = open(Some(7301), false);
+    assert_eq!((dir.sites(None).unwrap(), dir.sites(Some(3)).unwrap()), (None, Some(3)));
+    assert_eq!(dir.site(2).unwrap().slots()[0].port, 7501);
+    std::fs::create_dir(root.path().join("site-c/member-1")).unwrap();
+    drop(dir);
+
+    let dir = open(None, false);
+    assert_eq!((dir.sites(None).unwrap(), dir.slots()[0].port), (Some(3), 7301));
+    assert!(dir.sites(Some(2)).unwrap_err().to_string().contains("holds 3 sites"));
+    drop(dir);
+
+    let dir = open(None, true);
+    assert_eq!(dir.sites(None).unwrap(), None);
+    std::fs::create_dir(root.path().join("member-1")).unwrap();
+    assert!(dir.sites(Some(2)).unwrap_err().to_string().contains("without sites"));
+}
