@@ -13,11 +13,13 @@ use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::base::number::parse_int;
 use crate::base::resp::read_command;
+use crate::base::settings::Setting;
 use crate::base::wire::Reader;
 use crate::commands;
 use crate::entry::{Commands, Entry, KeyList, Origin, Unit, encode_entry_at};
 use crate::item::Item;
-use crate::sites;
+use crate::sites::page::PageKey;
+use crate::sites::{self, Kind};
 use crate::spec::{self, Command, Group, Handler, Record, Wakes, Work, flag, key};
 use crate::state::db::Slots;
 use crate::state::hidden::{SHADOWS, is_shadow};
@@ -30,6 +32,7 @@ use crate::state::shadows::cells_of;
 use crate::state::view::View;
 use crate::state::waiters::{self, Call};
 use crate::steps::Step;
+use crate::types::value::ValueRef;
 
 /// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding them.
 const MANY_ARGUMENTS: usize = 20_000;
@@ -135,6 +138,13 @@ impl View {
             return self.shadows.iter().map(Slots::stored_bytes).sum::<u64>() / CELL_BYTES;
         }
         let keys = spec::keys_of(meta, args).unwrap_or_default();
+        if let ("ltrim", [_, key, first, last]) = (meta.name, args)
+            && let Some(ValueRef::List(list)) = self.value(db, key)
+            && let Some((first, last)) = parse_int(first).zip(parse_int(last))
+            && self.dbs[usize::from(db)].get(self.place(key)).is_some_and(|item| !item.is_expired(self.now_ms))
+        {
+            return (list.len() - list.positions(first, last).len()) as u64;
+        }
         let has = |wanted: u32| keys.iter().any(|(_, flags)| flags & wanted != 0);
         let may_be_whole = has(key::OW | key::RM)
             || matches!(meta.group, Group::Generic | Group::String) && !matches!(meta.record, Record::Expiry)
@@ -158,6 +168,28 @@ impl View {
             };
         }
         Ok(CELL_STEPS * cells as u64)
+    }
+
+    /// The steps to merge a page. `None` if it is invalid, or too large to look at each key.
+    fn steps_of_merge(&self, page: &[u8]) -> Option<u64> {
+        const FEW_BYTES: usize = 16 << 10;
+        let keys = self.open_page(Some(page).filter(|page| page.len() <= FEW_BYTES)?, u64::MAX).ok()?.keys;
+        let steps_of_key = |PageKey { db, key, cells: incoming }: &PageKey<'_>| {
+            let cells = cells_of(self.shadow(*db, self.place(key)));
+            let data = cells.rank(Kind::Expiry, &[]);
+            let (is_mixed, is_copied) = cells.visible_kind().map_or((false, false), |visible| {
+                let is_other = |(kind, ..): &(Kind, _, _)| *kind != visible && *kind < Kind::Expiry;
+                let is_logged = visible == Kind::List && self.settings.get(Setting::ChangeLog) != 0;
+                (
+                    cells.positions(visible).len() < data || incoming.iter().any(is_other),
+                    visible == Kind::String || is_logged,
+                )
+            });
+            // A merge reads and writes each cell. If the visible type changes, that includes all cells of both types.
+            2 * CELL_STEPS * (incoming.len() + if is_mixed { data } else { 0 }) as u64
+                + if is_mixed || is_copied { self.steps_of_value(*db, key) } else { 0 }
+        };
+        Some(keys.iter().map(steps_of_key).sum::<u64>() + page.len() as u64 / 64)
     }
 
     fn steps_of_handler(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
@@ -306,7 +338,9 @@ impl KeyspaceState {
                 Unit::Evict(_, keys) => 10 * keys.len() as u64,
                 Unit::Site(step) => match **step {
                     // A page can serve any of the waiting calls.
-                    sites::Step::Merge { page, .. } => page.len() as u64 + 10 * self.waiting.len() as u64,
+                    sites::Step::Merge { page, .. } => {
+                        self.steps_of_merge(page).map_or(u64::MAX, |steps| steps + 10 * self.waiting.len() as u64)
+                    }
                     sites::Step::Record => u64::MAX,
                     _ => 0,
                 },

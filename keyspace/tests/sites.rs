@@ -364,10 +364,16 @@ fn the_ttls_of_fields_merge_and_wait_for_the_horizon() {
     eu.now_ms += 150;
     assert_eq!(eu.expire_due(10), 0, "the peer may still extend a TTL");
     eu.expect("HEXISTS h e", ":0\r\n");
-    let (moment, mut out) = (Moment::new(eu.now_ms, 0), quorate_keyspace::ReplyBuf::new(Proto::Resp2));
-    let (hlen, args) = (quorate_keyspace::commands::lookup(b"hlen").unwrap(), [&b"hlen"[..], b"h"]);
-    eu.keyspace.read_at(&moment, 0, 0, hlen, quorate_keyspace::Args::new(&args, 1), &mut out);
-    assert_eq!((&out.take()[..], moment.hidden()), (&b":3\r\n"[..], 0), "a read does not wait for the removal");
+    for name in [&b"hlen"[..], b"hgetall", b"dump"] {
+        let needs_entry = |later_ms: u64| {
+            let (moment, mut out) =
+                (Moment::new(eu.now_ms + later_ms, 0), quorate_keyspace::ReplyBuf::new(Proto::Resp2));
+            let (command, args) = (quorate_keyspace::commands::lookup(name).unwrap(), [name, b"h"]);
+            eu.keyspace.read_at(&moment, 0, 0, command, quorate_keyspace::Args::new(&args, 1), &mut out);
+            moment.hidden() > 0
+        };
+        assert_eq!([0, 10, 60].map(needs_entry), [false, false, true], "only a new expiry needs an entry");
+    }
     us.now_ms += 150;
     settle(&mut both);
     both[0].expect("HPTTL h FIELDS 6 a b c d e f", "*6\r\n:750\r\n:-1\r\n:-2\r\n:-2\r\n:750\r\n:-1\r\n");
@@ -512,6 +518,26 @@ fn shadows_count_for_the_quota_and_roll_back() {
 }
 
 #[test]
+fn eviction_pauses_while_tombstones_wait_for_an_unreachable_peer() {
+    let mut both = sites();
+    (0..400).for_each(|n| run_all(&mut both[0], &format!("SET key:{n} v")));
+    both[0].set("maxmemory-policy", 6);
+    settle(&mut both);
+    let [eu, us] = &mut both;
+    [&mut *eu, &mut *us].into_iter().for_each(|member| member.now_ms += 60_000);
+    let mut evictor = Evictor::new(1);
+    while let Some(unit) = evictor.choose(&eu.keyspace, eu.now_ms, 500) {
+        eu.apply(unit);
+    }
+    assert!((200..390).contains(&eu.keyspace.keys()), "{} keys remain", eu.keyspace.keys());
+
+    run_all(us, "SET new v");
+    let page = pages(us, eu, PAGE_BYTES).remove(0);
+    assert_refused(step(eu, &Step::Merge { page: &page, has_memory: false }), "maxmemory");
+    assert!(eu.keyspace.has_evictable_keys(), "eviction makes room for a page");
+}
+
+#[test]
 fn a_merge_serves_waiting_calls_and_fails_watches() {
     let mut both = sites();
     let [eu, us] = &mut both;
@@ -526,9 +552,17 @@ fn a_merge_serves_waiting_calls_and_fails_watches() {
 }
 
 #[test]
-fn estimates_count_the_cells_of_whole_values() {
-    let [mut eu, _] = sites();
-    run_all(&mut eu, &format!("RPUSH l{}", numbered("e", 2000)));
+fn estimates_count_the_cells_that_change() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut eu, &format!("RPUSH l{0}; SADD m{0}", numbered("e", 2000)));
+    for (line, expected) in [("SADD m a", 10..100), ("SET m v", 10_000..100_000)] {
+        run_all(&mut us, line);
+        let page = pages(&us, &mut eu, PAGE_BYTES).remove(0);
+        let entry = eu.entry(&[Step::Merge { page: &page, has_memory: true }.encode()]);
+        let steps = eu.keyspace.work_of_entry(&entry, ApplyOptions::default()).unwrap().steps;
+        assert!(expected.contains(&steps), "{line}: {steps}");
+    }
+    run_all(&mut eu, "DEL m");
     let mut steps = |line: &str| {
         let entry = eu.entry(&[eu.unit(UnitKind::Batch, &[], &[line])]);
         eu.keyspace.work_of_entry(&entry, ApplyOptions::default()).unwrap().steps
@@ -538,7 +572,7 @@ fn estimates_count_the_cells_of_whole_values() {
     {
         assert!(steps(line) >= 10_000, "{line}");
     }
-    for line in ["LPUSH l a", "LPOP l", "EXPIRE l 5", "LMOVE l m LEFT LEFT", "BLPOP l 0"] {
+    for line in ["LPUSH l a", "LPOP l", "EXPIRE l 5", "LMOVE l m LEFT LEFT", "BLPOP l 0", "LTRIM l 1 1998"] {
         assert!(steps(line) < 100, "{line}");
     }
 }

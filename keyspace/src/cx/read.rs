@@ -339,16 +339,18 @@ impl<'a> ReadCx<'a> {
     fn shows(&self, item: &Item) -> bool {
         let expired = item.is_expired(self.now_ms);
         if expired && !item.is_expired(self.view.now_ms) {
-            self.hide();
+            self.hide(|_| true);
         }
         !expired
     }
 
     /// Records that a read omits something that has expired, unless only a source can remove it. See [`Moment::hidden`].
-    pub(crate) fn hide(&self) {
-        // With sites, expired fields stay until the horizon reaches them. It is enough that the group's time has.
-        let is_settled = self.view.follows() || self.view.sites.is_some() && self.now_ms <= self.view.now_ms;
-        if let Some(moment) = self.moment.filter(|_| !is_settled) {
+    ///
+    /// With sites, the removal waits for the horizon, so an entry helps only if it advances the group's time past the expiry.
+    /// `was_live` returns whether the omitted data was still live at the time of the last entry.
+    pub(crate) fn hide(&self, was_live: impl FnOnce(u64) -> bool) {
+        let needs_entry = !self.view.follows() && (self.view.sites.is_none() || was_live(self.view.now_ms));
+        if let Some(moment) = self.moment.filter(|_| needs_entry) {
             moment.hidden.set(moment.hidden.get() + 1);
         }
     }
@@ -356,7 +358,7 @@ impl<'a> ReadCx<'a> {
     /// Records that a read omits the expired elements of an item, if it has any.
     pub(crate) fn hide_elements(&self, item: &Item) {
         if item.due_at() <= self.now_ms {
-            self.hide();
+            self.hide(|then_ms| item.expired(then_ms, usize::MAX) < item.expired(self.now_ms, usize::MAX));
         }
     }
 
@@ -400,7 +402,7 @@ impl<'a> ReadCx<'a> {
         self.enter(place.slot, item);
         let expired = item.is_some_and(|item| item.is_expired(self.now_ms));
         if expired {
-            self.hide();
+            self.hide(|then_ms| item.is_some_and(|item| !item.is_expired(then_ms)));
         }
         let item = item.filter(|_| !expired);
         let touched = item.filter(|_| self.touches);

@@ -165,6 +165,7 @@ impl KeyspaceState {
         self.stop_keeping(!lacks_room);
         self.effects.recorder.end_atomic(start);
         if lacks_room {
+            self.view.shadow_state.lacked_room_ms = self.now_ms;
             return Err(NO_ROOM);
         }
         if head.is_last {

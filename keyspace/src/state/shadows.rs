@@ -8,7 +8,7 @@ use std::mem::take;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Database, Place};
+use crate::state::db::{Database, Place, Slots};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shadow::{Difference, Shadow, kind_of};
@@ -28,6 +28,8 @@ pub(crate) struct ShadowState {
     pub(crate) unrecorded: Option<(u16, u64)>,
     /// No shadow has changed after this revision. Not part of the state.
     pub(crate) changed_at: u64,
+    /// The group time at which a page last lacked room. Not part of the state.
+    pub(crate) lacked_room_ms: u64,
 }
 
 impl ShadowState {
@@ -38,7 +40,8 @@ impl ShadowState {
 
     pub(crate) fn read(reader: &mut Reader<'_>, revision: u64) -> Result<Self, Corrupt> {
         let (tombstones, conflicts, db, cursor) = (reader.u64()?, reader.u64()?, reader.u16()?, reader.u64()?);
-        Ok(Self { tombstones, conflicts, unrecorded: db.checked_sub(1).map(|db| (db, cursor)), changed_at: revision })
+        let unrecorded = db.checked_sub(1).map(|db| (db, cursor));
+        Ok(Self { tombstones, conflicts, unrecorded, changed_at: revision, lacked_room_ms: 0 })
     }
 }
 
@@ -51,6 +54,24 @@ impl View {
     /// The shadow of a key.
     pub(crate) fn shadow(&self, db: u16, place: Place<'_>) -> Option<&Item> {
         self.shadows.get(usize::from(db))?.get(place)
+    }
+
+    /// Whether eviction pauses, because tombstones take a quarter of the data while a peer is unreachable. An evicted key
+    /// leaves its shadow behind until then, so further evictions would replace all keys with tombstones.
+    ///
+    /// Eviction still makes room for pages, because only their acks let collection continue.
+    pub(crate) fn awaits_collection(&self) -> bool {
+        /// The approximate sizes of a tombstone, and of the shadow of a deleted key without it.
+        const TOMBSTONE_BYTES: u64 = 32;
+        const SHADOW_BYTES: u64 = 72;
+        /// Several times the interval of rounds and of retries.
+        const RECENT_MS: u64 = 5000;
+        let Some(sites) = &self.sites else { return false };
+        let deleted = self.shadows.iter().map(Slots::len).sum::<u64>().saturating_sub(self.keys());
+        let is_old = |time_ms: u64| self.now_ms.saturating_sub(time_ms) > RECENT_MS;
+        self.shadow_state.tombstones * TOMBSTONE_BYTES + deleted * SHADOW_BYTES > self.key_bytes() / 4
+            && is_old(self.shadow_state.lacked_room_ms)
+            && is_old(sites.horizon_ms(self.now_ms))
     }
 }
 

@@ -46,5 +46,6 @@ impl View {
     pub fn has_evictable_keys(&self) -> bool {
         let Some(policy) = self.settings.policy().filter(|_| self.may_evict()) else { return false };
         self.dbs.iter().any(|slots| if policy.is_volatile { slots.expires() } else { slots.len() } > 0)
+            && !self.awaits_collection()
     }
 }

@@ -32,7 +32,7 @@ impl<'a> Live<'a> {
     pub(super) fn shows(&self, entry: &Entry<'_>) -> bool {
         let live = entry.is_live(self.cx.now_ms());
         if !live {
-            self.cx.hide();
+            self.cx.hide(|then_ms| entry.is_live(then_ms));
         }
         live
     }
@@ -42,7 +42,7 @@ impl<'a> Live<'a> {
         let expired = self.hash.expired(self.cx.now_ms(), usize::MAX);
         meter.allows(expired.len() as u64 * 2 * cost::SCAN);
         if !expired.is_empty() {
-            self.cx.hide();
+            self.cx.hide(|then_ms| self.hash.expired(then_ms, usize::MAX).len() < expired.len());
         }
         expired
     }
