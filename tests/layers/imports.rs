@@ -110,7 +110,10 @@ impl Modules {
             let child = if let Some((_, items)) = &module.content {
                 self.add(at, path, file, &folder.join(&name), items, read)
             } else {
-                let files = [folder.join(format!("{name}.rs")), folder.join(&name).join("mod.rs")];
+                let files = match path_of(&module.attrs) {
+                    Some(path) => vec![file.with_file_name(path)],
+                    None => vec![folder.join(format!("{name}.rs")), folder.join(&name).join("mod.rs")],
+                };
                 let (file, text) = files
                     .iter()
                     .find_map(|file| Some((file, read(file)?)))
@@ -299,6 +302,15 @@ fn is_test(attributes: &[Attribute]) -> bool {
         attribute.path().is_ident("cfg")
             && attribute.parse_args::<syn::Path>().is_ok_and(|condition| condition.is_ident("test"))
     })
+}
+
+/// The file that `#[path]` names, relative to the folder of the declaring file.
+fn path_of(attributes: &[Attribute]) -> Option<String> {
+    let attribute = attributes.iter().find(|attribute| attribute.path().is_ident("path"))?;
+    match &attribute.meta.require_name_value().ok()?.value {
+        syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(path), .. }) => Some(path.value()),
+        _ => None,
+    }
 }
 
 fn attributes(item: &Item) -> &[Attribute] {

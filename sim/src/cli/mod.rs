@@ -35,6 +35,9 @@ struct Options {
     /// Skip the seeds that have no shards
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_shards: bool,
+    /// Skip the seeds that have no sites
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants", "only_shards"])]
+    only_sites: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -78,7 +81,8 @@ struct Options {
 
 impl Options {
     fn selects(&self, seed: u64) -> bool {
-        !self.only_shards || Plan::of(seed).has_shards
+        let plan = Plan::random(seed);
+        (!self.only_shards || plan.has_shards) && (!self.only_sites || plan.has_sites)
     }
 }
 
@@ -153,7 +157,7 @@ fn drawn(options: &Options) -> ExitCode {
         eprintln!("--html draws a single run: select it with --seed");
         return ExitCode::FAILURE;
     };
-    let plan = options.mutant.map_or_else(|| Plan::of(seed), |row| row.plan(seed));
+    let plan = options.mutant.map_or_else(|| Plan::random(seed), |row| row.plan(seed));
     let report = run(plan);
     let named = match options.mutant {
         Some(row) => format!("seed {seed} --mutant {}", row.name()),
@@ -243,6 +247,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     let mut flags = Vec::new();
     flags.extend(options.twice.then(|| "--twice".to_owned()));
     flags.extend(options.only_shards.then(|| "--only-shards".to_owned()));
+    flags.extend(options.only_sites.then(|| "--only-sites".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));
     batches::run(&BatchOptions {
@@ -263,7 +268,7 @@ fn batch(options: &Options, seeds: Range<u64>) {
         if options.seconds.is_some_and(|limit| began.elapsed().as_secs() >= limit) {
             return;
         }
-        let report = twice_if(options.twice, || run(Plan::of(seed)));
+        let report = twice_if(options.twice, || run(Plan::random(seed)));
         let mut text = String::new();
         if options.trace {
             report.events.iter().for_each(|event| text += &format!("{event}\n"));

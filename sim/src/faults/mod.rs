@@ -6,3 +6,4 @@ pub mod network;
 pub mod operator;
 pub mod processes;
 pub mod schedules;
+pub mod sites;

@@ -13,7 +13,7 @@ use crate::record::trace::{Impairment, Lane};
 use crate::world::machine::Machine;
 use crate::world::run::{CLIENTS, Run};
 
-fn set_link(from: NodeId, to: NodeId, cut: bool) {
+pub fn set_link(from: NodeId, to: NodeId, cut: bool) {
     let net = NetSim::current();
     if cut { net.clog_link(from, to) } else { net.unclog_link(from, to) }
 }

@@ -34,4 +34,10 @@ pub mod one_reply;
 #[cfg(madsim)]
 pub mod queue_entries;
 #[cfg(madsim)]
+#[allow(dead_code, reason = "the keyspace's tests use the rest")]
+#[path = "../../../keyspace/src/sites/tests/oracle.rs"]
+mod site_oracle;
+#[cfg(madsim)]
+pub mod sites;
+#[cfg(madsim)]
 pub mod state_machine;

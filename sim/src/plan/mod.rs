@@ -141,6 +141,9 @@ pub struct Plan {
     pub has_shards: bool,
     /// That tenant has `pipeline-order key`.
     pub has_key_order: bool,
+    /// The run has [`SITES`] clusters, whose tenants `default` become sites. This plan is that of the cluster `site`.
+    pub has_sites: bool,
+    pub site: usize,
     /// The eviction policy. With one, a further client fills the memory.
     pub eviction: Option<&'static str>,
     /// Whether clients also send operations as scripts.
@@ -172,6 +175,9 @@ pub struct Plan {
 
 /// The name of the tenant in [`Plan::has_tenant`].
 pub const TENANT: &str = "placed";
+
+/// The number of clusters in [`Plan::has_sites`].
+pub const SITES: usize = 3;
 
 /// With this value, listing all keys of a run takes as long as an election.
 pub const LONG_STEP_US: u64 = 2000;
@@ -249,6 +255,34 @@ impl Plan {
         (self.tuning.known_level, self.tuning.forms) = (LEVEL, false);
     }
 
+    /// Turns the run into one with sites. Each has up to three machines and two clients.
+    pub fn use_sites(&mut self) {
+        self.use_no_extras();
+        (self.has_sites, self.machines, self.clients) = (true, self.machines.min(3), 2);
+        self.faults.retain(|fault| *fault != Fault::NoMemory);
+        // Each site has a nemesis.
+        self.fault_every *= 2;
+        let tuning = &mut self.tuning;
+        (tuning.known_level, tuning.forms, tuning.step_us, tuning.follower_mode) = (LEVEL, false, 0, "proxy");
+        // The log must keep up with the rounds of two peers.
+        tuning.batch_units = tuning.batch_units.max(4);
+    }
+
+    /// The plan of a further site. Its seed differs, so that it gets other faults. It begins empty.
+    pub fn of_site(&self, site: usize) -> Self {
+        Self { seed: self.seed ^ ((site as u64) << 40), site, preload: 0, ..self.clone() }
+    }
+
+    /// The offset of all wall clocks of this site.
+    pub fn site_skew_us(&self) -> i64 {
+        let offsets = [0, 0, 0, 20_000, -300_000, 2_000_000, -3_600_000_000];
+        if self.has_sites && self.scenario.is_none() {
+            *Chance::new(self.seed.rotate_left(10)).pick(&offsets)
+        } else {
+            0
+        }
+    }
+
     /// Frequent checkpoints and a short log, so that lagging members need a snapshot.
     pub fn use_small_log(&mut self) {
         self.tuning.checkpoint_log_bytes = 8 << 10;
@@ -293,6 +327,17 @@ impl Plan {
         plan
     }
 
+    /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead.
+    pub fn random(seed: u64) -> Self {
+        let mut plan = Self::of(seed);
+        let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
+        if is_plain && Chance::new(seed.rotate_left(44)).one_in(5) {
+            plan.use_sites();
+        }
+        plan
+    }
+
+    /// The plan of a seed for one cluster. Scenarios and mutants adjust it.
     pub fn of(seed: u64) -> Self {
         let mut chance = Chance::new(seed ^ 0x51_6d_75_6c_61_74_6f_72);
         // As in any deployment, an election timeout must exceed a few round trips.
@@ -357,6 +402,8 @@ impl Plan {
             has_tenant: false,
             has_shards: false,
             has_key_order: false,
+            has_sites: false,
+            site: 0,
             eviction: None,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),

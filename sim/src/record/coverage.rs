@@ -30,6 +30,8 @@ pub const DENIED: &str = "commands after a revocation";
 pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
+pub const SITE_INCREMENTS: &str = "increments at sites";
+pub const SITES_LEFT: &str = "sites that left";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -48,6 +50,8 @@ const CHIEF: &[(u64, &str)] = &[
     (30, REPEATED),
     (50, DENIED),
     (200, FULL),
+    (150, SITE_INCREMENTS),
+    (400, SITES_LEFT),
     (30, SNAPSHOTS),
     (30, REMOVED),
     (150, TORN_TAILS),

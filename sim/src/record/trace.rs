@@ -113,12 +113,26 @@ pub struct Recorded {
 #[derive(Clone)]
 pub struct Trace {
     began: Instant,
+    site: usize,
     recorded: Arc<Mutex<Recorded>>,
 }
 
 impl Trace {
     pub fn begin() -> Self {
-        Self { began: Instant::now(), recorded: Arc::default() }
+        Self { began: Instant::now(), site: 0, recorded: Arc::default() }
+    }
+
+    /// The same trace for another site. Machine 2 of site 1 appears as machine 12, and likewise its clients.
+    pub fn of_site(&self, site: usize) -> Self {
+        Self { site, ..self.clone() }
+    }
+
+    fn shifted(&self, lane: Lane) -> Lane {
+        match lane {
+            Lane::Run => Lane::Run,
+            Lane::Member(n) => Lane::Member(10 * self.site + n),
+            Lane::Client(n) => Lane::Client(10 * self.site + n),
+        }
     }
 
     /// Simulated time since the start.
@@ -131,7 +145,7 @@ impl Trace {
     }
 
     pub fn record(&self, lane: Lane, kind: Kind, text: impl Into<String>) {
-        let event = Event { at: self.now(), lane, kind, text: text.into() };
+        let event = Event { at: self.now(), lane: self.shifted(lane), kind, text: text.into() };
         self.recorded.lock().events.push(event);
     }
 
@@ -142,14 +156,14 @@ impl Trace {
 
     /// The events of a lane that contain this text, with their times.
     pub fn found(&self, lane: Lane, words: &str) -> Vec<(Duration, String)> {
-        let recorded = self.recorded.lock();
+        let (recorded, lane) = (self.recorded.lock(), self.shifted(lane));
         let found = recorded.events.iter().filter(|event| event.lane == lane && event.text.contains(words));
         found.map(|event| (event.at, event.text.clone())).collect()
     }
 
     pub fn mark(&self, lane: Lane, mark: Mark) {
         let at = self.now();
-        self.recorded.lock().marks.push((at, lane, mark));
+        self.recorded.lock().marks.push((at, self.shifted(lane), mark));
     }
 
     /// Marks a lane as impaired.
@@ -173,7 +187,10 @@ impl Trace {
         self.note_violation(Violation { at, invariant, text, ops: Vec::new() });
     }
 
-    fn note_violation(&self, violation: Violation) {
+    fn note_violation(&self, mut violation: Violation) {
+        if self.site > 0 {
+            violation.text = format!("site {}: {}", self.site, violation.text);
+        }
         let text = format!("VIOLATION {}: {}", violation.invariant, violation.text);
         let mut recorded = self.recorded.lock();
         recorded.events.push(Event { at: violation.at, lane: Lane::Run, kind: Kind::Violation, text });

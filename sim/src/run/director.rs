@@ -11,11 +11,11 @@ use tokio::time::sleep;
 use crate::faults::{nemesis, operator};
 use crate::invariants::{convergence, messages as delivery};
 use crate::plan::chance::Chance;
-use crate::plan::{Plan, mutant};
+use crate::plan::{Plan, SITES, mutant};
 use crate::record::history::Op;
 use crate::record::trace::{Kind, Lane, Recorded, fingerprint};
 use crate::run::report::{Figures, Report};
-use crate::run::{recovery, verdict};
+use crate::run::{recovery, sites, verdict};
 use crate::scenarios;
 use crate::workloads::caches::Cache;
 use crate::workloads::caller::Caller;
@@ -23,6 +23,7 @@ use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
 use crate::workloads::{eviction, retries, tenant, users};
+use crate::world::context::Context;
 use crate::world::process;
 use crate::world::run::Run;
 
@@ -69,10 +70,11 @@ fn here(plan: Plan) -> Report {
 
 /// Ends everything that still runs. Sleeping tasks hold madsim's clock, and a member refers to its machine, so
 /// otherwise they would stay in memory.
-async fn end_all_tasks(run: &Run, director: NodeId) {
-    let handle = Handle::current();
-    let machines = run.take_machines();
-    for node in machines.iter().filter_map(|machine| machine.built()).chain([run.operator().id(), director]) {
+async fn end_all_tasks(run: &Arc<Run>, director: NodeId) {
+    let (handle, sites) = (Handle::current(), run.sites());
+    let machines: Vec<_> = sites.iter().flat_map(|site| site.take_machines()).collect();
+    let operators = sites.iter().map(|site| site.operator().id());
+    for node in machines.iter().filter_map(|machine| machine.built()).chain(operators).chain([director]) {
         handle.resume(node);
         handle.kill(node);
     }
@@ -81,9 +83,18 @@ async fn end_all_tasks(run: &Run, director: NodeId) {
 }
 
 async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<Op>) {
-    let run = Arc::new(Run::new(plan));
+    let run = Arc::new(Run::new(plan, None));
     *kept.lock() = Some(run.clone());
     begin(&run).await;
+    if run.plan.has_sites {
+        for number in 1..SITES {
+            let first: &Context = &run;
+            let site = Arc::new(Run::new(run.plan.of_site(number), Some(first)));
+            run.other_sites.lock().push(site.clone());
+            begin(&site).await;
+        }
+        return (sites::direct(&run).await, Vec::new());
+    }
     let watcher = tokio::spawn(verdict::run_live_oracles(run.clone()));
     let mut tasks = Vec::new();
     let workers = run.plan.clients + run.plan.workers;

@@ -4,4 +4,5 @@ pub mod director;
 pub mod mutants;
 pub mod recovery;
 pub mod report;
+pub mod sites;
 pub mod verdict;

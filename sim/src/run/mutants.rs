@@ -6,7 +6,7 @@ use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
-    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness,
+    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness, sites,
     state_machine, survival, transactions,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
@@ -46,6 +46,23 @@ fn nothing(_: &mut Plan) {}
 /// A fault that breaks the scenario which `needs` selects.
 const fn scripted(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
     MutantSpec { mutant, words, within: 1, oracles: &[scenarios::NAME], faults: &[], needs }
+}
+
+/// A fault of sites. One machine for each site is enough, with partitions between them.
+const fn at_sites(mutant: InKeyspace, words: &'static str, oracles: &'static [&'static str]) -> MutantSpec {
+    MutantSpec {
+        mutant: Mutant::InKeyspace(mutant),
+        words,
+        within: 10,
+        oracles,
+        faults: &[Fault::Partition],
+        needs: with_sites,
+    }
+}
+
+fn with_sites(plan: &mut Plan) {
+    plan.use_sites();
+    (plan.machines, plan.preload) = (1, 0);
 }
 
 fn blackouts(plan: &mut Plan) {
@@ -675,6 +692,12 @@ pub const ROWS: &[MutantSpec] = &[
             play(plan, "a_replica_that_should_move_stays_until_it_is_replaced");
         },
     ),
+    at_sites(InKeyspace::RunReused, "an increment continues a run that was cancelled", &[sites::RULES]),
+    at_sites(InKeyspace::OtherTypesKept, "a write keeps the hidden types of its key", &[sites::SHADOWS, sites::RULES]),
+    // Breaks `sites_relay`.
+    at_sites(InKeyspace::NoRelay, "a site does not relay the writes of other sites", &[sites::RULES]),
+    at_sites(InKeyspace::OneAckIsEnough, "a site collects tombstones that one peer lacks", &[sites::RULES]),
+    at_sites(InKeyspace::ExpiredEarly, "a site expires keys without waiting for its peers", &[sites::EXPIRY]),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -83,7 +83,8 @@ pub async fn check(run: &Arc<Run>) {
     }
 }
 
-async fn converged(run: &Run) -> Result<(), String> {
+/// Checks that all machines run, and have applied the same entries.
+pub async fn converged(run: &Run) -> Result<(), String> {
     let mut applied = None;
     for machine in run.machines() {
         let Some(group) = machine.group() else {

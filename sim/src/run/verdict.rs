@@ -114,7 +114,7 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     definite_errors::check(&ops, &run.trace);
     memory::check(&ops, &run.trace);
     expiry::check(&ops, precision(run), &run.trace);
-    if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms {
+    if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms && !run.plan.has_sites {
         calm::check(&ops, run.oracles.main.elections.count(), &run.trace);
     }
     let count = |wanted: fn(&Outcome) -> bool| ops.iter().filter(|op| wanted(&op.outcome)).count();

@@ -22,6 +22,7 @@ mod quota;
 mod reads;
 mod script;
 mod shards;
+mod sites;
 mod spread_queues;
 mod tenants;
 mod upgrades;
@@ -245,6 +246,8 @@ pub const ALL: &[Scenario] = &[
         plan.use_tenant();
         plan.latency_ms = (5, 5);
     }),
+    scenario!(sites::sites_add_up_increments_after_a_partition_and_a_failover, Plan::use_sites),
+    scenario!(sites::sites_relay_the_writes_of_a_removed_site, Plan::use_sites),
 ];
 
 /// The row of [`ALL`] with this name.

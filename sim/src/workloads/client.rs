@@ -31,7 +31,7 @@ pub struct Connection {
 
 impl Connection {
     pub async fn open(plan: &Plan, machine: usize, timeout: Duration) -> Option<Self> {
-        let address = address(machine, if plan.has_tenant { TENANT_PORT } else { CLIENT_PORT });
+        let address = address(plan, machine, if plan.has_tenant { TENANT_PORT } else { CLIENT_PORT });
         let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await.ok()?.ok()?;
         Some(Self { machine, stream, unread: BytesMut::new() })
     }

@@ -9,6 +9,7 @@ pub mod operations;
 pub mod queues;
 pub mod retries;
 pub mod scripts;
+pub mod sites;
 pub mod source;
 pub mod tenant;
 pub mod users;

@@ -23,7 +23,7 @@ pub async fn create(run: &Arc<Run>) {
         let request = Request::Tenant(TenantRequest::Create { name: TENANT.to_owned(), options });
         let deadline = asker.trace.now() + convergence::TOGETHER;
         // The feature level rises shortly after the group has formed.
-        while let Err(error) = admin::ask(&address(1, ADMIN_PORT), &request, TIMEOUT).await {
+        while let Err(error) = admin::ask(&address(&asker.plan, 1, ADMIN_PORT), &request, TIMEOUT).await {
             if !error.starts_with("too_old") || asker.trace.now() > deadline {
                 return Err(error);
             }

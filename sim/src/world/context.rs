@@ -1,12 +1,17 @@
 //! The part of a run that its machines see.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
+use quorate_keyspace::View;
+use quorate_keyspace::sites::Sites;
 
-use crate::invariants::{election_safety, known_members, log_matching, membership, memory, queues, state_machine};
+use crate::invariants::{
+    election_safety, known_members, log_matching, membership, memory, queues, sites, state_machine,
+};
 use crate::plan::Plan;
 use crate::record::coverage::Coverage;
 use crate::record::trace::{Kind, Lane, Trace};
@@ -30,6 +35,8 @@ pub struct Oracles {
     pub known_members: known_members::CommittedMembers,
     pub memory: Mutex<memory::Memory>,
     pub queues: Mutex<queues::Log>,
+    /// All sites of a run share it.
+    pub sites: Arc<Mutex<sites::History>>,
 }
 
 /// State shared by all machines of a run. It refers to none of them.
@@ -40,15 +47,19 @@ pub struct Context {
     pub seen: Mutex<Coverage>,
     /// Machines have the numbers from 1 to this count.
     pub(super) machine_count: AtomicUsize,
+    /// In a run with sites: the state after the last entry that any member has applied.
+    pub(super) latest: Mutex<Option<View>>,
     healed: AtomicBool,
     operator: NodeHandle,
 }
 
 impl Context {
-    pub fn new(plan: Plan) -> Self {
-        let trace = Trace::begin();
+    /// `first` is the context of the first site, if this is that of another one.
+    pub fn new(plan: Plan, first: Option<&Self>) -> Self {
+        let trace = first.map_or_else(Trace::begin, |first| first.trace.of_site(plan.site));
         trace.record(Lane::Run, Kind::Note, format!("{plan:?}"));
-        let oracles = Oracles::default();
+        let sites = first.map(|first| first.oracles.sites.clone()).unwrap_or_default();
+        let (oracles, ip) = (Oracles { sites, ..Oracles::default() }, [10, plan.site as u8, 3, 1]);
         oracles.tenant.members.lock().may_return = true;
         Self {
             plan,
@@ -56,14 +67,39 @@ impl Context {
             oracles,
             seen: Mutex::default(),
             machine_count: AtomicUsize::new(0),
+            latest: Mutex::default(),
             healed: AtomicBool::new(false),
-            operator: Handle::current().create_node().name("operator").ip([10, 0, 3, 1].into()).build(),
+            operator: Handle::current().create_node().name("operator").ip(ip.into()).build(),
         }
     }
 
     /// Records a fault that concerns more than one machine.
     pub fn record_fault(&self, text: impl Into<String>) {
-        self.trace.record(Lane::Run, Kind::Fault, text);
+        let site = if self.plan.site > 0 { format!("site {}: ", self.plan.site) } else { String::new() };
+        let text: String = text.into();
+        self.trace.record(Lane::Run, Kind::Fault, format!("{site}{text}"));
+    }
+
+    /// The latest state of a cluster in a run with sites.
+    pub fn latest(&self) -> Option<View> {
+        self.latest.lock().clone()
+    }
+
+    /// The cluster's id, while it is a site.
+    pub fn site_id(&self) -> Option<u16> {
+        self.latest()?.sites().map(Sites::own)
+    }
+
+    /// Whether the cluster is a site that accepts writes.
+    pub fn is_active_site(&self) -> bool {
+        self.latest().is_some_and(|view| view.sites().is_some() && view.read_only().is_none())
+    }
+
+    /// The ids and names of the site's peers.
+    pub fn peers(&self) -> Vec<(u16, String)> {
+        let view = self.latest();
+        let sites = view.as_ref().and_then(View::sites);
+        sites.into_iter().flat_map(Sites::peers).map(|peer| (peer.id, peer.name.clone())).collect()
     }
 
     /// Counts an event that the swarm is meant to cause.

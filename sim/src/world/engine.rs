@@ -43,6 +43,13 @@ impl CheckedEngine {
             if plan.eviction.is_some() {
                 oracles.memory.lock().applied(self.engine.current().footprint(), trace);
             }
+            if plan.has_sites {
+                let after = self.engine.current();
+                let before = self.machine.context.latest.lock().replace(after.clone());
+                if let Some(before) = before {
+                    oracles.sites.lock().applied(&before, entry, &after, trace);
+                }
+            }
         }
     }
 

@@ -20,7 +20,7 @@ impl Env for SimEnv {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
         let since = self.0.context.trace.now().as_micros() as i64;
         let drift = since * (self.0.context.plan.clock_rate(self.0.number) as i64 - 1_000_000) / 1_000_000;
-        now.saturating_add_signed(self.0.skew_us.load(Relaxed) + drift)
+        now.saturating_add_signed(self.0.skew_us.load(Relaxed) + self.0.context.plan.site_skew_us() + drift)
     }
 
     fn random(&self) -> u64 {

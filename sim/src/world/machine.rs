@@ -26,7 +26,7 @@ use quorate_storage::wal::Wal;
 
 use crate::invariants::log_matching::MemberLog;
 use crate::plan::mutant::Mutant;
-use crate::plan::{TENANT, Tuning};
+use crate::plan::{Plan, TENANT, Tuning};
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
 use crate::world::context::Context;
@@ -37,12 +37,12 @@ pub const TENANT_PORT: u16 = 7100;
 pub const PEER_PORT: u16 = 17001;
 pub const ADMIN_PORT: u16 = 8001;
 
-pub fn ip(machine: usize) -> IpAddr {
-    IpAddr::from([10, 0, 0, machine as u8])
+pub fn ip(plan: &Plan, machine: usize) -> IpAddr {
+    IpAddr::from([10, plan.site as u8, 0, machine as u8])
 }
 
-pub fn address(machine: usize, port: u16) -> String {
-    format!("{}:{port}", ip(machine))
+pub fn address(plan: &Plan, machine: usize, port: u16) -> String {
+    format!("{}:{port}", ip(plan, machine))
 }
 
 /// Direct access to a running member, for oracles only.
@@ -148,7 +148,7 @@ impl Machine {
     }
 
     pub fn address(&self, port: u16) -> String {
-        address(self.number, port)
+        address(&self.context.plan, self.number, port)
     }
 
     pub fn tuning(&self) -> &Tuning {

@@ -24,7 +24,7 @@ pub fn boot(machine: &Arc<Machine>) {
     let node = Handle::current()
         .create_node()
         .name(format!("machine-{}", machine.number))
-        .ip(ip(machine.number))
+        .ip(ip(&machine.context.plan, machine.number))
         .init(move || {
             let machine = weak.upgrade();
             async move {
@@ -48,18 +48,18 @@ async fn process(machine: Arc<Machine>) {
     machine.lives.fetch_add(1, Relaxed);
     machine.record(Kind::Process, "starts");
     machine.mark(Mark::Starts);
-    let world = SimWorld(machine.clone());
+    let (world, plan) = (SimWorld(machine.clone()), &machine.context.plan);
     let numbers = 1..=machine.context.machine_count.load(Relaxed);
     let start = if machine.begins.load(Relaxed) {
         if machine.tuning().forms {
-            let first = numbers.take(machine.context.plan.machines);
-            Start::Form { members: first.map(|number| address(number, ADMIN_PORT)).collect(), rebuild: false }
+            let first = numbers.take(plan.machines);
+            Start::Form { members: first.map(|number| address(plan, number, ADMIN_PORT)).collect(), rebuild: false }
         } else {
             Start::Bootstrap
         }
     } else {
         let others = numbers.filter(|other| *other != machine.number);
-        Start::Join(others.map(|other| format!("http://{}", address(other, ADMIN_PORT))).collect())
+        Start::Join(others.map(|other| format!("http://{}", address(plan, other, ADMIN_PORT))).collect())
     };
     let stop = machine.stop.lock().clone();
     let text = match node::serve(settings(&machine), start, &world, stop).await {
@@ -93,7 +93,7 @@ fn settings(machine: &Machine) -> Settings {
     };
     let pairs = [
         ("port", CLIENT_PORT.to_string()),
-        ("bind", ip(machine.number).to_string()),
+        ("bind", ip(plan, machine.number).to_string()),
         ("protected-mode", "no".into()),
         ("peer", machine.address(PEER_PORT)),
         ("admin", machine.address(ADMIN_PORT)),

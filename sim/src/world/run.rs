@@ -36,6 +36,8 @@ pub struct Run {
     pub messages: Mutex<messages::Log>,
     /// How to call the scripts that were loaded: the command and its first argument.
     pub loaded_scripts: Mutex<Vec<(&'static str, String)>>,
+    /// The runs of the other sites. Only that of the first site has them.
+    pub other_sites: Mutex<Vec<Arc<Run>>>,
     connections: AtomicU64,
     machines: Mutex<Vec<Arc<Machine>>>,
     pub client_nodes: Mutex<Vec<NodeId>>,
@@ -70,9 +72,11 @@ impl Deref for Run {
 }
 
 impl Run {
-    pub fn new(plan: Plan) -> Self {
+    /// `first` is the context of the first site, if this is another one.
+    pub fn new(plan: Plan, first: Option<&Context>) -> Self {
         Self {
-            context: Arc::new(Context::new(plan)),
+            context: Arc::new(Context::new(plan, first)),
+            other_sites: Mutex::default(),
             history: Mutex::default(),
             local_reads: Mutex::default(),
             jobs: Mutex::default(),
@@ -85,6 +89,11 @@ impl Run {
             clients_stop: AtomicBool::new(false),
             restraint: Mutex::default(),
         }
+    }
+
+    /// This run, and those of the other sites.
+    pub fn sites(self: &Arc<Self>) -> Vec<Arc<Self>> {
+        [vec![self.clone()], self.other_sites.lock().clone()].concat()
     }
 
     pub fn machines(&self) -> Vec<Arc<Machine>> {

@@ -74,9 +74,10 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// What a site has seen now. Take it together with the view of a round.
-    pub fn seen(&self, site: u16) -> Seen {
-        self.seen.get(&site).cloned().unwrap_or_default()
+    /// What a site has seen of these keys now. Take it together with the view of a round.
+    pub fn seen(&self, site: u16, keys: &[&str]) -> Seen {
+        let of_key = |key: &&str| Some(((*key).to_owned(), self.seen.get(&site)?.get(*key)?.clone()));
+        keys.iter().filter_map(of_key).collect()
     }
 
     /// A site has merged a page. It sees all that the sender had seen of the elements that the page `covers`.

@@ -199,7 +199,7 @@ impl World {
 
     fn round(&self, from: u16, to: u16, since: &Progress, page_bytes: usize) -> Option<SentRound> {
         let round = self.sites[&from].keyspace.round(to, since, page_bytes)?;
-        let (next, seen) = (round.progress(), self.oracle.seen(from));
+        let (next, seen) = (round.progress(), self.oracle.seen(from, &KEYS));
         Some(SentRound { from, to, pages: round.collect(), merged: BTreeSet::new(), seen, next })
     }
 

@@ -1,0 +1,117 @@
+//! Directs a run with sites. Each site is a [`Run`] of its own, with its machines, its nemesis and the oracles of its group.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use madsim::runtime::Handle;
+use quorate_keyspace::View;
+use tokio::time::sleep;
+
+use crate::faults::nemesis;
+use crate::faults::sites::{PAUSE, cut, operate, partition, repair};
+use crate::invariants::sites::{CONVERGENCE, Increment, SETTLED, STAYS, check_converged};
+use crate::plan::chance::Chance;
+use crate::record::trace::{Kind, Lane};
+use crate::run::report::Figures;
+use crate::run::{recovery, verdict};
+use crate::workloads::caller::Caller;
+use crate::world::run::Run;
+use crate::{scenarios, workloads};
+
+/// Runs the plan on groups that have formed.
+pub async fn direct(first: &Arc<Run>) -> Figures {
+    let (sites, plan, operator) = (first.sites(), &first.plan, first.operator());
+    let watchers: Vec<_> = sites.iter().map(|site| tokio::spawn(verdict::run_live_oracles(site.clone()))).collect();
+    let joins_late = plan.scenario.is_none() && Chance::new(plan.seed.rotate_left(2)).one_in(2);
+    let _ = operator.spawn(settle(sites[..sites.len() - usize::from(joins_late)].to_vec(), Duration::ZERO)).await;
+
+    let mut tasks = Vec::new();
+    for site in &sites {
+        for number in 1..=site.plan.clients {
+            let (name, ip) =
+                (format!("client-{}-{number}", site.plan.site), [10, site.plan.site as u8, 1, number as u8]);
+            let node = Handle::current().create_node().name(name).ip(ip.into()).build();
+            site.client_nodes.lock().push(node.id());
+            tasks.push(node.spawn(workloads::sites::work(Caller::new(number, site.clone()))));
+        }
+    }
+    if let Some(name) = plan.scenario {
+        scenarios::named(name.0).play(first).await;
+    } else {
+        tasks.push(operator.spawn(operate(sites.clone())));
+        let partitions = (!plan.faults.is_empty()).then(|| tokio::spawn(partition(sites.clone())));
+        let inject = |site: Arc<Run>| tokio::spawn(async move { nemesis::inject(&site).await });
+        let nemeses: Vec<_> = sites.iter().cloned().map(inject).collect();
+        for nemesis in nemeses {
+            let _ = nemesis.await;
+        }
+        partitions.iter().for_each(|task| task.abort());
+    }
+    cut(&sites, &[]);
+    for site in &sites {
+        nemesis::heal(site).await;
+    }
+    first.trace.record(Lane::Run, Kind::Note, "all faults have ended");
+    sleep(Duration::from_millis(500)).await;
+    sites.iter().for_each(|site| site.stop_clients());
+    for task in tasks {
+        let _ = task.await;
+    }
+
+    if let Ok(Some(views)) = operator.spawn(settle(sites.clone(), STAYS)).await {
+        first.oracles.sites.lock().check_increments(&views, &first.trace);
+    }
+    let mut figures = Figures::default();
+    for (site, watcher) in sites.iter().zip(&watchers) {
+        watcher.abort();
+        verdict::look(site).await;
+        figures.add(&verdict::judge(site, u64::MAX).0);
+    }
+    // Killed servers keep their context alive, so this frees the history.
+    let history = std::mem::take(&mut *first.oracles.sites.lock());
+    for increment in &history.increments {
+        match increment {
+            Increment::Acknowledged(_) => figures.done += 1,
+            Increment::Failed => figures.failed += 1,
+            Increment::Unknown => figures.unknown += 1,
+        }
+    }
+    figures
+}
+
+/// Waits until the clusters are sites that have all of each other's writes, and stay so for a time. Returns their states.
+/// Reports a violation if that takes too long.
+async fn settle(sites: Vec<Arc<Run>>, stays: Duration) -> Option<Vec<View>> {
+    let (trace, mut chance) = (&sites[0].trace, Chance::new(sites[0].plan.seed.rotate_left(6)));
+    let revisions: BTreeMap<u16, u64> =
+        sites.iter().filter_map(|site| Some((site.site_id()?, site.latest()?.revision()))).collect();
+    let (deadline, mut since) = (trace.now() + SETTLED, trace.now());
+    loop {
+        let repaired = repair(&sites, &mut chance).await;
+        let views: Vec<View> = sites.iter().filter_map(|site| site.latest()).collect();
+        let why = match repaired.and_then(|()| check_converged(&views, &revisions)) {
+            Err(why) => {
+                since = trace.now();
+                why
+            }
+            Ok(()) if trace.now() < since + stays => "the sites keep changing".to_owned(),
+            Ok(()) => match members_agree(&sites).await {
+                Ok(()) => return Some(views),
+                Err(why) => why,
+            },
+        };
+        if trace.now() > deadline {
+            trace.violation(CONVERGENCE, why);
+            return None;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn members_agree(sites: &[Arc<Run>]) -> Result<(), String> {
+    for site in sites {
+        recovery::converged(site).await.map_err(|why| format!("site {}: {why}", site.plan.site))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! Clients of a site. All sites write to the same few keys, so that writes conflict. `invariants/sites.rs` checks the results.
+
+use quorate::resp::Reply;
+
+use crate::invariants::sites::{Increment, PREFIX, digit_of};
+use crate::record::coverage;
+use crate::record::history::Outcome;
+use crate::workloads::caller::Caller;
+use crate::workloads::client::of_error;
+
+/// The commands for each type. `#` is the key, and `$` a new value.
+const FAMILIES: &[&[&str]] = &[
+    &["INCRBY # 2", "INCRBY # -1", "SET # 10", "DEL #"],
+    &["SET # $", "SET # $ PX 700", "INCRBY # 1", "PEXPIRE # 1500"],
+    &["HSET # f 7", "HSET # g $", "HINCRBY # f 2", "HDEL # f", "HDEL # g"],
+    &["SADD # a", "SADD # b", "SREM # a", "SREM # b"],
+    &["ZADD # 5 a", "ZADD # 3 b", "ZINCRBY # 2 a", "ZREM # a"],
+    &["RPUSH # p", "LPUSH # $", "RPUSH # $", "LINSERT # BEFORE p $", "LSET # 0 $", "LPOP #", "RPOP #"],
+];
+/// Commands for any key. Some conflict with its type.
+const ANY: &[&str] = &["DEL #", "PERSIST #", "PEXPIRE # 100", "PEXPIRE # 900", "SET # $", "SADD # a", "RPUSH # $"];
+/// The clients move to new keys after this time, because the oracle's work is quadratic in the writes to an element.
+const SECONDS_PER_KEY: u64 = 3;
+
+/// Writes while its cluster is a site. Otherwise its keys would prevent the join.
+pub async fn work(mut client: Caller) {
+    while client.goes_on(80).await {
+        if !client.run.is_active_site() {
+            continue;
+        }
+        let text = match client.chance.below(8) {
+            0 | 1 => {
+                increment(&mut client).await;
+                continue;
+            }
+            2 => format!("MULTI; {}; {}; EXEC", draw(&mut client), draw(&mut client)),
+            _ => draw(&mut client),
+        };
+        client.ask(&text).await;
+    }
+}
+
+fn draw(client: &mut Caller) -> String {
+    let Caller { run, chance, .. } = client;
+    let family = chance.below(FAMILIES.len() as u64) as usize;
+    let commands = if chance.one_in(4) { ANY } else { FAMILIES[family] };
+    let key = format!("{PREFIX}{family}:{}", run.trace.now().as_secs() / SECONDS_PER_KEY);
+    let value = format!("v{}", chance.below(1 << 20));
+    chance.pick(commands).replace('#', &key).replace('$', &value)
+}
+
+async fn increment(client: &mut Caller) {
+    let (run, site) = (client.run.clone(), client.run.site_id());
+    let nth = {
+        let mut history = run.oracles.sites.lock();
+        history.increments.push(Increment::Unknown);
+        history.increments.len() - 1
+    };
+    let (key, amount) = digit_of(nth);
+    let text = format!("INCRBY {key} {amount}");
+    let Some(reply) = client.ask(&text).await.and_then(|mut replies| replies.pop()) else { return };
+    let has_failed =
+        |error: &[u8]| error.starts_with(b"READONLY") || matches!(of_error(error), Some(Outcome::Failed(_)));
+    let outcome = if matches!(reply, Reply::Int(_)) {
+        run.cover(coverage::SITE_INCREMENTS);
+        Increment::Acknowledged(site.filter(|_| site == run.site_id()))
+    } else if reply.error().is_some_and(has_failed) {
+        Increment::Failed
+    } else {
+        // This reports an error that no fault explains.
+        client.has_failed(&reply, &text);
+        Increment::Unknown
+    };
+    run.oracles.sites.lock().increments[nth] = outcome;
+}
