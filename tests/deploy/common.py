@@ -73,6 +73,15 @@ class Case(unittest.TestCase):
         self.wait(f"{name} has its shards", lambda: not self.request("GET", "shards")["resharding"])
         return self.client(self.hosts[0], username=f"{name}.default", password=name)
 
+    def add_site(self):
+        """Makes `default` the site `eu`, and a single member on the fourth machine the site `us`."""
+        eu, us = self.hosts[0], self.hosts[3]
+        self.serve(us, "--bootstrap")
+        body = {"name": "eu", "addresses": [f"{eu}:7001"], "token": "0" * 16}
+        self.wait("eu is active", lambda: self.request("POST", "site", body)["site"]["state"] == "active")
+        joining = body | {"name": "us", "addresses": [f"{us}:7001"], "via": body["addresses"]}
+        self.wait("us has joined", lambda: get(f"http://{us}:8001/v1/site/join", "POST", joining))
+
     def wait(self, what, probe):
         deadline, last = time.monotonic() + TIMEOUT, None
         while time.monotonic() < deadline:

@@ -225,6 +225,28 @@ class Dashboard(Case):
         expect(state).to_contain_text("No such tenant")
         self.assertEqual(self.errors, [])
 
+    def test_the_peers_of_a_site(self):
+        self.serve(self.hosts[0], "--bootstrap")
+        self.healthy(voters=1)
+        page = self.open(self.hosts[0])
+        expect(self.figure("Keys")).to_have_text("0")
+        expect(page.locator("#sites")).to_be_hidden()
+        self.add_site()
+        peer = page.locator("#peers tr").filter(has_text=f"{self.hosts[3]}:7001")
+        expect(peer.locator("[data-label=State]")).to_have_text("connected")
+        expect(peer.locator("[data-label=Lag]")).to_contain_text("s")
+
+        self.kill(self.hosts[3])
+        self.client(self.hosts[0]).mset({"a": 1, "b": 2})
+        page.get_by_role("link", name="default").first.click()
+        expect(page.locator("#title")).to_have_text("default")
+        expect(peer.locator("[data-label=State]")).to_contain_text("connecting: ")
+        expect(peer.locator("[data-label=Backlog]")).to_have_text("2 keys")
+        self.shoot("sites")
+        page.set_viewport_size({"width": 360, "height": 740})
+        self.assertEqual(page.evaluate("document.documentElement.scrollWidth"), 360)
+        self.assertEqual(self.errors, [])
+
     def test_a_long_list_of_tenants(self):
         self.serve(self.hosts[0], "--bootstrap")
         for number in range(20):

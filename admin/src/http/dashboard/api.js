@@ -13,6 +13,9 @@
  *   slow: {at_ms: number, took_us: number, command: string, client: string, tenant?: string}[]}} Activity
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
+ * @typedef {{name: string, addresses: string[], state: string, lag_ms: ?number, backlog_keys: number, sent_bytes: number,
+ *   error: ?string}} Peer
+ * @typedef {{name: string, state: string, recorded_keys: number, tombstones: number, conflicts: number, peers: Peer[]}} Site
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
  *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean}} Tenant
@@ -26,7 +29,7 @@
  *   troubles: {tenant: string, shard: ?number, code: string, message: string}[]}} Cluster
  * @typedef {{question: string, consequence: string, verb: string, fields?: Element[], run: () => Promise<string>}} Action
  * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], knows_link: boolean,
- *   link: ?Link, tenants: ?Tenant[], placement: ?Placement, cluster: ?Cluster}} Overview
+ *   link: ?Link, site: ?Site, tenants: ?Tenant[], placement: ?Placement, cluster: ?Cluster}} Overview
  */
 
 const TOKEN = 'quorate-admin-token';

@@ -3,6 +3,7 @@
 import { charts, commandsPerSecond, series } from './charts.js';
 import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
 import { backups, events, link, slowCommands } from './lists.js';
+import { sites } from './sites.js';
 import { latencyRows, localMemory, shardRows, shardsOf, stored, tenantLink, tenantOf, tenantTable } from './tenants.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
@@ -16,7 +17,8 @@ const NAMED = 5;
 export function show(overview, name) {
   const { id, group } = overview;
   const about = document.createTextNode(`cluster ${group.group.slice(0, 8)} · seen from member ${id}`);
-  const parts = { about: [about], events: events(overview), ...(name === null ? clusterPage(overview) : tenantPage(overview, name)) };
+  const page = name === null ? clusterPage(overview) : tenantPage(overview, name);
+  const parts = { about: [about], events: events(overview), ...sites(overview), ...page };
   for (const [part, nodes] of Object.entries(parts)) update(byId(part), nodes);
 }
 
