@@ -98,6 +98,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The group of {{ $labels.instance }} receives nothing from its source"
+      - alert: QuorateSiteUnreachable
+        expr: max by (group, tenant, peer) (quorate_site_peer_connected) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The tenant {{ $labels.tenant }} is not connected to its site {{ $labels.peer }}"
+      - alert: QuorateSiteTombstones
+        expr: max by (group, tenant) (quorate_site_tombstones) > 100000
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The tenant {{ $labels.tenant }} keeps {{ $value | humanize }} tombstones for its other sites"
+      - alert: QuorateSiteRemoved
+        expr: max by (group, tenant) (quorate_site_removed) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The site of the tenant {{ $labels.tenant }} was removed, and rejects writes"
       - alert: QuorateTenantNearQuota
         expr: max by (group, tenant) (
           ((quorate_tenant_stored_bytes and quorate_tenant_enforced == 1) or quorate_tenant_data_bytes)

@@ -46,7 +46,13 @@ class Monitoring(Case):
             return tenant(data_bytes=data, quota_bytes=limit, can_evict=evicts, **others)
 
         step, pending = f"quorate_tenant_resharding_step_seconds{shop}", f"quorate_shard_placement_pending{shop}"
+        connected, tombstones = 'quorate_site_peer_connected{peer="us"}', f"quorate_site_tombstones{shop}"
         cases = [
+            ("QuorateSiteUnreachable", {connected: "1x30 0x30"}, True),
+            ("QuorateSiteUnreachable", {connected: "1x37 0x22"}, False),
+            ("QuorateSiteTombstones", {tombstones: "0+10000x60"}, True),
+            ("QuorateSiteTombstones", {tombstones: "0x30 900000x30"}, False),
+            ("QuorateSiteRemoved", {f"quorate_site_removed{shop}": "1x60"}, True),
             ("QuorateTenantNearQuota", quota(95, 100, 0), True),
             ("QuorateTenantNearQuota", quota(85, 100, 0), False),
             ("QuorateTenantNearQuota", quota(100, 100, 1), False),
@@ -88,6 +94,7 @@ class Monitoring(Case):
         self.client(self.hosts[0]).set("key", "value")
         shop = self.create_tenant("shop", maxmemory=2**20, shards=2)
         shop.mset({f"key{n}": "value" for n in range(20)})
+        self.add_site()
         self.start_prometheus()
 
         board = json.loads((FILES / "grafana.json").read_text().replace("$group", "main"))
@@ -108,6 +115,8 @@ class Monitoring(Case):
         near = 'ALERTS{alertname="QuorateTenantNearQuota"}'
         self.wait("the quota is near", lambda: self.labels(near, "tenant") == {"shop"})
 
+        self.kill(self.hosts[3])
+        self.wait("a site is missed", lambda: "QuorateSiteUnreachable" in self.alerts())
         self.kill(self.hosts[2])
         self.wait("a member is missed", lambda: self.alerts() >= {"QuorateMemberDown", "QuorateMemberUnreachable"})
         # No other member can take its replicas, and a resharding needs all of them.
