@@ -20,6 +20,7 @@ mod rounds;
 mod sentinel;
 mod shards;
 mod sides;
+mod sites;
 mod slow;
 mod soak;
 mod subscribers;
@@ -100,6 +101,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "shards") {
         report.tenants += &shards::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "sites") {
+        report.tenants += &sites::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

@@ -197,7 +197,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_testkit",
         root: "tests/kit/src/lib.rs",
         crates: &[],
-        layers: &["http ports resp wait", "cases process", "cluster redis_server", "load"],
+        layers: &["http ports resp wait", "cases process", "cluster dev redis_server", "load"],
     },
     Crate {
         name: "compare",
@@ -207,7 +207,7 @@ pub const CRATES: &[Crate] = &[
             "load options subscribers",
             "sides",
             "checkpoint eviction failover memory neighbours restart rounds slow soak tenants",
-            "placement plot sentinel shards bullmq",
+            "placement plot sentinel shards sites bullmq",
             "report",
         ],
     },

@@ -6,6 +6,7 @@
 
 pub mod cases;
 pub mod cluster;
+pub mod dev;
 pub mod http;
 pub mod load;
 pub mod ports;

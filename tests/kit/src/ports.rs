@@ -18,6 +18,10 @@ const BLOCKS: u16 = 300;
 const FIRST_BASE_PORT: u16 = 8_000;
 const BASE_PORTS: u16 = 90;
 const BASE_DISTANCES: [u16; 3] = [0, 1_000, 10_000];
+/// The same for two sites, whose second site is 100 ports above the first. Their relays are 50 above the client ports.
+const FIRST_SITES_PORT: u16 = 4_100;
+const SITES_PORTS: u16 = 5;
+const SITES_DISTANCES: [u16; 8] = [0, 50, 100, 150, 1_000, 1_100, 10_000, 10_100];
 
 /// A block of ports, reserved until it is dropped.
 #[derive(Debug)]
@@ -48,11 +52,25 @@ impl PortBlock {
     /// As [`PortBlock::take`].
     #[must_use]
     pub fn take_base() -> PortBlock {
+        PortBlock::take_spread("base", FIRST_BASE_PORT, BASE_PORTS, &BASE_DISTANCES)
+    }
+
+    /// Reserves a base port for `quorate dev` with up to two sites.
+    ///
+    /// # Panics
+    /// As [`PortBlock::take`].
+    #[must_use]
+    pub fn take_sites_base() -> PortBlock {
+        PortBlock::take_spread("sites", FIRST_SITES_PORT, SITES_PORTS, &SITES_DISTANCES)
+    }
+
+    /// Reserves ten ports at each distance from a base port.
+    fn take_spread(kind: &str, lowest: u16, blocks: u16, distances: &[u16]) -> PortBlock {
         let ports = |block: u16| {
-            let first = FIRST_BASE_PORT + block * 10;
-            BASE_DISTANCES.iter().flat_map(|distance| first + distance..first + distance + 10).collect()
+            let first = lowest + block * 10;
+            distances.iter().flat_map(|distance| first + distance..first + distance + 10).collect()
         };
-        PortBlock::take_first("base", BASE_PORTS, ports)
+        PortBlock::take_first(kind, blocks, ports)
     }
 
     fn take_first(kind: &str, blocks: u16, ports: impl Fn(u16) -> Vec<u16>) -> PortBlock {

@@ -1,0 +1,81 @@
+//! A running `quorate dev`, with or without sites.
+
+use crate::http;
+use crate::ports::PortBlock;
+use crate::process::Process;
+use crate::wait::wait_until;
+use serde_json::Value as Json;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+
+/// The number of members of each site.
+pub const MEMBERS: u16 = 3;
+
+/// The supervisor and its members. Dropping it kills them, and removes their directories.
+#[derive(Debug)]
+pub struct Dev {
+    /// The supervisor.
+    pub process: Process,
+    binary: PathBuf,
+    ports: PortBlock,
+    dir: TempDir,
+}
+
+impl Dev {
+    /// Starts it with more arguments, and waits until it has printed how to connect. It has ports for two sites.
+    ///
+    /// # Panics
+    /// If it ends instead, or takes too long.
+    #[must_use]
+    pub fn start(binary: &Path, args: &str) -> Dev {
+        let (ports, dir) = (PortBlock::take_sites_base(), tempfile::tempdir().expect("a temporary folder"));
+        // It runs in its own directory.
+        let binary = std::path::absolute(binary).expect("a path");
+        let mut command = Command::new(&binary);
+        command.args(["dev", "--base-port", &ports.first().to_string()]).args(args.split_whitespace());
+        command.current_dir(dir.path());
+        let mut process = Process::spawn_group(command, &dir.path().join("output")).expect("it starts");
+        wait_until("`dev` has started", || {
+            assert_eq!(process.ended(), None, "the supervisor has ended");
+            process.output().contains("Stop:").then_some(())
+        });
+        Dev { process, binary, ports, dir }
+    }
+
+    /// The client address of a member. Sites and members count from 0.
+    #[must_use]
+    pub fn client(&self, site: u16, member: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.ports.first() + 100 * site + member))
+    }
+
+    /// The admin address of a member.
+    #[must_use]
+    pub fn admin(&self, site: u16, member: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.client(site, member).port() + 1000))
+    }
+
+    /// Gets JSON from a member's admin port, and retries until that succeeds.
+    #[must_use]
+    pub fn ask(&self, site: u16, member: u16, path: &str) -> Json {
+        wait_until(path, || http::get(self.admin(site, member), path).ok().filter(http::Answer::is_ok)).json()
+    }
+
+    /// The client address of a site's leader.
+    #[must_use]
+    pub fn leader(&self, site: u16) -> SocketAddr {
+        let leads = |member: &u16| self.ask(site, *member, "/v1/status")["role"] == "leader";
+        self.client(site, wait_until("a member leads", || (0..MEMBERS).find(leads)))
+    }
+
+    /// Runs `quorate` in the supervisor's working directory, as from a second terminal.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn run(&self, args: &str) {
+        let mut command = Command::new(&self.binary);
+        let output = command.args(args.split_whitespace()).current_dir(self.dir.path()).output().expect("it runs");
+        assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
