@@ -14,6 +14,8 @@ pub struct Pair {
     other: Other,
     /// Ours has several shards.
     pub is_sharded: bool,
+    /// Ours is a site.
+    pub is_site: bool,
 }
 
 enum Other {
@@ -27,7 +29,7 @@ impl Pair {
         let mut ports = PortBlock::take();
         let genuine = RedisServer::start(&mut ports, &[]);
         let other = Other::Ours(Cluster::start(ClusterOptions::new(BINARY).members(1)));
-        Pair { genuine, _ports: ports, other, is_sharded: false }
+        Pair { genuine, _ports: ports, other, is_sharded: false, is_site: false }
     }
 
     /// The same with four shards.
@@ -39,12 +41,21 @@ impl Pair {
         Pair { is_sharded: true, ..pair }
     }
 
+    /// Redis and a single member that is the only site.
+    pub fn with_site() -> Pair {
+        let pair = Pair::with_ours();
+        let Other::Ours(cluster) = &pair.other else { unreachable!() };
+        let line = format!("site create only redis://{}", cluster.members[0].client);
+        wait_until("it is a site", || crate::links::quorate(cluster, &line).ok());
+        Pair { is_site: true, ..pair }
+    }
+
     /// Two Redis servers.
     pub fn both_genuine() -> Pair {
         let mut ports = PortBlock::take();
         let genuine = RedisServer::start(&mut ports, &[]);
         let other = Other::Genuine(RedisServer::start(&mut ports, &[]));
-        Pair { genuine, _ports: ports, other, is_sharded: false }
+        Pair { genuine, _ports: ports, other, is_sharded: false, is_site: false }
     }
 
     /// The addresses of Redis and of the other server.

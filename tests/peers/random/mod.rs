@@ -25,6 +25,7 @@ mod rules;
 mod run;
 mod scripts;
 mod search;
+mod sites;
 mod users;
 
 use crate::links::{follow, group, quorate, replicate};
@@ -71,7 +72,8 @@ fn check(pair: &Pair) {
     redis.cmd("CONFIG SET hz 500").expect("a reply");
     let mut differences = Vec::new();
     for protocol in [2, 3] {
-        let plan = Plan { addrs: pair.addrs(), is_sharded: pair.is_sharded, protocol, seed, commands: commands / 2 };
+        let Pair { is_sharded, is_site, .. } = *pair;
+        let plan = Plan { addrs: pair.addrs(), is_sharded, is_site, protocol, seed, commands: commands / 2 };
         differences.extend(run(&plan).expect("both servers answer"));
         // The second protocol meets the other encodings.
         for mut conn in pair.conns() {
@@ -92,6 +94,11 @@ fn random_commands_reply_as_redis_does() {
 #[test]
 fn random_commands_reply_as_redis_does_on_four_shards() {
     check(&Pair::with_shards());
+}
+
+#[test]
+fn random_commands_reply_as_redis_does_on_a_site() {
+    check(&Pair::with_site());
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::calls::{Call, Generator, Step, version};
 use super::compare::{blank, items, same, unify_scores};
 use super::rules::{CORRECTED, Compare, ENCODING, IDLY_CONVERTED, KEYS, converts_idly};
 use super::search::{Difference, search, show_call};
+use super::sites;
 
 /// What to run.
 pub struct Plan {
@@ -17,6 +18,8 @@ pub struct Plan {
     pub addrs: [SocketAddr; 2],
     /// The other server has several shards.
     pub is_sharded: bool,
+    /// The other server is a site.
+    pub is_site: bool,
     /// The protocol version.
     pub protocol: u8,
     /// The seed of the first sequence. Each further one has the next seed.
@@ -27,12 +30,12 @@ pub struct Plan {
 
 /// Runs random sequences. Returns the differences.
 pub fn run(plan: &Plan) -> io::Result<Vec<String>> {
-    let Plan { addrs, protocol, is_sharded, .. } = *plan;
+    let Plan { addrs, protocol, is_sharded, is_site, .. } = *plan;
     let mut conns = open(addrs)?;
     let version = version(&conns[0].info("server", "redis_version"));
     let wrong = CORRECTED.iter().filter(|(_, since)| version < *since).map(|(field, _)| *field).collect();
     let mut sides =
-        Sides { conns, addrs, protocol, is_sharded, is_old: version < [7, 2], wrong, known: BTreeSet::new() };
+        Sides { conns, addrs, protocol, is_sharded, is_site, is_old: version < [7, 2], wrong, known: BTreeSet::new() };
     // Each protocol has other sequences.
     let seeds = (plan.seed..).map(|seed| (seed, seed ^ u64::from(protocol) << 60));
     let found = search(Generator::new(version), seeds, plan.commands, |steps, known| {
@@ -54,6 +57,7 @@ struct Sides {
     /// Whether Redis is older than 7.2: it does not read our payloads, and has other encodings.
     is_old: bool,
     is_sharded: bool,
+    is_site: bool,
     /// Fields that this version of Redis computes wrongly.
     wrong: Vec<&'static str>,
     /// What differed before. Further differences there are ignored.
@@ -94,6 +98,9 @@ impl Sides {
             .map(|line| Call::line(line, Compare::Shape));
         let mut calls = start.to_vec();
         calls.extend(steps.iter().flatten().cloned());
+        if self.is_site {
+            calls = sites::adapt(calls);
+        }
         // A script that returns only its last reply could hide a refusal.
         calls.retain(|call| !self.is_sharded || call.parts.len() < 2 || call.compare == Compare::Parts);
         calls.iter_mut().filter(|call| self.is_sharded && !call.parts.is_empty()).for_each(declare_keys);
@@ -105,8 +112,9 @@ impl Sides {
         // What several shards cannot do is refused, and the states differ from there on.
         let is_refusal = |reply: &Vec<u8>| reply.windows(11).any(|bytes| bytes == b"-CROSSSLOT ");
         let refused = replies[1].iter().position(is_refusal).filter(|_| self.is_sharded);
-        let difference = self.compare(&calls[..refused.unwrap_or(calls.len())], &replies, start.len());
-        if difference.is_some() || refused.is_some() {
+        let end = refused.or_else(|| sites::first_rounded(&calls, &replies));
+        let difference = self.compare(&calls[..end.unwrap_or(calls.len())], &replies, start.len());
+        if difference.is_some() || end.is_some() {
             return Ok(difference);
         }
         let types: Vec<String> =
