@@ -22,7 +22,7 @@ fn run(member: &Member, line: &str) -> String {
 }
 
 /// The commands after an index, and the index of the last one.
-fn changes(conn: &mut Conn, id: &str, mut index: i64) -> (Vec<String>, i64) {
+pub fn changes(conn: &mut Conn, id: &str, mut index: i64) -> (Vec<String>, i64) {
     let mut lines = Vec::new();
     while let records = conn.cmd(&format!("CHANGES {id} {index} COUNT 3 BLOCK 300")).unwrap().items()
         && !records.is_empty()

@@ -5,9 +5,11 @@ use std::fmt::Write;
 use std::fs;
 
 use quorate::config::{FACT, FIXED, INERT, Kind, PINNED, PROTECTED, REPLICATED, Spec, specs};
-use quorate_testkit::{Cluster, ClusterOptions, Value, http};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, http, wait_until};
 
 use crate::BINARY;
+use crate::sites::Site;
+use crate::tenants::{run, try_run};
 
 fn is_current(name: &str, text: &str) {
     let path = format!("{}/docs/{name}", env!("CARGO_MANIFEST_DIR"));
@@ -62,8 +64,13 @@ fn the_page_of_settings_is_current() {
 fn the_page_of_metrics_is_current() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2));
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only with a tenant, or after a command or an error.
+    // Some metrics have samples only with a tenant or a site, or after a command or an error.
     crate::tenants::create(leader, "shop");
+    let peer = Site::start("us", "");
+    let url = |member: &Member| format!("redis://{} --site-token {}", member.client, "0".repeat(16));
+    run(leader, &format!("site create eu {}", url(leader)));
+    peer.run(&format!("join us {} --via {}", url(peer.member()), leader.client));
+    wait_until("the peer is connected", || try_run(leader, "site status").ok());
     assert_eq!(leader.conn().cmd("SET key value").unwrap(), Value::ok());
     assert!(leader.conn().cmd("INCR key").unwrap().error().is_some());
     let text = http::get(leader.admin, "/metrics").unwrap().body;

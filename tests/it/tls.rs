@@ -26,14 +26,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A certificate authority, with its certificate in a file.
-struct Authority {
+pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     file: PathBuf,
 }
 
 /// The files of a certificate and its key.
 #[derive(Clone)]
-struct Certificate {
+pub struct Certificate {
     file: PathBuf,
     key: PathBuf,
 }
@@ -46,7 +46,7 @@ fn named(name: &str) -> CertificateParams {
 }
 
 impl Authority {
-    fn new(dir: &Path, name: &str) -> Authority {
+    pub fn new(dir: &Path, name: &str) -> Authority {
         Authority::with(dir, name, named(name), None)
     }
 
@@ -67,7 +67,7 @@ impl Authority {
         Certificate { file: self.file.clone(), key: self.file.with_extension("key") }
     }
 
-    fn certificate(&self, name: &str) -> Certificate {
+    pub fn certificate(&self, name: &str) -> Certificate {
         self.sign(name, named(name))
     }
 
@@ -95,7 +95,7 @@ impl Authority {
     }
 }
 
-fn files(certificate: &Certificate, authority: &Authority) -> Vec<String> {
+pub fn files(certificate: &Certificate, authority: &Authority) -> Vec<String> {
     let files = [
         ("--tls-cert-file", &certificate.file),
         ("--tls-key-file", &certificate.key),

@@ -56,6 +56,7 @@ const REFUSALS: &[(&str, &str)] = &[
     ("script|kill function|kill", "NOTBUSY"),
     ("cluster|replicas cluster|slaves", "ERR Unknown node"),
     ("changes", "TRIMMED"),
+    ("site|hello site|join site|merge", "ERR the token is wrong"),
     ("failover", "ERR no other voter"),
     ("latency|graph", "ERR No samples"),
 ];

@@ -1,0 +1,373 @@
+//! Sites: the operator's commands and their refusals, and `quorate dev --sites`. Also the setup of the other tests of sites.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use quorate_testkit::dev::Dev;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_for, wait_until};
+use serde_json::{Value as Json, json};
+
+use crate::relay::Relay;
+use crate::tenants::{create, has, log_in, try_run};
+use crate::{BINARY, fails, ok};
+
+/// The password of the user `sync`.
+pub const PASSWORD: &str = "password-of-sync";
+
+/// A tenant that is a site, or will become one.
+pub struct Site {
+    pub cluster: Cluster,
+    /// Other sites connect only through these.
+    pub relays: Vec<Relay>,
+    pub scheme: &'static str,
+    /// More flags for `site create` and `site join`, each after a blank.
+    pub flags: String,
+    name: &'static str,
+    tenant: &'static str,
+    /// The member that gets all requests of the test.
+    at: usize,
+}
+
+pub fn one_member(args: &str) -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).members(1).args(args))
+}
+
+impl Site {
+    /// The tenant `default` of a single member.
+    pub fn start(name: &'static str, args: &str) -> Site {
+        Site::of(name, one_member(args), "default", 0)
+    }
+
+    /// A tenant that everybody reaches through one member.
+    pub fn of(name: &'static str, mut cluster: Cluster, tenant: &'static str, at: usize) -> Site {
+        let relays = vec![Relay::start(cluster.ports.next_port(), cluster.members[at].client)];
+        let site = Site { cluster, relays, scheme: "redis", flags: String::new(), name, tenant, at };
+        // The feature level rises shortly after the start.
+        eventually(&mut site.conn(), &format!("ACL SETUSER sync on >{PASSWORD} +site"), "OK");
+        site
+    }
+
+    pub fn member(&self) -> &Member {
+        &self.cluster.members[self.at]
+    }
+
+    pub fn conn(&self) -> Conn {
+        if self.tenant == "default" { self.member().conn() } else { log_in(self.member(), self.tenant) }
+    }
+
+    /// Runs `quorate site`.
+    pub fn try_run(&self, line: &str) -> Result<String, String> {
+        let tenant = if self.tenant == "default" { String::new() } else { format!(" --tenant {}", self.tenant) };
+        try_run(self.member(), &format!("site {line}{tenant}"))
+    }
+
+    #[track_caller]
+    pub fn run(&self, line: &str) -> String {
+        self.try_run(line).unwrap_or_else(|said| panic!("{line}: {said}"))
+    }
+
+    #[track_caller]
+    pub fn refuses(&self, line: &str, why: &str) {
+        let said = self.try_run(line).expect_err(line);
+        assert!(said.contains(why), "{line}: {said}");
+    }
+
+    fn urls(&self) -> String {
+        let user = if self.tenant == "default" { "sync".to_owned() } else { format!("{}.sync", self.tenant) };
+        let urls = self.relays.iter().map(|relay| format!("{}://{user}:{PASSWORD}@{}", self.scheme, relay.addr));
+        Vec::from_iter(urls).join(" ") + &self.flags
+    }
+
+    /// Makes it the first site. Returns the token.
+    pub fn create(&self) -> String {
+        let said = self.run(&format!("create {} {}", self.name, self.urls()));
+        said.lines().find_map(|line| line.strip_prefix("Token: ")).expect("a token").to_owned()
+    }
+
+    pub fn join_line(&self, via: &Site, token: &str) -> String {
+        format!("join {} {} --via {} --site-token {token}", self.name, self.urls(), via.relays[0].addr)
+    }
+
+    pub fn join(&self, via: &Site, token: &str) {
+        self.run(&self.join_line(via, token));
+        via.wait_connected();
+    }
+
+    pub fn view(&self) -> Json {
+        let path =
+            if self.tenant == "default" { "/v1/site".to_owned() } else { format!("/v1/tenants/{}/site", self.tenant) };
+        wait_until("the site reports its state", || self.member().ask(&path).ok().filter(http::Answer::is_ok)).json()
+    }
+
+    pub fn wait_connected(&self) {
+        let mut said = Ok(String::new());
+        wait_for(TIMEOUT, || {
+            said = self.try_run("status");
+            said.is_ok().then_some(())
+        });
+        said.unwrap();
+    }
+
+    fn wait_peers(&self, names: &[&str]) {
+        wait_until(&format!("{} has the peers {names:?}", self.name), || {
+            let peers = self.view()["peers"].as_array()?.clone();
+            let is_listed = |name: &&str| peers.iter().any(|peer| peer["name"] == *name);
+            (peers.len() == names.len() && names.iter().all(is_listed)).then_some(())
+        });
+    }
+}
+
+/// Two connected sites.
+pub fn pair(eu: Site, us: Site) -> [Site; 2] {
+    us.join(&eu, &eu.create());
+    [eu, us]
+}
+
+pub fn two_sites() -> [Site; 2] {
+    pair(Site::start("eu", ""), Site::start("us", ""))
+}
+
+/// Holds all traffic between the sites, without closing a connection.
+pub fn partition(sites: &[Site]) {
+    sites.iter().flat_map(|site| &site.relays).for_each(|relay| relay.hold_after(0));
+}
+
+pub fn heal(sites: &[Site]) {
+    sites.iter().flat_map(|site| &site.relays).for_each(Relay::go_on);
+}
+
+/// Waits until each site has the earlier writes of all others. They must fit into one page, which merges atomically.
+pub fn settle(sites: &[Site]) {
+    static MARKS: AtomicU64 = AtomicU64::new(0);
+    let (mark, mut conns) = (MARKS.fetch_add(1, Relaxed).to_string(), Vec::from_iter(sites.iter().map(Site::conn)));
+    for (site, conn) in sites.iter().zip(&mut conns) {
+        ok(conn, "SELECT 15");
+        ok(conn, &format!("SET {} {mark}", site.name));
+    }
+    for site in sites {
+        conns.iter_mut().for_each(|conn| eventually(conn, &format!("GET {}", site.name), &mark));
+    }
+}
+
+/// A reply as words.
+pub fn text(reply: &Value) -> String {
+    match reply {
+        Value::Array(items) => Vec::from_iter(items.iter().map(text)).join(" "),
+        Value::Int(number) => number.to_string(),
+        other => other.as_text().unwrap_or_else(|| "nil".to_owned()),
+    }
+}
+
+#[track_caller]
+pub fn eventually(conn: &mut Conn, line: &str, expected: &str) {
+    let mut last = String::new();
+    wait_for(TIMEOUT, || {
+        last = text(&conn.cmd(line).unwrap());
+        (last == expected).then_some(())
+    });
+    assert_eq!(last, expected, "{line}");
+}
+
+#[test]
+fn create_converts_a_database_or_says_what_is_in_the_way() {
+    let eu = Site::start("eu", "");
+    let (mut conn, line) = (eu.conn(), format!("create eu {}", eu.urls()));
+    for line in ["status", &format!("set {}", eu.urls()), "remove us", "leave"] {
+        eu.refuses(line, "not a site");
+    }
+    eu.refuses(&line.replace("redis://", "http://"), "expected redis://");
+    eu.refuses(&line.replace("create eu", &format!("create {}", "x".repeat(65))), "1 to 64");
+    eu.refuses(&format!("{line} --site-token short"), "16 to 128");
+    conn.cmd("XADD events * field value").unwrap();
+    eu.refuses(&line, "is a stream");
+    assert_eq!(eu.view(), Json::Null);
+
+    // More keys than one entry records.
+    ok(&mut conn, &format!("MSET{}", String::from_iter((0..5000).map(|n| format!(" k{n} v{n}")))));
+    assert_eq!(conn.cmd("DEL events").unwrap(), Value::Int(1));
+    let token = eu.create();
+    assert_eq!(eu.create(), token, "a repetition");
+    let view = eu.view();
+    assert_eq!((&view["state"], &view["recorded_keys"]), (&json!("active"), &json!(5000)));
+    eu.refuses(&line.replace("create eu", "create other"), "a site already");
+    fails(&mut conn, "XADD events * field value", "ERR a tenant with sites does not support streams");
+    let said = try_run(eu.member(), "tenant set default --shards 2").unwrap_err();
+    assert!(said.contains("it has sites"), "{said}");
+
+    let us = Site::start("us", "--change-log yes");
+    let said = try_run(eu.member(), &format!("follow start redis://{} --replace", us.member().client)).unwrap_err();
+    assert!(said.contains("a site cannot follow"), "{said}");
+    us.join(&eu, &token);
+    assert_eq!(us.conn().cmd("DBSIZE").unwrap(), Value::Int(5000), "`join` returns when the copy is complete");
+    has(&mut us.conn(), "k4999", "v4999");
+    assert_eq!(us.conn().info("sites", "site_name"), "us");
+
+    create(us.member(), "split --shards 2");
+    us.cluster.wait_placed(0, |_, shards| shards.iter().filter(|shard| shard["buckets"] == 64).count() == 2);
+    let said = try_run(us.member(), &format!("site create us {} --tenant split", us.urls())).unwrap_err();
+    assert!(said.contains("only one shard"), "{said}");
+}
+
+#[test]
+fn a_refused_join_changes_neither_site() {
+    let [mut eu, us, small] = [("eu", ""), ("us", ""), ("small", "--databases 4")].map(|(a, b)| Site::start(a, b));
+    us.refuses(&us.join_line(&eu, &"0".repeat(32)), "not a site");
+    let (token, unused) = (eu.create(), SocketAddr::from(([127, 0, 0, 1], eu.cluster.ports.next_port())).to_string());
+    let line = us.join_line(&eu, &token);
+    us.refuses(&line.replace(&token, &"0".repeat(token.len())), "the token is wrong");
+    us.refuses(&line.replace(PASSWORD, "wrong"), "WRONGPASS");
+    us.refuses(&line.replace(&eu.relays[0].addr.to_string(), &unused), &unused);
+    us.refuses(&line.replace("join us", "join eu"), "a site has this name");
+    small.refuses(&small.join_line(&eu, &token), "16 databases");
+    ok(&mut us.conn(), "SET mine 1");
+    us.refuses(&line, "not empty");
+    assert_eq!((&eu.view()["peers"], us.view(), small.view()), (&json!([]), Json::Null, Json::Null));
+
+    ok(&mut us.conn(), "FLUSHALL");
+    us.join(&eu, &token);
+    us.refuses(&line.replace("join us", "join again"), "a site already");
+    eu.wait_peers(&["us"]);
+}
+
+#[test]
+fn status_shows_what_is_wrong_and_set_repairs_it() {
+    let mut sites = two_sites();
+    assert!(sites[0].run("status").lines().any(|line| line.contains("us ") && line.contains("connected")));
+
+    // Only the new address works, and the peer learns it from this site.
+    let us = &mut sites[1];
+    let moved = Relay::start(us.cluster.ports.next_port(), us.member().client);
+    let old = std::mem::replace(&mut us.relays[0], moved);
+    old.refuse();
+    old.cut();
+    let [eu, us] = &sites;
+    ok(&mut eu.conn(), "MSET a 1 b 2 c 3");
+    let peer = wait_until("eu reports the error", || {
+        Some(eu.view()["peers"][0].clone()).filter(|peer| peer["error"].is_string() && peer["backlog_keys"] == 3)
+    });
+    assert_eq!(peer["state"], "connecting");
+    eu.refuses("status", "ERROR");
+    us.run(&format!("set {}", us.urls()));
+    eventually(&mut us.conn(), "MGET a b c", "1 2 3");
+    eu.wait_connected();
+    assert_eq!(eu.view()["peers"][0]["addresses"], json!([us.relays[0].addr]));
+
+    ok(&mut us.conn(), "ACL SETUSER sync resetpass >changed");
+    us.relays[0].cut();
+    wait_until("eu reports the password", || eu.try_run("status").err().filter(|said| said.contains("WRONGPASS")));
+    eu.run(&format!("set {}", eu.urls().replace(PASSWORD, "changed")));
+    settle(&sites);
+}
+
+#[test]
+fn remove_frees_the_tombstones_and_stops_the_writes_of_the_removed_site() {
+    let sites = ["eu", "us", "asia"].map(|name| Site::start(name, ""));
+    let [eu, us, asia] = &sites;
+    let token = eu.create();
+    us.join(eu, &token);
+    asia.join(us, &token);
+    eu.wait_peers(&["us", "asia"]);
+    ok(&mut asia.conn(), "MSET kept 1 deleted 1");
+    settle(&sites);
+    eu.refuses("remove eu", "leave");
+    eu.refuses("remove mars", "no site has this name");
+
+    partition(&sites[2..]);
+    assert_eq!(eu.conn().cmd("DEL deleted").unwrap(), Value::Int(1));
+    settle(&sites[..2]);
+    assert_ne!(us.view()["tombstones"], 0, "asia has not acknowledged the delete");
+    eu.run("remove asia");
+    us.wait_peers(&["eu"]);
+    for site in [eu, us] {
+        wait_until("the tombstones are collected", || (site.view()["tombstones"] == 0).then_some(()));
+        eventually(&mut site.conn(), "MGET kept deleted", "1 nil");
+    }
+
+    wait_until("asia learns of its removal", || (asia.view()["state"] == "removed").then_some(()));
+    fails(&mut asia.conn(), "SET kept 2", "READONLY This site was removed");
+    asia.refuses("status", "removed");
+    heal(&sites);
+    asia.run("leave");
+    ok(&mut asia.conn(), "SET kept 2");
+    settle(&sites[..2]);
+    has(&mut eu.conn(), "kept", "1");
+}
+
+#[test]
+fn leave_waits_for_a_peer_unless_it_is_forced() {
+    let [eu, us] = ["eu", "us"].map(|name| Site::start(name, ""));
+    let token = eu.create();
+    us.join(&eu, &token);
+    eu.relays[0].hold_after(0);
+    ok(&mut us.conn(), "SET last 1");
+    std::thread::scope(|scope| {
+        let leaving = scope.spawn(|| us.run("leave"));
+        wait_until("the site is leaving", || (us.view()["state"] == "leaving").then_some(()));
+        fails(&mut us.conn(), "SET last 2", "READONLY This site is leaving");
+        eu.relays[0].go_on();
+        leaving.join().unwrap();
+    });
+    has(&mut eu.conn(), "last", "1");
+    eu.wait_peers(&[]);
+    assert_eq!(us.view(), Json::Null);
+    assert!(us.conn().cmd("XADD events * field value").unwrap().error().is_none(), "it is a plain tenant again");
+
+    ok(&mut us.conn(), "FLUSHALL");
+    us.join(&eu, &token);
+    has(&mut us.conn(), "last", "1");
+    eu.relays[0].refuse();
+    eu.relays[0].cut();
+    ok(&mut us.conn(), "SET last 3");
+    assert!(us.run("leave --force").contains("quorate site remove us"));
+    has(&mut us.conn(), "last", "3");
+    has(&mut eu.conn(), "last", "1");
+    eu.run("remove us");
+    eu.run("leave");
+    assert_eq!((eu.view(), us.view()), (Json::Null, Json::Null));
+}
+
+#[test]
+#[ignore = "waits for a timeout of 20 s; `.ci/long sites` runs it"]
+fn a_site_that_cannot_deliver_its_writes_stays_and_accepts_writes_again() {
+    let sites = two_sites();
+    partition(&sites);
+    ok(&mut sites[1].conn(), "SET last 1");
+    sites[1].refuses("leave", "--force");
+    ok(&mut sites[1].conn(), "SET last 2");
+    heal(&sites);
+    eventually(&mut sites[0].conn(), "GET last", "2");
+}
+
+#[test]
+fn dev_cuts_and_heals_the_network_as_the_readme_shows() {
+    let section = include_str!("../../README.md").split("\n## Write in several regions\n").nth(1).unwrap();
+    let blocks: Vec<&str> = section.split("```").collect();
+    let args = blocks[1].lines().find_map(|line| line.strip_prefix("quorate dev ")?.split('#').next()).unwrap();
+    let dev = Dev::start(BINARY.as_ref(), args);
+    let said = dev.process.output();
+    for part in ["All 2 sites are connected.", "quorate dev --cut", &dev.admin(1, 0).to_string()] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+    let mut replies = 0;
+    for step in blocks[3].split("$ ").skip(1) {
+        let (command, expected) = step.split_once('\n').unwrap();
+        if let Some(args) = command.strip_prefix("quorate ") {
+            dev.run(args);
+            let is_cut = args.contains("--cut");
+            wait_until(command, || {
+                ((dev.ask(0, 0, "/v1/site")["peers"][0]["state"] == "connected") != is_cut).then_some(())
+            });
+            continue;
+        }
+        let (port, line) = command.strip_prefix("redis-cli -p ").unwrap().split_once(' ').unwrap();
+        let mut conn = Conn::open(dev.client((port.parse::<u16>().unwrap() - 7001) / 100, 0)).unwrap();
+        let expected = expected.trim().trim_start_matches("(integer) ").trim_matches('"');
+        if line.starts_with("GET") {
+            eventually(&mut conn, line, expected);
+        } else {
+            assert_eq!(text(&conn.cmd(line).unwrap()), expected, "{command}");
+        }
+        replies += 1;
+    }
+    assert_eq!(replies, 4);
+}
