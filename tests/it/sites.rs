@@ -192,7 +192,7 @@ fn create_converts_a_database_or_says_what_is_in_the_way() {
     eu.refuses(&line.replace("create eu", "create other"), "a site already");
     fails(&mut conn, "XADD events * field value", "ERR a tenant with sites does not support streams");
     let said = try_run(eu.member(), "tenant set default --shards 2").unwrap_err();
-    assert!(said.contains("it has sites"), "{said}");
+    assert!(said.contains("default is a site"), "{said}");
 
     let us = Site::start("us", "--change-log yes");
     let said = try_run(eu.member(), &format!("follow start redis://{} --replace", us.member().client)).unwrap_err();
