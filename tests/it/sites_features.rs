@@ -156,10 +156,9 @@ fn a_restored_tenant_is_no_site_and_joins_only_empty() {
     run(eu.member(), &format!("backup {file}"));
     ok(&mut us.conn(), "SET key new");
 
-    let password = eu.cluster.root().join("password");
-    std::fs::write(&password, "copy").unwrap();
-    run(eu.member(), &format!("tenant restore copy {file} --password-file {}", password.display()));
-    has(&mut log_in_with(eu.member(), "copy", "copy"), "key", "old");
+    let printed = run(eu.member(), &format!("tenant restore copy {file}"));
+    let password = printed.split_once("only this once:").and_then(|(_, rest)| rest.split_whitespace().next());
+    has(&mut log_in_with(eu.member(), "copy", password.unwrap()), "key", "old");
     assert_eq!(eu.member().ask("/v1/tenants/copy/site").unwrap().body.trim(), "null");
 
     let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY));
