@@ -489,22 +489,17 @@ fn shadows_count_for_the_quota_and_roll_back() {
     let extra = |size: fn(&Keyspace) -> u64| (size(&eu.keyspace) - size(&plain.keyspace)) / 1000;
     assert!([extra(|of| of.stored_bytes()), extra(|of| of.footprint())].iter().all(|bytes| (80..125).contains(bytes)));
 
-    let apply = |member: &mut Member, bytes: u64, unit: Bytes| {
-        let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: 1 }, BytesMut::new());
-        encode_limited_entry(LEVEL, stamp, Some(Ceiling { bytes, quota: bytes }), &[unit], &mut entry);
-        member.keyspace.apply(&entry, true).unwrap().remove(0)
-    };
     let (before, stored) = (fingerprint(&eu.keyspace), eu.keyspace.stored_bytes());
     let grow = format!("SADD m{}", numbered("member", 9000));
     let unit = eu.unit(UnitKind::Transaction, &[], &["DEL key:00000001", "SWAPDB 0 1", &grow]);
-    assert!(apply(&mut eu, stored, unit).starts_with(b"-OOM"));
+    assert!(apply_within(&mut eu, stored, unit).starts_with(b"-OOM"));
     eu.set("script-work-limit", 1);
     assert!(eu.run("EVAL redis.call('flushall') 0").starts_with('-'), "a script pays for the cells");
     let keys = |all: Vec<(u128, u128)>| Vec::from_iter(all.into_iter().filter(|(chunk, _)| chunk >> 112 < 0xffff));
     assert!(keys(fingerprint(&eu.keyspace)) == before && eu.keyspace.check_shadows().is_ok());
 
     let page = pages(&eu, &mut us, PAGE_BYTES).remove(0);
-    assert!(apply(&mut us, 1000, Step::Merge { page: &page, has_memory: true }.encode()).starts_with(b"-OOM"));
+    assert!(apply_within(&mut us, 1000, Step::Merge { page: &page, has_memory: true }.encode()).starts_with(b"-OOM"));
     assert_refused(step(&mut us, &Step::Merge { page: &page, has_memory: false }), "maxmemory");
     assert_eq!((us.keyspace.stored_bytes(), probe(&eu, &mut us).revision()), (0, 0));
     send(&eu, &mut us, PAGE_BYTES);
@@ -531,10 +526,89 @@ fn eviction_pauses_while_tombstones_wait_for_an_unreachable_peer() {
     }
     assert!((200..390).contains(&eu.keyspace.keys()), "{} keys remain", eu.keyspace.keys());
 
-    run_all(us, "SET new v");
-    let page = pages(us, eu, PAGE_BYTES).remove(0);
-    assert_refused(step(eu, &Step::Merge { page: &page, has_memory: false }), "maxmemory");
-    assert!(eu.keyspace.has_evictable_keys(), "eviction makes room for a page");
+    for _ in 0..2 {
+        send(eu, us, PAGE_BYTES);
+        send(us, eu, PAGE_BYTES);
+    }
+    assert!(eu.keyspace.has_evictable_keys(), "eviction continues when the peer is back");
+}
+
+/// Applies a unit under a quota, and returns its reply.
+fn apply_within(member: &mut Member, bytes: u64, unit: Bytes) -> Bytes {
+    let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: 1 }, BytesMut::new());
+    encode_limited_entry(LEVEL, stamp, Some(Ceiling { bytes, quota: bytes }), &[unit], &mut entry);
+    member.keyspace.apply(&entry, true).unwrap().remove(0)
+}
+
+#[test]
+fn full_sites_converge_within_a_multiple_of_their_limit() {
+    for (has_quota, line) in [(true, "SET # v; DEL #"), (false, "SET # v; DEL #"), (true, "SET # v PX 5")] {
+        let mut both = sites();
+        for member in &mut both {
+            let prefix = format!("{}{}", id(member), "k".repeat(2000));
+            (0..400).for_each(|n| run_all(member, &line.replace('#', &format!("{prefix}{n}"))));
+            run_all(member, &format!("SET {prefix} live"));
+            member.now_ms += 100;
+        }
+        let limit = both[0].keyspace.stored_bytes();
+        let send_if_room = |from: &Member, to: &mut Member| {
+            let since = probe(from, to);
+            from.keyspace.round(id(to), &since, 8000).unwrap().all(|page| {
+                let has_memory = has_quota || to.keyspace.stored_bytes() < limit;
+                let unit = Step::Merge { page: &page.bytes, has_memory }.encode();
+                let reply = apply_within(to, if has_quota { limit } else { 1 << 40 }, unit);
+                assert!(to.keyspace.stored_bytes() <= 3 * limit + 300_000, "{line}");
+                reply.starts_with(b"+OK")
+            })
+        };
+        let [eu, us] = &mut both;
+        for _ in 0..8 {
+            assert!(send_if_room(eu, us) && send_if_room(us, eu), "{line}");
+            [&mut *eu, &mut *us].into_iter().for_each(|member| _ = member.expire_due(1 << 20));
+        }
+        assert_eq!([&*eu, &*us].map(|member| member.keyspace.site_counts().shadows), [2, 2], "{line}");
+
+        // A peer without a limit cannot fill the site, not even through retries and restarts.
+        (0..1500).for_each(|n| run_all(eu, &format!("SET {n} {}", "v".repeat(5000))));
+        for _ in 0..2 {
+            assert!(!send_if_room(eu, us), "{line}");
+            *us = us.restored();
+        }
+    }
+}
+
+#[test]
+fn elements_that_no_page_can_carry_are_refused() {
+    const MOST: usize = 16 << 20;
+    let with_large = |line: &str| -> Vec<Vec<u8>> {
+        words(line).into_iter().map(|word| if word == b"#" { vec![b'x'; MOST + 1] } else { word }).collect()
+    };
+    let mut member = Member::newest();
+    run_all(&mut member, &format!("MSET{}; SWAPDB 0 1", numbered("k", 6000)));
+    member.db = 2;
+    run_all(&mut member, &format!("SETRANGE s {MOST} x"));
+    member.run_args(&with_large("RPUSH l #"));
+    let restores = ["s", "l"].map(|key| [words("RESTORE r 0"), vec![member.dump(key)]].concat());
+    // The batches find such a key although it moves behind their cursor.
+    for key in ["s", "l"] {
+        assert_eq!(begin(&mut member, 1, vec![site(1)]), Reply::Done);
+        assert!(matches!(step(&mut member, &Step::Record), Reply::Recording(_)));
+        run_all(&mut member, &format!("MOVE {key} 0"));
+        assert_refused(step(&mut member, &Step::Record), &format!("'{key}' of database 0 has a name, a string"));
+        member.db = 0;
+        run_all(&mut member, "FLUSHDB");
+        member.db = 2;
+    }
+
+    let [mut eu, _] = sites();
+    run_all(&mut eu, &format!("SETRANGE s {} x", MOST - 1));
+    let grow = ["APPEND s x".to_owned(), format!("SETBIT s {} 1", 8 * MOST), format!("BITFIELD s SET u8 #{MOST} 1")];
+    let calls = ["SET k #", "HSET h f #", "SADD m #", "RENAME s #"].map(with_large);
+    for call in grow.iter().map(|line| words(line)).chain(calls).chain(restores) {
+        assert!(eu.run_args(&call).contains("element to 16 MB"), "{}", call[0].escape_ascii());
+    }
+    assert_eq!(eu.keyspace.keys(), 1);
+    eu.expect("STRLEN s", &format!(":{MOST}\r\n"));
 }
 
 #[test]

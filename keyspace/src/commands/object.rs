@@ -10,11 +10,12 @@ use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
-use crate::cx::{NO_STREAMS, ReadCx, Ttl, WriteCx};
+use crate::cx::{NO_STREAMS, ReadCx, TOO_LARGE_FOR_SITES, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
 use crate::rdb::{self, Encodings, Payload};
 use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Wakes, Work, acl, flag, key};
+use crate::state::shadow::{ELEMENT_BYTES, has_large_element};
 use crate::types::string::{self, Str};
 use crate::types::traits::GroupState;
 use crate::types::value::Value;
@@ -205,8 +206,12 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         true => CmdError::TOO_MUCH_MEMORY,
         false => CmdError::fixed("ERR Bad data format"),
     })?;
-    if cx.has_sites() && matches!(value, Restored::Collection(Value::Stream(_))) {
-        return Err(NO_STREAMS);
+    match &value {
+        _ if !cx.has_sites() => {}
+        Restored::Collection(Value::Stream(_)) => return Err(NO_STREAMS),
+        Restored::Collection(value) if has_large_element(value.as_ref()) => return Err(TOO_LARGE_FOR_SITES),
+        Restored::String(bytes) if bytes.len() > ELEMENT_BYTES => return Err(TOO_LARGE_FOR_SITES),
+        _ => {}
     }
     let ttl = match time {
         0 => Ttl::Clear,

@@ -12,13 +12,14 @@
 //! Below [`level::BOUNDED`] members have to apply entries as earlier builds do. They reject only commands that no
 //! machine could execute.
 
-use super::WriteCx;
+use super::{TOO_LARGE_FOR_SITES, WriteCx};
 use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::meter::Meter;
 use crate::base::settings::Setting;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::shadow::ELEMENT_BYTES;
 use crate::types::string::{LONG, PAGE};
 
 /// Budget of a unit in a group with earlier builds, which have no limit. No member could apply more than this.
@@ -125,6 +126,9 @@ impl WriteCx<'_> {
         bytes: usize,
         writes: usize,
     ) -> Result<(), CmdError> {
+        if end > ELEMENT_BYTES && self.has_sites() {
+            return Err(TOO_LARGE_FOR_SITES);
+        }
         self.reserve_room(end.saturating_sub(length) as u64)?;
         self.charge(match end.max(length) {
             ..=LONG => end.saturating_sub(length),

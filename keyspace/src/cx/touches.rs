@@ -9,6 +9,11 @@ pub(crate) const NO_STREAMS: CmdError = CmdError::fixed(
     "ERR a tenant with sites does not support streams; nothing was changed. Use a list, or a tenant without sites",
 );
 
+/// The error for a write that would exceed [`ELEMENT_BYTES`](crate::state::shadow::ELEMENT_BYTES).
+pub(crate) const TOO_LARGE_FOR_SITES: CmdError = CmdError::fixed(
+    "ERR a tenant with sites limits each key, string and element to 16 MB; nothing was changed. Split the value",
+);
+
 impl WriteCx<'_> {
     /// Whether the command's writes become cells. Check it before work that only [`WriteCx::touch`] needs.
     #[inline]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::base::buckets::BUCKET_SLOTS;
+use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
 use crate::base::mutant;
 use crate::item::{Item, NEVER};
@@ -16,8 +17,8 @@ use crate::state::shadows::cells_of;
 use crate::types::cells::{Cell, Cells, Kind, Share, join, read_shares};
 
 const NO_ROOM: CmdError = CmdError::fixed(
-    "OOM the page would grow the data beyond the tenant's quota or maxmemory; nothing was changed. Delete keys at the \
-     receiving site, or raise its limit",
+    "OOM the page would grow the data far beyond the tenant's quota or maxmemory; nothing was changed. Give the receiving \
+     site the same limit as the others",
 );
 
 /// A cell with all its bytes.
@@ -154,18 +155,25 @@ impl KeyspaceState {
             return Ok(Reply::Resume(Progress { buckets: self.layout.buckets, revisions }.into()));
         }
         let (start, bytes_before) = (self.effects.recorder.begin_atomic(), self.key_bytes());
+        let full_bytes = &mut self.view.shadow_state.full_bytes;
+        if has_memory || *full_bytes == 0 {
+            *full_bytes = if has_memory { 0 } else { bytes_before };
+        }
         if self.room.ceiling.is_some() || !has_memory {
             self.keep_changes();
         }
         let has_horizon = sites.horizon_ms(self.now_ms) > 0;
         keys.iter().for_each(|key| self.merge_key(&sites, sender, key, has_horizon));
-        // A page may use the room beyond the ceiling, because it also brings deletes and acks.
-        let spare = self.room.ceiling.map_or(0, |ceiling| ceiling.spare());
-        let lacks_room = self.has_outgrown(0, spare) || !has_memory && self.key_bytes() > bytes_before;
+        // Only complete rounds let a full site collect tombstones and expire keys, so it must hold the data of all sites for a
+        // while. Each rejects writes at its own limit. One more share covers differences in their overhead.
+        let shares = sites.peers().count() as u64 + 2;
+        let excess = |ceiling: Ceiling| ceiling.quota.saturating_mul(shares - 1).saturating_add(ceiling.spare());
+        let excess = self.room.ceiling.map_or(0, excess);
+        let most = self.shadow_state.full_bytes.saturating_mul(shares).max(bytes_before);
+        let lacks_room = self.has_outgrown(0, excess) || !has_memory && self.key_bytes() > most;
         self.stop_keeping(!lacks_room);
         self.effects.recorder.end_atomic(start);
         if lacks_room {
-            self.view.shadow_state.lacked_room_ms = self.now_ms;
             return Err(NO_ROOM);
         }
         if head.is_last {

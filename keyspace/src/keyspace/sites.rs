@@ -9,14 +9,14 @@ use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::base::{level, mutant};
 use crate::commands;
-use crate::cx::{NO_STREAMS, WriteCx};
+use crate::cx::{NO_STREAMS, TOO_LARGE_FOR_SITES, WriteCx};
 use crate::keyspace::show::show;
 use crate::sites::page::NO_SITES;
 use crate::sites::{MAX_SITES, OTHER_LIST, REMOVED, Reply, Site, Sites, Step};
 use crate::spec::{Group, Meta, WriteFn, keys_of};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::shadow::kind_of;
+use crate::state::shadow::{ELEMENT_BYTES, kind_of, why_unsupported};
 use crate::state::touches::Touched;
 use crate::trie::Keyed;
 
@@ -27,6 +27,14 @@ pub(super) const HAS_SITES: CmdError = CmdError::fixed("ERR it has sites: run `q
 const BATCH_WORK: usize = 4096;
 /// The price of a changed cell for a script.
 const CELL_COST: u64 = 2 * cost::CHANGE;
+
+/// Whether a command with keys may store an argument that exceeds [`ELEMENT_BYTES`]. Generic commands store only their keys,
+/// and RESTORE checks its payload itself.
+fn stores_large_argument(meta: &Meta, line: &[&[u8]]) -> bool {
+    let is_large = |at: usize| line[at].len() > ELEMENT_BYTES;
+    let stores_one = |(at, _): &(usize, u32)| meta.group != Group::Generic || is_large(*at);
+    (0..line.len()).any(is_large) && keys_of(meta, line).unwrap_or_default().iter().any(stores_one)
+}
 
 impl KeyspaceState {
     /// Runs a write, and turns its touches into cells.
@@ -41,6 +49,9 @@ impl KeyspaceState {
     ) -> Result<(), CmdError> {
         if meta.group == Group::Stream {
             return Err(NO_STREAMS);
+        }
+        if stores_large_argument(meta, args.all()) {
+            return Err(TOO_LARGE_FOR_SITES);
         }
         self.touches.work = 0;
         let (line, may_expire) = (args.all(), !self.due[usize::from(db)].was_never_used());
@@ -168,11 +179,11 @@ impl KeyspaceState {
                 .get(usize::from(db))
                 .map_or(0, |keys| keys.scan_page(cursor, 16, |item| items.push(item.clone())));
             for item in items {
-                if kind_of(item.value()).is_none() {
+                if let Some(why) = why_unsupported(&item) {
                     self.drop_sites();
                     return Err(CmdError::new(format!(
-                        "ERR the key '{}' of database {db} is a stream, which sites do not support. The tenant is not a \
-                         site, and its keys are unchanged. Delete all streams, and create the site again",
+                        "ERR the key '{}' of database {db} {why}, which sites do not support. The tenant is not a \
+                         site, and its keys are unchanged. Delete all such keys, and create the site again",
                         item.key()[..item.key().len().min(100)].escape_ascii()
                     )));
                 }

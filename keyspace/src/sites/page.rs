@@ -15,7 +15,7 @@ use crate::state::view::View;
 use crate::types::cells::{Content, Kind, read_shares};
 
 const VERSION: u8 = 1;
-/// Maximum size of the keys and cells in a page, unless it holds a single share.
+/// Maximum size of the keys and cells in a page, unless it holds a single share of up to 48 MB.
 pub const PAGE_BYTES: usize = 4 << 20;
 /// Ends the cells of a key, in place of a kind.
 pub(super) const END: u8 = 0;

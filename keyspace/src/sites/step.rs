@@ -35,8 +35,8 @@ pub enum Step<'a> {
         /// All sites.
         list: Vec<Site>,
     },
-    /// Records the next batch of keys. Replies [`Reply::Recording`] until all have a shadow. If it finds a stream, it fails
-    /// and removes the site.
+    /// Records the next batch of keys. Replies [`Reply::Recording`] until all have a shadow. If it finds a stream or an
+    /// oversized element, it fails and removes the site.
     Record,
     /// Adds a site that is about to join. Replies with the list.
     Add {
@@ -69,7 +69,7 @@ pub enum Step<'a> {
     Merge {
         /// The page.
         page: &'a [u8],
-        /// Whether the member is below `maxmemory`. Otherwise a page that grows the data is rejected.
+        /// Whether the member is below `maxmemory`. Otherwise pages may grow the data only by a bounded factor.
         has_memory: bool,
     },
 }

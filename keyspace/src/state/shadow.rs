@@ -10,6 +10,7 @@ use crate::base::longdouble::LongDouble;
 use crate::base::mutant;
 use crate::item::{Item, NEVER};
 use crate::state::touches::{Touch, Touched};
+use crate::trie::Keyed;
 use crate::types::cells::{Author, Cell, Cells, Content, Kind, expiry_bytes, number_of, position, score_bytes};
 use crate::types::value::ValueRef;
 
@@ -23,6 +24,29 @@ pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
         ValueRef::String(_) => Some(Kind::String),
         ValueRef::Stream(_) | ValueRef::Cells(_) => None,
     }
+}
+
+/// Maximum size of a key, a string, a field, a member or an element. A page must fit into a unit of 64 MB, and cannot split a
+/// share, which has up to three of them. Part of the replicated rules.
+pub(crate) const ELEMENT_BYTES: usize = 16 << 20;
+
+/// Whether a string or an element of a collection exceeds [`ELEMENT_BYTES`].
+pub(crate) fn has_large_element(value: ValueRef<'_>) -> bool {
+    if matches!(value, ValueRef::String(_)) {
+        return value.len() > ELEMENT_BYTES;
+    }
+    let mut found = false;
+    value.for_each_element(&mut |parts| found |= parts.iter().any(|part| part.len() > ELEMENT_BYTES));
+    found
+}
+
+/// Why a site cannot have this key, as the predicate of a sentence.
+pub(crate) fn why_unsupported(item: &Item) -> Option<&'static str> {
+    if kind_of(item.value()).is_none() {
+        return Some("is a stream");
+    }
+    let is_large = item.key().len() > ELEMENT_BYTES || has_large_element(item.value());
+    is_large.then_some("has a name, a string or an element of more than 16 MB")
 }
 
 /// The bytes of a visible element as its cell has them, and its own expiry. A list needs the index, other types the name.

@@ -11,8 +11,8 @@ use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Place, Slots};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::shadow::{Difference, Shadow, kind_of};
-use crate::state::touches::Touched;
+use crate::state::shadow::{Difference, ELEMENT_BYTES, Shadow, element, why_unsupported};
+use crate::state::touches::{Touch, Touched};
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::cells::{Author, Cells};
@@ -26,22 +26,24 @@ pub(crate) struct ShadowState {
     pub(crate) conflicts: u64,
     /// While a first site records its keys: the database and the cursor from which keys may lack a shadow.
     pub(crate) unrecorded: Option<(u16, u64)>,
+    /// While pages find the site at `maxmemory`: the size of its keys and shadows when the first one did. Otherwise 0.
+    pub(crate) full_bytes: u64,
     /// No shadow has changed after this revision. Not part of the state.
     pub(crate) changed_at: u64,
-    /// The group time at which a page last lacked room. Not part of the state.
-    pub(crate) lacked_room_ms: u64,
 }
 
 impl ShadowState {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let (db, cursor) = self.unrecorded.map_or((0, 0), |(db, cursor)| (u64::from(db) + 1, cursor));
-        [self.tombstones, self.conflicts, db, cursor].into_iter().for_each(|field| wire::put_u64(out, field));
+        for field in [self.tombstones, self.conflicts, db, cursor, self.full_bytes] {
+            wire::put_u64(out, field);
+        }
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>, revision: u64) -> Result<Self, Corrupt> {
         let (tombstones, conflicts, db, cursor) = (reader.u64()?, reader.u64()?, reader.u16()?, reader.u64()?);
         let unrecorded = db.checked_sub(1).map(|db| (db, cursor));
-        Ok(Self { tombstones, conflicts, unrecorded, changed_at: revision, lacked_room_ms: 0 })
+        Ok(Self { tombstones, conflicts, unrecorded, full_bytes: reader.u64()?, changed_at: revision })
     }
 }
 
@@ -58,8 +60,6 @@ impl View {
 
     /// Whether eviction pauses, because tombstones take a quarter of the data while a peer is unreachable. An evicted key
     /// leaves its shadow behind until then, so further evictions would replace all keys with tombstones.
-    ///
-    /// Eviction still makes room for pages, because only their acks let collection continue.
     pub(crate) fn awaits_collection(&self) -> bool {
         /// The approximate sizes of a tombstone, and of the shadow of a deleted key without it.
         const TOMBSTONE_BYTES: u64 = 32;
@@ -68,10 +68,8 @@ impl View {
         const RECENT_MS: u64 = 5000;
         let Some(sites) = &self.sites else { return false };
         let deleted = self.shadows.iter().map(Slots::len).sum::<u64>().saturating_sub(self.keys());
-        let is_old = |time_ms: u64| self.now_ms.saturating_sub(time_ms) > RECENT_MS;
         self.shadow_state.tombstones * TOMBSTONE_BYTES + deleted * SHADOW_BYTES > self.key_bytes() / 4
-            && is_old(self.shadow_state.lacked_room_ms)
-            && is_old(sites.horizon_ms(self.now_ms))
+            && self.now_ms - sites.horizon_ms(self.now_ms) > RECENT_MS
     }
 }
 
@@ -128,13 +126,26 @@ impl KeyspaceState {
     #[cold]
     pub(crate) fn record_key(&mut self, db: u16, place: Place<'_>, touched: &Touched) -> Option<Difference> {
         let item = self.dbs[usize::from(db)].get(place).cloned();
-        if item.as_ref().is_some_and(|item| kind_of(item.value()).is_none()) {
-            // A stream from before the first site has moved, perhaps behind the cursor. The batches must find it.
+        let (may_be_unrecorded, mut difference) = (self.shadow_state.unrecorded.is_some(), None);
+        if may_be_unrecorded && item.as_ref().is_some_and(|item| self.gains_unsupported(db, item, touched)) {
+            // Data from before the first site has moved, perhaps behind the cursor. The batches must find it.
             self.view.shadow_state.unrecorded = Some((0, 0));
         }
-        let (may_be_unrecorded, mut difference) = (self.shadow_state.unrecorded.is_some(), None);
         self.edit_shadow(db, place, |shadow| difference = shadow.record(item.as_ref(), touched, may_be_unrecorded));
         difference
+    }
+
+    /// Whether a change gives cells to something that sites do not support. The work is proportional to those cells.
+    fn gains_unsupported(&self, db: u16, item: &Item, touched: &Touched) -> bool {
+        if touched.is_whole() || cells_of(self.shadow(db, self.place(item.key()))).visible_kind().is_none() {
+            return why_unsupported(item).is_some();
+        }
+        // Other elements come from the arguments, which were checked.
+        let is_large = |at| element(item.value(), &[], at).is_some_and(|(bytes, _)| bytes.len() > ELEMENT_BYTES);
+        touched.touches.iter().any(|touch| match *touch {
+            Touch::Splice { index, inserted, .. } => (index..index + inserted).any(is_large),
+            _ => false,
+        })
     }
 
     /// Records that a key was removed outside a handler.
