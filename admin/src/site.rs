@@ -16,7 +16,7 @@ pub(crate) async fn answer(links: &Arc<Links>, request: SiteRequest) -> Result<V
     let links = links.clone();
     let answer = async move {
         Ok::<_, Error>(match request {
-            SiteRequest::Status => json!(links.site().await),
+            SiteRequest::Status => json!(links.site_status().await),
             SiteRequest::Create(new) => json!(links.create_site(new).await?),
             SiteRequest::Join(new) => json!(links.join_sites(new).await?),
             SiteRequest::Set(reach) => json!(links.set_site(reach).await?),

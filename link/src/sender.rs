@@ -29,6 +29,8 @@ const STALE_MS: u64 = 250;
 /// No page is sent while this many bytes or pages have no reply.
 const WINDOW_BYTES: usize = 16 << 20;
 const WINDOW_PAGES: usize = 128;
+/// Pages are not made smaller than this.
+const SMALLEST_PAGE: usize = 64 << 10;
 /// A network that carries fewer bytes per millisecond counts as down.
 const SLOWEST_BYTES_PER_MS: usize = 64;
 /// The first pause before another attempt, the longest, and the longest if an operator has to act.
@@ -43,6 +45,7 @@ pub async fn run(links: Arc<Links>) {
     let (engine, group) = (links.executor.engine(), links.executor.group());
     loop {
         engine.reconfigured().until(|| engine.known(|view| view.sites().is_some())).await;
+        *links.failed_site.lock() = None;
         group.leadership().until(|| group.is_leader()).await;
         tokio::select! {
             biased;
@@ -61,10 +64,13 @@ async fn lead(links: &Links) {
     let is_recording = || engine.known(|view| view.site_counts().is_recording);
     while is_recording() {
         let changing = links.changing.lock().await;
-        if is_recording()
-            && let Err(error) = links.record().await
+        if let Some(sites) = links.sites().filter(|_| is_recording())
+            && let Err(error) = links.site_step(Step::Record).await
         {
             tracing::warn!(%error, "the site cannot record its keys");
+            if matches!(error, Error::Fatal(_)) {
+                *links.failed_site.lock() = sites.get(sites.own()).map(|own| (own.clone(), error.to_string()));
+            }
             drop(changing);
             sleep(PAUSES[1]).await;
         }
@@ -110,11 +116,12 @@ struct Sender<'a> {
 impl Sender<'_> {
     /// Tries the peer's addresses in turn. Never returns.
     async fn run(self) {
-        let (mut pause, mut logged) = (PAUSES[0], Vec::new());
+        let (mut pause, mut logged, mut window) = (PAUSES[0], Vec::new(), Window::new(Instant::now()));
         for attempt in 0_usize.. {
             let began = Instant::now();
             let address = self.peer.addresses.get(attempt % self.peer.addresses.len().max(1));
-            let Err(error) = self.connect(address.map_or("", String::as_str)).await;
+            let Err(error) = self.connect(address.map_or("", String::as_str), &mut window).await;
+            window.restart();
             let text = error.to_string();
             let was_connected = self.update(|status| {
                 status.error = Some(text.clone());
@@ -137,7 +144,7 @@ impl Sender<'_> {
     }
 
     /// Exchanges the lists, asks where to continue, and sends rounds until something fails.
-    async fn connect(&self, address: &str) -> Result<Infallible> {
+    async fn connect(&self, address: &str, window: &mut Window) -> Result<Infallible> {
         let (links, id) = (self.links, self.peer.id);
         let mut peer = Peer::open(address, &links.site_credentials().await?, self.sites.token()).await?;
         // A new leader may not have applied all that its predecessor has sent.
@@ -151,16 +158,17 @@ impl Sender<'_> {
         let probe = links.executor.engine().with(|view| view.probe(id)).ok_or_else(no_peer)?;
         peer.send("MERGE", &[&probe]).await?;
         match peer.reply().await? {
-            Reply::Resume(progress) => self.send_rounds(&mut peer, *progress).await,
+            Reply::Resume(progress) => self.send_rounds(&mut peer, *progress, window).await,
             other => Err(self.rejected(&mut peer, other).await),
         }
     }
 
-    async fn send_rounds(&self, peer: &mut Peer, mut progress: Progress) -> Result<Infallible> {
-        let (engine, mut window) = (self.links.executor.engine(), Window::new(Instant::now()));
+    async fn send_rounds(&self, peer: &mut Peer, mut progress: Progress, window: &mut Window) -> Result<Infallible> {
+        let engine = self.links.executor.engine();
         loop {
             let began = Instant::now();
-            let round = self.synced_view().await?.round(self.peer.id, &progress, PAGE_BYTES).ok_or_else(no_peer)?;
+            let round =
+                self.synced_view().await?.round(self.peer.id, &progress, window.page_bytes).ok_or_else(no_peer)?;
             progress = round.progress();
             let cursor = engine.with(|view| view.sites()?.cursor(self.peer.id)).ok_or_else(no_peer)?;
             self.update(|status| status.observe(cursor));
@@ -170,10 +178,10 @@ impl Sender<'_> {
                 rest = later;
                 let Some(page) = page else { break };
                 while window.is_full() || page.must_wait && !window.pages.is_empty() {
-                    self.await_reply(peer, &mut window).await?;
+                    self.await_reply(peer, window).await?;
                 }
+                window.sent(page.bytes.len(), Instant::now());
                 let bytes = peer.send("MERGE", &[&page.bytes]).await?;
-                window.sent(bytes, Instant::now());
                 self.update(|status| status.sent_bytes += bytes as u64);
             }
             let (pace, sent) = (window.pace, progress.revision());
@@ -194,7 +202,7 @@ impl Sender<'_> {
                         continue;
                     }
                 }
-                self.take_reply(peer, &mut window).await?;
+                self.take_reply(peer, window).await?;
             }
         }
     }
@@ -267,11 +275,32 @@ struct Window {
     fastest: Duration,
     /// The time between two rounds. It grows while pages queue at the peer, which commits them one by one.
     pace: Duration,
+    /// The size at which rounds end their pages.
+    page_bytes: usize,
 }
 
 impl Window {
     fn new(now: Instant) -> Self {
-        Self { pages: VecDeque::new(), bytes: 0, waits_since: now, fastest: Duration::MAX, pace: PACE }
+        Self {
+            pages: VecDeque::new(),
+            bytes: 0,
+            waits_since: now,
+            fastest: Duration::MAX,
+            pace: PACE,
+            page_bytes: PAGE_BYTES,
+        }
+    }
+
+    /// Prepares for another connection. The peer's limits for requests and for local memory are unknown here, so pages become
+    /// smaller if a large one has failed.
+    fn restart(&mut self) {
+        let page_bytes = match self.pages.iter().map(|(bytes, _)| *bytes).max() {
+            Some(bytes) if bytes > SMALLEST_PAGE => (bytes.min(self.page_bytes) / 2).max(SMALLEST_PAGE),
+            // The peer has accepted nothing, so it may be down.
+            _ if self.fastest == Duration::MAX => self.page_bytes,
+            _ => PAGE_BYTES,
+        };
+        *self = Self { page_bytes, ..Self::new(self.waits_since) };
     }
 
     fn is_full(&self) -> bool {
@@ -321,6 +350,21 @@ mod tests {
             assert!(window.accepted(now) && !window.is_full());
         }
         assert!(!Window::new(now).accepted(now), "a reply without a request");
+    }
+
+    #[test]
+    fn pages_shrink_while_large_ones_fail() {
+        let now = Instant::now();
+        let mut window = Window::new(now);
+        for (failed, page_bytes) in [(PAGE_BYTES, 2 << 20), (0, 2 << 20), (9 << 20, 1 << 20), (70_000, SMALLEST_PAGE)] {
+            window.sent(failed, now);
+            window.restart();
+            assert_eq!((window.page_bytes, window.bytes), (page_bytes, 0));
+        }
+        window.sent(100, now);
+        window.accepted(now);
+        window.restart();
+        assert_eq!(window.page_bytes, PAGE_BYTES);
     }
 
     #[test]

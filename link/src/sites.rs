@@ -121,8 +121,10 @@ pub struct SiteView {
     pub id: u16,
     /// Where other sites reach it.
     pub addresses: Vec<String>,
-    /// `recording`, `active`, `leaving` or `removed`.
+    /// `recording`, `active`, `leaving` or `removed`; or `failed` if the tenant is no site, because it could not record its keys.
     pub state: String,
+    /// Why it has failed.
+    pub error: Option<String>,
     /// The keys that have a shadow, including deleted ones that wait for collection.
     pub recorded_keys: u64,
     /// The estimated memory of the shadows.
@@ -162,6 +164,11 @@ pub struct PeerView {
 }
 
 impl SiteView {
+    fn failed((own, error): (Site, String)) -> Self {
+        let (addresses, state) = (addresses_of(&own), "failed".to_owned());
+        Self { name: own.name, id: own.id, addresses, state, error: Some(error), ..Self::default() }
+    }
+
     /// Whether clients can use the site: it accepts writes, and exchanges changes with all peers.
     pub fn is_ready(&self) -> bool {
         self.state == "active" && self.peers.iter().all(PeerView::is_connected)
@@ -275,6 +282,7 @@ impl Links {
             id: own.id,
             addresses: addresses_of(own),
             state: state.to_owned(),
+            error: None,
             recorded_keys: counts.shadows,
             shadow_bytes: counts.shadow_bytes,
             tombstones: counts.tombstones,
@@ -283,6 +291,16 @@ impl Links {
             removed: sites.list().iter().filter(|site| site.is_removed).map(|site| site.name.clone()).collect(),
             peers,
         })
+    }
+
+    /// Like [`Links::site`], but also returns a site that has failed on this leader, until the next `create`, `join` or `leave`.
+    pub async fn site_status(&self) -> Option<SiteView> {
+        if let Some(site) = self.site().await {
+            return Some(site);
+        }
+        // The sender's task holds this lock until it has noted a failure.
+        let _changing = timeout(Duration::from_secs(1), self.changing.lock()).await;
+        self.failed_site.lock().clone().map(SiteView::failed)
     }
 
     /// Commits a step. A refusal becomes an error.
@@ -295,11 +313,6 @@ impl Links {
         }
     }
 
-    /// Records the next batch of the keys that the first site had before.
-    pub(crate) async fn record(&self) -> Result<Reply> {
-        self.site_step(Step::Record).await
-    }
-
     /// The sites with all committed changes.
     async fn latest_sites(&self) -> Result<Option<Sites>> {
         self.executor.until_applied(self.executor.latest_revision().await?).await;
@@ -309,6 +322,7 @@ impl Links {
     /// Checks that the tenant can become this site. Returns its sites if it has become that site already.
     async fn prepare(&self, new: &NewSite) -> Result<Option<Sites>> {
         new.check()?;
+        *self.failed_site.lock() = None;
         let engine = self.executor.engine();
         if timeout(LEVEL_TIMEOUT, engine.progress().until(|| engine.level() >= level::SITES)).await.is_err() {
             return refused("not all members run a version that supports sites: upgrade them");
@@ -351,7 +365,7 @@ impl Links {
     /// token.
     ///
     /// # Errors
-    /// If the tenant is another site, or has a link, several shards or a stream.
+    /// If the tenant is another site, or has a link, several shards, a stream or an oversized element.
     pub async fn create_site(&self, new: NewSite) -> Result<Created> {
         let _changing = self.changing.lock().await;
         if !new.via.is_empty() {
@@ -371,7 +385,7 @@ impl Links {
         };
         let began = Instant::now();
         while began.elapsed() < RECORD_FOR && self.executor.engine().known(|view| view.site_counts().is_recording) {
-            match self.record().await {
+            match self.site_step(Step::Record).await {
                 Ok(_) => {}
                 Err(error @ Error::Fatal(_)) => return Err(error),
                 Err(_) => break,
@@ -486,7 +500,9 @@ impl Links {
         // The senders cannot fetch credentials while the lock is held.
         let credentials = self.site_credentials().await.unwrap_or_default();
         let _changing = self.changing.lock().await;
-        let mut sites = self.latest_sites().await?.ok_or_else(no_site)?;
+        let Some(mut sites) = self.latest_sites().await? else {
+            return self.failed_site.lock().take().map(|_| Vec::new()).ok_or_else(no_site);
+        };
         if !sites.is_removed() {
             if !force {
                 self.deliver().await?;
@@ -571,6 +587,12 @@ mod tests {
             PeerView::of(&Site::default(), cursor, sender.clone(), 10 * SILENCE_MS).is_connected()
         });
         assert_eq!(states, [false, false, true]);
+    }
+
+    #[test]
+    fn a_failed_site_reports_its_error_and_is_not_ready() {
+        let site = SiteView::failed((Site::default(), "the key 'q' is a stream".into()));
+        assert!(!site.is_ready() && site.error.is_some_and(|error| error.contains("'q'")));
     }
 
     #[test]

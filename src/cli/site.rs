@@ -184,6 +184,7 @@ impl SiteCommand {
         }
         let hint = "run 'quorate site create' or 'quorate site join'; for another tenant, pass --tenant NAME";
         let site = site.ok_or_else(|| refused("no_site", "the tenant is not a site".into(), hint))?;
+        let site = unless_failed(site)?;
         print!("{}", describe(&site));
         let (message, hint) = match site.state.as_str() {
             _ if site.is_ready() => return Ok(()),
@@ -226,12 +227,18 @@ pub(super) fn fetch(client: &Client) -> Result<Option<SiteView>, Problem> {
     http::view(client, client.get("/v1/site")?)
 }
 
+/// Turns a site that could not record its keys into its error.
+fn unless_failed(site: SiteView) -> Result<SiteView, Problem> {
+    let Some(error) = &site.error else { return Ok(site) };
+    Err(refused("no_site", error.clone(), "'quorate site leave' clears this report"))
+}
+
 /// Shows the progress until the site has reached a state. Errors are retried for a while, because leaders may change.
 fn wait_until(client: &Client, has_reached: impl Fn(&SiteView) -> bool) -> Result<SiteView, Problem> {
     let (mut line, mut advanced_at, mut size) = (Line::new(), Instant::now(), 0);
     loop {
         let progress = match fetch(client) {
-            Ok(Some(site)) if has_reached(&site) => return Ok(site),
+            Ok(Some(site)) if site.error.is_some() || has_reached(&site) => return unless_failed(site),
             Ok(Some(site)) => {
                 // Writes of other sites also change the size, so they count only while no peer fails.
                 let progress = progress_of(&site);
@@ -241,7 +248,7 @@ fn wait_until(client: &Client, has_reached: impl Fn(&SiteView) -> bool) -> Resul
                 progress
             }
             Ok(None) => {
-                let hint = "if it holds a stream, the leader's log names the key: delete all streams, and try again";
+                let hint = "the leader may have changed: repeat the command to see the cause";
                 return Err(refused("no_site", "the tenant is no longer a site; its keys are unchanged".into(), hint));
             }
             Err(problem) => Err(problem.to_string()),
@@ -301,4 +308,17 @@ fn describe(site: &SiteView) -> String {
         text.extend(peer.error.iter().map(|error| format!("  ERROR       {}: {error}\n", peer.name)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_failure_names_the_key() {
+        let mut site = SiteView::default();
+        assert!(unless_failed(site.clone()).is_ok());
+        site.error = Some("the key 'q' of database 0 is a stream".into());
+        assert!(unless_failed(site).is_err_and(|problem| problem.to_string().contains("the key 'q'")));
+    }
 }

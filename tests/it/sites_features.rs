@@ -130,6 +130,26 @@ fn a_named_tenant_is_a_site_through_a_member_without_a_replica_and_its_evictions
 }
 
 #[test]
+fn a_pause_of_writes_delays_merges() {
+    let sites = two_sites();
+    let [mut eu, mut us] = sites.each_ref().map(Site::conn);
+    ok(&mut us, "CLIENT PAUSE 600000 WRITE");
+    ok(&mut eu, "SET k v");
+    wait_until("a page waits", || (us.info("clients", "blocked_clients") != "0").then_some(()));
+    assert_eq!(us.cmd("GET k").unwrap(), Value::Null);
+    ok(&mut us, "CLIENT UNPAUSE");
+    eventually(&mut us, "GET k", "v");
+}
+
+#[test]
+fn pages_shrink_until_the_peer_accepts_them() {
+    let sites = pair(Site::start("eu", ""), Site::start("us", "--proto-max-bulk-len 1mb"));
+    let [mut eu, mut us] = sites.each_ref().map(Site::conn);
+    ok(&mut eu, &format!("MSET{}", String::from_iter((0..150).map(|n| format!(" k{n} {}", "x".repeat(10_000))))));
+    eventually(&mut us, "DBSIZE", "150");
+}
+
+#[test]
 fn the_change_log_has_merged_changes() {
     let sites = pair(Site::start("eu", ""), Site::start("us", "--change-log yes"));
     let [mut eu, mut us] = sites.each_ref().map(Site::conn);

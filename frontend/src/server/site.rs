@@ -174,6 +174,8 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 summary: "Merges a page with the changes of a peer. Only in Quorate, for its sites.",
                 arity: 4,
                 args: &[Arg::string("token"), Arg::string("page")],
+                // CLIENT PAUSE WRITE delays it.
+                flags: REQUEST.flags | flag::MAY_REPLICATE,
                 ..REQUEST
             },
             handler: ServerHandler::Later(Place::Here, merge),
