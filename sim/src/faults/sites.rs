@@ -130,8 +130,8 @@ pub async fn repair(sites: &[Arc<Run>], chance: &mut Chance) -> Result<(), Strin
     } else if has_keys {
         flush(site, chance).await
     } else {
-        let via: &Run = chance.pick(&active);
-        begin(site, Some(via), chance).await
+        let via = chance.pick(&active).clone();
+        begin(site, Some(&*via), chance).await
     };
     Err(format!("site {} has not joined: {answer:?}", site.plan.site))
 }
