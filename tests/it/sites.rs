@@ -360,7 +360,7 @@ fn dev_cuts_and_heals_the_network_as_the_readme_shows() {
             continue;
         }
         let (port, line) = command.strip_prefix("redis-cli -p ").unwrap().split_once(' ').unwrap();
-        let mut conn = Conn::open(dev.client((port.parse::<u16>().unwrap() - 7001) / 100, 0)).unwrap();
+        let mut conn = Conn::open(dev.client((port.parse::<u16>().unwrap() - 7001) / 10, 0)).unwrap();
         let expected = expected.trim().trim_start_matches("(integer) ").trim_matches('"');
         if line.starts_with("GET") {
             eventually(&mut conn, line, expected);

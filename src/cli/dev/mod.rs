@@ -54,7 +54,7 @@ pub(super) struct Dev {
     /// Number of shards of the tenant 'default' [default: 1, or that of the existing group]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=128))]
     shards: Option<u8>,
-    /// Run this many groups as sites, which all accept writes. The ports of each are 100 above those of the one before
+    /// Run this many groups as sites, which all accept writes. The ports of each are 10 above those of the one before
     /// [default: as before]
     #[arg(long, value_name = "N", conflicts_with = "shards")]
     #[arg(value_parser = clap::value_parser!(u16).range(2..=i64::from(MAX_SITES)))]

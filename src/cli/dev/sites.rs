@@ -19,7 +19,7 @@ use crate::cli::http::{self, Client, Problem, refused};
 use crate::cli::site::fetch;
 
 /// The relay of a member listens this much above its client port.
-const RELAY_OFFSET: u16 = 50;
+const RELAY_OFFSET: u16 = 5;
 /// `--cut` and `--heal` create these files, and the running process deletes them when it has obeyed.
 const CUT: &str = "cut-requested";
 const HEAL: &str = "heal-requested";
@@ -60,8 +60,8 @@ pub(super) fn run(options: &Dev, root: &DevDir, count: u16, signals: &Receiver<M
     if options.shards.is_some() {
         bail!("a site has one shard: omit --shards");
     }
-    if root.slots().len() >= RELAY_OFFSET.into() {
-        bail!("a site of 'quorate dev' has fewer than {RELAY_OFFSET} members: lower --members");
+    if root.slots().len() > RELAY_OFFSET.into() {
+        bail!("a site of 'quorate dev' has at most {RELAY_OFFSET} members: lower --members");
     }
     let dirs = (0..count).map(|index| root.site(index)).collect::<anyhow::Result<Vec<_>>>()?;
     let slots: Vec<Vec<Slot>> = dirs.iter().map(DevDir::slots).collect();

@@ -170,7 +170,7 @@ fn a_second_start_knows_the_sites_of_the_first() {
     let open = |base_port, fresh| DevDir::open(root.path(), Shape { members: Some(1), base_port }, fresh).unwrap();
     let dir = open(Some(7301), false);
     assert_eq!((dir.sites(None).unwrap(), dir.sites(Some(3)).unwrap()), (None, Some(3)));
-    assert_eq!(dir.site(2).unwrap().slots()[0].port, 7501);
+    assert_eq!(dir.site(2).unwrap().slots()[0].port, 7321);
     std::fs::create_dir(root.path().join("site-c/member-1")).unwrap();
     drop(dir);
 
@@ -183,4 +183,12 @@ fn a_second_start_knows_the_sites_of_the_first() {
     assert_eq!(dir.sites(None).unwrap(), None);
     std::fs::create_dir(root.path().join("member-1")).unwrap();
     assert!(dir.sites(Some(2)).unwrap_err().to_string().contains("without sites"));
+}
+
+#[test]
+fn the_default_ports_of_sites_stay_below_those_of_tenants() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = DevDir::open(root.path(), Shape::default(), false).unwrap();
+    let [before, last] = [2, 1].map(|back| dir.site(super::MAX_SITES - back).unwrap().slots()[0].port);
+    assert!(last + (last - before) <= 7100, "{last}");
 }

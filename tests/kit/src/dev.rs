@@ -47,7 +47,7 @@ impl Dev {
     /// The client address of a member. Sites and members count from 0.
     #[must_use]
     pub fn client(&self, site: u16, member: u16) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.ports.first() + 100 * site + member))
+        SocketAddr::from(([127, 0, 0, 1], self.ports.first() + 10 * site + member))
     }
 
     /// The admin address of a member.

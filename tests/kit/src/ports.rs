@@ -18,10 +18,9 @@ const BLOCKS: u16 = 300;
 const FIRST_BASE_PORT: u16 = 8_000;
 const BASE_PORTS: u16 = 90;
 const BASE_DISTANCES: [u16; 3] = [0, 1_000, 10_000];
-/// The same for two sites, whose second site is 100 ports above the first. Their relays are 50 above the client ports.
+/// The same for two sites, which take ten ports each.
 const FIRST_SITES_PORT: u16 = 4_100;
 const SITES_PORTS: u16 = 5;
-const SITES_DISTANCES: [u16; 8] = [0, 50, 100, 150, 1_000, 1_100, 10_000, 10_100];
 
 /// A block of ports, reserved until it is dropped.
 #[derive(Debug)]
@@ -52,7 +51,7 @@ impl PortBlock {
     /// As [`PortBlock::take`].
     #[must_use]
     pub fn take_base() -> PortBlock {
-        PortBlock::take_spread("base", FIRST_BASE_PORT, BASE_PORTS, &BASE_DISTANCES)
+        PortBlock::take_spread("base", FIRST_BASE_PORT, BASE_PORTS, 10)
     }
 
     /// Reserves a base port for `quorate dev` with up to two sites.
@@ -61,14 +60,14 @@ impl PortBlock {
     /// As [`PortBlock::take`].
     #[must_use]
     pub fn take_sites_base() -> PortBlock {
-        PortBlock::take_spread("sites", FIRST_SITES_PORT, SITES_PORTS, &SITES_DISTANCES)
+        PortBlock::take_spread("sites", FIRST_SITES_PORT, SITES_PORTS, 20)
     }
 
-    /// Reserves ten ports at each distance from a base port.
-    fn take_spread(kind: &str, lowest: u16, blocks: u16, distances: &[u16]) -> PortBlock {
+    /// Reserves `width` ports at each distance from a base port.
+    fn take_spread(kind: &str, lowest: u16, blocks: u16, width: u16) -> PortBlock {
         let ports = |block: u16| {
-            let first = lowest + block * 10;
-            distances.iter().flat_map(|distance| first + distance..first + distance + 10).collect()
+            let first = lowest + block * width;
+            BASE_DISTANCES.iter().flat_map(|distance| first + distance..first + distance + width).collect()
         };
         PortBlock::take_first(kind, blocks, ports)
     }
