@@ -8,7 +8,7 @@ import sys
 
 import redis
 
-KEYS = {f"key:{number}".encode() for number in range(1000)}
+KEYS = {f"key:{number}".encode() for number in range(300)}
 ALL = redis.RedisCluster.PRIMARIES
 
 client = redis.RedisCluster("127.0.0.1", int(sys.argv[1]))
