@@ -29,11 +29,13 @@ impl Dev {
         command.arg(self.dir.path().join("group")).args(["--restart-after", "1"]).args(more);
         let output = self.dir.path().join(format!("output-{}", self.starts));
         self.process = Some(Process::spawn_group(command, &output).expect("it starts"));
+        // Until then, the death of a member counts as a failed start, which stops the others.
+        wait_until("the supervisor says how to connect", || {
+            assert_eq!(self.process().ended(), None, "the supervisor has ended");
+            self.process().output().contains("Stop:").then_some(())
+        });
         for at in 0..3 {
             wait_until("every member is ready", || {
-                if let Some(status) = self.process().ended() {
-                    panic!("the supervisor ended with {status}");
-                }
                 (http::get(self.admin(at), "/readyz").ok()?.status == 200).then_some(())
             });
         }
@@ -123,8 +125,7 @@ fn dev_restarts_a_killed_member_and_ctrl_c_keeps_the_data() {
 fn dev_has_its_shards_when_it_says_how_to_connect() {
     let mut dev = Dev::new();
     dev.start(&["--shards", "2"]);
-    let said =
-        wait_until("it says how to connect", || Some(dev.process().output()).filter(|said| said.contains("Connect:")));
+    let said = dev.process().output();
     assert!(said.split("Connect:").next().unwrap().contains("has 2 shards"), "{said}");
     let view =
         wait_until("the leader answers", || http::get(dev.admin(0), "/v1/shards").ok().filter(http::Answer::is_ok));
