@@ -409,10 +409,14 @@ impl ScriptHost<'_> {
         each * (args.len() as u64 - 1) + keys + cost::bytes(bytes)
     }
 
+    fn server_command_named(&self, name: &[u8]) -> Option<&'static str> {
+        server_commands::names_at(self.runner.view().level()).find(|known| known.as_bytes() == name)
+    }
+
     /// Runs a command that is not in the keyspace's table.
     fn run_other(&mut self, args: &[&[u8]]) -> Result<(), CmdError> {
         let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
-        let known = SERVER_COMMANDS.iter().copied().find(|known| known.as_bytes() == name).ok_or(UNKNOWN_COMMAND)?;
+        let known = self.server_command_named(&name).ok_or(UNKNOWN_COMMAND)?;
         if matches!(known, "ping" | "echo" | "select" | "time" | "wait") {
             self.check_permission([known, ""], args).inspect_err(|_| self.runner.calls().rejected([known, ""]))?;
         }
@@ -494,7 +498,7 @@ impl Host for ScriptHost<'_> {
 
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool> {
         let name = args.first().filter(|name| !self.runner.disables(name))?.to_ascii_lowercase();
-        let is_known = commands::is_known(args) || SERVER_COMMANDS.iter().any(|known| known.as_bytes() == name);
+        let is_known = commands::is_known(args) || self.server_command_named(&name).is_some();
         let Some(user) = self.user.as_ref().filter(|_| is_known) else { return is_known.then_some(true) };
         // The interpreter cannot charge this work, so it is taken from the budget for commands.
         let request = request(args, self.runner.view().level());

@@ -326,4 +326,6 @@ fn scripts_call_the_server_commands_that_all_members_answer_alike() {
         assert!(found.starts_with(&shown(reply.as_bytes())), "{call}: {found}");
         assert!(old.run(&line).starts_with(REFUSED), "{call}");
     }
+    let line = "EVAL \"return redis.pcall('site', 'help')\" 0";
+    assert!(new.run(line).starts_with("-ERR Unknown") && at_level(level::SITES).run(line).starts_with(REFUSED));
 }

@@ -82,7 +82,7 @@ fn command_count(cx: &ReadCx<'_>, _: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     let (all, level) = (commands::table().iter().copied().flatten(), cx.group().level);
     // Both lists have RESTORE-ASKING from this level on.
     let twice = usize::from(level >= level::NEWER_PAYLOADS);
-    out.len(all.filter(|command| command.meta.level <= level).count() + SERVER_COMMANDS.len() - twice);
+    out.len(all.filter(|command| command.meta.level <= level).count() + names_at(level).count() - twice);
     Ok(())
 }
 
@@ -95,8 +95,8 @@ fn keys_of_call(cx: &ReadCx<'_>, call: &[&[u8]]) -> Result<Vec<KeyAt>, CmdError>
         _ => Some(command),
     });
     let Some(Command { meta, .. }) = found.filter(|command| command.meta.level <= cx.group().level) else {
-        return Err(match SERVER_COMMANDS.iter().find(|name| is(call[0], name)) {
-            Some(&("migrate" | "watch")) => CmdError::fixed("ERR This Redis command is not allowed from script"),
+        return Err(match names_at(cx.group().level).find(|name| is(call[0], name)) {
+            Some("migrate" | "watch") => CmdError::fixed("ERR This Redis command is not allowed from script"),
             Some(_) => NO_KEYS,
             None => CmdError::fixed("ERR Invalid command specified"),
         });
@@ -223,6 +223,11 @@ static TABLE: &[Command<Handler>] = &[
     command("waitaof", 4, waitaof, ""),
 ];
 
+/// The [`SERVER_COMMANDS`] that scripts know at a feature level.
+pub(super) fn names_at(level: crate::Level) -> impl Iterator<Item = &'static str> {
+    SERVER_COMMANDS.iter().copied().filter(move |name| level >= level::SITES || *name != "site")
+}
+
 /// The commands that are not in the keyspace's table at all levels. Besides those above, scripts may call `echo`, `ping`, `select`, `time`
 /// and `wait`.
 pub const SERVER_COMMANDS: &[&str] = &[
@@ -267,6 +272,7 @@ pub const SERVER_COMMANDS: &[&str] = &[
     "save",
     "select",
     "shutdown",
+    "site",
     "slaveof",
     "slowlog",
     "ssubscribe",
