@@ -20,6 +20,7 @@ mod idempotency;
 mod input;
 mod listener;
 mod memory;
+mod merges;
 #[cfg(test)]
 mod notice_tests;
 mod ops;
@@ -73,6 +74,7 @@ use gate::is_of_http;
 use input::{IDLE_AFTER, Pause};
 use listener::Open;
 use memory::{QueueMemory, running_bytes};
+use merges::is_merge;
 use routing::may_block;
 use routing::{Route, Target};
 use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
@@ -360,6 +362,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             }
             let caching = self.state.caching;
             let taken = match self.next_run(&calls[at..]) {
+                Some(run) if run.first().entry.class == Class::Server => {
+                    // Boxed, to keep the future of every session small.
+                    Box::pin(self.merges(run)).await;
+                    run.len()
+                }
                 Some(run) => {
                     self.keyspace_run(run).await;
                     run.len()
@@ -432,7 +439,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let entry = calls[0].as_ref().ok()?.entry;
         let class = entry.class;
         let plain = self.shared.is_loaded() && self.state.multi.is_none() && self.state.reply == ReplyMode::On;
-        if !plain || class == Class::Server || self.is_restricted() || self.state.monitor {
+        if !plain || class == Class::Server && !is_merge(entry) || self.is_restricted() || self.state.monitor {
             return None;
         }
         if matches!(self.route.target, Target::Nowhere(_)) {
@@ -444,6 +451,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         // CLIENT CACHING applies to exactly one command.
         let end = match self.route.routes {
             _ if self.state.caching => 1,
+            _ if class == Class::Server => {
+                calls.iter().take_while(|call| call.as_ref().is_ok_and(|call| is_merge(call.entry))).count()
+            }
             None => self.run_end(calls, class),
             Some(_) => self.sharded_run_end(calls, class),
         };
