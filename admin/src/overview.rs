@@ -84,7 +84,7 @@ impl AdminService {
             "placement": placement,
             "knows_link": link.is_some(),
             "link": link,
-            "site": site,
+            "site": site.unwrap_or_else(|| json!(self.site_of(tenant.unwrap_or(DEFAULT_TENANT)))),
         })
     }
 }

@@ -152,8 +152,7 @@ impl AdminService {
             if let Some(links) = links
                 && let Some(site) = links.site().await
             {
-                let leads = tenant.router().is_some_and(|router| router.primary().group().is_leader());
-                rows.push(SiteRow { tenant: tenant.name().to_owned(), site, leads });
+                rows.push((tenant.name().to_owned(), site));
             }
         }
         rows
@@ -228,7 +227,7 @@ impl AdminService {
                         request,
                         Request::Check
                             | Request::Link(LinkRequest::Verify(_) | LinkRequest::Promote(_))
-                            | Request::Site(SiteRequest::Join(_) | SiteRequest::Leave(_))
+                            | Request::Site(SiteRequest::Create(_) | SiteRequest::Join(_) | SiteRequest::Leave(_))
                     );
                     let timeout = if is_long { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
                     self.ask(leader, &request, timeout).await

@@ -1,4 +1,4 @@
-//! Answers requests about the tenant's site, and reports the metrics of sites.
+//! Answers requests about the tenant's site, and reports the troubles and metrics of sites.
 
 use std::sync::Arc;
 
@@ -11,12 +11,16 @@ use tracing::Instrument;
 
 use crate::link::api_error;
 
+/// A site is in trouble if a peer's last round is older, or if it has more tombstones. `QuorateSiteTombstones` has the same limit.
+const SILENCE_MS: u64 = 60_000;
+const MANY_TOMBSTONES: u64 = 100_000;
+
 /// Works only on the leader.
 pub(crate) async fn answer(links: &Arc<Links>, request: SiteRequest) -> Result<Value, ApiError> {
     let links = links.clone();
     let answer = async move {
         Ok::<_, Error>(match request {
-            SiteRequest::Status => json!(links.site_status().await),
+            SiteRequest::Status => json!(links.site().await),
             SiteRequest::Create(new) => json!(links.create_site(new).await?),
             SiteRequest::Join(new) => json!(links.join_sites(new).await?),
             SiteRequest::Set(reach) => json!(links.set_site(reach).await?),
@@ -35,13 +39,29 @@ pub(crate) async fn answer(links: &Arc<Links>, request: SiteRequest) -> Result<V
     }
 }
 
-/// A tenant that is a site.
-pub(crate) struct SiteRow {
-    pub(crate) tenant: String,
-    pub(crate) site: SiteView,
-    /// Only the leader knows the state of the peers.
-    pub(crate) leads: bool,
+/// The problems of a site, each with its code. Any member can find them, because they show in the replicated state.
+pub(crate) fn troubles(site: &SiteView) -> Vec<(&'static str, String)> {
+    let mut found = Vec::new();
+    if site.state == "removed" {
+        found.push(("site", "its site was removed, and rejects writes: see 'quorate site status'".to_owned()));
+    }
+    for PeerView { name, lag_ms, .. } in &site.peers {
+        let since = match lag_ms {
+            None => "yet".to_owned(),
+            Some(lag) if *lag > SILENCE_MS => format!("for {} min", lag / 60_000),
+            Some(_) => continue,
+        };
+        found.push(("site", format!("it has not caught up with the site {name} {since}: see 'quorate site status'")));
+    }
+    if site.tombstones > MANY_TOMBSTONES {
+        let message = format!("it keeps {} tombstones until all sites have acknowledged them", site.tombstones);
+        found.push(("tombstones", message));
+    }
+    found
 }
+
+/// The name of a tenant, and its site.
+pub(crate) type SiteRow = (String, SiteView);
 
 /// Adds the metrics of sites.
 pub(crate) fn metrics(page: &mut Page, rows: &[SiteRow]) {
@@ -84,14 +104,15 @@ pub(crate) fn metrics(page: &mut Page, rows: &[SiteRow]) {
         false => page.gauges(name, help, samples),
     };
     for (name, help, value) in of_sites {
-        let sample = |row: &SiteRow| Some((vec![("tenant", row.tenant.clone())], value(&row.site)?));
+        let sample = |(tenant, site): &SiteRow| Some((vec![("tenant", tenant.clone())], value(site)?));
         add(name, help, rows.iter().filter_map(sample).collect());
     }
     for (name, help, value) in of_peers {
-        let peers =
-            rows.iter().filter(|row| row.leads).flat_map(|row| row.site.peers.iter().map(move |peer| (row, peer)));
-        let sample = |(row, peer): (&SiteRow, &PeerView)| {
-            Some((vec![("tenant", row.tenant.clone()), ("peer", peer.name.clone())], value(peer)?))
+        // Only the leader knows the state of the peers.
+        let peers = rows.iter().flat_map(|(tenant, site)| site.peers.iter().map(move |peer| (tenant, peer)));
+        let peers = peers.filter(|(_, peer)| peer.state != "unknown");
+        let sample = |(tenant, peer): (&String, &PeerView)| {
+            Some((vec![("tenant", tenant.clone()), ("peer", peer.name.clone())], value(peer)?))
         };
         add(name, help, peers.filter_map(sample).collect());
     }
@@ -101,14 +122,27 @@ pub(crate) fn metrics(page: &mut Page, rows: &[SiteRow]) {
 mod tests {
     use super::*;
 
+    fn site(state: &str, lag_ms: Option<u64>) -> SiteView {
+        let (mut site, mut peer) = (SiteView::default(), PeerView::default());
+        (peer.name, peer.state, peer.lag_ms) = ("us".into(), state.into(), lag_ms);
+        site.peers.push(peer);
+        site
+    }
+
+    #[test]
+    fn a_silent_peer_and_many_tombstones_are_troubles() {
+        let codes = |site: &SiteView| Vec::from_iter(troubles(site).into_iter().map(|(code, _)| code));
+        assert!(codes(&site("unknown", Some(SILENCE_MS))).is_empty());
+        let mut silent = site("unknown", Some(SILENCE_MS + 1));
+        silent.tombstones = MANY_TOMBSTONES + 1;
+        assert_eq!(codes(&silent), ["site", "tombstones"]);
+    }
+
     #[test]
     fn only_the_leader_reports_peers_and_unknown_ages_are_absent() {
-        let (mut site, mut peer) = (SiteView::default(), PeerView::default());
-        (peer.name, peer.state, peer.lag_ms) = ("us".into(), "connected".into(), Some(1500));
-        site.peers.push(peer);
-        let row = |tenant: &str, leads| SiteRow { tenant: tenant.into(), site: site.clone(), leads };
+        let row = |tenant: &str, state| (tenant.to_owned(), site(state, Some(1500)));
         let mut page = Page::new();
-        metrics(&mut page, &[row("shop", true), row("blog", false)]);
+        metrics(&mut page, &[row("shop", "connected"), row("blog", "unknown")]);
         let text = page.finish();
         assert!(text.contains("quorate_site_peers{tenant=\"blog\"} 1\n"), "{text}");
         assert!(text.contains("quorate_site_peer_lag_seconds{tenant=\"shop\",peer=\"us\"} 1.5\n"), "{text}");

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_common::metrics::process::format_size;
+use quorate_link::sites::SiteView;
 use quorate_shard::member::Member;
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,8 @@ pub struct TroubleView {
     pub tenant: String,
     /// The shard that has the problem, if the tenant has several.
     pub shard: Option<u64>,
-    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory` or `link`.
+    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory`, `link`, `site` or
+    /// `tombstones`.
     pub code: String,
     /// The problem in words.
     pub message: String,
@@ -118,6 +120,9 @@ impl AdminService {
             if let Some(message) = self.failing_link(name) {
                 add(None, "link", message);
             }
+            for (code, message) in self.site_of(name).iter().flat_map(crate::site::troubles) {
+                add(None, code, message);
+            }
         }
         ClusterView {
             tenants: tenants.len(),
@@ -135,6 +140,11 @@ impl AdminService {
         let waited = self.activity.tenant_events.since_last_step(&tenant.name);
         let allowed = STEP_TIME.mul_f64(1.0 + tenant.used_memory as f64 / f64::from(1 << 30));
         (waited > allowed).then(|| format!("resharding has taken no step for {} min; {state}", waited.as_secs() / 60))
+    }
+
+    /// A tenant's site, as far as this member knows it.
+    pub(crate) fn site_of(&self, tenant: &str) -> Option<SiteView> {
+        self.find(tenant)?.links().ok()?.site_without_backlog()
     }
 
     fn failing_link(&self, tenant: &str) -> Option<String> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
-use quorate_keyspace::sites::{Site, Sites};
+use quorate_keyspace::sites::Sites;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use quorate_raft::services::CREDENTIALS;
 use quorate_shard::shard::executor::Executor;
@@ -115,8 +115,8 @@ pub struct Links {
     pub(crate) progress: Mutex<Progress>,
     /// By the id of the peer, if the tenant is a site.
     pub(crate) senders: Mutex<BTreeMap<u16, SenderStatus>>,
-    /// The site that has ended because it could not record its keys, after `create` had returned, and the error.
-    pub(crate) failed_site: Mutex<Option<(Site, String)>>,
+    /// Held while the first site records its keys, so that `create` sees a failure itself. Take it before `changing`.
+    pub(crate) recording: tokio::sync::Mutex<()>,
     /// Held while an operator changes the link or the site, or this member its credentials.
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
@@ -135,7 +135,7 @@ impl Links {
             credentials,
             progress: Mutex::default(),
             senders: Mutex::default(),
-            failed_site: Mutex::default(),
+            recording: Default::default(),
             changing: Default::default(),
         })
     }

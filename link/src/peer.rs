@@ -14,8 +14,8 @@ use crate::error::{Error, Result, shown};
 
 /// How long a peer may take for a small request. Its `write-timeout` is usually shorter.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Each write has its own timeout, so a slow network can carry a page of any size.
-const WRITE_BYTES: usize = 1 << 20;
+/// The size of the parts of a page, which is below every `proto-max-bulk-len`. Also that of a write, each of which has its own timeout.
+const PART_BYTES: usize = 512 << 10;
 
 /// What the leader knows about its sender for one peer.
 #[derive(Clone, Default)]
@@ -52,13 +52,19 @@ impl Peer {
     }
 
     /// Sends a subcommand of SITE, without waiting for its reply. Returns its size.
-    pub(crate) async fn send(&mut self, name: &str, args: &[&[u8]]) -> Result<usize> {
+    async fn send(&mut self, name: &str, args: &[&[u8]]) -> Result<usize> {
         let mut command = Vec::new();
         put_command(&mut command, &[&[&b"SITE"[..], name.as_bytes(), &self.token[..]][..], args].concat());
-        for part in command.chunks(WRITE_BYTES) {
+        for part in command.chunks(PART_BYTES) {
             self.connection.send(part).await.map_err(|error| self.lost(&error))?;
         }
         Ok(command.len())
+    }
+
+    /// Sends a page, without waiting for its reply. Returns the size of the request.
+    pub(crate) async fn merge(&mut self, page: &[u8]) -> Result<usize> {
+        let parts: Vec<&[u8]> = page.chunks(PART_BYTES).collect();
+        self.send("MERGE", &parts).await
     }
 
     /// Waits until a reply begins, or the connection fails. Cancelling this loses nothing.

@@ -9,7 +9,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use quorate_keyspace::sites::{PAGE_BYTES, Page, Progress, Reply, Round, Site, Sites, Step};
 use quorate_keyspace::{View, steps};
 use quorate_raft::blocking;
@@ -45,7 +45,6 @@ pub async fn run(links: Arc<Links>) {
     let (engine, group) = (links.executor.engine(), links.executor.group());
     loop {
         engine.reconfigured().until(|| engine.known(|view| view.sites().is_some())).await;
-        *links.failed_site.lock() = None;
         group.leadership().until(|| group.is_leader()).await;
         tokio::select! {
             biased;
@@ -61,17 +60,10 @@ pub async fn run(links: Arc<Links>) {
 /// Runs a sender for each peer. Returns when the list of sites or the credentials have changed.
 async fn lead(links: &Links) {
     let (engine, group) = (links.executor.engine(), links.executor.group());
-    let is_recording = || engine.known(|view| view.site_counts().is_recording);
-    while is_recording() {
-        let changing = links.changing.lock().await;
-        if let Some(sites) = links.sites().filter(|_| is_recording())
-            && let Err(error) = links.site_step(Step::Record).await
-        {
+    while engine.known(|view| view.site_counts().is_recording) {
+        let _recording = links.recording.lock().await;
+        if let Err(error) = links.record().await {
             tracing::warn!(%error, "the site cannot record its keys");
-            if matches!(error, Error::Fatal(_)) {
-                *links.failed_site.lock() = sites.get(sites.own()).map(|own| (own.clone(), error.to_string()));
-            }
-            drop(changing);
             sleep(PAUSES[1]).await;
         }
     }
@@ -90,7 +82,7 @@ async fn lead(links: &Links) {
     };
     // A group that sleeps would delay the next write and the next page by a round trip.
     let stay_awake = async {
-        loop {
+        while sites.peers().next().is_some() {
             let _ = group.read_index().await;
             sleep(WAKE_EVERY).await;
         }
@@ -99,10 +91,14 @@ async fn lead(links: &Links) {
     for peer in sites.peers() {
         senders.push(Sender { links, sites: &sites, peer }.run());
     }
+    let work = async {
+        join(join_all(senders), stay_awake).await;
+        std::future::pending::<()>().await;
+    };
     tokio::select! {
         biased;
         () = changed => {}
-        _ = futures_util::future::join(join_all(senders), stay_awake) => {}
+        () = work => {}
     }
 }
 
@@ -121,8 +117,12 @@ impl Sender<'_> {
             let began = Instant::now();
             let address = self.peer.addresses.get(attempt % self.peer.addresses.len().max(1));
             let Err(error) = self.connect(address.map_or("", String::as_str), &mut window).await;
+            // A server closes the connection without a reply if a request exceeds that limit.
+            let hint = ". One element is very large: check client-query-buffer-limit at the peer";
+            let is_too_large =
+                matches!(error, Error::Temporary(_)) && window.largest() > 2 * window.page_bytes.max(1 << 19);
+            let text = format!("{error}{}", if is_too_large { hint } else { "" });
             window.restart();
-            let text = error.to_string();
             let was_connected = self.update(|status| {
                 status.error = Some(text.clone());
                 std::mem::take(&mut status.is_connected)
@@ -156,7 +156,7 @@ impl Sender<'_> {
             other => return Err(self.rejected(&mut peer, other).await),
         }
         let probe = links.executor.engine().with(|view| view.probe(id)).ok_or_else(no_peer)?;
-        peer.send("MERGE", &[&probe]).await?;
+        peer.merge(&probe).await?;
         match peer.reply().await? {
             Reply::Resume(progress) => self.send_rounds(&mut peer, *progress, window).await,
             other => Err(self.rejected(&mut peer, other).await),
@@ -181,7 +181,8 @@ impl Sender<'_> {
                     self.await_reply(peer, window).await?;
                 }
                 window.sent(page.bytes.len(), Instant::now());
-                let bytes = peer.send("MERGE", &[&page.bytes]).await?;
+                let sent = timeout(window.allowance(), peer.merge(&page.bytes)).await;
+                let bytes = sent.map_err(|_| peer.silent())??;
                 self.update(|status| status.sent_bytes += bytes as u64);
             }
             let (pace, sent) = (window.pace, progress.revision());
@@ -273,7 +274,7 @@ struct Window {
     waits_since: Instant,
     /// The shortest time that a reply has taken.
     fastest: Duration,
-    /// The time between two rounds. It grows while pages queue at the peer, which commits them one by one.
+    /// The time between two rounds. It grows while pages queue at the peer, so that more changes of a key coalesce.
     pace: Duration,
     /// The size at which rounds end their pages.
     page_bytes: usize,
@@ -294,13 +295,23 @@ impl Window {
     /// Prepares for another connection. The peer's limits for requests and for local memory are unknown here, so pages become
     /// smaller if a large one has failed.
     fn restart(&mut self) {
-        let page_bytes = match self.pages.iter().map(|(bytes, _)| *bytes).max() {
-            Some(bytes) if bytes > SMALLEST_PAGE => (bytes.min(self.page_bytes) / 2).max(SMALLEST_PAGE),
+        let page_bytes = match self.largest() {
+            bytes if bytes > SMALLEST_PAGE => (bytes.min(self.page_bytes) / 2).max(SMALLEST_PAGE),
             // The peer has accepted nothing, so it may be down.
             _ if self.fastest == Duration::MAX => self.page_bytes,
             _ => PAGE_BYTES,
         };
         *self = Self { page_bytes, ..Self::new(self.waits_since) };
+    }
+
+    /// The size of the largest page.
+    fn largest(&self) -> usize {
+        self.pages.iter().map(|(bytes, _)| *bytes).max().unwrap_or(0)
+    }
+
+    /// How long the peer may take to read the next page, or to send the next reply.
+    fn allowance(&self) -> Duration {
+        REPLY_TIMEOUT + Duration::from_millis((self.largest() / SLOWEST_BYTES_PER_MS) as u64)
     }
 
     fn is_full(&self) -> bool {
@@ -328,7 +339,7 @@ impl Window {
     fn patience(&self, now: Instant) -> Duration {
         let waited =
             if self.pages.is_empty() { Duration::ZERO } else { now.saturating_duration_since(self.waits_since) };
-        (REPLY_TIMEOUT + Duration::from_millis((self.bytes / SLOWEST_BYTES_PER_MS) as u64)).saturating_sub(waited)
+        self.allowance().saturating_sub(waited)
     }
 }
 
@@ -372,7 +383,7 @@ mod tests {
         let start = Instant::now();
         let (mut window, at) = (Window::new(start), |seconds: u64| start + Duration::from_secs(seconds));
         assert_eq!(window.patience(at(100)), REPLY_TIMEOUT);
-        (100..110).for_each(|second| window.sent(1, at(second)));
+        (100..110).for_each(|second| window.sent(SLOWEST_BYTES_PER_MS - 1, at(second)));
         assert_eq!(window.patience(at(110)), Duration::ZERO);
         window.accepted(at(110));
         assert_eq!(window.patience(at(110)), REPLY_TIMEOUT);

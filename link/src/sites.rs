@@ -24,8 +24,6 @@ pub const BACKLOG_KEYS: usize = 10_000;
 const SILENCE_MS: u64 = 10_000;
 /// How long a new group may take to reach its feature level.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long `create` records keys itself. The sender's task records the rest.
-const RECORD_FOR: Duration = Duration::from_secs(3);
 /// How long `join` retries, and its pause between two attempts.
 const JOIN_FOR: Duration = Duration::from_secs(10);
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
@@ -121,10 +119,8 @@ pub struct SiteView {
     pub id: u16,
     /// Where other sites reach it.
     pub addresses: Vec<String>,
-    /// `recording`, `active`, `leaving` or `removed`; or `failed` if the tenant is no site, because it could not record its keys.
+    /// `recording`, `active`, `leaving` or `removed`.
     pub state: String,
-    /// Why it has failed.
-    pub error: Option<String>,
     /// The keys that have a shadow, including deleted ones that wait for collection.
     pub recorded_keys: u64,
     /// The estimated memory of the shadows.
@@ -151,7 +147,7 @@ pub struct PeerView {
     pub id: u16,
     /// Where this site reaches it.
     pub addresses: Vec<String>,
-    /// `connecting`, `copying` or `connected`.
+    /// `connecting`, `copying` or `connected`; `unknown` on a member that does not lead.
     pub state: String,
     /// The age of its last complete round here. Unknown before the first.
     pub lag_ms: Option<u64>,
@@ -164,11 +160,6 @@ pub struct PeerView {
 }
 
 impl SiteView {
-    fn failed((own, error): (Site, String)) -> Self {
-        let (addresses, state) = (addresses_of(&own), "failed".to_owned());
-        Self { name: own.name, id: own.id, addresses, state, error: Some(error), ..Self::default() }
-    }
-
     /// Whether clients can use the site: it accepts writes, and exchanges changes with all peers.
     pub fn is_ready(&self) -> bool {
         self.state == "active" && self.peers.iter().all(PeerView::is_connected)
@@ -252,8 +243,23 @@ impl NewSite {
 }
 
 impl Links {
-    /// The state of the site, if the tenant is one. Only the leader knows the state of the connections.
+    /// The state of the site, if the tenant is one. Only the leader knows the state of the connections, and counts the backlog.
     pub async fn site(&self) -> Option<SiteView> {
+        let mut site = self.site_without_backlog()?;
+        if !self.executor.group().is_leader() {
+            return Some(site);
+        }
+        let view = self.executor.engine().current();
+        // After a restart, this can visit all keys.
+        let count = move || {
+            site.peers.iter_mut().for_each(|peer| peer.backlog_keys = view.backlog(peer.id, BACKLOG_KEYS) as u64);
+            site
+        };
+        blocking(count).await.ok()
+    }
+
+    /// The part of [`Links::site`] that takes constant time.
+    pub fn site_without_backlog(&self) -> Option<SiteView> {
         let (engine, sites) = (self.executor.engine(), self.sites()?);
         let (counts, now_ms, own) = (engine.known(View::site_counts), engine.now_ms(), sites.get(sites.own())?);
         let mut peers = Vec::new();
@@ -262,14 +268,8 @@ impl Links {
             peers.push(PeerView::of(peer, sites.cursor(peer.id).unwrap_or_default(), sender, now_ms));
         }
         peers.sort_by(|one, other| one.name.cmp(&other.name));
-        if self.executor.group().is_leader() {
-            let view = engine.current();
-            // After a restart, this can visit all keys.
-            let count = move || {
-                peers.iter_mut().for_each(|peer| peer.backlog_keys = view.backlog(peer.id, BACKLOG_KEYS) as u64);
-                peers
-            };
-            peers = blocking(count).await.ok()?;
+        if !self.executor.group().is_leader() {
+            peers.iter_mut().for_each(|peer| (peer.state, peer.error) = ("unknown".to_owned(), None));
         }
         let state = match () {
             () if sites.is_removed() => "removed",
@@ -282,7 +282,6 @@ impl Links {
             id: own.id,
             addresses: addresses_of(own),
             state: state.to_owned(),
-            error: None,
             recorded_keys: counts.shadows,
             shadow_bytes: counts.shadow_bytes,
             tombstones: counts.tombstones,
@@ -293,14 +292,12 @@ impl Links {
         })
     }
 
-    /// Like [`Links::site`], but also returns a site that has failed on this leader, until the next `create`, `join` or `leave`.
-    pub async fn site_status(&self) -> Option<SiteView> {
-        if let Some(site) = self.site().await {
-            return Some(site);
+    /// Records the keys that the first site had before. The caller holds [`Links::recording`].
+    pub(crate) async fn record(&self) -> Result<()> {
+        while self.executor.engine().known(|view| view.site_counts().is_recording) {
+            self.site_step(Step::Record).await?;
         }
-        // The sender's task holds this lock until it has noted a failure.
-        let _changing = timeout(Duration::from_secs(1), self.changing.lock()).await;
-        self.failed_site.lock().clone().map(SiteView::failed)
+        Ok(())
     }
 
     /// Commits a step. A refusal becomes an error.
@@ -322,7 +319,6 @@ impl Links {
     /// Checks that the tenant can become this site. Returns its sites if it has become that site already.
     async fn prepare(&self, new: &NewSite) -> Result<Option<Sites>> {
         new.check()?;
-        *self.failed_site.lock() = None;
         let engine = self.executor.engine();
         if timeout(LEVEL_TIMEOUT, engine.progress().until(|| engine.level() >= level::SITES)).await.is_err() {
             return refused("not all members run a version that supports sites: upgrade them");
@@ -361,13 +357,14 @@ impl Links {
         Site { id, name: new.name.clone(), addresses: new.addresses.clone(), ..Site::default() }
     }
 
-    /// Makes the tenant the first site. It may still be recording its keys afterwards. Repeating the request returns the same
-    /// token.
+    /// Makes the tenant the first site, and records its keys. After a failover, it may still be recording them when this returns.
+    /// Repeating the request returns the same token.
     ///
     /// # Errors
     /// If the tenant is another site, or has a link, several shards, a stream or an oversized element.
     pub async fn create_site(&self, new: NewSite) -> Result<Created> {
-        let _changing = self.changing.lock().await;
+        let _recording = self.recording.lock().await;
+        let changing = self.changing.lock().await;
         if !new.via.is_empty() {
             return refused("the first site needs no 'via': to join other sites, run 'quorate site join'");
         }
@@ -383,13 +380,9 @@ impl Links {
                 text
             }
         };
-        let began = Instant::now();
-        while began.elapsed() < RECORD_FOR && self.executor.engine().known(|view| view.site_counts().is_recording) {
-            match self.site_step(Step::Record).await {
-                Ok(_) => {}
-                Err(error @ Error::Fatal(_)) => return Err(error),
-                Err(_) => break,
-            }
+        drop(changing);
+        if let Err(error @ Error::Fatal(_)) = self.record().await {
+            return Err(error);
         }
         Ok(Created { token: Token(token), site: self.site().await.ok_or_else(no_site)? })
     }
@@ -500,9 +493,7 @@ impl Links {
         // The senders cannot fetch credentials while the lock is held.
         let credentials = self.site_credentials().await.unwrap_or_default();
         let _changing = self.changing.lock().await;
-        let Some(mut sites) = self.latest_sites().await? else {
-            return self.failed_site.lock().take().map(|_| Vec::new()).ok_or_else(no_site);
-        };
+        let mut sites = self.latest_sites().await?.ok_or_else(no_site)?;
         if !sites.is_removed() {
             if !force {
                 self.deliver().await?;
@@ -587,12 +578,6 @@ mod tests {
             PeerView::of(&Site::default(), cursor, sender.clone(), 10 * SILENCE_MS).is_connected()
         });
         assert_eq!(states, [false, false, true]);
-    }
-
-    #[test]
-    fn a_failed_site_reports_its_error_and_is_not_ready() {
-        let site = SiteView::failed((Site::default(), "the key 'q' is a stream".into()));
-        assert!(!site.is_ready() && site.error.is_some_and(|error| error.contains("'q'")));
     }
 
     #[test]

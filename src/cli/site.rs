@@ -156,7 +156,17 @@ impl SiteCommand {
     }
 
     fn create(&self, client: &Client, new: &NewSite) -> Result<(), Problem> {
-        let mut created: Created = http::view(client, client.post("/v1/site", new)?)?;
+        let answer = std::thread::scope(|scope| {
+            let (request, mut line) = (scope.spawn(|| client.post("/v1/site", new)), Line::new());
+            while !request.is_finished() {
+                if let Some(site) = fetch(client).ok().flatten().filter(|site| site.state == "recording") {
+                    line.show(&progress_of(&site).unwrap_or_default());
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            request.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        let mut created: Created = http::view(client, answer?)?;
         if !self.target.json {
             println!("Token: {}", created.token.0);
         }
@@ -184,7 +194,6 @@ impl SiteCommand {
         }
         let hint = "run 'quorate site create' or 'quorate site join'; for another tenant, pass --tenant NAME";
         let site = site.ok_or_else(|| refused("no_site", "the tenant is not a site".into(), hint))?;
-        let site = unless_failed(site)?;
         print!("{}", describe(&site));
         let (message, hint) = match site.state.as_str() {
             _ if site.is_ready() => return Ok(()),
@@ -227,18 +236,12 @@ pub(super) fn fetch(client: &Client) -> Result<Option<SiteView>, Problem> {
     http::view(client, client.get("/v1/site")?)
 }
 
-/// Turns a site that could not record its keys into its error.
-fn unless_failed(site: SiteView) -> Result<SiteView, Problem> {
-    let Some(error) = &site.error else { return Ok(site) };
-    Err(refused("no_site", error.clone(), "'quorate site leave' clears this report"))
-}
-
 /// Shows the progress until the site has reached a state. Errors are retried for a while, because leaders may change.
 fn wait_until(client: &Client, has_reached: impl Fn(&SiteView) -> bool) -> Result<SiteView, Problem> {
     let (mut line, mut advanced_at, mut size) = (Line::new(), Instant::now(), 0);
     loop {
         let progress = match fetch(client) {
-            Ok(Some(site)) if site.error.is_some() || has_reached(&site) => return unless_failed(site),
+            Ok(Some(site)) if has_reached(&site) => return Ok(site),
             Ok(Some(site)) => {
                 // Writes of other sites also change the size, so they count only while no peer fails.
                 let progress = progress_of(&site);
@@ -308,17 +311,4 @@ fn describe(site: &SiteView) -> String {
         text.extend(peer.error.iter().map(|error| format!("  ERROR       {}: {error}\n", peer.name)));
     }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_late_failure_names_the_key() {
-        let mut site = SiteView::default();
-        assert!(unless_failed(site.clone()).is_ok());
-        site.error = Some("the key 'q' of database 0 is a stream".into());
-        assert!(unless_failed(site).is_err_and(|problem| problem.to_string().contains("the key 'q'")));
-    }
 }

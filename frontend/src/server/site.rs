@@ -2,6 +2,8 @@
 //!
 //! Invariant: nothing reaches the log before the token is checked. The list of sites decides where members connect.
 
+use std::borrow::Cow;
+
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
@@ -87,7 +89,8 @@ fn hello<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
 
 fn merge<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
-        let (executor, token, page) = (cx.executor()?, args[2], args[3]);
+        let page = if args.len() == 4 { Cow::Borrowed(args[3]) } else { Cow::Owned(args[3..].concat()) };
+        let (executor, token, page) = (cx.executor()?, args[2], &page[..]);
         let check = |outline: View| authorize(&outline, token).and_then(|_| outline.check_page(page));
         // This member may lag. That cannot admit a wrong page, because applying it checks it again.
         if check(executor.engine().known(View::outline)).is_err() {
@@ -104,8 +107,8 @@ fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         "    Add a site. Only sites call these subcommands; operators use 'quorate site'.",
         "HELLO <token> <from> <to> <sites>",
         "    Merge the list of sites of a peer, and return the result.",
-        "MERGE <token> <page>",
-        "    Merge a page with the changes of a peer.",
+        "MERGE <token> <part> [<part> ...]",
+        "    Merge a page with the changes of a peer. The parts are concatenated.",
     ];
     out.help("SITE", &lines);
     Ok(())
@@ -172,8 +175,8 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             meta: Meta {
                 name: "merge",
                 summary: "Merges a page with the changes of a peer. Only in Quorate, for its sites.",
-                arity: 4,
-                args: &[Arg::string("token"), Arg::string("page")],
+                arity: -4,
+                args: &[Arg::string("token"), Arg::string("part").multiple()],
                 // CLIENT PAUSE WRITE delays it.
                 flags: REQUEST.flags | flag::MAY_REPLICATE,
                 ..REQUEST

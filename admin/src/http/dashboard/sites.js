@@ -11,7 +11,7 @@ export function sites({ site }) {
   if (!site) return {};
   const facts = [`this is ${site.name}`, site.state, plural(site.tombstones, 'tombstone'), plural(site.conflicts, 'conflict')];
   if (site.state === 'recording') facts[1] = `recording (${count(site.recorded_keys)} keys so far)`;
-  const none = site.state === 'removed' ? 'This site was removed, and rejects writes until it leaves.' : (site.error ?? 'No other site has joined.');
+  const none = site.state === 'removed' ? 'This site was removed, and rejects writes until it leaves.' : 'No other site has joined.';
   const rows = site.peers.map(peerRow);
   return {
     site: [document.createTextNode(facts.join(' · '))],
@@ -22,14 +22,16 @@ export function sites({ site }) {
 /** @param {import('./api.js').Peer} peer @returns {Element} */
 function peerRow({ name, addresses, state, lag_ms, backlog_keys, sent_bytes, error }) {
   const tone = { connected: 'good', copying: 'info' }[state] ?? 'warn';
+  const isKnown = state !== 'unknown';
+  const why = isKnown ? error : 'no leader responds';
   return element(
     'tr',
     {},
     element('td', {}, element('strong', {}, name)),
-    cell('State', error ? `${state}: ${error}` : state, error ? 'bad' : tone),
+    cell('State', why ? `${state}: ${why}` : state, error ? 'bad' : tone),
     cell('Lag', lag_ms === null ? null : duration(lag_ms)),
-    cell('Backlog', `${plural(backlog_keys, 'key')}${backlog_keys < MAX_BACKLOG ? '' : ' or more'}`),
-    cell('Sent', bytes(sent_bytes)),
+    cell('Backlog', isKnown ? `${plural(backlog_keys, 'key')}${backlog_keys < MAX_BACKLOG ? '' : ' or more'}` : null),
+    cell('Sent', isKnown ? bytes(sent_bytes) : null),
     cell('Addresses', code(addresses.join(', '))),
   );
 }

@@ -20,6 +20,8 @@ const TROUBLES = {
   quota: 'near quota',
   local_memory: 'near local limit',
   link: 'link fails',
+  site: 'site not synced',
+  tombstones: 'many tombstones',
 };
 
 /** @type {Record<string, (a: Listed, b: Listed) => number>} Ties stay in the server's order: 'default', and then by name. */
