@@ -62,6 +62,7 @@ mod shards;
 mod sites;
 mod sites_faults;
 mod sites_features;
+mod sites_status;
 mod skip;
 mod slow_commands;
 mod snapshots;
