@@ -130,7 +130,9 @@ impl Sender<'_> {
             if was_connected && began.elapsed() > PAUSES[2] {
                 (pause, logged) = (PAUSES[0], Vec::new());
             }
-            if !logged.contains(&text) && logged.len() < 32 {
+            // A peer is listed a moment before it becomes a site, and rejects the token until then.
+            let is_joining = attempt < 4 && self.sites.cursor(self.peer.id).is_some_and(|cursor| cursor.revision == 0);
+            if !is_joining && !logged.contains(&text) && logged.len() < 32 {
                 tracing::warn!(peer = %self.peer.name, error = %text, "cannot send changes to another site; retrying");
                 logged.push(text);
             }
