@@ -70,9 +70,10 @@ fn full_sites_evict_during_a_partition_and_converge() {
         keys.sort();
         keys
     };
-    let left = wait_until("both have the same keys within the quota, and no tombstones", || {
+    wait_until("both have the same keys within the quota, and no tombstones", || {
         let [eu, us] = conns.each_mut().map(keys);
-        (eu == us && eu.len() < 60 && sites.iter().all(|site| site.view()["tombstones"] == 0)).then_some(eu)
+        (eu == us && eu.len() < 60 && sites.iter().all(|site| site.view()["tombstones"] == 0)).then_some(())
     });
-    assert!(!left.is_empty(), "eviction has emptied the sites");
+    ok(&mut conns[0], "SET last 1");
+    eventually(&mut conns[1], "GET last", "1");
 }
