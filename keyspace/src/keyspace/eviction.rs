@@ -65,7 +65,8 @@ impl Evictor {
         let (mut keys, mut freed, mut unit_bytes) = (Vec::new(), 0, 0);
         for (_, _, db, key, item) in ranked.iter().take(ranked.len().div_ceil(samples).min(UNIT_KEYS)) {
             keys.push((*db, *key));
-            (freed, unit_bytes) = (freed + item.footprint().max(item.stored_bytes()), unit_bytes + key.len());
+            let (footprint, stored) = item.sizes();
+            (freed, unit_bytes) = (freed + footprint.max(stored), unit_bytes + key.len());
             if freed >= bytes || unit_bytes >= UNIT_BYTES {
                 break;
             }

@@ -43,7 +43,7 @@ impl KeyspaceState {
             // It would evict all others, and then itself.
             Kept::ForNow if source.len() > EVAL_BYTES / 2 => return Ok(()),
             Kept::UntilFlush => self.check_script_room(source.len(), source.len() + ITEM_HEAD)?,
-            // The script runs all the same, and may delete keys.
+            // The script still runs without being cached, because it may delete keys.
             Kept::ForNow
                 if known.is_none() && self.check_room_beside(self.script_use.bytes(), source.len() as u64).is_err() =>
             {

@@ -1,0 +1,420 @@
+//! Decodes entries and their units. It checks every bound, and returns [`Corrupt`] for invalid bytes.
+
+use bytes::{Bytes, BytesMut};
+
+use super::{
+    ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, LEVEL, LINK, NOTIFY, OPEN, ORIGIN,
+    Origin, PANIC, PING, SCRIPT, SETTING, SITE, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS, UnitHead, UnitKind,
+    VERSION, encode_limited_entry, encode_unit,
+};
+use crate::base::admission::Admission;
+use crate::base::ceiling::Ceiling;
+use crate::base::error::Corrupt;
+use crate::base::level::{self, Level};
+use crate::base::reply::Proto;
+use crate::base::wire::Reader;
+use crate::sites;
+use crate::state::link::LinkStep;
+use crate::state::subscribers::{SubscriberReport, TopicKind};
+use crate::state::users::UserChange;
+use crate::state::waiters::{Call, CallId};
+use crate::steps::{Adoption, STEP, Step};
+
+/// The error for a blocking call without its command.
+pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
+
+/// Returns the entry with an empty batch in place of the unit at this position, so that the other units keep theirs.
+///
+/// # Errors
+/// If the entry is damaged.
+pub fn without_unit(bytes: &Bytes, unit: usize) -> Result<Bytes, Corrupt> {
+    let mut entry = Entry::open(bytes, level::LEVEL)?;
+    let units = (0..entry.left).map(|_| Ok(bytes.slice_ref(entry.units.bytes()?)));
+    let mut units = units.collect::<Result<Vec<Bytes>, Corrupt>>()?;
+    if let Some(unit) = units.get_mut(unit) {
+        let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+        *unit = encode_unit::<Bytes>(head, std::iter::empty());
+    }
+    let mut out = BytesMut::new();
+    encode_limited_entry(bytes[0] - VERSION, entry.stamp, entry.ceiling, &units, &mut out);
+    Ok(out.freeze())
+}
+
+/// Whether a unit changes what all shards of a tenant have in common.
+pub fn is_definition(unit: &[u8]) -> bool {
+    matches!(unit.first(), Some(&(SETTING | USERS | LINK)))
+}
+
+/// The [steps](Step) in an entry, not decoded. Damaged bytes end them.
+fn steps_of(entry: &[u8]) -> impl Iterator<Item = Reader<'_>> {
+    let mut units = Entry::open(entry, level::LEVEL).ok().map(|entry| entry.units);
+    std::iter::from_fn(move || units.as_mut()?.bytes().ok()).filter_map(step_in)
+}
+
+fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
+    let mut reader = Reader::new("unit", unit);
+    if unit.first() == Some(&ORIGIN) {
+        reader.u8().and_then(|_| Origin::read(&mut reader)).ok()?;
+    }
+    (reader.u8().ok()? == STEP).then_some(reader)
+}
+
+/// Whether a unit is a [step](Step).
+pub fn is_step(unit: &[u8]) -> bool {
+    step_in(unit).is_some()
+}
+
+/// Whether other shards may rely on an entry.
+pub fn has_steps(entry: &[u8]) -> bool {
+    steps_of(entry).next().is_some()
+}
+
+/// The adoptions in an entry.
+pub fn adoptions_of(entry: &[u8]) -> impl Iterator<Item = Adoption<'_>> {
+    steps_of(entry).filter_map(Step::read_adoption)
+}
+
+/// Decodes a unit without an entry: reads that another member forwards.
+pub(crate) fn open_commands(unit: &[u8]) -> Result<Commands<'_>, Corrupt> {
+    let mut reader = Reader::new("unit", unit);
+    match reader.u8()? {
+        kind @ (BATCH | TRANSACTION) => Commands::open(kind == TRANSACTION, reader),
+        _ => Err(reader.corrupt("unknown kind")),
+    }
+}
+
+/// A decoded entry.
+pub(crate) struct Entry<'a> {
+    pub(crate) stamp: Stamp,
+    pub(crate) ceiling: Option<Ceiling>,
+    units: Reader<'a>,
+    left: usize,
+}
+
+impl<'a> Entry<'a> {
+    /// `known` is the highest feature level that this member supports.
+    pub(crate) fn open(bytes: &'a [u8], known: Level) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("log entry", bytes);
+        let level = reader.level(VERSION, known)?;
+        let stamp = Stamp { time_ms: reader.u64_le()?, seed: reader.u64_le()? };
+        let (mut ceiling, mut left) = (None, reader.count(1)?);
+        if left == 0 && reader.left() > 0 && level >= level::CEILING {
+            ceiling = Some(Ceiling { bytes: reader.u64()?, quota: reader.u64()? });
+            left = reader.count(1)?;
+        }
+        Ok(Self { stamp, ceiling, units: reader, left })
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.left
+    }
+
+    /// The next unit, and its origin if it has one.
+    pub(crate) fn next_unit(&mut self) -> Result<Option<(Option<Origin>, Unit<'a>)>, Corrupt> {
+        if self.left == 0 {
+            self.units.end()?;
+            return Ok(None);
+        }
+        self.left -= 1;
+        Unit::read_with_origin(self.units.bytes()?).map(Some)
+    }
+}
+
+impl<'a> Unit<'a> {
+    /// Decodes a unit, and its origin if it has one.
+    #[inline]
+    pub(crate) fn read_with_origin(bytes: &'a [u8]) -> Result<(Option<Origin>, Self), Corrupt> {
+        let mut reader = Reader::new("unit", bytes);
+        let mut kind = reader.u8()?;
+        let mut origin = None;
+        if kind == ORIGIN {
+            origin = Some(Origin::read(&mut reader)?);
+            kind = reader.u8()?;
+            if !Origin::fits(&[kind]) {
+                return Err(reader.corrupt("unknown kind"));
+            }
+        }
+        Ok((origin, Self::of_kind(kind, reader)?))
+    }
+
+    /// Decodes a unit without an origin.
+    pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("unit", bytes);
+        Self::of_kind(reader.u8()?, reader)
+    }
+
+    #[inline]
+    fn of_kind(kind: u8, mut reader: Reader<'a>) -> Result<Self, Corrupt> {
+        let unit = match kind {
+            BATCH | TRANSACTION => Unit::Commands(Commands::open(kind == TRANSACTION, reader)?),
+            EXPIRE => {
+                let left = reader.count(2)?;
+                Unit::Expire(KeyList { reader, left })
+            }
+            EVICT => {
+                let (chosen_at, left) = (reader.u64()?, reader.count(2)?);
+                Unit::Evict(chosen_at, KeyList { reader, left })
+            }
+            USERS => read_users(reader)?,
+            SETTING => {
+                let name = std::str::from_utf8(reader.bytes()?).map_err(|_| reader.corrupt("setting's name"))?;
+                let value = reader.u64_le()?.cast_signed();
+                reader.end()?;
+                Unit::Setting(name, value)
+            }
+            CREATE => {
+                let databases = reader.u16()?;
+                let seed = [reader.u64_le()?, reader.u64_le()?];
+                reader.end()?;
+                Unit::Create(databases, seed)
+            }
+            PANIC => {
+                let (text, key) = (reader.bytes()?, reader.bytes()?);
+                reader.end()?;
+                let bug = [Bug::Panic, Bug::Crash, Bug::Hang].into_iter().find(|bug| bug.on_purpose() == text);
+                Unit::Bug(bug.ok_or_else(|| reader.corrupt("unknown kind"))?, key)
+            }
+            CALL | ATTEMPT => {
+                let (owner, epoch, number) = (reader.u128_le()?, reader.u64()?, reader.u64()?);
+                Unit::Call(CallId { owner, epoch, number }, Commands::open(kind == ATTEMPT, reader)?)
+            }
+            NOTIFY => {
+                let (owner, epoch, number) = (reader.u128_le()?, reader.u64()?, reader.u64()?);
+                let call = Some(Call::read(reader.bytes()?)?).filter(|call| call.notifies);
+                reader.end()?;
+                let call = call.ok_or_else(|| reader.corrupt("a call that does not notify"))?;
+                Unit::Notify(CallId { owner, epoch, number }, Box::new(call))
+            }
+            OPEN => {
+                let (owner, epoch, keep) = (reader.u128_le()?, reader.u64()?, reader.u8()? != 0);
+                reader.end()?;
+                Unit::Open { owner, epoch, keep }
+            }
+            CANCEL => {
+                let owner = reader.u128_le()?;
+                let numbers = (0..reader.count(1)?).map(|_| reader.u64()).collect::<Result<_, _>>()?;
+                reader.end()?;
+                Unit::Cancel { owner, numbers }
+            }
+            CLOSE => {
+                let (owner, epoch) = (reader.u128_le()?, reader.u64()?);
+                reader.end()?;
+                Unit::Close { owner, epoch }
+            }
+            SUSPEND => {
+                let (owner, epoch, suspended) = (reader.u128_le()?, reader.u64()?, reader.u8()? != 0);
+                reader.end()?;
+                Unit::Suspend { owner, epoch, suspended }
+            }
+            ACKNOWLEDGE => {
+                let (owner, revision) = (reader.u128_le()?, reader.u64()?);
+                reader.end()?;
+                Unit::Acknowledge { owner, revision }
+            }
+            SCRIPT => {
+                let source = reader.bytes()?;
+                reader.end()?;
+                Unit::Script(source)
+            }
+            SUBSCRIBERS => Unit::Subscribers(read_subscribers(reader)?),
+            LINK => Unit::Link { id: reader.u64()?, version: reader.u64()?, step: LinkStep::read(reader)? },
+            STEP => Unit::Step(Box::new(Step::read(reader)?)),
+            SITE => Unit::Site(Box::new(sites::Step::read(reader)?)),
+            PING => reader.end().map(|()| Unit::Ping)?,
+            LEVEL => {
+                let level = reader.u8()?;
+                reader.end()?;
+                Unit::Level(level)
+            }
+            _ => return Err(reader.corrupt("unknown kind")),
+        };
+        Ok(unit)
+    }
+}
+
+impl Origin {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
+        let (owner, epoch, number, client) = (reader.u128_le()?, reader.u64()?, reader.u64()?, reader.u64()?);
+        // Neither epochs nor the ids of clients are ever 0.
+        Ok(Self { owner, once: (epoch > 0).then_some((epoch, number)), client: (client > 0).then_some(client) })
+    }
+}
+
+fn read_subscribers(mut reader: Reader<'_>) -> Result<SubscriberReport<'_>, Corrupt> {
+    let (member, follows, id, mut counts) = (reader.u64()?, reader.u64()?, reader.u64()?, Vec::new());
+    for _ in 0..reader.count(3)? {
+        let kinds = [TopicKind::Channel, TopicKind::Pattern, TopicKind::ShardChannel];
+        let kind = kinds.get(usize::from(reader.u8()?)).ok_or_else(|| reader.corrupt("unknown kind of topic"))?;
+        counts.push((*kind, reader.bytes()?, reader.u64()?));
+    }
+    reader.end()?;
+    Ok(SubscriberReport { member, follows, id, counts })
+}
+
+fn read_users(mut reader: Reader<'_>) -> Result<Unit<'_>, Corrupt> {
+    let (_, admission) = Admission::read(&mut reader)?;
+    let (follows, replaces) = (reader.u64()?.checked_sub(1), reader.u8()? != 0);
+    let users = (0..reader.count(2)?).map(|_| Ok((reader.bytes()?, reader.bytes()?))).collect::<Result<_, _>>()?;
+    reader.end()?;
+    Ok(Unit::Users(admission, UserChange { follows, replaces, users }))
+}
+
+/// A decoded unit.
+pub(crate) enum Unit<'a> {
+    Commands(Commands<'a>),
+    Expire(KeyList<'a>),
+    /// Keys, and the revision at which they were chosen.
+    Evict(u64, KeyList<'a>),
+    Users(Admission<'a>, UserChange<'a>),
+    Setting(&'a str, i64),
+    Create(u16, [u64; 2]),
+    Level(Level),
+    Bug(Bug, &'a [u8]),
+    /// A blocking command. If the commands count as a transaction, it does not wait.
+    Call(CallId, Commands<'a>),
+    Notify(CallId, Box<Call<'a>>),
+    Open {
+        owner: u128,
+        epoch: u64,
+        keep: bool,
+    },
+    Cancel {
+        owner: u128,
+        numbers: Vec<u64>,
+    },
+    Close {
+        owner: u128,
+        epoch: u64,
+    },
+    Suspend {
+        owner: u128,
+        epoch: u64,
+        suspended: bool,
+    },
+    Acknowledge {
+        owner: u128,
+        revision: u64,
+    },
+    Script(&'a [u8]),
+    Subscribers(SubscriberReport<'a>),
+    Link {
+        id: u64,
+        version: u64,
+        step: LinkStep<'a>,
+    },
+    Ping,
+    Step(Box<Step<'a>>),
+    Site(Box<sites::Step<'a>>),
+}
+
+impl Unit<'_> {
+    /// Number of replies for the client that sent the unit.
+    pub(crate) fn replies(&self) -> usize {
+        match self {
+            Unit::Commands(commands) if !commands.transaction => commands.len(),
+            _ => 1,
+        }
+    }
+}
+
+/// The keys of a unit that expires or evicts them.
+#[derive(Clone)]
+pub(crate) struct KeyList<'a> {
+    reader: Reader<'a>,
+    left: usize,
+}
+
+impl<'a> KeyList<'a> {
+    pub(crate) fn len(&self) -> usize {
+        self.left
+    }
+
+    pub(crate) fn next_key(&mut self) -> Result<Option<(u16, &'a [u8])>, Corrupt> {
+        if self.left == 0 {
+            self.reader.end()?;
+            return Ok(None);
+        }
+        self.left -= 1;
+        Ok(Some((self.reader.u16()?, self.reader.bytes()?)))
+    }
+}
+
+/// Database, key and revision of a watched key.
+type WatchRef<'a> = (u16, &'a [u8], u64);
+
+/// The commands of a batch or transaction, after its watched keys. Opening it costs the same however many there are, because
+/// a caller that holds the keyspace's lock has to know their number first.
+#[derive(Clone)]
+pub(crate) struct Commands<'a> {
+    pub(crate) transaction: bool,
+    pub(crate) proto: Proto,
+    pub(crate) admission: Admission<'a>,
+    reader: Reader<'a>,
+    watches: usize,
+    /// 0 until all watched keys were read.
+    left: usize,
+}
+
+impl<'a> Commands<'a> {
+    fn open(transaction: bool, mut reader: Reader<'a>) -> Result<Self, Corrupt> {
+        let (proto, admission) = Admission::read(&mut reader)?;
+        let watches = reader.count(3)?;
+        let left = if watches == 0 { reader.u32_le()? as usize } else { 0 };
+        Ok(Self { transaction, proto, admission, reader, watches, left })
+    }
+
+    /// The number of commands that were not read yet. Read the watched keys first.
+    pub(crate) fn len(&self) -> usize {
+        self.left
+    }
+
+    /// The number of watched keys that were not read yet.
+    pub(crate) fn watches(&self) -> usize {
+        self.watches
+    }
+
+    pub(crate) fn next_watch(&mut self) -> Result<Option<WatchRef<'a>>, Corrupt> {
+        if self.watches == 0 {
+            return Ok(None);
+        }
+        self.watches -= 1;
+        let watch = (self.reader.u16()?, self.reader.bytes()?, self.reader.u64()?);
+        if self.watches == 0 {
+            self.left = self.reader.u32_le()? as usize;
+        }
+        Ok(Some(watch))
+    }
+
+    pub(crate) fn skip_watches(&mut self) -> Result<(), Corrupt> {
+        while self.next_watch()?.is_some() {}
+        Ok(())
+    }
+
+    /// The number of arguments of the next command, without reading them; 0 at the end.
+    pub(crate) fn next_arguments(&mut self) -> Result<usize, Corrupt> {
+        self.skip_watches()?;
+        if self.left == 0 {
+            return Ok(0);
+        }
+        let mut reader = self.reader.clone();
+        reader.u16()?;
+        reader.count(1)
+    }
+
+    /// Reads the arguments of the next command into `args`. Returns its database, or `None` at the end.
+    pub(crate) fn next_command(&mut self, args: &mut Vec<&'a [u8]>) -> Result<Option<u16>, Corrupt> {
+        args.clear();
+        self.skip_watches()?;
+        if self.left == 0 {
+            self.reader.end()?;
+            return Ok(None);
+        }
+        self.left -= 1;
+        let db = self.reader.u16()?;
+        let count = self.reader.count(1)?;
+        for _ in 0..count {
+            args.push(self.reader.bytes()?);
+        }
+        Ok(Some(db))
+    }
+}
