@@ -232,8 +232,7 @@ impl Keyspace {
         let keys = state.dbs.iter().zip(&state.due).filter(|_| !self.follows()).filter_map(first).min();
         // Only an entry advances the peers' part of the horizon, or the stable revision.
         let keys = keys.filter(|at_ms| *at_ms <= self.horizon_ms(u64::MAX));
-        let shadows = state.shadows.iter().zip(&state.shadow_due).filter_map(first).min();
-        let collection = self.sites().zip(shadows).filter(|(sites, due)| *due <= sites.stable()).map(|_| 0);
+        let collection = state.collectable(1).first().map(|_| 0);
         [keys, collection, first((&state.records, &state.record_index.due))].into_iter().flatten().min()
     }
 
@@ -243,10 +242,7 @@ impl Keyspace {
         let (horizon_ms, mut found) = (self.horizon_ms(now_ms), Vec::new());
         let keys = state.dbs.iter().zip(&state.due).zip(0..databases).map(|database| (database, horizon_ms));
         let records = (((&state.records, &state.record_index.due), RECORDS), now_ms);
-        // The expiry of a shadow is a revision.
-        let stable = self.sites().map_or(0, |sites| sites.stable());
-        let shadows = state.shadows.iter().zip(&state.shadow_due).zip(SHADOWS..).map(|database| (database, stable));
-        for (((slots, due), number), upto) in keys.chain([records]).chain(shadows) {
+        for (((slots, due), number), upto) in keys.chain([records]) {
             let left = limit.saturating_sub(found.len());
             due.due(slots, upto, left, |item| {
                 let left = limit.saturating_sub(found.len()).max(1);
@@ -256,6 +252,8 @@ impl Keyspace {
                 found.extend(std::iter::repeat_n((number, key), mentions));
             });
         }
+        let shadows = state.collectable(limit.saturating_sub(found.len()));
+        found.extend(shadows.into_iter().map(|(number, shadow)| (number, Bytes::copy_from_slice(shadow.key()))));
         found
     }
 
@@ -583,13 +581,12 @@ impl KeyspaceState {
     fn run_expire(&mut self, mut keys: KeyList<'_>, out: &mut ReplyBuf) -> Result<(), Corrupt> {
         self.revision += 1;
         let (mut removed, now_ms) = (0, self.horizon_ms(self.now_ms));
-        let stable = self.sites().map(|sites| sites.stable());
         while let Some((db, key)) = keys.next_key()? {
             if db == RECORDS {
                 self.live_record(key);
             }
-            if let Some(stable) = stable.filter(|_| is_shadow(db)) {
-                self.collect(db - SHADOWS, key, stable);
+            if is_shadow(db) {
+                self.collect(db - SHADOWS, key);
             }
             if db >= self.databases() {
                 continue;

@@ -578,6 +578,30 @@ fn full_sites_converge_within_a_multiple_of_their_limit() {
 }
 
 #[test]
+fn a_full_site_catches_up_once_a_larger_peer_has_deleted_its_keys() {
+    const LIMIT: u64 = 20_000;
+    let mut both = sites();
+    let [large, small] = &mut both;
+    // Returns whether the small site has accepted a whole round.
+    let exchange = |large: &mut Member, small: &mut Member| {
+        let is_complete = pages(large, small, 40_000).iter().all(|page| {
+            apply_within(small, LIMIT, Step::Merge { page, has_memory: true }.encode()).starts_with(b"+OK")
+        });
+        assert!(small.keyspace.stored_bytes() < 3 * LIMIT + 300_000);
+        send(small, large, PAGE_BYTES);
+        [large, small].into_iter().for_each(|member| _ = member.expire_due(1 << 20));
+        is_complete
+    };
+    // Even the tombstones of these keys exceed the small site's room.
+    (0..500).for_each(|n| run_all(large, &format!("SET {n}{} v", "k".repeat(2000))));
+    assert!((0..3).all(|_| !exchange(large, small)));
+    run_all(large, "FLUSHALL; SET k v");
+    assert!((0..20).any(|_| exchange(large, small)));
+    settle(&mut both);
+    both[1].expect("DBSIZE", ":1\r\n");
+}
+
+#[test]
 fn elements_that_no_page_can_carry_are_refused() {
     const MOST: usize = 16 << 20;
     let with_large = |line: &str| -> Vec<Vec<u8>> {

@@ -164,8 +164,8 @@ impl KeyspaceState {
         }
         let has_horizon = sites.horizon_ms(self.now_ms) > 0;
         keys.iter().for_each(|key| self.merge_key(&sites, sender, key, has_horizon));
-        // Only complete rounds let a full site collect tombstones and expire keys, so it must hold the data of all sites for a
-        // while. Each rejects writes at its own limit. One more share covers differences in their overhead.
+        // Only complete rounds let a full site expire keys, so it must hold the data of all sites for a while.
+        // Each rejects writes at its own limit. One more share covers differences in their overhead.
         let shares = sites.peers().count() as u64 + 2;
         let excess = |ceiling: Ceiling| ceiling.quota.saturating_mul(shares - 1).saturating_add(ceiling.spare());
         let excess = self.room.ceiling.map_or(0, excess);

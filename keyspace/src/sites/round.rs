@@ -151,6 +151,11 @@ impl Iterator for Round {
     fn next(&mut self) -> Option<Page> {
         let (sites, mut body) = (self.view.sites.clone()?, Vec::new());
         while self.bucket < BUCKETS {
+            // An earlier round has stopped here, perhaps at a full peer. That peer needs the acks of the buckets before this
+            // one to collect them, so they must not share a page that it rejects again.
+            if self.finished != 0 && self.since.revisions[self.bucket] < self.since.revisions[self.bucket - 1] {
+                break;
+            }
             let (bit, start): (Buckets, _) = (1 << self.bucket & self.since.buckets, body.len());
             if bit != 0 && !self.fill(&mut body) {
                 if start == 0 {

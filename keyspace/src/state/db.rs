@@ -428,7 +428,7 @@ impl Expiries {
     }
 }
 
-fn visit<'a>(slots: &'a Slots, (at, number, hash): Due, each: &mut impl FnMut(&'a Item)) {
+pub(super) fn visit<'a>(slots: &'a Slots, (at, number, hash): Due, each: &mut impl FnMut(&'a Item)) {
     let Some(slot) = slots.slot(number) else { return };
     let same = slot.iter_from(hash).take_while(|(tag, _)| *tag == hash);
     same.filter(|(_, item)| item.due_at() == at).for_each(|(_, item)| each(item));

@@ -43,6 +43,12 @@ impl Expiries {
         })
     }
 
+    /// The entries of each bucket up to its own limit.
+    pub(super) fn up_to(&self, limit: impl Fn(usize) -> u64) -> impl Iterator<Item = Due> {
+        let sets = self.0.iter().enumerate().filter(|(_, set)| !set.is_empty());
+        sets.flat_map(move |(bucket, set)| set.range(..=(limit(bucket), u16::MAX, u32::MAX)).copied())
+    }
+
     /// Takes out the entries of some buckets.
     pub(crate) fn take_buckets(&mut self, buckets: Buckets) -> Self {
         let take = |(at, set)| if buckets >> at & 1 == 1 { std::mem::take(set) } else { BTreeSet::new() };

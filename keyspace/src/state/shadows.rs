@@ -5,10 +5,11 @@
 
 use std::mem::take;
 
+use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Database, Place, Slots};
+use crate::state::db::{Database, Place, Slots, visit};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shadow::{Difference, ELEMENT_BYTES, Shadow, element, why_unsupported};
@@ -174,10 +175,23 @@ impl KeyspaceState {
         }
     }
 
-    /// Collects the tombstones of a key up to the stable revision.
-    pub(crate) fn collect(&mut self, db: u16, key: &[u8], stable: u64) {
+    /// About `limit` shadows that have something to collect, with the numbers of their databases.
+    pub(crate) fn collectable(&self, limit: usize) -> Vec<(u16, &Item)> {
+        let mut found = Vec::new();
+        let Some(sites) = &self.sites else { return found };
+        for ((slots, due), number) in self.shadows.iter().zip(&self.shadow_due).zip(SHADOWS..) {
+            for due in due.up_to(|bucket| sites.stable(bucket)).take(limit.saturating_sub(found.len())) {
+                visit(slots, due, &mut |item| found.push((number, item)));
+            }
+        }
+        found
+    }
+
+    /// Collects the tombstones of a key up to the stable revision of its bucket.
+    pub(crate) fn collect(&mut self, db: u16, key: &[u8]) {
         let place = self.place(key);
-        if self.shadow(db, place).is_some() {
+        if let Some(sites) = self.sites.as_ref().filter(|_| self.shadow(db, place).is_some()) {
+            let stable = sites.stable(usize::from(place.slot / BUCKET_SLOTS));
             self.edit_shadow(db, place, |shadow| shadow.collect(stable));
         }
     }

@@ -210,9 +210,10 @@ impl Sites {
         self.cursors.get(&peer)
     }
 
-    /// The revision up to which all peers have this site's changes.
-    pub(crate) fn stable(&self) -> u64 {
-        let acks = self.lowest().map(|cursor| cursor.ack);
+    /// The revision up to which all peers have this site's changes in a bucket. Each bucket has its own, so that a full site
+    /// can collect the first buckets of a round to make room for the others.
+    pub(crate) fn stable(&self, bucket: usize) -> u64 {
+        let acks = self.cursors.values().map(|cursors| cursors[bucket].ack);
         let stable = if mutant!(OneAckIsEnough) { acks.max() } else { acks.min() };
         stable.unwrap_or(NEVER - 1)
     }

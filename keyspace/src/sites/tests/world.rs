@@ -230,7 +230,9 @@ impl World {
             if let Reply::List(list) = self.member(to).step(&Step::Hello { from, list }) {
                 self.member(from).step(&Step::Hello { from: to, list });
                 let since = self.sites[&to].progress(from);
-                self.round(from, to, &since, usize::MAX).into_iter().for_each(|mut round| self.deliver(&mut round, 0));
+                if let Some(mut round) = self.round(from, to, &since, usize::MAX) {
+                    (0..round.pages.len()).for_each(|index| self.deliver(&mut round, index));
+                }
             }
         }
         self.clean(to, false);
