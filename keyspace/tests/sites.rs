@@ -431,6 +431,8 @@ fn invalid_pages_are_rejected_and_change_nothing() {
         (sealed(changed(9, !page[9])), "colocation rules"),
         (sealed(changed(key, 16)), "outside its round"),
         (sealed(repeated), "exceeds 4 MB"),
+        (sealed([&page[..page.len() - 8], &page[key..]].concat()), "a repeated key"),
+        (sealed([&page[..page.len() - 9], &page[key + 3..]].concat()), "a repeated share"),
     ];
     for (page, why) in cases {
         assert!(us.keyspace.outline().check_page(&page).is_err());
@@ -442,6 +444,21 @@ fn invalid_pages_are_rejected_and_change_nothing() {
     send(&us, &mut eu, PAGE_BYTES);
     let page = pages(&eu, &mut us, PAGE_BYTES).remove(0);
     assert_refused(merge(&mut backup.restored(), &page), "this site has lost");
+}
+
+#[test]
+fn extreme_numbers_in_a_page_do_not_damage_a_site() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut eu, &format!("RPUSH l a; SET k v PXAT {}", i64::MAX - 1));
+    let mut page = pages(&eu, &mut us, PAGE_BYTES).remove(0).to_vec();
+    let position = [((1 << 63) + eu.now_ms).to_be_bytes(), ((3 << 62) - 1u64).to_be_bytes()];
+    for [old, new] in [position, [i64::MAX.to_le_bytes(), (u64::MAX - 1).to_le_bytes()]] {
+        let at = page.windows(8).position(|bytes| bytes == old).unwrap();
+        page[at..at + 8].copy_from_slice(&new);
+    }
+    assert_eq!(merge(&mut us, &sealed(page)), Reply::Done);
+    run_all(&mut us, "RPUSH l b");
+    us.restored().expect("PEXPIRETIME k", &format!(":{}\r\n", i64::MAX));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::base::mutant;
 use crate::base::wire::{self, Reader};
 use crate::state::sites::{BUCKETS, Sites, put_runs, read_runs};
 use crate::state::view::View;
-use crate::types::cells::{Content, Kind, read_shares};
+use crate::types::cells::{Content, Kind, position, read_shares};
 
 const VERSION: u8 = 1;
 /// Maximum size of the keys and cells in a page, unless it holds a single share of up to 48 MB.
@@ -175,6 +175,7 @@ impl View {
             }
         }
         let mut latest_own = indexes(head.buckets).map(|bucket| head.rows[bucket][1]).max().unwrap_or(0);
+        let mut authors = Vec::new();
         for PageKey { db, key, cells } in &keys {
             if *db >= self.databases() || head.buckets & bucket_of(self.slot_of(key)) == 0 || cells.is_empty() {
                 return Err(damaged(reader.corrupt("a key outside its round")));
@@ -188,12 +189,21 @@ impl View {
                     let is_early = share.site != sender || share.revision() <= head.revision;
                     share.content != Content::Visible && sites.get(share.site).is_some() && is_early
                 });
-                if shares.is_empty() || !is_possible || !kind.allows(name, &shares) {
+                let has_room = *kind != Kind::List || position::has_room(name);
+                if shares.is_empty() || !is_possible || !has_room || !kind.allows(name, &shares) {
                     return Err(damaged(reader.corrupt("an invalid cell")));
                 }
                 let own = shares.iter().find(|share| share.site == sites.own());
                 latest_own = latest_own.max(own.map_or(0, |own| own.revision()));
+                authors.extend(shares.iter().map(|share| (*kind, *name, share.site)));
             }
+            if has_repeats(&mut authors) {
+                return Err(damaged(reader.corrupt("a repeated share")));
+            }
+            authors.clear();
+        }
+        if has_repeats(&mut Vec::from_iter(keys.iter().map(|key| (key.db, key.key)))) {
+            return Err(damaged(reader.corrupt("a repeated key")));
         }
         if latest_own > own_revision { Err(WENT_BACK) } else { Ok(OpenPage { sender, head, keys }) }
     }
@@ -201,6 +211,12 @@ impl View {
 
 /// The database, key, kind and name of a cell.
 pub type CellAddress<'a> = (u16, &'a [u8], Kind, &'a [u8]);
+
+/// No sender repeats a key or a share. Each repetition would cost a few bytes, but could copy a whole value in a merge.
+fn has_repeats<T: Ord>(all: &mut [T]) -> bool {
+    all.sort_unstable();
+    all.windows(2).any(|two| two[0] == two[1])
+}
 
 fn read_head(reader: &mut Reader<'_>) -> Result<Head, Corrupt> {
     let (buckets, is_last) = (reader.u128_le()?, reader.u64()? != 0);

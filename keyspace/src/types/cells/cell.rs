@@ -273,7 +273,7 @@ impl Cell {
     pub(crate) fn expiry(&self, kind: Kind) -> u64 {
         match self.writes().map(|bytes| untrimmed(bytes).wrapping_sub(1)).max() {
             None | Some(NEVER) => NEVER,
-            Some(at) => at.clamp(1, if kind == Kind::FieldExpiry { LATEST_END } else { NEVER }),
+            Some(at) => at.clamp(1, if kind == Kind::FieldExpiry { LATEST_END } else { i64::MAX as u64 }),
         }
     }
 

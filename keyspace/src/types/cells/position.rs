@@ -36,6 +36,14 @@ pub(crate) fn between(before: Option<&[u8]>, after: Option<&[u8]>, author: Autho
 
 /// Whether these bytes are a position whose numbers cannot overflow.
 pub(super) fn is_valid(position: &[u8]) -> bool {
-    let is_moderate = |part: &[u8]| number_at(part, 0).abs_diff(ZERO) < ZERO / 2;
-    !position.is_empty() && position.len().is_multiple_of(PART) && position.chunks(PART).all(is_moderate)
+    !position.is_empty() && position.len().is_multiple_of(PART) && is_within(position, ZERO / 4 * 3)
+}
+
+/// Whether a position from a peer leaves room for local inserts beside it, whose positions must be valid, too.
+pub(crate) fn has_room(position: &[u8]) -> bool {
+    is_within(position, ZERO / 2)
+}
+
+fn is_within(position: &[u8], distance: u64) -> bool {
+    position.chunks(PART).all(|part| number_at(part, 0).abs_diff(ZERO) < distance)
 }
