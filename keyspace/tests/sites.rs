@@ -8,8 +8,8 @@ use quorate_keyspace::base::hasher::Rng;
 use quorate_keyspace::entry::encode_limited_entry;
 use quorate_keyspace::sites::{Contents, PAGE_BYTES, Progress, Reply, Site, Step};
 use quorate_keyspace::{
-    ApplyOptions, CallId, Ceiling, Evictor, Keyspace, LEVEL, LinkStep, Moment, Proto, Stamp, UnitKind,
-    encode_call_unit, encode_level_unit, encode_open_unit,
+    ApplyOptions, CallId, Ceiling, Evictor, Keyspace, LEVEL, LinkStep, Moment, Proto, Stamp, UnitHead, UnitKind,
+    encode_call_unit, encode_expire_unit, encode_level_unit, encode_open_unit, encode_unit,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -95,15 +95,15 @@ fn contents(member: &Member) -> AllKeys {
 
 /// Exchanges rounds until the sites are equal, and have collected all that they can.
 #[track_caller]
-fn settle([one, other]: &mut [Member; 2]) {
-    for _ in 0..6 {
-        send(one, other, PAGE_BYTES);
-        other.expire_due(1 << 20);
-        send(other, one, PAGE_BYTES);
-        one.expire_due(1 << 20);
+fn settle<const N: usize>(all: &mut [Member; N]) {
+    for pair in (0..7 * N * N).map(|n| [n / N % N, n % N]) {
+        if let Ok([from, to]) = all.get_disjoint_mut(pair) {
+            send(from, to, PAGE_BYTES);
+            to.expire_due(1 << 20);
+        }
     }
-    assert!(contents(one) == contents(other), "the sites differ");
-    for member in [one, other] {
+    for member in &*all {
+        assert!(contents(member) == contents(&all[0]), "the sites differ");
         let counts = member.keyspace.site_counts();
         assert_eq!((counts.tombstones, counts.shadows), (0, member.keyspace.keys()));
         assert_eq!(member.keyspace.check_shadows(), Ok(()));
@@ -186,50 +186,71 @@ fn one_site_answers_like_a_tenant_without_sites() {
     }
 }
 
+/// A call, a transaction, expiry, eviction, or the first pages of a round from a peer.
+fn random_units(rng: &mut Rng, focus: usize, member: &Member, peer: &Member) -> Vec<Bytes> {
+    let keyspace = &member.keyspace;
+    match rng.below(20) {
+        0..4 => {
+            let pages = pages(peer, &mut Member::over(Keyspace::from_view(keyspace)), 1 << rng.below(16));
+            let count = if rng.below(3) == 0 { rng.below(pages.len() as u64) as usize } else { pages.len() };
+            pages[..count].iter().map(|page| Step::Merge { page, has_memory: true }.encode()).collect()
+        }
+        4..6 => vec![encode_expire_unit(keyspace.due(member.now_ms, 100).iter().map(|(db, key)| (*db, &key[..])))],
+        6 => Vec::from_iter(Evictor::new(rng.next_u64()).choose(keyspace, member.now_ms, 1)),
+        choice => {
+            let (kind, count) = if choice < 9 { (UnitKind::Transaction, 3) } else { (UnitKind::Batch, 1) };
+            let calls = Vec::from_iter((0..count).map(|_| determinism::random_call(member, focus, rng.next_u64())));
+            let head = UnitHead { kind, proto: Proto::Resp2, watches: &[] };
+            vec![encode_unit(head, calls.iter().map(|call| (0, &call[..])))]
+        }
+    }
+}
+
 #[test]
-fn sites_converge_after_random_commands_and_restarts() {
-    for seed in 0..24 {
-        let (mut rng, mut both, mut checkpoint) = (Rng::new(seed), sites(), Checkpoint::default());
-        both.iter_mut().for_each(|member| member.set("script-work-limit", 5));
-        determinism::lower_limits(&mut both[0]);
-        let mut twin = both[0].restored();
-        for _ in 0..150 {
-            let at = rng.below(2) as usize;
-            let [one, other] = both.get_disjoint_mut([at, 1 - at]).unwrap();
-            one.now_ms += rng.below(60);
-            let units = match rng.below(10) {
-                0 => {
-                    let pages = pages(other, &mut one.restored(), 1 << rng.below(14));
-                    pages.iter().map(|page| Step::Merge { page, has_memory: true }.encode()).collect()
-                }
-                1 => {
-                    let due = one.keyspace.due(one.now_ms, 100);
-                    vec![quorate_keyspace::encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..])))]
-                }
-                _ => {
-                    let call = determinism::random_call(one, seed as usize, rng.next_u64());
-                    let head = quorate_keyspace::UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
-                    vec![quorate_keyspace::encode_unit(head, [(0, &call[..])].into_iter())]
-                }
-            };
-            let entry = one.entry(&units);
-            one.keyspace.apply(&entry, true).unwrap();
-            assert_eq!(one.keyspace.check_shadows(), Ok(()), "seed {seed}");
-            if at == 0 {
-                // Another member of the first site, which restarts from its checkpoints.
-                twin.keyspace.apply(&entry, false).unwrap();
-                if rng.below(12) == 0 {
-                    checkpoint.take(&one.keyspace.view());
-                    assert!(fingerprint(&twin.keyspace) == fingerprint(&one.keyspace), "seed {seed}");
-                    assert_eq!(twin.keyspace.stored_bytes(), one.keyspace.stored_bytes());
-                    twin.keyspace = Keyspace::from_view(&checkpoint.load().unwrap());
-                }
+fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
+    for seed in 0..21 {
+        let ([mut first, mut second], mut rng) = (sites(), Rng::new(seed));
+        let third = join(&mut first, 3);
+        step(&mut second, &Step::Hello { from: 1, list: first.keyspace.sites().unwrap().list().to_vec() });
+        determinism::lower_limits(&mut first);
+        let mut all = [first, second, third];
+        for member in &mut all {
+            member.set("script-work-limit", 2);
+            member.set("maxmemory-policy", 6);
+        }
+        // Another member of each site, which restarts from its checkpoints.
+        let mut replicas = all.each_ref().map(|member| (member.restored(), Checkpoint::default()));
+        for _ in 0..200 {
+            let at = rng.below(3) as usize;
+            let [member, peer] = all.get_disjoint_mut([at, (at + 1 + rng.below(2) as usize) % 3]).unwrap();
+            let (replica, checkpoint) = &mut replicas[at];
+            member.now_ms += rng.below(120);
+            let units = random_units(&mut rng, seed as usize, member, peer);
+            // Some entries find the site full, so that commands roll back.
+            let bytes = member.keyspace.stored_bytes();
+            let ceiling = (rng.below(8) == 0).then_some(Ceiling { bytes, quota: 1 << 20 });
+            let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: rng.next_u64() }, BytesMut::new());
+            encode_limited_entry(LEVEL, stamp, ceiling, &units, &mut entry);
+            member.keyspace.apply(&entry, true).unwrap();
+            replica.keyspace.apply(&entry, false).unwrap();
+            assert_eq!(member.keyspace.check_shadows(), Ok(()), "seed {seed}");
+            let state = |of: &Keyspace| (of.header(), of.stored_bytes(), of.due(stamp.time_ms, 100));
+            assert_eq!(state(&replica.keyspace), state(&member.keyspace), "seed {seed}");
+            if rng.below(12) == 0 {
+                assert!(fingerprint(&replica.keyspace) == fingerprint(&member.keyspace), "seed {seed}");
+                checkpoint.take(&member.keyspace.view());
+                replica.keyspace = Keyspace::from_view(&checkpoint.load().unwrap());
+                let mut receiver = Member::over(Keyspace::from_view(&peer.keyspace));
+                let [own, restored] = [&*member, &*replica].map(|from| pages(from, &mut receiver, PAGE_BYTES));
+                assert!(own == restored, "seed {seed}: a new leader sends other cells");
             }
         }
-        assert_eq!(twin.keyspace.header(), both[0].keyspace.header());
-        let now_ms = both[0].now_ms.max(both[1].now_ms);
-        both.iter_mut().for_each(|member| member.now_ms = now_ms);
-        settle(&mut both);
+        let now_ms = all.iter().map(|member| member.now_ms).max().unwrap();
+        for (member, (replica, _)) in all.iter_mut().zip(replicas) {
+            assert!(fingerprint(&replica.keyspace) == fingerprint(&member.keyspace), "seed {seed}");
+            (member.keyspace, member.now_ms) = (replica.keyspace, now_ms);
+        }
+        settle(&mut all);
     }
 }
 
