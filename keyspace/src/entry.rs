@@ -16,6 +16,7 @@ use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire;
 use crate::effects::Outcome;
+use crate::sites::SITE;
 use crate::state::link::LinkStep;
 use crate::state::subscribers::SubscriberReport;
 use crate::state::users::UserChange;
@@ -87,7 +88,6 @@ const LINK: u8 = 19;
 const PING: u8 = 20;
 const ATTEMPT: u8 = 23;
 const NOTIFY: u8 = 24;
-pub(crate) const SITE: u8 = 25;
 
 /// How a unit for tests fails while it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

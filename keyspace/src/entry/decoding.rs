@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, LEVEL, LINK, NOTIFY, OPEN, ORIGIN,
-    Origin, PANIC, PING, SCRIPT, SETTING, SITE, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS, UnitHead, UnitKind,
-    VERSION, encode_limited_entry, encode_unit,
+    Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS, UnitHead, UnitKind, VERSION,
+    encode_limited_entry, encode_unit,
 };
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
@@ -13,7 +13,7 @@ use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::Reader;
-use crate::sites;
+use crate::sites::{self, SITE};
 use crate::state::link::LinkStep;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::users::UserChange;

@@ -23,8 +23,8 @@ mod tests;
 pub use self::check::Contents;
 pub use self::page::{CellAddress, PAGE_BYTES, Progress};
 pub use self::round::{Page, Round};
+pub(crate) use self::step::SITE;
 pub use self::step::{MAX_SITES, Reply, Step};
-pub(crate) use self::step::{OTHER_LIST, REMOVED};
 pub use crate::state::sites::{Cursor, Site, Sites};
 pub use crate::types::cells::Kind;
 

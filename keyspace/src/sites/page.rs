@@ -4,7 +4,6 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::step::{OTHER_LIST, REMOVED};
 use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::colocation::put_rules;
 use crate::base::error::{CmdError, Corrupt};
@@ -22,6 +21,11 @@ pub(super) const END: u8 = 0;
 
 pub(crate) const NO_SITES: CmdError =
     CmdError::fixed("ERR the tenant is not a site; nothing was changed. Check the tenant, or run `quorate site join`");
+pub(crate) const OTHER_LIST: CmdError =
+    CmdError::fixed("SITELIST the lists of sites differ; nothing was changed. Exchange them with SITE HELLO");
+pub(crate) const REMOVED: CmdError = CmdError::fixed(
+    "SITEREMOVED the sending site was removed; nothing was changed. Run `quorate site leave` there, then join it again empty",
+);
 const FOREIGN: CmdError = CmdError::fixed(
     "ERR the page is meant for another site; nothing was changed. Check the addresses with `quorate site status`",
 );

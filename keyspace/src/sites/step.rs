@@ -2,22 +2,17 @@
 
 use bytes::Bytes;
 
-use super::page::Progress;
+use super::page::{OTHER_LIST, Progress, REMOVED};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
 use crate::base::wire::{self, Reader};
-use crate::entry::SITE;
 use crate::state::sites::{Site, read_text};
 
 /// Maximum number of sites that are not removed.
 pub const MAX_SITES: usize = 8;
-
-pub(crate) const OTHER_LIST: CmdError =
-    CmdError::fixed("SITELIST the lists of sites differ; nothing was changed. Exchange them with SITE HELLO");
-pub(crate) const REMOVED: CmdError = CmdError::fixed(
-    "SITEREMOVED the sending site was removed; nothing was changed. Run `quorate site leave` there, then join it again empty",
-);
+/// The kind of a unit with a step.
+pub(crate) const SITE: u8 = 25;
 
 /// A change of a site, at feature level [`level::SITES`](crate::level::SITES) or higher. Each may be repeated safely. The
 /// caller checks the token of a request from another site. There is no `Debug`, because steps hold the token.

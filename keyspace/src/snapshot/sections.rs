@@ -12,8 +12,7 @@ use crate::state::db::Slots;
 use crate::state::hidden::SHADOWS;
 use crate::state::layout::{LAYOUT, Layout, RELEASED};
 use crate::state::link::{Link, STAGED};
-use crate::state::shadows::ShadowState;
-use crate::state::sites::Sites;
+use crate::state::sites::{ShadowState, Sites};
 use crate::state::view::View;
 
 const SITES: u8 = 0x7e;

@@ -3,7 +3,7 @@
 use crate::effects::EffectsMark;
 use crate::state::db::{Expiries, Slots};
 use crate::state::former_keys::FormerKeys;
-use crate::state::shadows::ShadowState;
+use crate::state::sites::ShadowState;
 
 /// The state before a script, as far as the script has changed it.
 pub(crate) struct RollbackPoint {

@@ -304,3 +304,31 @@ impl Sites {
         Ok(Self { paused_at, ..sites })
     }
 }
+
+/// The state that changes with the shadows, and that a rollback restores with them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ShadowState {
+    pub(crate) tombstones: u64,
+    pub(crate) conflicts: u64,
+    /// While a first site records its keys: the database and the cursor from which keys may lack a shadow.
+    pub(crate) unrecorded: Option<(u16, u64)>,
+    /// While pages find the site at `maxmemory`: the size of its keys and shadows when the first one did. Otherwise 0.
+    pub(crate) full_bytes: u64,
+    /// No shadow has changed after this revision. Not part of the state.
+    pub(crate) changed_at: u64,
+}
+
+impl ShadowState {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        let (db, cursor) = self.unrecorded.map_or((0, 0), |(db, cursor)| (u64::from(db) + 1, cursor));
+        for field in [self.tombstones, self.conflicts, db, cursor, self.full_bytes] {
+            wire::put_u64(out, field);
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>, revision: u64) -> Result<Self, Corrupt> {
+        let (tombstones, conflicts, db, cursor) = (reader.u64()?, reader.u64()?, reader.u16()?, reader.u64()?);
+        let unrecorded = db.checked_sub(1).map(|db| (db, cursor));
+        Ok(Self { tombstones, conflicts, unrecorded, full_bytes: reader.u64()?, changed_at: revision })
+    }
+}

@@ -16,8 +16,7 @@ use crate::state::db::{Place, Slot, Slots};
 use crate::state::layout::Layout;
 use crate::state::link::Link;
 use crate::state::locks::Locks;
-use crate::state::shadows::ShadowState;
-use crate::state::sites::Sites;
+use crate::state::sites::{ShadowState, Sites};
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 

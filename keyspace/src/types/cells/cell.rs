@@ -4,7 +4,7 @@
 
 use std::cmp::{Ordering, Reverse};
 
-use super::position;
+use super::position::{self, Author};
 use crate::base::error::Corrupt;
 use crate::base::longdouble::LongDouble;
 use crate::base::mutant;
@@ -66,14 +66,6 @@ impl Kind {
         };
         allows_name && shares.iter().all(allows_share)
     }
-}
-
-/// The site, revision and group time of a local write.
-#[derive(Clone, Copy)]
-pub(crate) struct Author {
-    pub(crate) site: u16,
-    pub(crate) revision: u64,
-    pub(crate) now_ms: u64,
 }
 
 /// The value of a write.

@@ -9,6 +9,7 @@ mod value;
 
 pub use self::cell::Kind;
 pub(crate) use self::cell::{
-    Author, Cell, Content, Share, expiry_bytes, join, number_of, put_shares, read_shares, score_bytes, score_of,
+    Cell, Content, Share, expiry_bytes, join, number_of, put_shares, read_shares, score_bytes, score_of,
 };
+pub(crate) use self::position::Author;
 pub(crate) use self::value::{CellPage, Cells};

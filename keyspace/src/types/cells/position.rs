@@ -2,12 +2,18 @@
 //!
 //! A position is a series of parts. Each has a number, a site and a revision, so no position is used twice.
 
-use super::cell::Author;
-
 /// The size of a part.
 const PART: usize = 18;
 /// Added to a number, so that its bytes sort like its value.
 const ZERO: u64 = 1 << 63;
+
+/// The site, revision and group time of a local write.
+#[derive(Clone, Copy)]
+pub(crate) struct Author {
+    pub(crate) site: u16,
+    pub(crate) revision: u64,
+    pub(crate) now_ms: u64,
+}
 
 /// The number of the part at this offset.
 fn number_at(position: &[u8], offset: usize) -> u64 {
