@@ -143,7 +143,7 @@ fn a_pause_of_writes_delays_merges() {
 
 #[test]
 fn pages_shrink_until_the_peer_accepts_them() {
-    let sites = pair(Site::start("eu", ""), Site::start("us", "--proto-max-bulk-len 1mb"));
+    let sites = pair(Site::start("eu", ""), Site::start("us", "--client-query-buffer-limit 1mb"));
     let [mut eu, mut us] = sites.each_ref().map(Site::conn);
     ok(&mut eu, &format!("MSET{}", String::from_iter((0..150).map(|n| format!(" k{n} {}", "x".repeat(10_000))))));
     eventually(&mut us, "DBSIZE", "150");
