@@ -693,7 +693,11 @@ pub const ROWS: &[MutantSpec] = &[
         },
     ),
     at_sites(InKeyspace::RunReused, "an increment continues a run that was cancelled", &[sites::RULES]),
-    at_sites(InKeyspace::OtherTypesKept, "a write keeps the hidden types of its key", &[sites::SHADOWS, sites::RULES]),
+    MutantSpec {
+        within: 1,
+        needs: |plan| play(plan, "sites_cancel_the_types_that_a_written_key_hides"),
+        ..at_sites(InKeyspace::OtherTypesKept, "a write keeps the hidden types of its key", &[sites::RULES])
+    },
     // Breaks `sites_relay`.
     at_sites(InKeyspace::NoRelay, "a site does not relay the writes of other sites", &[sites::RULES]),
     at_sites(InKeyspace::OneAckIsEnough, "a site collects tombstones that one peer lacks", &[sites::RULES]),

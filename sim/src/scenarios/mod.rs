@@ -248,6 +248,7 @@ pub const ALL: &[Scenario] = &[
     }),
     scenario!(sites::sites_add_up_increments_after_a_partition_and_a_failover, Plan::use_sites),
     scenario!(sites::sites_relay_the_writes_of_a_removed_site, Plan::use_sites),
+    scenario!(sites::sites_cancel_the_types_that_a_written_key_hides, Plan::use_sites),
 ];
 
 /// The row of [`ALL`] with this name.

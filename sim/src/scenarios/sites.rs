@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate::resp::Reply;
+
 use super::script::{ScenarioResult, Stage, expect, number_in, say};
 use crate::faults::sites::{around, cut, remove};
 use crate::plan::chance::Chance;
@@ -10,26 +12,31 @@ use crate::world::run::Run;
 /// The oracle of sites covers this key.
 const COUNTER: &str = "s:counter";
 
-async fn add(site: &Arc<Run>, amount: &str) -> ScenarioResult {
+async fn write(site: &Arc<Run>, words: &[&str]) -> ScenarioResult {
     let s = Stage::new(site.clone());
     let leader = s.leader().await?;
-    let reply = say(&mut s.connection(leader).await?, &["INCRBY", COUNTER, amount]).await?;
+    let reply = say(&mut s.connection(leader).await?, words).await?;
     expect(reply.error().is_none(), format!("site {} replied {reply:?}", site.plan.site))
 }
 
-/// Waits until the counter has this value at a site.
-async fn shows(site: &Arc<Run>, sum: u64) -> ScenarioResult {
+/// Waits until a command returns this number at a site.
+async fn returns(site: &Arc<Run>, words: &[&str], number: u64) -> ScenarioResult {
     let s = Stage::new(site.clone());
     let deadline = s.deadline();
     loop {
         let leader = s.leader().await?;
-        let reply = say(&mut s.connection(leader).await?, &["GET", COUNTER]).await?;
-        if reply.error().is_none() && number_in(&reply).unwrap_or(0) == sum {
+        let reply = say(&mut s.connection(leader).await?, words).await?;
+        let found = if let Reply::Int(count) = reply { count.unsigned_abs() } else { number_in(&reply).unwrap_or(0) };
+        if reply.error().is_none() && found == number {
             return Ok(());
         }
-        expect(site.trace.now() < deadline, format!("site {} returns {reply:?}, and not {sum}", site.plan.site))?;
+        expect(site.trace.now() < deadline, format!("site {} returns {reply:?}, and not {number}", site.plan.site))?;
         s.wait(20).await;
     }
+}
+
+async fn shows(site: &Arc<Run>, sum: u64) -> ScenarioResult {
+    returns(site, &["GET", COUNTER], sum).await
 }
 
 /// An isolated site accepts writes, and keeps them and its tombstones through a failover. After the partition, all
@@ -38,7 +45,7 @@ pub async fn sites_add_up_increments_after_a_partition_and_a_failover(s: Stage) 
     let sites = s.run.sites();
     cut(&sites, &around(&sites, 0));
     for (site, amount) in sites.iter().zip(["1", "10", "100"]) {
-        add(site, amount).await?;
+        write(site, &["INCRBY", COUNTER, amount]).await?;
     }
     let leader = s.leader().await?;
     s.cut_power(leader)?;
@@ -61,7 +68,7 @@ pub async fn sites_relay_the_writes_of_a_removed_site(s: Stage) -> ScenarioResul
     let sites = s.run.sites();
     let id = sites[2].site_id().ok_or("site 2 has not joined")?;
     cut(&sites, &around(&sites, 1));
-    add(&sites[2], "5").await?;
+    write(&sites[2], &["INCRBY", COUNTER, "5"]).await?;
     shows(&sites[0], 5).await?;
     cut(&sites, &[around(&sites, 1), around(&sites, 2)].concat());
     remove(&sites[0], id, &mut Chance::new(s.run.plan.seed)).await?;
@@ -70,4 +77,25 @@ pub async fn sites_relay_the_writes_of_a_removed_site(s: Stage) -> ScenarioResul
     shows(&sites[1], 5).await?;
     cut(&sites, &[]);
     s.until("site 2 learns of its removal", || !sites[2].is_active_site()).await
+}
+
+/// A set hides a concurrent string. Then two sites each remove one of its members, and the string must not reappear.
+pub async fn sites_cancel_the_types_that_a_written_key_hides(s: Stage) -> ScenarioResult {
+    let (sites, key) = (s.run.sites(), "s:mixed");
+    cut(&sites, &around(&sites, 0));
+    write(&sites[0], &["SET", key, "text"]).await?;
+    write(&sites[0], &["INCRBY", COUNTER, "1"]).await?;
+    write(&sites[1], &["SADD", key, "a"]).await?;
+    write(&sites[1], &["SADD", key, "b"]).await?;
+    cut(&sites, &[]);
+    returns(&sites[0], &["SCARD", key], 2).await?;
+    shows(&sites[1], 1).await?;
+    cut(&sites, &around(&sites, 0));
+    write(&sites[0], &["SREM", key, "a"]).await?;
+    write(&sites[1], &["SREM", key, "b"]).await?;
+    cut(&sites, &[]);
+    for site in &sites {
+        returns(site, &["EXISTS", key], 0).await?;
+    }
+    Ok(())
 }
