@@ -102,7 +102,7 @@ impl EntryWork {
 impl View {
     /// Prefetches the keys of the next batch of commands. Overwrites `args`.
     pub(crate) fn prefetch<'e>(&self, mut commands: Commands<'e>, args: &mut Vec<&'e [u8]>) {
-        let mut ahead = Prefetch::new(self);
+        let mut ahead = Prefetch::for_writes(self);
         for _ in 0..prefetch::BATCH {
             // Damaged bytes are reported when they are applied.
             let Ok(Some(db)) = commands.next_command(args) else { break };
@@ -297,7 +297,7 @@ impl KeyspaceState {
         let mut work = EntryWork::default();
         let (mut grows, mut looks) = (false, false);
         let mut args = Vec::with_capacity(16);
-        let mut ahead = Prefetch::new(&self.view);
+        let mut ahead = Prefetch::for_writes(&self.view);
         while let Some((origin, unit)) = entry.next_unit()? {
             if let Unit::Step(step) = unit {
                 work.steps = work.steps.saturating_add(self.steps_of_step(&step));

@@ -22,6 +22,10 @@ use crate::peer::{Peer, REPLY_TIMEOUT, SenderStatus};
 /// The minimum time between two rounds, and the maximum for a peer that merges slowly.
 const PACE: Duration = Duration::from_millis(10);
 const SLOWEST_PACE: Duration = Duration::from_millis(250);
+/// The time after a round with this many bytes of changes, or one that only acknowledges the peer's. Each round costs the peer
+/// a log entry, and makes concurrent writes copy what its view shares.
+const BUSY_PACE: Duration = Duration::from_millis(30);
+const BUSY_BYTES: usize = 4 << 10;
 /// The time between two rounds without changes. They carry acks and time.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// The time in such a round is at most this old.
@@ -168,7 +172,8 @@ impl Sender<'_> {
     async fn send_rounds(&self, peer: &mut Peer, mut progress: Progress, window: &mut Window) -> Result<Infallible> {
         let engine = self.links.executor.engine();
         loop {
-            let began = Instant::now();
+            let (began, mut changed_bytes) = (Instant::now(), 0);
+            let has_changed = engine.with(View::cells_changed_at) > progress.revision();
             let round =
                 self.synced_view().await?.round(self.peer.id, &progress, window.page_bytes).ok_or_else(no_peer)?;
             progress = round.progress();
@@ -182,12 +187,14 @@ impl Sender<'_> {
                 while window.is_full() || page.must_wait && !window.pages.is_empty() {
                     self.await_reply(peer, window).await?;
                 }
+                changed_bytes += page.changed_bytes;
                 window.sent(page.bytes.len(), Instant::now());
                 let sent = timeout(window.allowance(), peer.merge(&page.bytes)).await;
                 let bytes = sent.map_err(|_| peer.silent())??;
                 self.update(|status| status.sent_bytes += bytes as u64);
             }
-            let (pace, sent) = (window.pace, progress.revision());
+            let is_busy = changed_bytes >= BUSY_BYTES || has_changed && changed_bytes == 0;
+            let (pace, sent) = (window.pace.max(if is_busy { BUSY_PACE } else { PACE }), progress.revision());
             let mut due = std::pin::pin!(async {
                 sleep(pace.saturating_sub(began.elapsed())).await;
                 let changed = engine.progress().until(|| engine.with(View::cells_changed_at) > sent);

@@ -14,6 +14,7 @@ use crate::base::buckets::Buckets;
 use crate::base::{mutant, wire};
 use crate::item::Item;
 use crate::sequence::Page as _;
+use crate::state::prefetch::{BATCH, Prefetch};
 use crate::state::shadow::complete_cell;
 use crate::state::shadows::cells_of;
 use crate::state::sites::{BUCKETS, Sites};
@@ -29,6 +30,8 @@ pub struct Page {
     pub bytes: Bytes,
     /// It completes a bucket that has earlier pages in this round. Send it only after the peer has accepted all of those.
     pub must_wait: bool,
+    /// How many of the bytes are keys and cells.
+    pub changed_bytes: usize,
 }
 
 /// The pages of a round, at least one. It holds its view, and encodes each page on demand.
@@ -107,14 +110,21 @@ impl Round {
         Some(Page {
             bytes: view.encode_page(sites, self.peer, &head, body).into(),
             must_wait: is_last && self.has_parts,
+            changed_bytes: body.len(),
         })
     }
 
     /// Appends the next keys of the bucket. Returns whether all of them fit. Only the first key of a page is ever cut.
     fn fill(&mut self, body: &mut Vec<u8>) -> bool {
         let (view, bucket, since) = (&self.view, self.bucket, self.since.revisions[self.bucket]);
-        let changed = || view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())).collect();
-        for (db, shadow) in &self.keys.get_or_insert_with(changed)[self.sent_keys..] {
+        let changed = || Vec::from_iter(view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())));
+        let keys = &self.keys.get_or_insert_with(changed)[self.sent_keys..];
+        for (nth, (db, shadow)) in keys.iter().enumerate() {
+            if nth % BATCH == 0 {
+                let mut ahead = Prefetch::new(view);
+                keys[nth..].iter().take(BATCH).for_each(|(db, shadow)| ahead.add(*db, shadow.key()));
+                ahead.fetch();
+            }
             let mut key = self.open.take().unwrap_or_else(|| OpenKey::new(view, *db, shadow, since));
             let start = body.len();
             wire::put_u64(body, (*db).into());
@@ -208,8 +218,10 @@ impl OpenKey {
             };
             let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &name);
             let encode = |shares: &[Share]| {
-                let (mut out, mut bytes) = (vec![kind as u8], Vec::new());
+                let mut bytes = Vec::with_capacity(256);
                 put_shares(shares, &mut bytes);
+                let mut out = Vec::with_capacity(16 + name.len() + bytes.len());
+                out.push(kind as u8);
                 wire::put_bytes(&mut out, &name);
                 wire::put_bytes(&mut out, &bytes);
                 out

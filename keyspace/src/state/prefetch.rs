@@ -7,6 +7,7 @@ use std::hint::black_box;
 use std::mem::take;
 
 use crate::chunking::Element;
+use crate::state::db::Slots;
 use crate::state::view::View;
 
 /// Approximate number of parallel cache misses of a processor.
@@ -15,6 +16,8 @@ pub(crate) const BATCH: usize = 16;
 /// Keys that will be looked up soon.
 pub struct Prefetch<'v, 'k> {
     view: &'v View,
+    /// The shadows that the lookups need too.
+    shadows: &'v [Slots],
     db: u16,
     keys: [&'k [u8]; BATCH],
     count: usize,
@@ -23,7 +26,12 @@ pub struct Prefetch<'v, 'k> {
 impl<'v, 'k> Prefetch<'v, 'k> {
     /// Creates a prefetch for lookups in that view, or in the live keyspace.
     pub fn new(view: &'v View) -> Self {
-        Self { view, db: 0, keys: [&[]; BATCH], count: 0 }
+        Self { view, shadows: &[], db: 0, keys: [&[]; BATCH], count: 0 }
+    }
+
+    /// The same for writes, which at a site also look up shadows.
+    pub(crate) fn for_writes(view: &'v View) -> Self {
+        Self { shadows: if view.sites.is_some() { &view.shadows } else { &[] }, ..Self::new(view) }
     }
 
     /// Adds a key. A full batch is prefetched.
@@ -42,11 +50,17 @@ impl<'v, 'k> Prefetch<'v, 'k> {
 
     /// Prefetches the last batch. Call it after the last key.
     pub fn fetch(&mut self) {
-        let count = take(&mut self.count);
-        let slots = self.view.dbs.get(usize::from(self.db)).filter(|_| count > 1);
-        let Some(slots) = slots else { return };
+        let (count, db) = (take(&mut self.count), usize::from(self.db));
+        if count > 1 {
+            for slots in self.view.dbs.get(db).into_iter().chain(self.shadows.get(db)) {
+                self.fetch_from(slots, &self.keys[..count]);
+            }
+        }
+    }
+
+    fn fetch_from(&self, slots: &Slots, keys: &[&[u8]]) {
         let mut tries = [None; BATCH];
-        for (trie, key) in tries.iter_mut().zip(&self.keys[..count]) {
+        for (trie, key) in tries.iter_mut().zip(keys) {
             let place = self.view.place(key);
             *trie = slots.slot(place.slot).map(|trie| (trie, place.hash));
         }

@@ -205,7 +205,7 @@ impl World {
 
     /// Causal order: a page must bring all that its sender had seen of the cells in it, and of the buckets that it completes.
     fn deliver(&mut self, round: &mut SentRound, index: usize) {
-        let Page { bytes, must_wait } = &round.pages[index];
+        let Page { bytes, must_wait, .. } = &round.pages[index];
         let is_early = *must_wait && (0..index).any(|earlier| !round.merged.contains(&earlier));
         if is_early && !self.sends_early {
             return;
