@@ -65,8 +65,9 @@ pub async fn run(links: Arc<Links>) {
 async fn lead(links: &Links) {
     let (engine, group) = (links.executor.engine(), links.executor.group());
     while engine.known(|view| view.site_counts().is_recording) {
-        let _recording = links.recording.lock().await;
-        if let Err(error) = links.record().await {
+        let recording = links.recording.lock().await;
+        if let Err(error) = links.record(Duration::ZERO).await {
+            drop(recording);
             tracing::warn!(%error, "the site cannot record its keys");
             sleep(PAUSES[1]).await;
         }

@@ -24,6 +24,8 @@ pub const BACKLOG_KEYS: usize = 10_000;
 const SILENCE_MS: u64 = 10_000;
 /// How long a new group may take to reach its feature level.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `create` records keys before it returns. The leader continues with the rest.
+const RECORD_FOR: Duration = Duration::from_secs(2);
 /// How long `join` retries, and its pause between two attempts.
 const JOIN_FOR: Duration = Duration::from_secs(10);
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
@@ -292,10 +294,14 @@ impl Links {
         })
     }
 
-    /// Records the keys that the first site had before. The caller holds [`Links::recording`].
-    pub(crate) async fn record(&self) -> Result<()> {
+    /// Records the keys that the first site had before, for about this time. The caller holds [`Links::recording`].
+    pub(crate) async fn record(&self, time: Duration) -> Result<()> {
+        let began = Instant::now();
         while self.executor.engine().known(|view| view.site_counts().is_recording) {
             self.site_step(Step::Record).await?;
+            if began.elapsed() >= time {
+                break;
+            }
         }
         Ok(())
     }
@@ -357,8 +363,8 @@ impl Links {
         Site { id, name: new.name.clone(), addresses: new.addresses.clone(), ..Site::default() }
     }
 
-    /// Makes the tenant the first site, and records its keys. After a failover, it may still be recording them when this returns.
-    /// Repeating the request returns the same token.
+    /// Makes the tenant the first site. It may still be recording its keys when this returns. Repeating the request returns the
+    /// same token, and waits for more keys.
     ///
     /// # Errors
     /// If the tenant is another site, or has a link, several shards, a stream or an oversized element.
@@ -381,7 +387,7 @@ impl Links {
             }
         };
         drop(changing);
-        if let Err(error @ Error::Fatal(_)) = self.record().await {
+        if let Err(error @ Error::Fatal(_)) = self.record(RECORD_FOR).await {
             return Err(error);
         }
         Ok(Created { token: Token(token), site: self.site().await.ok_or_else(no_site)? })

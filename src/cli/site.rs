@@ -156,21 +156,21 @@ impl SiteCommand {
     }
 
     fn create(&self, client: &Client, new: &NewSite) -> Result<(), Problem> {
-        let answer = std::thread::scope(|scope| {
-            let (request, mut line) = (scope.spawn(|| client.post("/v1/site", new)), Line::new());
-            while !request.is_finished() {
-                if let Some(site) = fetch(client).ok().flatten().filter(|site| site.state == "recording") {
-                    line.show(&progress_of(&site).unwrap_or_default());
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            request.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        let mut created: Created = http::view(client, answer?)?;
+        let mut created: Created = http::view(client, client.post("/v1/site", new)?)?;
         if !self.target.json {
             println!("Token: {}", created.token.0);
         }
-        created.site = wait_until(client, |site| site.state != "recording")?;
+        // Unlike the status, a repeated request learns which key has stopped the recording.
+        let (again, mut line) = (NewSite { token: Some(created.token.clone()), ..new.clone() }, Line::new());
+        while created.site.state == "recording" {
+            line.show(&progress_of(&created.site).unwrap_or_default());
+            created.site = match client.post("/v1/site", &again) {
+                Ok(answer) => http::view::<Created>(client, answer)?.site,
+                Err(Problem::Refused(error)) if error.status < 500 => return Err(Problem::Refused(error)),
+                Err(_) => wait_until(client, |site| site.state != "recording")?,
+            };
+        }
+        drop(line);
         if self.target.json {
             http::print_json(&json!(created));
             return Ok(());

@@ -209,6 +209,22 @@ fn create_converts_a_database_or_says_what_is_in_the_way() {
 }
 
 #[test]
+fn create_follows_a_recording_that_outlasts_one_request() {
+    let eu = Site::start("eu", "");
+    let mut conn = eu.conn();
+    for batch in 0..30 {
+        ok(&mut conn, &format!("MSET{}", String::from_iter((0..5000).map(|n| format!(" k{batch}:{n} v")))));
+    }
+    // The last database is recorded last.
+    ok(&mut conn, "SELECT 15");
+    conn.cmd("XADD events * field value").unwrap();
+    eu.refuses(&format!("create eu {}", eu.urls()), "'events' of database 15 is a stream");
+    assert_eq!((eu.view(), conn.cmd("DEL events").unwrap()), (Json::Null, Value::Int(1)));
+    eu.create();
+    assert_eq!((&eu.view()["state"], &eu.view()["recorded_keys"]), (&json!("active"), &json!(150_000)));
+}
+
+#[test]
 fn a_refused_join_changes_neither_site() {
     let [mut eu, us, small] = [("eu", ""), ("us", ""), ("small", "--databases 4")].map(|(a, b)| Site::start(a, b));
     us.refuses(&us.join_line(&eu, &"0".repeat(32)), "not a site");
