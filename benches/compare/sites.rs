@@ -138,7 +138,7 @@ fn sizes(options: &Options) -> anyhow::Result<String> {
         .to_owned();
     for keys in [options.site_keys, 10 * options.site_keys] {
         let (([plain, site], created), round) = (memory(keys, options)?, round_time(keys)?);
-        writeln!(out, "| {keys} | {plain:.0} | {site:.0} | {:.2} | {created:.1?} | {round:.0?} |", site / plain)?;
+        writeln!(out, "| {keys} | {plain:.0} | {site:.0} | {:.2} | {created:.1?} | {round:.2?} |", site / plain)?;
         println!("  sites: {keys} keys");
     }
     Ok(out + "\nGoals: at most 1.8 × the memory, and 3 × the time of a round at ten times the keys.\n")
