@@ -195,7 +195,7 @@ mod tests {
     use super::*;
     use crate::server::test_member::TestMember;
 
-    const TOKEN: &str = "0123456789abcdef";
+    const TOKEN: &str = "token-of-the-sites";
 
     #[tokio::test]
     async fn only_valid_requests_with_the_token_change_a_site() {
@@ -210,7 +210,7 @@ mod tests {
         let begin = Step::Begin { token: TOKEN.as_bytes(), own: 1, credentials: 0, list: vec![site(1, "eu")] };
         commit(executor, begin).await.unwrap();
         let (wrong, listed) =
-            ("0123456789abcdeX", || executor.engine().known(|view| view.sites().unwrap().list().len()));
+            ("token-of-the-siteX", || executor.engine().known(|view| view.sites().unwrap().list().len()));
         for (line, error) in [
             (&["site", "join", wrong, &us, "16"][..], "the token is wrong"),
             (&["site", "hello", wrong, "2", "1", &us], "the token is wrong"),
