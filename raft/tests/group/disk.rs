@@ -58,6 +58,8 @@ async fn a_failed_sync_stops_the_member_and_loses_no_acknowledged_write() {
     for _ in 0..5 {
         add(&group, "n", 10).await.unwrap();
     }
+    // Otherwise the sync that fails could be that of the next segment, after the write has had its own.
+    eventually("the next segment exists", || (node.wal_stats().spare_segments > 0).then_some(())).await;
     alone.disk.fail_sync_after(0);
     let outcome = tokio::time::timeout(LONG, group.propose(Bytes::from_static(b"add n 1"))).await.unwrap();
     assert!(matches!(outcome, Err(ProposeError::Unknown(_) | ProposeError::Stopped)), "{outcome:?}");
