@@ -99,6 +99,18 @@ impl ChangeCollector {
         }
     }
 
+    /// Adds all parts of a value by their starts and revisions, unless it has not changed.
+    pub(crate) fn whole(&mut self, parts: &[(u32, u64)], changed_at: u64, since: Option<u64>) {
+        let (address, floor) = (self.address, self.floor);
+        let id = |start| Address { start, ..address }.id();
+        if since.is_some_and(|since| changed_at.max(floor) <= since) {
+            self.close(id(0));
+            self.next = id(u32::MAX) + 1;
+        } else {
+            self.chunks.extend(parts.iter().map(|(start, revision)| (id(*start), floor.max(*revision))));
+        }
+    }
+
     fn close(&mut self, before: u128) {
         if self.next < before {
             self.done.push(Change { ids: self.next..=before - 1, chunks: std::mem::take(&mut self.chunks) });
@@ -188,15 +200,25 @@ pub(crate) type AnyPart = Box<dyn Any + Send>;
 
 /// Reads the elements of a chunk after their kind. All of them count as changed at the revision `at`.
 pub(crate) fn read_subtree<I: ElementItems>(
-    mut reader: Reader<'_>,
+    reader: Reader<'_>,
     address: Address,
     hasher: &Hasher,
     at: u64,
 ) -> Result<Subtree<I>, Corrupt> {
+    read_subtree_as::<I, I>(reader, address, hasher, at)
+}
+
+/// The same for leaves of another type.
+pub(crate) fn read_subtree_as<I: ElementItems, L: Items + From<I>>(
+    mut reader: Reader<'_>,
+    address: Address,
+    hasher: &Hasher,
+    at: u64,
+) -> Result<Subtree<L>, Corrupt> {
     let depth = reader.u8()?;
-    let (tags, elements) = read_elements(&mut reader, hasher)?;
+    let (tags, elements) = read_elements::<I>(&mut reader, hasher)?;
     reader.end()?;
-    let part = Subtree::new(address.start, depth, &tags, elements, at);
+    let part = Subtree::new(address.start, depth, &tags, L::from(elements), at);
     part.ok_or(reader.corrupt("elements out of order, or not of this chunk"))
 }
 

@@ -8,6 +8,7 @@ use crate::base::level::LEVEL;
 use crate::base::number::{INT_LEN, format_double};
 use crate::commands::object::Restored;
 use crate::cx::ReadCx;
+use crate::effects::event;
 use crate::item::{Head, Item, NEVER};
 use crate::rdb::{Dump, Payload, Sink};
 use crate::state::db::Slots;
@@ -45,9 +46,9 @@ impl<'a> Export<'a> {
     /// Looks at all keys. Without `has_keys`, the file holds only functions.
     pub fn new(view: &'a View, target: Target, has_keys: bool) -> Self {
         let (mut has_streams, mut has_field_ttls) = (false, false);
-        for item in view.dbs.iter().filter(|_| has_keys).flat_map(|slots| slots.iter()) {
-            has_streams |= matches!(item.value(), ValueRef::Stream(_));
-            has_field_ttls |= item.value().next_expiry() != NEVER;
+        for item in view.dbs.iter().filter(|_| has_keys).flat_map(Slots::scan) {
+            has_streams |= item.event_class() == event::STREAM;
+            has_field_ttls |= item.next_element_expiry() != NEVER;
         }
         let has_functions = ReadCx::new(view, 0, 0, 0).libraries().into_iter().next().is_some();
         Self { view, target, has_keys, has_streams, has_functions, has_field_ttls }
@@ -78,8 +79,8 @@ impl<'a> Export<'a> {
         for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.has_keys && slots.len() > 0) {
             file.byte(254);
             file.length(db);
-            for item in slots.iter() {
-                self.write_key(item, &mut file);
+            for item in slots.scan() {
+                self.write_key(&item, &mut file);
                 file.flow()?;
             }
         }

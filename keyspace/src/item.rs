@@ -3,6 +3,8 @@
 //!
 //! Views share items, so only the methods here change them: they copy what is shared.
 
+mod unloaded;
+
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use triomphe::{Arc, ThinArc};
@@ -168,8 +170,7 @@ impl Item {
 
     /// When the key or the next of its elements expires.
     pub(crate) fn due_at(&self) -> u64 {
-        let elements = self.fixed().value.as_ref().map_or(NEVER, |value| value.next_expiry());
-        self.end().min(elements)
+        self.end().min(self.next_element_expiry())
     }
 
     /// The number of elements that have expired, counted up to `most`.
@@ -243,12 +244,12 @@ impl Item {
 
     /// The reply of TYPE.
     pub fn type_name(&self) -> &'static str {
-        self.value().type_name()
+        self.unloaded().map_or_else(|| self.value().type_name(), |value| value.stored().type_name)
     }
 
     /// The type as a class of events.
     pub(crate) fn event_class(&self) -> u16 {
-        self.value().event_class()
+        self.unloaded().map_or_else(|| self.value().event_class(), |value| value.stored().event_class)
     }
 
     /// The reply of OBJECT ENCODING.
@@ -320,6 +321,7 @@ impl Item {
         let (footprint, stored) = match self.fixed().value.as_deref() {
             None if self.fixed().is_packed() => (self.memory_bytes(), self.key().len() + self.value().weight()),
             None => (self.memory_bytes(), inline()),
+            Some(Value::Unloaded(value)) => return (value.stored().footprint, value.stored().stored_bytes),
             // Earlier builds could create strings of any length.
             Some(Value::String(string)) => {
                 (self.memory_bytes(), inline() + string.as_str().len().min(u32::MAX as usize))
@@ -470,11 +472,15 @@ impl Item {
 
     /// The work to free the value; 0 if it is in one piece.
     pub(crate) fn work_to_free(&self) -> usize {
-        let elements = self.fixed().value.as_ref().and_then(|value| value.elements());
-        elements.map_or(0, |elements| elements.work_to_free())
+        let of_value = |value: &Value| value.elements().map_or(0, |elements| elements.work_to_free());
+        match self.fixed().value.as_deref() {
+            None => 0,
+            Some(Value::Unloaded(value)) => value.stored().chunks.len() + value.cached().map_or(0, of_value),
+            Some(value) => of_value(value),
+        }
     }
 
-    /// The elements, if they have chunks of their own.
+    /// The elements, if they have chunks of their own. It loads them from flash, unlike [`Keyed::is_split`].
     pub(crate) fn split(&self) -> Option<&dyn Elements> {
         self.fixed().value.as_ref()?.elements().filter(|elements| elements.is_split())
     }
@@ -494,6 +500,7 @@ impl Item {
         head.key_len = u32::try_from(key.len()).unwrap_or(u32::MAX);
         head.touch(revision, now_ms);
         let copy = match &self.fixed().value {
+            Some(_) if self.unloaded().is_some() => Self::object(head, key, self.value().to_value()),
             Some(value) => Self::object(head, key, Value::clone(value)),
             None => Self::new(Head { note: head.note | self.form(), ..head }, key, None, [self.parts().1, &[]]),
         };
@@ -510,18 +517,24 @@ impl Keyed for Item {
     }
 
     fn weight(&self) -> usize {
-        let value = match self.value() {
-            ValueRef::String(Str::Flat(bytes)) => bytes.len(),
-            value => value.weight(),
+        let value = match self.unloaded() {
+            Some(value) => value.stored().weight,
+            None => match self.value() {
+                ValueRef::String(Str::Flat(bytes)) => bytes.len(),
+                value => value.weight(),
+            },
         };
         ITEM_HEAD + self.key().len() + value
     }
 
     fn is_split(&self) -> bool {
-        self.split().is_some()
+        self.unloaded().is_some() || self.split().is_some()
     }
 
     fn take_content(&mut self) -> Option<Box<dyn FreeInSteps>> {
+        if self.unloaded().is_some() {
+            return None;
+        }
         self.0.with_arc_mut(|arc| {
             let elements = Arc::get_mut(arc)?.header_mut().value.as_mut()?.elements_mut()?;
             elements.is_split().then(|| elements.take_content())
@@ -536,21 +549,32 @@ const ITEM_HEAD: usize = 20;
 const EXPIRES: u8 = 0x80;
 const SPLIT: u8 = 0x40;
 
-impl Element for Item {
-    const KIND: u8 = chunking::KEYS;
-
-    fn put(&self, _tag: u32, out: &mut Vec<u8>) {
+impl Item {
+    /// Writes all that precedes the value in a chunk.
+    #[inline]
+    fn put_key(&self, form: u8, out: &mut Vec<u8>) {
         let head = self.head();
-        let value = self.value();
         let ends = if head.expire_at == NEVER { 0 } else { EXPIRES };
-        let split = if self.is_split() { SPLIT } else { 0 };
-        out.push(value.form() | ends | split);
+        out.push(form | ends);
         wire::put_u64(out, u64::from(head.note));
         wire::put_u64(out, head.revision);
         if ends != 0 {
             wire::put_u64(out, head.expire_at);
         }
         wire::put_bytes(out, self.key());
+    }
+}
+
+impl Element for Item {
+    const KIND: u8 = chunking::KEYS;
+
+    fn put(&self, _tag: u32, out: &mut Vec<u8>) {
+        if let Some(value) = self.unloaded() {
+            self.put_key(value.stored().form | SPLIT, out);
+            return out.extend_from_slice(&value.stored().head);
+        }
+        let value = self.value();
+        self.put_key(value.form() | if self.is_split() { SPLIT } else { 0 }, out);
         value.put(out);
     }
 

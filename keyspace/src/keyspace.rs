@@ -10,6 +10,7 @@ mod eviction;
 mod idempotency;
 mod link;
 mod list_ends;
+mod load_ahead;
 mod merge;
 mod moves;
 mod obstacles;
@@ -17,6 +18,7 @@ mod promises;
 mod scripts;
 mod show;
 mod sites;
+mod sweep;
 mod transactions;
 mod units;
 mod users;
@@ -28,8 +30,9 @@ use std::ops::Deref;
 use bytes::{Bytes, BytesMut};
 
 pub use self::claims::Claim;
-pub use self::eviction::Evictor;
+pub use self::eviction::{EvictionSample, Evictor};
 pub use self::moves::Parcel;
+pub use self::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
 use self::units::Sender;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
@@ -43,6 +46,7 @@ use crate::commands;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::{Effect, Effects, Event, Interests, Recorder};
 use crate::entry::{CallReply, Entry, KeyList, Origin, Unit};
+use crate::flash::misses;
 use crate::item::Item;
 use crate::panics;
 use crate::spec::{Command, Handler, flag, keys_of};
@@ -155,6 +159,7 @@ impl Keyspace {
     /// If a command panics without a guard. The state may then be half changed and must not be used: load it again, and
     /// apply the entry with [`ApplyOptions::guard`].
     pub fn apply_with(&mut self, entry: &[u8], options: ApplyOptions<'_>) -> Result<Applied, Corrupt> {
+        misses::assert_may_wait();
         let want_replies = options.replies;
         let mut panicked = 0;
         let (entry_bytes, mut entry) = (entry.len(), Entry::open(entry, self.known_level)?);

@@ -13,6 +13,7 @@
 //! | `trie` | the ordered map that holds keys and elements |
 //! | `effects` | events, changed keys and messages of an entry |
 //! | `chunking`, `rdb`, `sequence` | splitting values into chunks, the value format of DUMP, and ordered collections |
+//! | `flash` | blocks on flash, and cache misses |
 //! | `types`, `item` | the types of values, and a key with its value |
 //! | `state` | databases, and views of them |
 //! | `cx` | the interface of command handlers to the keyspace |
@@ -29,6 +30,7 @@ pub mod cx;
 pub mod effects;
 pub mod entry;
 pub mod export;
+pub mod flash;
 pub mod inspect;
 pub mod item;
 pub mod keyspace;
@@ -68,7 +70,10 @@ pub use entry::{
     encode_panic_unit, encode_script_unit, encode_setting_unit, encode_suspend_unit, encode_unit,
     encode_waiting_call_unit,
 };
-pub use keyspace::{Applied, ApplyOptions, Claim, Evictor, Keyspace, Parcel};
+pub use keyspace::{
+    Applied, ApplyOptions, Claim, EvictionSample, Evictor, FlashUsage, Keyspace, MIN_FLASH_BUDGET, Parcel, SweepBatch,
+    SweepGoal, SweepPlan, Sweeper,
+};
 pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache};
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};

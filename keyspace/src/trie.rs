@@ -17,6 +17,7 @@
 mod free;
 mod items;
 mod iter;
+mod leaves;
 mod map;
 mod node;
 mod packed;
@@ -27,7 +28,9 @@ mod search;
 mod totals;
 
 pub use items::Items;
+pub(crate) use items::insert;
 pub use iter::Iter;
+pub(crate) use leaves::SharedLeaf;
 pub use map::Trie;
 pub use packed::{Lone, Packed, Packing};
 pub use search::{Found, Start};

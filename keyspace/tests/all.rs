@@ -9,6 +9,8 @@ mod common;
 mod determinism;
 mod effects;
 mod eviction;
+mod flash;
+mod flash_index;
 mod formats;
 mod geo;
 mod hash_expiry;

@@ -45,7 +45,7 @@ pub const CRATES: &[Crate] = &[
         crates: &["quorate_lua"],
         layers: &[
             "base effects trie",
-            "acl chunking rdb sequence",
+            "acl chunking flash rdb sequence",
             "types item",
             "state",
             "compat cx",

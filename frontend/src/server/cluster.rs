@@ -290,18 +290,18 @@ fn slot_arg(args: &mut Args<'_>) -> Result<u16, CmdError> {
 }
 
 fn count_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.int(cx.iter_slot(slot_arg(args)?).count() as i64);
+    out.int(cx.items_of_slot(slot_arg(args)?).count() as i64);
     Ok(())
 }
 
 fn keys_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let slot = slot_arg(args)?;
     let count = args.int_in(0, i64::MAX, CmdError::fixed("ERR Invalid number of keys"))?;
-    let keys: Vec<&[u8]> =
-        cx.iter_slot(slot).take(usize::try_from(count).unwrap_or(usize::MAX)).map(|item| item.key()).collect();
+    let items = cx.items_of_slot(slot).take(usize::try_from(count).unwrap_or(usize::MAX));
+    let keys: Vec<Vec<u8>> = items.map(|item| item.key().to_vec()).collect();
     out.array(keys.len());
     for key in keys {
-        out.bulk(key);
+        out.bulk(&key);
     }
     Ok(())
 }

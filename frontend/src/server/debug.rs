@@ -200,8 +200,8 @@ fn value_digest(item: &Item) -> Digest {
 
 fn digest_of_db(cx: &ReadCx<'_>) -> Digest {
     let mut sum = Digest::default();
-    for item in cx.iter() {
-        sum.add(Digest::of(&[&cx.db().to_be_bytes(), item.key(), &value_digest(item).bytes()]));
+    for item in cx.items() {
+        sum.add(Digest::of(&[&cx.db().to_be_bytes(), item.key(), &value_digest(&item).bytes()]));
     }
     sum
 }

@@ -123,3 +123,6 @@ pub(crate) const SPARSE_RESTORE: Level = 5;
 
 /// From this level on, a tenant can have [sites](crate::sites).
 pub const SITES: Level = 5;
+
+/// From this level on, a group has `flash-ram`.
+pub const FLASH: Level = 5;

@@ -49,6 +49,16 @@ pub enum Mutant {
     NewListKeepsAcks,
     /// A site merges a page from a sender with another list.
     OtherListAccepted,
+    /// The sweep installs a leaf that has changed since it was written to flash.
+    StaleLeafInstalled,
+    /// The sweep frees a block that a view still needs.
+    BlockFreedUnderView,
+    /// A quick read treats a key on flash as missing.
+    MissCountsAsAbsent,
+    /// A split value that was loaded from flash has lost the revisions of its chunks.
+    ChunkRevisionsLost,
+    /// A block from flash is used although its checksum is wrong.
+    BlockChecksumIgnored,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

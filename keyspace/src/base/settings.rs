@@ -27,7 +27,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 26] = [
+static SPECS: [Spec; 27] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -57,6 +57,8 @@ static SPECS: [Spec; 26] = [
     since(level::SHARED_TRANSACTIONS, spec("pipeline-order", "", 0)),
     // The configuration's default is 1, which a new group stores.
     since(level::PER_MASTER, spec("cluster-per-master", "", 0)),
+    // In bytes; 0 is no flash.
+    since(level::FLASH, spec("flash-ram", "", 0)),
 ];
 
 /// The settings by name.
@@ -89,6 +91,7 @@ pub enum Setting {
     ReadOnly,
     PipelineOrder,
     ClusterPerMaster,
+    FlashRam,
 }
 
 /// The values of all settings.

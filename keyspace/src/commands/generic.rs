@@ -1,5 +1,7 @@
 //! Commands on keys of any type: remove, find, rename and copy.
 
+use std::borrow::Cow;
+
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::glob;
@@ -10,6 +12,7 @@ use crate::chunking::Elements;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::spec::{Arg, Command, Handler, Join, KeySpec, Meta, Sharding, Wakes, Work, acl, flag, key};
+use crate::state::scan::key_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::value::ValueRef;
@@ -40,12 +43,12 @@ fn keys(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
     let all = glob::is_all(pattern);
     let meter = out.meter();
     // A script may use only its own slot. The command of a client goes to every shard instead.
-    let found: Vec<&[u8]> = if let Some(slot) = cx.colocation().slot_of_pattern(pattern).filter(|_| cx.in_script()) {
+    let found: Vec<_> = if let Some(slot) = cx.colocation().slot_of_pattern(pattern).filter(|_| cx.in_script()) {
         meter.charge_each(cx.len_of_slot(slot), cost::VISIT)?;
-        cx.iter_slot(slot).map(Keyed::key).filter(|key| meter.matches(pattern, key)).collect()
+        cx.items_of_slot(slot).map(key_of).filter(|key| meter.matches(pattern, key)).collect()
     } else {
         meter.charge_each(cx.len() as usize, cost::VISIT)?;
-        cx.iter().map(Keyed::key).filter(|key| all || meter.matches(pattern, key)).collect()
+        cx.items().map(key_of).filter(|key| all || meter.matches(pattern, key)).collect()
     };
     out.array(found.len());
     found.iter().for_each(|key| out.bulk(key));
@@ -60,11 +63,11 @@ fn randomkey(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
     if lucky.is_none() {
         out.meter().charge_each(cx.len() as usize, cost::VISIT)?;
     }
-    let picked = lucky.or_else(|| match cx.iter().count() {
+    let picked = lucky.map(Cow::Borrowed).or_else(|| match cx.items().count() {
         0 => None,
-        live => cx.iter().nth(rng.below(live as u64) as usize),
+        live => cx.items().nth(rng.below(live as u64) as usize),
     });
-    out.bulk_or_null(picked.map(Keyed::key));
+    out.bulk_or_null(picked.map(key_of).as_deref());
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
 use crate::cx::ReadCx;
 use crate::spec::{Arg, Command, Handler, Meta, Sharding, Work, flag};
+use crate::state::scan::key_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -104,10 +105,10 @@ fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
     let options = Options::parse(args, Scanned::Keys, cx.group().level)?;
     options.charge(cx.len() as usize, out.meter())?;
     let mut found = Vec::new();
-    let next = cx.scan(from, options.count, |item| {
+    let next = cx.scan_page(from, options.count, |item| {
         let of_type = options.type_name.is_none_or(|name| name.eq_ignore_ascii_case(item.type_name().as_bytes()));
         if of_type && options.matches(item.key(), out.meter()) {
-            found.push(item.key());
+            found.push(key_of(item));
         }
     });
     head(out, cx.colocation().cursor_at(next), found.len());

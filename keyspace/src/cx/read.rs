@@ -1,5 +1,6 @@
 //! The interface of read handlers to the keyspace.
 
+use std::borrow::Cow;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +20,7 @@ use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
 use crate::item::Item;
 use crate::state::db::Slots;
+use crate::state::scan::scan;
 use crate::state::users::StoredUser;
 use crate::state::uses::KeyUse;
 use crate::state::view::View;
@@ -447,34 +449,34 @@ impl<'a> ReadCx<'a> {
     /// The n-th item (below [`ReadCx::len`]) in the group's order; `None` if it has expired.
     pub fn nth(&self, n: u64) -> Option<&'a Item> {
         self.enter_all();
-        self.slots().nth(n).filter(|item| self.shows(item))
+        self.slots().nth(n)?.1.item().filter(|item| self.shows(item))
     }
 
-    /// All items that have not expired, in the group's order. [`Keyed::key`](crate::trie::Keyed::key) returns the key of an item.
-    pub fn iter(&self) -> impl Iterator<Item = &'a Item> + use<'a> {
+    /// All items that have not expired, in the group's order. Those on flash are copies.
+    pub fn items(&self) -> impl Iterator<Item = Cow<'a, Item>> + use<'a> {
         self.enter_all();
         let cx = *self;
-        self.slots().iter().filter(move |item| cx.shows(item))
+        self.slots().scan().filter(move |item| cx.shows(item))
     }
 
-    /// The items of one slot that have not expired.
-    pub fn iter_slot(&self, slot: u16) -> impl Iterator<Item = &'a Item> + use<'a> {
+    /// The same for one slot.
+    pub fn items_of_slot(&self, slot: u16) -> impl Iterator<Item = Cow<'a, Item>> + use<'a> {
         let cx = *self;
         self.enter(slot, None);
         let keys = self.slots().slot(slot).map(|slot| slot.iter());
-        keys.into_iter().flatten().map(|(_, item)| item).filter(move |item| cx.shows(item))
+        scan(keys.into_iter().flatten()).map(|(_, item)| item).filter(move |item| cx.shows(item))
     }
 
     /// Passes about `count` items from `cursor` on to `each`, and returns the next cursor, 0 at the end. A scan finds every
     /// key that exists from its beginning to its end.
-    pub fn scan(&self, cursor: u64, count: usize, mut each: impl FnMut(&'a Item)) -> u64 {
+    pub(crate) fn scan_page(&self, cursor: u64, count: usize, mut each: impl FnMut(Cow<'a, Item>)) -> u64 {
         let Some(slot) = u16::try_from(cursor >> 32).ok().filter(|slot| usize::from(*slot) < SLOTS) else { return 0 };
         self.enter(slot, None);
         // Another shard continues at the first bucket that this one does not own.
         let bucket = u32::from(slot / BUCKET_SLOTS);
         let end = (bucket + (self.view.layout.buckets >> bucket).trailing_ones()) as usize * usize::from(BUCKET_SLOTS);
         self.slots().scan_before(end, cursor, count, |item| {
-            if self.shows(item) {
+            if self.shows(&item) {
                 each(item);
             }
         })

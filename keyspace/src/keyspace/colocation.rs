@@ -10,13 +10,17 @@ use crate::base::buckets::Obstacle;
 use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
 use crate::base::reply::ReplyBuf;
+use crate::base::settings::Setting;
 use crate::item::Item;
 use crate::keyspace::sites::HAS_SITES;
 use crate::state::db::{Database, Place};
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::scan::scan;
 use crate::trie::Keyed;
 
 const IS_LOADING: CmdError = CmdError::fixed("ERR it imports data or copies its source");
+/// The keys that move are in memory until the entry ends.
+const EXCEEDS_RAM: CmdError = CmdError::fixed("ERR its data exceeds flash-ram; raise that first");
 
 impl KeyspaceState {
     pub(super) fn colocate(&mut self, rules: Vec<String>, out: &mut ReplyBuf) {
@@ -28,6 +32,8 @@ impl KeyspaceState {
             out.fail(&HAS_SITES);
         } else if self.link().is_some_and(|link| link.is_loading) {
             out.fail(&IS_LOADING);
+        } else if (1..self.key_bytes()).contains(&(self.settings.limit(Setting::FlashRam) as u64)) {
+            out.fail(&EXCEEDS_RAM);
         } else if !self.locks.is_empty() {
             Obstacle::Locked.put(out);
         } else {
@@ -44,18 +50,16 @@ impl KeyspaceState {
         // Without a frequency, the move does not count as a use of the keys.
         let mut database =
             Database { slots: &mut self.view.dbs[db], due: &mut self.due[db], former: None, frequency: None };
-        for (slot, keys) in before.filled() {
-            for (hash, item) in keys.iter() {
-                let new = Place { key: item.key(), slot: colocation.slot_of(item.key()), hash };
-                if new.slot == slot {
-                    continue;
-                }
-                database.remove(Place { slot, ..new }, revision);
-                database.upsert(new, revision, |_| Some(item.clone()));
-                if item.split().is_some() {
-                    // The chunks of its value have new ids, but old revisions.
-                    database.slots.moved_bucket(new.slot, revision);
-                }
+        for ((slot, hash), item) in scan(before.keys()) {
+            let new = Place { key: item.key(), slot: colocation.slot_of(item.key()), hash };
+            if new.slot == slot {
+                continue;
+            }
+            let moved = database.remove(Place { slot, ..new }, revision);
+            database.upsert(new, revision, |_| moved);
+            if item.is_split() {
+                // The chunks of its value have new ids, but old revisions.
+                database.slots.moved_bucket(new.slot, revision);
             }
         }
     }

@@ -7,15 +7,18 @@ use bytes::Bytes;
 
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Frequency, Order, Policy};
-use crate::base::hasher::Rng;
+use crate::base::hasher::{Rng, SLOTS};
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::effects::Event;
 use crate::entry::{KeyList, encode_evict_unit};
 use crate::item::Item;
 use crate::keyspace::Keyspace;
-use crate::state::db::Place;
+use crate::state::block::OwnedStub;
+use crate::state::db::Slots;
+use crate::state::keys::Key;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::scan::scan;
 use crate::trie::Keyed;
 
 /// Maximum number of keys in a unit, and of the bytes of all but the last.
@@ -27,6 +30,8 @@ const SAMPLE: std::ops::RangeInclusive<usize> = 64..=8192;
 const MAX_SAMPLES: usize = 32;
 /// A sample consists of runs of this many adjacent keys, which are cheaper to find than single ones.
 const RUN: usize = 8;
+/// The same with flash, where each run costs a read: about the keys of a block.
+const RUN_ON_FLASH: usize = 32;
 
 /// Chooses the keys to evict. The leader keeps one.
 pub struct Evictor {
@@ -42,53 +47,51 @@ impl Evictor {
     }
 
     /// A unit that evicts about this many bytes of [`View::footprint`](crate::View::footprint), or a part of them. `None`
-    /// if it finds no key that the policy allows to evict.
+    /// if it finds no key that the policy allows to evict. It waits for keys on flash; [`Evictor::sample`] does not.
     pub fn choose(&mut self, keyspace: &Keyspace, now_ms: u64, bytes: u64) -> Option<Bytes> {
+        let (ranking, keys) = self.begin(keyspace, now_ms, bytes)?;
+        ranking.unit(keys.into_iter())
+    }
+
+    /// The part of [`Evictor::choose`] that needs the keyspace. It does no IO.
+    pub fn sample(&mut self, keyspace: &Keyspace, now_ms: u64, bytes: u64) -> Option<EvictionSample> {
+        let (ranking, keys) = self.begin(keyspace, now_ms, bytes)?;
+        let (mut items, mut stubs) = (Vec::new(), Vec::new());
+        for (db, key) in keys {
+            match key {
+                Key::Resident(item) => items.push((db, item.clone())),
+                Key::Stub(stub) => stubs.push((db, stub.owned())),
+            }
+        }
+        Some(EvictionSample { ranking, items, stubs })
+    }
+
+    fn begin<'s>(&mut self, keyspace: &'s Keyspace, now_ms: u64, bytes: u64) -> Option<(Ranking, Vec<(u16, Key<'s>)>)> {
         let (state, now_ms) = (&keyspace.state, now_ms.max(keyspace.now_ms));
         let policy = state.settings.policy().filter(|_| state.has_evictable_keys())?;
         let wanted = bytes.div_ceil((state.footprint() / state.keys()).max(1)).min(UNIT_KEYS as u64) as usize;
         // Redis keeps the best candidates for its next round. Twice its samples make up for that.
         let samples = 2 * state.settings.limit(Setting::MaxmemorySamples).clamp(1, MAX_SAMPLES);
         let size = wanted.saturating_mul(samples).clamp(*SAMPLE.start(), *SAMPLE.end());
-        let (sample, frequency) = (self.sample(state, policy, size), Frequency::of(&state.settings, now_ms));
-        let seed = self.rng.next_u64();
-        let worth = |item: &Item| match (frequency, policy.order) {
-            (Some(frequency), _) => (u64::from(item.frequency(frequency)), !item.unused_seconds(now_ms)),
-            (None, Order::Ttl) => (item.due_at(), 0),
-            (None, Order::Random) => (Rng::new(seed ^ item.revision()).next_u64(), 0),
-            (None, _) => (!item.unused_seconds(now_ms), 0),
-        };
-        let mut ranked: Vec<_> =
-            sample.iter().map(|(db, item)| (worth(item), item.revision(), *db, item.key(), *item)).collect();
-        ranked.sort_unstable_by_key(|(worth, revision, db, key, _)| (*worth, *revision, *db, *key));
-        ranked.dedup_by_key(|(_, _, db, key, _)| (*db, *key));
-        let (mut keys, mut freed, mut unit_bytes) = (Vec::new(), 0, 0);
-        for (_, _, db, key, item) in ranked.iter().take(ranked.len().div_ceil(samples).min(UNIT_KEYS)) {
-            keys.push((*db, *key));
-            let (footprint, stored) = item.sizes();
-            (freed, unit_bytes) = (freed + footprint.max(stored), unit_bytes + key.len());
-            if freed >= bytes || unit_bytes >= UNIT_BYTES {
-                break;
-            }
-        }
-        (!keys.is_empty()).then(|| encode_evict_unit(state.revision, keys.into_iter()))
+        let (keys, frequency) = (self.candidates(state, policy, size), Frequency::of(&state.settings, now_ms));
+        let (order, seed, revision) = (policy.order, self.rng.next_u64(), state.revision);
+        Some((Ranking { order, frequency, now_ms, seed, samples, bytes, revision }, keys))
     }
 
     /// About `size` keys that the policy may evict, each with its database. Some may be repeated.
-    fn sample<'s>(&mut self, state: &'s KeyspaceState, policy: Policy, size: usize) -> Vec<(u16, &'s Item)> {
-        let mut found = Vec::with_capacity(size + RUN);
-        let may_go = |item: &Item| !policy.is_volatile || item.expire_at().is_some();
+    fn candidates<'s>(&mut self, state: &'s KeyspaceState, policy: Policy, size: usize) -> Vec<(u16, Key<'s>)> {
+        let run = if state.dbs.iter().any(Slots::has_unloaded) { RUN_ON_FLASH } else { RUN };
+        let mut found = Vec::with_capacity(size + run);
+        let may_go = |key: Key<'_>| !policy.is_volatile || key.has_ttl();
         let keys = state.keys();
-        for _ in 0..(*SAMPLE.end()).min(16 * size) / RUN {
+        for _ in 0..(*SAMPLE.end()).min(16 * size) / run {
             if found.len() >= size {
                 break;
             }
             let mut nth = self.rng.below(keys);
             for (slots, db) in state.dbs.iter().zip(0..) {
-                if let Some(first) = slots.nth(nth) {
-                    let Place { slot, hash, .. } = state.place(first.key());
-                    let cursor = u64::from(slot) << 32 | u64::from(hash);
-                    slots.scan_page(cursor, RUN, |item| found.extend(may_go(item).then_some((db, item))));
+                if let Some((cursor, _)) = slots.nth(nth) {
+                    slots.keys_before(SLOTS, cursor, run, |key| found.extend(may_go(key).then_some((db, key))));
                     break;
                 }
                 nth -= slots.len();
@@ -101,12 +104,66 @@ impl Evictor {
             let timed = state.dbs.iter().zip(&state.due).zip(0..).filter(|((slots, _), _)| slots.expires() > 0);
             let share = (size / timed.clone().count().max(1)).max(RUN);
             for ((slots, due), db) in timed {
-                let rest = due.starting(slots, from, share, |item| found.extend(may_go(item).then_some((db, item))));
+                let rest = due.starting(slots, from, share, |key| found.extend(may_go(key).then_some((db, key))));
                 next = next.min(rest.map_or(u64::MAX, |rest| rest.max(from + 1)));
             }
             self.next_expiry = if next == u64::MAX { 0 } else { next };
         }
         found
+    }
+}
+
+/// Candidates for eviction, some of which may be on flash.
+pub struct EvictionSample {
+    ranking: Ranking,
+    items: Vec<(u16, Item)>,
+    stubs: Vec<(u16, OwnedStub)>,
+}
+
+impl EvictionSample {
+    /// The rest of [`Evictor::choose`]. It waits for the store, caches nothing, and needs no lock.
+    pub fn choose(&self) -> Option<Bytes> {
+        let items = self.items.iter().map(|(db, item)| (*db, Key::Resident(item)));
+        self.ranking.unit(items.chain(self.stubs.iter().map(|(db, stub)| (*db, Key::Stub(stub.stub())))))
+    }
+}
+
+/// How to choose among candidates.
+struct Ranking {
+    order: Order,
+    frequency: Option<Frequency>,
+    now_ms: u64,
+    seed: u64,
+    /// The number of candidates for each evicted key.
+    samples: usize,
+    bytes: u64,
+    /// The revision of the sample.
+    revision: u64,
+}
+
+impl Ranking {
+    fn unit<'s>(&self, candidates: impl Iterator<Item = (u16, Key<'s>)>) -> Option<Bytes> {
+        let (sample, now_ms): (Vec<_>, _) = (scan(candidates).collect(), self.now_ms);
+        let worth = |item: &Item| match (self.frequency, self.order) {
+            (Some(frequency), _) => (u64::from(item.frequency(frequency)), !item.unused_seconds(now_ms)),
+            (None, Order::Ttl) => (item.due_at(), 0),
+            (None, Order::Random) => (Rng::new(self.seed ^ item.revision()).next_u64(), 0),
+            (None, _) => (!item.unused_seconds(now_ms), 0),
+        };
+        let mut ranked: Vec<_> =
+            sample.iter().map(|(db, item)| (worth(item), item.revision(), *db, item.key(), &**item)).collect();
+        ranked.sort_unstable_by_key(|(worth, revision, db, key, _)| (*worth, *revision, *db, *key));
+        ranked.dedup_by_key(|(_, _, db, key, _)| (*db, *key));
+        let (mut keys, mut freed, mut unit_bytes) = (Vec::new(), 0, 0);
+        for (_, _, db, key, item) in ranked.iter().take(ranked.len().div_ceil(self.samples).min(UNIT_KEYS)) {
+            keys.push((*db, *key));
+            let (footprint, stored) = item.sizes();
+            (freed, unit_bytes) = (freed + footprint.max(stored), unit_bytes + key.len());
+            if freed >= self.bytes || unit_bytes >= UNIT_BYTES {
+                break;
+            }
+        }
+        (!keys.is_empty()).then(|| encode_evict_unit(self.revision, keys.into_iter()))
     }
 }
 

@@ -236,8 +236,8 @@ impl KeyspaceState {
         let all = dbs.iter_mut().chain([records]).zip(self.due.iter_mut().chain([&mut self.record_index.due]));
         let parts: Vec<_> =
             all.map(|(slots, due)| (slots.take_buckets(buckets, *revision), due.take_buckets(buckets))).collect();
-        for (slot, records) in parts.last().iter().flat_map(|(records, _)| records.filled()) {
-            records.iter().for_each(|(_, record)| self.record_index.remove(hasher, slot, record));
+        for (slot, record) in parts.last().iter().flat_map(|(records, _)| records.with_slots()) {
+            self.record_index.remove(hasher, slot, record);
         }
         parts
     }
@@ -267,8 +267,8 @@ impl KeyspaceState {
         view.revision = view.revision.max(revision) + 1;
         (view.now_ms, view.script_us) = (view.now_ms.max(now_ms), view.script_us.max(script_us));
         view.layout.buckets |= buckets;
-        for (slot, records) in parts.last().iter().flat_map(|(records, _)| records.filled()) {
-            records.iter().for_each(|(_, record)| self.record_index.add(&view.hasher, slot, record));
+        for (slot, record) in parts.last().iter().flat_map(|(records, _)| records.with_slots()) {
+            self.record_index.add(&view.hasher, slot, record);
         }
         let all = view.dbs.iter_mut().chain([&mut view.records]);
         let all = all.zip(self.due.iter_mut().chain([&mut self.record_index.due]));

@@ -177,7 +177,7 @@ impl KeyspaceState {
             let next = self
                 .dbs
                 .get(usize::from(db))
-                .map_or(0, |keys| keys.scan_page(cursor, 16, |item| items.push(item.clone())));
+                .map_or(0, |keys| keys.scan_page(cursor, 16, |item| items.push(item.into_owned())));
             for item in items {
                 if let Some(why) = why_unsupported(&item) {
                     self.drop_sites();

@@ -11,7 +11,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands;
 use crate::cx::ReadCx;
 use crate::spec::{Command, Group, Handler, KeyAt, KeySpec, Meta, ReadFn, acl, flag, key, keys_of};
-use crate::trie::Keyed;
+use crate::state::scan::key_of;
 
 /// The command of a call, if scripts may call it. For a container, that depends on the subcommand.
 pub(super) fn lookup(args: &[&[u8]]) -> Option<&'static Command<Handler>> {
@@ -62,7 +62,7 @@ fn slot(args: &mut Args<'_>) -> Result<u16, CmdError> {
 }
 
 fn count_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    let count = cx.iter_slot(slot(args)?).take_while(|_| out.meter().allows(cost::VISIT)).count();
+    let count = cx.items_of_slot(slot(args)?).take_while(|_| out.meter().allows(cost::VISIT)).count();
     out.len(count);
     Ok(())
 }
@@ -70,8 +70,8 @@ fn count_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Re
 fn keys_in_slot(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let slot = slot(args)?;
     let count = args.int_in(0, i64::MAX, CmdError::fixed("ERR Invalid number of keys"))?;
-    let items = cx.iter_slot(slot).take(usize::try_from(count).unwrap_or(usize::MAX));
-    let keys: Vec<&[u8]> = items.take_while(|_| out.meter().allows(cost::VISIT)).map(Keyed::key).collect();
+    let items = cx.items_of_slot(slot).take(usize::try_from(count).unwrap_or(usize::MAX));
+    let keys: Vec<_> = items.take_while(|_| out.meter().allows(cost::VISIT)).map(key_of).collect();
     out.array(keys.len());
     keys.iter().for_each(|key| out.bulk(key));
     Ok(())

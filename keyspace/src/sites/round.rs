@@ -200,7 +200,7 @@ struct OpenKey {
 impl OpenKey {
     fn new(view: &View, db: u16, shadow: &Item, since: u64) -> Self {
         let cells = cells_of(Some(shadow));
-        let visible = view.dbs[usize::from(db)].get(view.place(shadow.key())).cloned();
+        let visible = view.dbs[usize::from(db)].copy(view.place(shadow.key()));
         let pages = cells.records().changed_pages(since).into_iter();
         Self { cells, visible, pages, paths: VecDeque::new(), encoded: VecDeque::new() }
     }

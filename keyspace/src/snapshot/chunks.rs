@@ -9,11 +9,14 @@ use std::hash::Hasher as _;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::base::{level, wire};
-use crate::chunking::{self, Address, Change, ChangeCollector};
+use crate::chunking::{self, Address, Change, ChangeCollector, Element};
+use crate::flash::ReadAhead;
 use crate::item::Item;
 use crate::state::db::Slot;
+use crate::state::keys::{Key, KeyItems, Keys};
 use crate::state::view::View;
-use crate::trie::Keyed;
+use crate::trie::parts::Part;
+use crate::trie::{Items, Keyed, Trie};
 
 /// Version of the header at feature level 0, plus one for each level.
 pub(super) const HEADER_VERSION: u8 = 2;
@@ -28,6 +31,36 @@ pub(super) const PATTERNS: u16 = 3;
 pub(super) const USERS: u16 = 4;
 pub(super) const LINK: u16 = 5;
 pub(super) const LOCKS: u16 = 6;
+
+/// What a chunk holds.
+enum Content<'a> {
+    System(Part<'a, Vec<Item>>),
+    Keys(Part<'a, KeyItems>),
+    /// The part of this item's value with this start.
+    Value(&'a Item, u32),
+}
+
+impl Content<'_> {
+    /// Adds its blocks on flash, and prefetches its resident keys, which are scattered in memory.
+    fn want(&self, blocks: &mut ReadAhead) {
+        match self {
+            Self::System(_) => {}
+            Self::Keys(part) => {
+                let mut seen = 0;
+                part.iter().for_each(|(_, key)| match key {
+                    Key::Resident(item) => seen ^= item.touch(),
+                    Key::Stub(stub) => blocks.want(stub.block.extent()),
+                });
+                std::hint::black_box(seen);
+            }
+            Self::Value(item, start) => {
+                if let Some(extent) = item.unloaded().and_then(|value| value.stored().extent(*start)) {
+                    blocks.want(extent);
+                }
+            }
+        }
+    }
+}
 
 impl View {
     /// Everything that is not in chunks, for [`Restore::new`](super::Restore::new). It contains the group's secret hash
@@ -82,7 +115,7 @@ impl View {
             slots.filled().flat_map(of_slot)
         });
         let system = self.system_slots().filter(|(_, items)| !items.is_empty());
-        let system = system.flat_map(|(slot, items)| self.changes_of_slot(SYSTEM, slot, items, 0, None));
+        let system = system.flat_map(|(slot, items)| self.changes_of_system(slot, items, None));
         keys.chain(system).flat_map(|change| change.chunks)
     }
 
@@ -95,42 +128,85 @@ impl View {
                 .flat_map(move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor_of(slot), Some(since)))
         });
         let system = self.system_slots().filter(move |(_, items)| items.changed_at() > since);
-        keys.chain(system.flat_map(move |(slot, items)| self.changes_of_slot(SYSTEM, slot, items, 0, Some(since))))
+        keys.chain(system.flat_map(move |(slot, items)| self.changes_of_system(slot, items, Some(since))))
     }
 
     /// The ranges of a slot.
-    fn changes_of_slot(&self, db: u16, slot: u16, keys: &Slot, floor: u64, since: Option<u64>) -> Vec<Change> {
-        let mut out = ChangeCollector::of_slot(db, slot, floor);
+    fn changes_of_slot(&self, db: u16, slot: u16, keys: &Keys, floor: u64, since: Option<u64>) -> Vec<Change> {
+        self.changes_of(ChangeCollector::of_slot(db, slot, floor), keys, keys.split_items(), since)
+    }
+
+    fn changes_of_system(&self, slot: u16, items: &Slot, since: Option<u64>) -> Vec<Change> {
+        self.changes_of(ChangeCollector::of_slot(SYSTEM, slot, 0), items, items.splits().collect(), since)
+    }
+
+    fn changes_of<I: Items>(
+        &self,
+        mut out: ChangeCollector,
+        keys: &Trie<I>,
+        splits: Vec<&Item>,
+        since: Option<u64>,
+    ) -> Vec<Change> {
         out.parts(keys, since, 0);
-        let mut splits: Vec<_> =
-            keys.splits().filter_map(|item| Some((self.hasher.whole(item.key()), item.split()?))).collect();
+        let mut splits: Vec<_> = splits.into_iter().map(|item| (self.hasher.whole(item.key()), item)).collect();
         splits.sort_by_key(|(hash, _)| *hash);
-        for (hash, split) in splits {
+        for (hash, item) in splits {
             out.address.value = Some(hash);
-            split.parts(since, &mut out);
+            item.report_chunks(since, &mut out);
         }
         out.finish()
     }
 
-    /// Appends the bytes of a chunk to `out`; nothing if it does not exist.
+    fn content(&self, chunk: u128) -> Option<Content<'_>> {
+        let Address { db, slot, value, start } = Address::of(chunk)?;
+        let is_owner = |item: &&Item| item.is_split() && Some(self.hasher.whole(item.key())) == value;
+        let tag = value.map(|hash| (hash >> 32) as u32);
+        let owner = if db == SYSTEM {
+            let (_, items) = self.system_slots().find(|(number, _)| *number == slot)?;
+            let Some(tag) = tag else { return items.part(start).map(Content::System) };
+            items.with_tag(tag).find(is_owner)
+        } else {
+            let keys = self.slots(db)?.slot(slot)?;
+            let Some(tag) = tag else { return keys.part(start).map(Content::Keys) };
+            keys.with_tag(tag).filter_map(Key::resident).find(is_owner)
+        };
+        Some(Content::Value(owner?, start))
+    }
+
+    /// Appends the bytes of a chunk to `out`; nothing if it does not exist. It waits for what is on flash.
     pub fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
-        let Some(address) = Address::of(chunk) else { return };
-        let slot = match address.db {
-            SYSTEM => self.system_slots().find(|(slot, _)| *slot == address.slot).map(|(_, items)| items),
-            db => self.slots(db).and_then(|db| db.slot(address.slot)),
-        };
-        let Some(keys) = slot else { return };
-        let Some(value) = address.value else {
-            if let Some(part) = keys.part(address.start) {
-                chunking::put_part(&part, out);
+        self.encode_from(&mut ReadAhead::default(), chunk, out);
+    }
+
+    /// Reads the blocks of these chunks from flash, all in parallel.
+    pub fn read_ahead(&self, chunks: &[u128]) -> ReadAhead {
+        let mut blocks = ReadAhead::default();
+        chunks.iter().filter_map(|chunk| self.content(*chunk)).for_each(|content| content.want(&mut blocks));
+        blocks.read();
+        blocks
+    }
+
+    /// Like [`View::encode`], with blocks from [`View::read_ahead`]. It adds any that are missing.
+    pub fn encode_from(&self, blocks: &mut ReadAhead, chunk: u128, out: &mut Vec<u8>) {
+        let Some(content) = self.content(chunk) else { return };
+        content.want(blocks);
+        blocks.read();
+        match content {
+            Content::System(part) => chunking::put_part(&part, out),
+            Content::Keys(part) => {
+                out.extend_from_slice(&[chunking::VERSION, chunking::KEYS, part.depth()]);
+                wire::put_len(out, part.items());
+                part.iter().for_each(|(tag, key)| match key {
+                    Key::Resident(item) => item.put(tag, out),
+                    Key::Stub(stub) => out.extend_from_slice(stub.bytes(blocks)),
+                });
             }
-            return;
-        };
-        let hash = (value >> 32) as u32;
-        let same = keys.iter_from(hash).take_while(|(tag, _)| *tag == hash).map(|(_, item)| item);
-        let split = same.filter(|item| self.hasher.whole(item.key()) == value).find_map(Item::split);
-        if let Some(split) = split {
-            split.put_part(address.start, out);
+            Content::Value(item, start) => match item.unloaded() {
+                Some(value) => {
+                    out.extend_from_slice(value.stored().extent(start).map_or(&[], |extent| blocks.get(extent)))
+                }
+                None => item.split().into_iter().for_each(|elements| elements.put_part(start, out)),
+            },
         }
     }
 
@@ -144,8 +220,8 @@ impl View {
             }
             // That slot is freed, too, unless more of it follows.
             let keys = slots.slot(last.slot);
-            let whole = last.value.is_none()
-                && keys.is_none_or(|keys| keys.splits().next().is_none() && keys.last_start() <= last.start);
+            let whole =
+                last.value.is_none() && keys.is_none_or(|keys| !keys.has_splits() && keys.last_start() <= last.start);
             if let Some(slot) = if whole { Some(last.slot) } else { last.slot.checked_sub(1) } {
                 slots.release(slot);
             }

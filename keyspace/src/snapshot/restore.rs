@@ -1,7 +1,13 @@
 //! Restores a view from its header and chunks.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use triomphe::Arc;
+
 use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
 use super::sections::Expected;
+use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
@@ -9,21 +15,24 @@ use crate::base::level::{self, Level};
 use crate::base::settings::Settings;
 use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart};
-
+use crate::flash::Flash;
+use crate::flash::account::Account;
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
 use crate::state::garbage::Garbage;
-use crate::state::hidden::{DatabaseCounts, is_shadow};
+use crate::state::hidden::{DatabaseCounts, SHADOWS, is_shadow};
+use crate::state::keys::{Key, KeyItems, Keys};
 use crate::state::layout::RELEASED;
 use crate::state::locks::Locks;
 
 use crate::state::scripts::ScriptUse;
+use crate::state::unload::unload_now;
 use crate::state::users::StoredUsers;
 use crate::state::view::View;
 use crate::state::waiters::Waiters;
-use crate::trie::Keyed;
 use crate::trie::parts::Subtree;
-use crate::types::value::{PARTS, ValueRef};
+use crate::trie::{Items, Keyed};
+use crate::types::value::{self, ValueRef};
 
 /// A view being restored from a header and chunks in ascending order of their ids.
 pub struct Restore {
@@ -39,6 +48,7 @@ pub struct Restore {
     last: Option<u128>,
     /// The slot of the current chunks.
     open: Option<Open>,
+    tier: Option<Arc<Tier>>,
 }
 
 impl From<Restore> for Garbage {
@@ -51,9 +61,66 @@ impl From<Restore> for Garbage {
 struct Open {
     db: u16,
     slot: u16,
-    keys: Vec<Subtree<Vec<Item>>>,
-    /// The parts of split values, by the hash of their key.
-    values: Vec<(u64, Vec<AnyPart>)>,
+    /// The parts of its keys, which come first, and then the keys.
+    parts: Vec<Subtree<KeyItems>>,
+    keys: Keys,
+    /// The parts of the current split value, and the hash of its key.
+    value: Option<(u64, Vec<AnyPart>)>,
+}
+
+/// Where restored keys and values go instead of memory.
+struct Tier {
+    flash: Flash,
+    hasher: Hasher,
+    databases: usize,
+    /// By database and bucket.
+    accounts: Mutex<BTreeMap<(u16, u16), Arc<Account>>>,
+}
+
+impl Tier {
+    /// `None` for databases that stay in memory. The last released one holds idempotency records.
+    fn account(&self, db: u16, slot: u16) -> Option<Arc<Account>> {
+        let has_keys = db < SHADOWS || db.checked_sub(RELEASED).is_some_and(|db| usize::from(db) < self.databases);
+        has_keys.then(|| {
+            let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+            accounts.entry((db, slot / BUCKET_SLOTS)).or_insert_with(|| Account::new(self.hasher)).clone()
+        })
+    }
+
+    fn unload(&self, db: u16, slot: u16, leaves: Vec<&mut KeyItems>) {
+        if let Some(account) = self.account(db, slot) {
+            unload_now(&self.flash, &account, leaves);
+        }
+    }
+}
+
+impl Open {
+    /// Completes the keys or the split value whose chunks came last.
+    fn complete(&mut self, view: &View, tier: Option<&Tier>) -> Result<(), Corrupt> {
+        let Some((hash, parts)) = self.value.take() else {
+            let keys = Keys::assemble(std::mem::take(&mut self.parts), view.revision).filter(|keys| !keys.is_empty());
+            self.keys = keys.ok_or(corrupt("chunks of a slot are missing"))?;
+            return Ok(());
+        };
+        let tag = (hash >> 32) as u32;
+        let is_owner = |item: &&Item| item.is_split() && view.hasher.whole(item.key()) == hash;
+        let owner = self.keys.with_tag(tag).filter_map(Key::resident).find(is_owner);
+        let key = owner.ok_or(corrupt("a part of a value that isn't there"))?.key().to_vec();
+        let fill = |item: &mut Item| {
+            let is_filled = item.fill(parts, view.revision);
+            if let Some(tier) = tier.filter(|_| is_filled) {
+                let mut alone = KeyItems::from(vec![item.clone()]);
+                tier.unload(self.db, self.slot, vec![&mut alone]);
+                *item = alone.remove(0);
+            }
+            is_filled
+        };
+        if self.keys.edit_item(tag, &key, fill) == Some(true) {
+            Ok(())
+        } else {
+            Err(corrupt("parts of a value are missing"))
+        }
+    }
 }
 
 impl Restore {
@@ -86,7 +153,20 @@ impl Restore {
         let users_and_records = if level >= level::USERS { [reader.u64()?, reader.u64()?] } else { [0; 2] };
         let mut view = View { settings, level, revision, now_ms, script_us, ..View::new(databases, seed) };
         view.read_sections(&mut reader, &mut expected)?;
-        Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None })
+        Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None, tier: None })
+    }
+
+    /// The settings of the state.
+    pub fn settings(&self) -> &Settings {
+        &self.view.settings
+    }
+
+    /// Moves keys to flash as their chunks are decoded, and split values as they are placed. Both steps then wait for the
+    /// store. Call it before [`Restore::decoder`].
+    #[must_use]
+    pub fn with_flash(self, flash: Flash) -> Self {
+        let (hasher, databases) = (self.view.hasher, self.view.dbs.len());
+        Self { tier: Some(Arc::new(Tier { flash, hasher, databases, accounts: Mutex::default() })), ..self }
     }
 
     /// Whether the users of the state were ever changed.
@@ -104,7 +184,7 @@ impl Restore {
     pub fn decoder(&self) -> Decoder {
         let (View { hasher, revision, .. }, colocation) = (&self.view, self.view.colocation.clone());
         let (databases, counts) = (self.view.dbs.len(), self.view.database_counts());
-        Decoder { hasher: *hasher, colocation, revision: *revision, databases, counts }
+        Decoder { hasher: *hasher, colocation, revision: *revision, databases, counts, tier: self.tier.clone() }
     }
 
     /// Adds a decoded chunk.
@@ -117,15 +197,14 @@ impl Restore {
         if self.open.as_ref().is_none_or(|open| (open.db, open.slot) != (db, slot)) {
             self.close()?;
         }
-        let open = self.open.get_or_insert_with(|| Open { db, slot, keys: Vec::new(), values: Vec::new() });
-        match (part, address.value) {
-            (Read::Keys(part), _) => open.keys.push(part),
-            (Read::Value(part), hash) => {
-                let hash = hash.unwrap_or_default();
-                match open.values.last_mut().filter(|(last, _)| *last == hash) {
-                    Some((_, parts)) => parts.push(part),
-                    None => open.values.push((hash, vec![part])),
-                }
+        let open =
+            self.open.get_or_insert_with(|| Open { db, slot, parts: Vec::new(), keys: Keys::new(), value: None });
+        match (part, address.value.unwrap_or_default(), &mut open.value) {
+            (Read::Keys(part), ..) => open.parts.push(part),
+            (Read::Value(part), hash, Some((last, parts))) if *last == hash => parts.push(part),
+            (Read::Value(part), hash, _) => {
+                open.complete(&self.view, self.tier.as_deref())?;
+                open.value = Some((hash, vec![part]));
             }
         }
         Ok(())
@@ -133,34 +212,32 @@ impl Restore {
 
     /// Completes the current slot.
     fn close(&mut self) -> Result<(), Corrupt> {
-        let Some(Open { db, slot, keys, values }) = self.open.take() else { return Ok(()) };
-        let at = self.view.revision;
-        let mut keys = Slot::assemble(keys, at).ok_or(corrupt("chunks of a slot are missing"))?;
-        for (hash, parts) in values {
-            let tag = (hash >> 32) as u32;
-            let same = keys.iter_from(tag).take_while(|(other, _)| *other == tag).map(|(_, item)| item);
-            let owner =
-                same.filter(|item| item.split().is_some()).find(|item| self.view.hasher.whole(item.key()) == hash);
-            let key = owner.ok_or(corrupt("a part of a value that isn't there"))?.key().to_vec();
-            if keys.edit(tag, &key, |item| item.fill(parts, at)) != Some(true) {
-                return Err(corrupt("parts of a value are missing"));
-            }
-        }
-        if keys.splits().any(|item| item.split().is_none_or(|split| split.is_unfilled())) {
+        let Some(mut open) = self.open.take() else { return Ok(()) };
+        open.complete(&self.view, self.tier.as_deref())?;
+        let Open { db, slot, keys, .. } = open;
+        let is_unfilled =
+            |item: &Item| item.unloaded().is_none() && item.split().is_none_or(|split| split.is_unfilled());
+        if keys.split_items().into_iter().any(is_unfilled) {
             return Err(corrupt("the parts of a value are missing"));
         }
-        if keys.is_empty() {
-            return Err(corrupt("chunks of a slot are missing"));
+        if db != SYSTEM {
+            let slots = self.view.slots_mut(db).ok_or(corrupt("number of the chunk"))?;
+            if let Some(account) = self.tier.as_ref().and_then(|tier| tier.account(db, slot)) {
+                slots.account(slot, || account);
+            }
+            slots.restore_slot(slot, keys);
+            return Ok(());
         }
-        match (db, slot) {
-            (SYSTEM, WAITING) => self.view.waiting = keys,
-            (SYSTEM, CHANNELS) => self.view.channels = keys,
-            (SYSTEM, PATTERNS) => self.view.patterns = keys,
-            (SYSTEM, USERS) => self.view.user_items = keys,
-            (SYSTEM, LINK) => self.view.link_items = keys,
-            (SYSTEM, LOCKS) => self.view.lock_items = keys,
-            (SYSTEM, _) => self.view.scripts = keys,
-            _ => self.view.slots_mut(db).ok_or(corrupt("number of the chunk"))?.restore_slot(slot, keys),
+        let (tags, items) = keys.iter().filter_map(|(tag, key)| Some((tag, key.resident()?.clone()))).unzip();
+        let items = Slot::from_sorted(tags, items, self.view.revision).ok_or(corrupt("items out of order"))?;
+        match slot {
+            WAITING => self.view.waiting = items,
+            CHANNELS => self.view.channels = items,
+            PATTERNS => self.view.patterns = items,
+            USERS => self.view.user_items = items,
+            LINK => self.view.link_items = items,
+            LOCKS => self.view.lock_items = items,
+            _ => self.view.scripts = items,
         }
         Ok(())
     }
@@ -220,6 +297,7 @@ pub struct Decoder {
     revision: u64,
     databases: usize,
     counts: DatabaseCounts,
+    tier: Option<Arc<Tier>>,
 }
 
 impl Decoder {
@@ -231,9 +309,9 @@ impl Decoder {
         };
         let address = Address::of(chunk).filter(is_known);
         let address = address.ok_or(corrupt("number of the chunk"))?;
-        let part = read_part(bytes, address, &self.hasher, self.revision)?;
-        if let Read::Keys(keys) = &part {
-            for item in keys.iter() {
+        let mut part = read_part(bytes, address, &self.hasher, self.revision)?;
+        if let Read::Keys(keys) = &mut part {
+            for item in keys.iter().filter_map(Key::resident) {
                 if usize::from(address.db) < usize::from(RELEASED) + self.databases
                     && self.colocation.slot_of(item.key()) != address.slot
                 {
@@ -246,6 +324,9 @@ impl Decoder {
                     return Err(corrupt("a revision that can't be"));
                 }
             }
+            if let Some(tier) = &self.tier {
+                tier.unload(address.db, address.slot, keys.leaves_mut());
+            }
         }
         Ok(Decoded { address, part })
     }
@@ -253,22 +334,19 @@ impl Decoder {
 
 /// The content of a chunk.
 enum Read {
-    Keys(Subtree<Vec<Item>>),
+    Keys(Subtree<KeyItems>),
     Value(AnyPart),
 }
 
 /// Decodes a chunk. All of it counts as changed at the revision `at`.
 fn read_part(bytes: &[u8], address: Address, hasher: &Hasher, at: u64) -> Result<Read, Corrupt> {
+    if address.value.is_some() {
+        return value::read_part(bytes, address, hasher, at).map(Read::Value);
+    }
     let mut reader = Reader::new("snapshot chunk", bytes);
     reader.version(chunking::VERSION)?;
-    let kind = reader.u8()?;
-    if (kind == chunking::KEYS) != address.value.is_none() {
+    if reader.u8()? != chunking::KEYS {
         return Err(reader.corrupt("unknown kind of elements"));
     }
-    if kind == chunking::KEYS {
-        return chunking::read_subtree::<Vec<Item>>(reader, address, hasher, at).map(Read::Keys);
-    }
-    let part = PARTS.iter().copied().flatten().find(|part| part.kind == kind);
-    let part = part.ok_or(reader.corrupt("unknown kind of elements"))?;
-    (part.read)(reader, address, hasher, at).map(Read::Value)
+    chunking::read_subtree_as::<Vec<Item>, _>(reader, address, hasher, at).map(Read::Keys)
 }

@@ -4,6 +4,11 @@
 //! A view is one clone of the root; the first write to a slot after that copies the root's and the branch's pointers
 //! and the path within the slot, nothing else. Nothing here knows the time: the caller decides what has expired.
 
+mod scans;
+mod tier;
+
+use std::borrow::Cow;
+
 use triomphe::Arc;
 
 use crate::base::buckets::Buckets;
@@ -13,10 +18,12 @@ use crate::base::hasher::{Rng, SLOTS};
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
 use crate::base::wire::{self, Reader};
+use crate::flash::account::Account;
 use crate::item::{Item, NEVER};
-use crate::state::expiries::Due;
 pub(crate) use crate::state::expiries::Expiries;
 use crate::state::former_keys::FormerKeys;
+use crate::state::keys::{Key, Keys};
+use crate::state::scan::scan;
 use crate::trie::{FreeInSteps, Keyed, Trie};
 
 const WIDTH: usize = 128;
@@ -29,10 +36,10 @@ pub(crate) struct Place<'a> {
     pub(crate) hash: u32,
 }
 
-/// The keys of a slot. The trie knows the revision of its last change.
+/// The items of a system slot, which never move to flash. The trie knows the revision of its last change.
 pub(crate) type Slot = Trie<Vec<Item>>;
 
-static NO_KEYS: Slot = Slot::EMPTY;
+static NO_KEYS: Keys = Keys::EMPTY;
 
 /// Sums over items. They are zero in a restored view that was never installed.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -44,6 +51,8 @@ struct Totals {
     footprint: u64,
     /// The sum of [`Item::stored_bytes`].
     stored: u64,
+    /// The part of `stored` that is on flash. No part of the state.
+    unloaded: u64,
 }
 
 impl Totals {
@@ -51,7 +60,14 @@ impl Totals {
     fn of(item: &Item) -> Self {
         let end = item.expire_at();
         let (footprint, stored) = item.sizes();
-        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored }
+        let unloaded = if item.unloaded().is_some() { stored } else { 0 };
+        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored, unloaded }
+    }
+
+    /// The footprint of an item changes when it is decoded, so a stub counts the stored bytes instead.
+    fn of_stub(item: &Item) -> Self {
+        let totals = Self::of(item);
+        Self { footprint: totals.stored, unloaded: totals.stored, ..totals }
     }
 
     #[inline]
@@ -60,6 +76,7 @@ impl Totals {
         self.ends_sum += other.ends_sum;
         self.footprint += other.footprint;
         self.stored += other.stored;
+        self.unloaded += other.unloaded;
     }
 
     #[inline]
@@ -68,14 +85,17 @@ impl Totals {
         self.ends_sum -= other.ends_sum;
         self.footprint = self.footprint.saturating_sub(other.footprint);
         self.stored = self.stored.saturating_sub(other.stored);
+        self.unloaded -= other.unloaded;
     }
 }
 
 /// The slots of one bucket.
 #[derive(Clone)]
 struct Row {
-    slots: [Slot; WIDTH],
+    slots: [Keys; WIDTH],
     totals: Totals,
+    /// Counts the handles and caches, once a key has moved to flash.
+    account: Option<Arc<Account>>,
     /// In a shadow database, no slot has changed after this revision. See [`Slots::mark_bucket`].
     changed_at: u64,
 }
@@ -84,7 +104,12 @@ impl Row {
     const BYTES: u64 = (size_of::<Self>() + size_of::<usize>()).next_multiple_of(1024) as u64;
 
     fn empty() -> Arc<Self> {
-        Arc::new(Self { slots: [const { Slot::EMPTY }; WIDTH], totals: Totals::default(), changed_at: 0 })
+        Arc::new(Self {
+            slots: [const { Keys::EMPTY }; WIDTH],
+            totals: Totals::default(),
+            account: None,
+            changed_at: 0,
+        })
     }
 }
 
@@ -139,7 +164,7 @@ impl Slots {
         let mut totals = Self { len: reader.u64()?, ..empty.clone() };
         if totals.len > 0 {
             let (expires, footprint, ends_sum) = (reader.u64()?, reader.u64()?, reader.u128_le()?);
-            totals.totals = Totals { expires, footprint, ends_sum, stored: 0 };
+            totals.totals = Totals { expires, footprint, ends_sum, stored: 0, unloaded: 0 };
         }
         Ok(totals)
     }
@@ -148,7 +173,7 @@ impl Slots {
         self.row_bytes
     }
 
-    pub(crate) fn slot(&self, slot: u16) -> Option<&Slot> {
+    pub(crate) fn slot(&self, slot: u16) -> Option<&Keys> {
         let slot = usize::from(slot) % SLOTS;
         self.root.rows[slot / WIDTH].as_ref().map(|row| &row.slots[slot % WIDTH])
     }
@@ -161,7 +186,7 @@ impl Slots {
         Arc::make_mut(row)
     }
 
-    fn slot_mut(&mut self, slot: u16) -> &mut Slot {
+    fn slot_mut(&mut self, slot: u16) -> &mut Keys {
         &mut self.row_mut(slot).slots[usize::from(slot) % WIDTH]
     }
 
@@ -214,8 +239,24 @@ impl Slots {
         self.len = self.len.wrapping_add_signed(change as i64);
     }
 
+    /// The item of a key. One on flash is loaded into its cache.
     pub(crate) fn get(&self, place: Place<'_>) -> Option<&Item> {
-        self.slot(place.slot)?.get(place.hash, place.key)
+        let leaf = self.slot(place.slot)?.leaf(place.hash)?;
+        leaf.find(place.hash, |key| key.item().filter(|item| item.key() == place.key))
+    }
+
+    /// The same without caching it, for work on many keys.
+    pub(crate) fn copy(&self, place: Place<'_>) -> Option<Item> {
+        if !self.has_unloaded() {
+            return self.get(place).cloned();
+        }
+        let mut items = scan(self.with_tag(place.slot, place.hash).map(|key| ((), key))).map(|((), item)| item);
+        items.find(|item| item.key() == place.key).map(Cow::into_owned)
+    }
+
+    /// The keys with this tag.
+    pub(crate) fn with_tag(&self, slot: u16, tag: u32) -> impl Iterator<Item = Key<'_>> {
+        self.slot(slot).unwrap_or(&NO_KEYS).with_tag(tag)
     }
 
     /// Everything counts as changed at this revision or later.
@@ -229,12 +270,12 @@ impl Slots {
     }
 
     /// The slots with keys.
-    pub(crate) fn filled(&self) -> impl Iterator<Item = (u16, &Slot)> {
+    pub(crate) fn filled(&self) -> impl Iterator<Item = (u16, &Keys)> {
         self.filled_from(0)
     }
 
     /// The slots that may have changed since that revision, including empty ones.
-    pub(crate) fn changed(&self, since: u64) -> impl Iterator<Item = (u16, &Slot)> {
+    pub(crate) fn changed(&self, since: u64) -> impl Iterator<Item = (u16, &Keys)> {
         (0..SLOTS as u16).filter_map(move |number| {
             let slot = self.slot(number).unwrap_or(&NO_KEYS);
             (self.floor_of(number).max(slot.changed_at()) > since).then_some((number, slot))
@@ -251,10 +292,11 @@ impl Slots {
     pub(crate) fn changed_in_bucket(&self, bucket: usize, since: u64) -> impl Iterator<Item = &Item> {
         let row = self.root.rows[bucket].iter().filter(move |row| row.changed_at > since);
         let slots = row.flat_map(|row| &row.slots).filter(move |slot| slot.changed_at() > since);
-        slots.flat_map(move |slot| slot.changed_items(since)).filter(move |item| item.revision() > since)
+        let items = slots.flat_map(move |slot| slot.changed_items(since)).filter_map(Key::item);
+        items.filter(move |item| item.revision() > since)
     }
 
-    fn filled_from(&self, first: usize) -> impl Iterator<Item = (u16, &Slot)> {
+    fn filled_from(&self, first: usize) -> impl Iterator<Item = (u16, &Keys)> {
         let rows = (first / WIDTH..WIDTH).filter(|row| self.root.counts[*row] > 0);
         let numbers = rows.flat_map(move |row| (row * WIDTH).max(first)..(row + 1) * WIDTH);
         numbers.filter_map(|number| {
@@ -263,66 +305,13 @@ impl Slots {
         })
     }
 
-    /// All items, ordered by slot, hash and key.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Item> {
-        self.filled().flat_map(|(_, keys)| keys.iter().map(|(_, item)| item))
-    }
-
-    /// The n-th item in that order.
-    pub(crate) fn nth(&self, n: u64) -> Option<&Item> {
-        let mut left = usize::try_from(n).ok()?;
-        let mut within = |count: usize| {
-            let here = left < count;
-            left -= if here { 0 } else { count };
-            here
-        };
-        let row = self.root.counts.iter().position(|count| within(*count))?;
-        let slots = &self.root.rows[row].as_ref()?.slots;
-        let slot = slots.iter().find(|slot| within(slot.len()))?;
-        slot.nth(left)
-    }
-
-    /// Calls `each` for at least `count` items from `cursor` on. Returns the next cursor, or 0 at the end.
-    pub(crate) fn scan_page<'a>(&'a self, cursor: u64, count: usize, each: impl FnMut(&'a Item)) -> u64 {
-        self.scan_before(SLOTS, cursor, count, each)
-    }
-
-    /// The same for the slots before `end`. After them, returns the cursor of that slot.
-    pub(crate) fn scan_before<'a>(
-        &'a self,
-        end: usize,
-        cursor: u64,
-        count: usize,
-        mut each: impl FnMut(&'a Item),
-    ) -> u64 {
-        let (first, mut hash) = ((cursor >> 32) as usize, cursor as u32);
-        let mut seen = 0;
-        for (number, keys) in self.filled_from(first).take_while(|(number, _)| usize::from(*number) < end) {
-            let number = usize::from(number);
-            if number > first {
-                if seen >= count {
-                    return (number as u64) << 32;
-                }
-                hash = 0;
-            }
-            let next = keys.scan_page(hash, count - seen, |item| {
-                seen += 1;
-                each(item);
-            });
-            if let Some(next) = next {
-                return (number as u64) << 32 | u64::from(next);
-            }
-        }
-        ((end % SLOTS) as u64) << 32
-    }
-
     /// Frees the slots up to this one. The counts stay.
     pub(crate) fn release(&mut self, upto: u16) {
         let (row, column) = (usize::from(upto) % SLOTS / WIDTH, usize::from(upto) % WIDTH);
         let rows = &mut Arc::make_mut(&mut self.root).rows;
         rows[..row].fill(None);
         if let Some(row) = &mut rows[row] {
-            Arc::make_mut(row).slots[..=column].fill(Slot::default());
+            Arc::make_mut(row).slots[..=column].fill(Keys::default());
         }
     }
 
@@ -379,59 +368,11 @@ impl Slots {
     }
 
     /// Inserts a restored slot.
-    pub(crate) fn restore_slot(&mut self, number: u16, slot: Slot) {
+    pub(crate) fn restore_slot(&mut self, number: u16, slot: Keys) {
         self.counted(number, slot.len() as isize);
         self.mark_bucket(number, slot.changed_at());
         *self.slot_mut(number) = slot;
     }
-}
-
-impl Expiries {
-    /// Builds the index of a view, and its totals. This visits all keys.
-    pub(crate) fn of(slots: &mut Slots) -> Self {
-        let mut index = Self::default();
-        slots.totals = Totals::default();
-        for (first, row) in (0..).step_by(WIDTH).zip(&mut Arc::make_mut(&mut slots.root).rows) {
-            let Some(row) = row else { continue };
-            let (mut due, mut totals) = (Vec::new(), Totals::default());
-            for (number, keys) in (first..).zip(&row.slots) {
-                for (hash, item) in keys.iter() {
-                    totals.add(Totals::of(item));
-                    due.extend((item.due_at() != NEVER).then(|| (item.due_at(), number, hash)));
-                }
-            }
-            if !due.is_empty() {
-                *index.of_slot(first) = due.into_iter().collect();
-            }
-            Arc::make_mut(row).totals = totals;
-            slots.totals.add(totals);
-        }
-        index
-    }
-
-    /// Passes about `limit` items that have expired, or of which elements have, to `each`, the earliest first.
-    pub(crate) fn due<'a>(&self, slots: &'a Slots, now_ms: u64, limit: usize, mut each: impl FnMut(&'a Item)) {
-        self.between(0, now_ms).take(limit).for_each(|due| visit(slots, due, &mut each));
-    }
-
-    /// The same for items that are due at this time or later. Returns the time of the next one.
-    pub(crate) fn starting<'a>(
-        &self,
-        slots: &'a Slots,
-        from_ms: u64,
-        limit: usize,
-        mut each: impl FnMut(&'a Item),
-    ) -> Option<u64> {
-        let mut later = self.between(from_ms, u64::MAX);
-        later.by_ref().take(limit).for_each(|due| visit(slots, due, &mut each));
-        later.next().map(|(at, ..)| at)
-    }
-}
-
-pub(super) fn visit<'a>(slots: &'a Slots, (at, number, hash): Due, each: &mut impl FnMut(&'a Item)) {
-    let Some(slot) = slots.slot(number) else { return };
-    let same = slot.iter_from(hash).take_while(|(tag, _)| *tag == hash);
-    same.filter(|(_, item)| item.due_at() == at).for_each(|(_, item)| each(item));
 }
 
 /// What the index and the totals know of an item.
@@ -443,7 +384,8 @@ struct Counted {
 }
 
 impl Counted {
-    const NONE: Self = Self { totals: Totals { expires: 0, ends_sum: 0, footprint: 0, stored: 0 }, due: NEVER };
+    const NONE: Self =
+        Self { totals: Totals { expires: 0, ends_sum: 0, footprint: 0, stored: 0, unloaded: 0 }, due: NEVER };
 
     #[inline]
     fn of(item: &Item) -> Self {
@@ -478,10 +420,8 @@ impl Database<'_> {
 
     fn reindex(&mut self, place: Place<'_>, before: Counted, after: Counted) {
         let shared = |at| {
-            self.slots.slot(place.slot).is_some_and(|slot| {
-                let same = slot.iter_from(place.hash).take_while(|(hash, _)| *hash == place.hash);
-                same.into_iter().any(|(_, item)| item.due_at() == at && item.key() != place.key)
-            })
+            let mut same = self.slots.with_tag(place.slot, place.hash).filter_map(Key::item);
+            same.any(|item| item.due_at() == at && item.key() != place.key)
         };
         if before.due != NEVER && !shared(before.due) {
             self.due.of_slot(place.slot).remove(&(before.due, place.slot, place.hash));
@@ -489,6 +429,17 @@ impl Database<'_> {
         if after.due != NEVER {
             self.due.of_slot(place.slot).insert((after.due, place.slot, place.hash));
         }
+    }
+
+    /// The slot of a key that is about to change at this revision. The key is resident then.
+    #[inline]
+    fn slot_to_change<'s>(slots: &'s mut Slots, place: Place<'_>, revision: u64) -> &'s mut Keys {
+        if slots.has_unloaded() {
+            slots.make_resident(place);
+        }
+        let slot = slots.slot_mut(place.slot);
+        slot.stamp(revision);
+        slot
     }
 
     /// Looks up, changes or inserts in one descent, like [`Trie::upsert`], and updates the expiry index and the count.
@@ -501,9 +452,8 @@ impl Database<'_> {
     ) -> Option<Item> {
         let (mut before, mut after) = (Counted::NONE, Counted::NONE);
         let mut replaced = None;
-        let slot = self.slots.slot_mut(place.slot);
-        slot.stamp(revision);
-        let added = slot.upsert(place.hash, place.key, |found| {
+        let slot = Self::slot_to_change(self.slots, place, revision);
+        let added = slot.upsert_item(place.hash, place.key, |found| {
             if let Some(former) = &mut self.former {
                 former.keep(place.key, found.as_deref());
             }
@@ -533,10 +483,9 @@ impl Database<'_> {
     /// Changes an item's value in place. The caller has checked that the key exists, because a miss would mark its slot as
     /// changed.
     pub(crate) fn edit<R>(&mut self, place: Place<'_>, revision: u64, edit: impl FnOnce(&mut Item) -> R) -> Option<R> {
-        let slot = self.slots.slot_mut(place.slot);
-        slot.stamp(revision);
+        let slot = Self::slot_to_change(self.slots, place, revision);
         let (mut before, mut after) = (Counted::NONE, Counted::NONE);
-        let result = slot.edit(place.hash, place.key, |item| {
+        let result = slot.edit_item(place.hash, place.key, |item| {
             if let Some(former) = &mut self.former {
                 former.keep(place.key, Some(item));
             }
@@ -554,8 +503,7 @@ impl Database<'_> {
     pub(crate) fn remove(&mut self, place: Place<'_>, revision: u64) -> Option<Item> {
         // A miss must not copy anything that a view shares.
         self.slots.get(place)?;
-        let slot = self.slots.slot_mut(place.slot);
-        slot.stamp(revision);
+        let slot = Self::slot_to_change(self.slots, place, revision);
         let item = slot.remove(place.hash, place.key)?;
         if let Some(former) = &mut self.former {
             former.keep(place.key, Some(&item));

@@ -32,7 +32,7 @@ impl Garbage {
     /// flush it very often.
     pub(crate) fn database(&mut self, (slots, expiries): (Slots, Expiries)) {
         if slots.len() < HEAVY as u64 {
-            slots.iter().for_each(|item| _ = self.item(Some(item.clone())));
+            slots.keys().for_each(|(_, key)| _ = self.item(key.resident().cloned()));
             return;
         }
         self.dbs.push(slots);

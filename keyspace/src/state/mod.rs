@@ -1,11 +1,13 @@
 //! The in-memory state: databases, views of them, and removed data.
 
+pub(crate) mod block;
 pub(crate) mod call_report;
 pub(crate) mod db;
 mod expiries;
 mod former_keys;
 pub(crate) mod garbage;
 pub(crate) mod hidden;
+pub(crate) mod keys;
 pub(crate) mod keyspace_state;
 pub(crate) mod layout;
 pub(crate) mod link;
@@ -19,6 +21,7 @@ pub(crate) mod records;
 pub(crate) mod rollback;
 mod rollback_point;
 pub(crate) mod room;
+pub(crate) mod scan;
 pub(crate) mod script_account;
 mod script_cache;
 pub(crate) mod scripts;
@@ -27,6 +30,7 @@ pub(crate) mod shadows;
 pub(crate) mod sites;
 pub(crate) mod subscribers;
 pub(crate) mod touches;
+pub(crate) mod unload;
 pub(crate) mod users;
 pub(crate) mod uses;
 pub(crate) mod view;

@@ -67,7 +67,7 @@ impl<'v, 'k> Prefetch<'v, 'k> {
         let leaves = tries.map(|trie| trie.and_then(|(trie, hash)| Some((trie.leaf(hash)?, hash))));
         // A search of the tags mispredicts branches, which would discard the loads for later keys.
         black_box(leaves.iter().flatten().fold(0, |sum, (leaf, hash)| sum ^ leaf.touch(*hash)));
-        let items = leaves.map(|leaf| leaf.and_then(|(leaf, hash)| leaf.first(hash)));
+        let items = leaves.map(|leaf| leaf.and_then(|(leaf, hash)| leaf.first(hash)?.in_memory()));
         black_box(items.iter().flatten().fold(0, |sum, item| sum ^ item.revision()));
         // The rest of each item, and the head of a value with its own allocation.
         black_box(items.iter().flatten().fold(0, |sum, item| sum ^ item.touch()));

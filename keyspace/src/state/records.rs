@@ -37,9 +37,7 @@ fn weight(record: &Item) -> usize {
 impl RecordIndex {
     pub(super) fn of(records: &mut Slots, hasher: &Hasher) -> Self {
         let mut index = Self { due: Expiries::of(records), ..Self::default() };
-        for (slot, items) in records.filled() {
-            items.iter().for_each(|(_, record)| index.add(hasher, slot, record));
-        }
+        records.with_slots().for_each(|(slot, record)| index.add(hasher, slot, record));
         index
     }
 

@@ -7,7 +7,7 @@ use std::mem::take;
 
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Database, Place, Slots, visit};
+use crate::state::db::{Database, Place, Slots};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shadow::{Difference, ELEMENT_BYTES, Shadow, element, why_unsupported};
@@ -97,7 +97,7 @@ impl KeyspaceState {
     /// Turns a change of a visible key into cells. Returns what the key must change in turn.
     #[cold]
     pub(crate) fn record_key(&mut self, db: u16, place: Place<'_>, touched: &Touched) -> Option<Difference> {
-        let item = self.dbs[usize::from(db)].get(place).cloned();
+        let item = self.dbs[usize::from(db)].copy(place);
         let (may_be_unrecorded, mut difference) = (self.shadow_state.unrecorded.is_some(), None);
         if may_be_unrecorded && item.as_ref().is_some_and(|item| self.gains_unsupported(db, item, touched)) {
             // Data from before the first site has moved, perhaps behind the cursor. The batches must find it.
@@ -137,11 +137,11 @@ impl KeyspaceState {
         for shadow in shadows.iter() {
             let place = self.place(shadow.key());
             self.touches.work += 1;
-            if visible.get(place).is_none() && cells_of(Some(shadow)).visible_kind().is_some() {
+            if visible.copy(place).is_none() && cells_of(Some(shadow)).visible_kind().is_some() {
                 self.record_key(db, place, &Touched::WHOLE);
             }
         }
-        for item in visible.iter() {
+        for item in visible.scan() {
             self.record_key(db, self.place(item.key()), &Touched::WHOLE);
         }
     }
@@ -152,7 +152,7 @@ impl KeyspaceState {
         let Some(sites) = &self.sites else { return found };
         for ((slots, due), number) in self.shadows.iter().zip(&self.shadow_due).zip(SHADOWS..) {
             for due in due.up_to(|bucket| sites.stable(bucket)).take(limit.saturating_sub(found.len())) {
-                visit(slots, due, &mut |item| found.push((number, item)));
+                found.extend(slots.due_items(due).map(|item| (number, item)));
             }
         }
         found

@@ -2,8 +2,12 @@
 
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::Rng;
+use crate::base::settings::Setting;
+use crate::flash::misses;
 use crate::item::Item;
+use crate::state::block::Stub;
 use crate::state::db::Place;
+use crate::state::keys::Key;
 use crate::state::view::View;
 
 /// A read of a key, for other members: database, slot and hash of the key, and its record after the read.
@@ -21,24 +25,45 @@ impl View {
             return None;
         }
         item.set_access(access);
-        self.settings.ranks_by_use().then(|| {
+        (self.settings.ranks_by_use() || self.settings.get(Setting::FlashRam) != 0).then(|| {
             let all = u128::from(db) << 80 | u128::from(place.slot) << 64 | u128::from(place.hash) << 32;
             std::array::from_fn(|at| (all | u128::from(access.0)).to_be_bytes()[4 + at])
         })
     }
 
-    /// Merges a read on another member: the later time and the higher count win.
+    /// Merges a read on another member: the later time and the higher count win. It does no IO. Within
+    /// [`without_io`](crate::flash::without_io), a key on flash that is read twice within a minute counts as a miss.
     pub fn merge_use(&self, read: &KeyUse, now_ms: u64) {
         let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte));
         let (hash, access, now_ms) = (number(&read[4..8]), Access(number(&read[9..])), now_ms.max(self.now_ms));
         let slots = self.dbs.get(number(&read[..2]) as usize);
         let Some(keys) = slots.and_then(|slots| slots.slot(number(&read[2..4]) as u16)) else { return };
-        for (_, item) in keys.iter_from(hash).take_while(|(tag, _)| *tag == hash) {
+        for key in keys.with_tag(hash) {
+            if let Key::Stub(stub) = key {
+                self.merge_use_of_stub(stub, access, now_ms);
+            }
+            let Some(item) = key.in_memory() else { continue };
             match Frequency::of(&self.settings, now_ms) {
                 Some(lfu) => item.set_access(lfu.counted(item.frequency(lfu).max(lfu.count(access, u64::MAX)))),
                 None if access.idle_seconds(now_ms, u64::MAX) < item.unused_seconds(now_ms) => item.set_access(access),
                 None => {}
             }
+        }
+    }
+
+    fn merge_use_of_stub(&self, stub: Stub<'_>, access: Access, now_ms: u64) {
+        const RECENT_SECONDS: u64 = 60;
+        if stub.cached().is_some() {
+            return stub.mark_used();
+        }
+        let (own, idle) = (stub.access(), |access: Access| access.idle_seconds(now_ms, u64::MAX));
+        match Frequency::of(&self.settings, now_ms) {
+            Some(lfu) => stub.set_access(lfu.counted(lfu.count(own, u64::MAX).max(lfu.count(access, u64::MAX)))),
+            None if idle(access) < idle(own) => stub.set_access(access),
+            None => {}
+        }
+        if idle(own) <= RECENT_SECONDS {
+            misses::record(&stub.owned());
         }
     }
 

@@ -15,7 +15,7 @@ pub(super) fn capacity_for(len: usize) -> usize {
 }
 
 /// Inserts into a list whose capacity follows [`capacity_for`].
-pub(super) fn insert<T>(list: &mut Vec<T>, at: usize, new: T) {
+pub(crate) fn insert<T>(list: &mut Vec<T>, at: usize, new: T) {
     if list.len() == list.capacity() {
         list.reserve_exact(capacity_for(list.len() + 1) - list.len());
     }

@@ -17,15 +17,29 @@ pub(crate) struct LeafAhead<'a, I> {
     shift: u32,
 }
 
-impl<'a, T: Keyed> LeafAhead<'a, Vec<T>> {
+impl<'a, I: Items> LeafAhead<'a, I> {
     /// Reads the tag at which a look-up starts. No branch depends on it.
     pub(crate) fn touch(&self, tag: u32) -> u32 {
         self.leaf.tags.get(self.leaf.guess(tag, self.shift)).copied().unwrap_or(0)
     }
 
     /// Returns the item that a look-up of the tag compares first, without reading the memory that it refers to.
-    pub(crate) fn first(&self, tag: u32) -> Option<&'a T> {
-        self.leaf.items.get(self.leaf.lower_bound(tag, self.shift))
+    pub(crate) fn first(&self, tag: u32) -> Option<I::Ref<'a>> {
+        let at = self.leaf.lower_bound(tag, self.shift);
+        (at < self.leaf.tags.len()).then(|| self.leaf.items.at(at))
+    }
+
+    /// Returns the first result of `find` for the items with this tag.
+    #[inline]
+    pub(crate) fn find<R>(&self, tag: u32, mut find: impl FnMut(I::Ref<'a>) -> Option<R>) -> Option<R> {
+        let (leaf, mut at) = (self.leaf, self.leaf.lower_bound(tag, self.shift));
+        while leaf.tags.get(at) == Some(&tag) {
+            if let found @ Some(_) = find(leaf.items.at(at)) {
+                return found;
+            }
+            at += 1;
+        }
+        None
     }
 }
 
@@ -112,7 +126,7 @@ impl<I: Items> Trie<I> {
     /// Changes or inserts an item in one descent. `edit` gets the items of the leaf, and the position of the key: `Ok` if it
     /// exists, else `Err` where it belongs. It may change or insert that item alone, and returns whether it inserted it. A
     /// path that a view shares is copied first. Returns whether an item was added.
-    pub(super) fn change(
+    pub(crate) fn change(
         &mut self,
         tag: u32,
         key: &[u8],

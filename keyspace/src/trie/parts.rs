@@ -10,6 +10,7 @@
 
 use super::items::Items;
 use super::iter::Iter;
+use super::leaves::leaves_mut;
 use super::map::Trie;
 use super::node::{BITS, Branch, FANOUT, Node, TAG_BITS, WithTotals, ascends, branch_of, build, child_of};
 use super::totals::{Keyed, Totals};
@@ -250,6 +251,13 @@ impl<I: Items> Subtree<I> {
     /// Its items, in order.
     pub fn iter(&self) -> impl Iterator<Item = I::Ref<'_>> {
         Iter::over(&self.node).map(|(_, item)| item)
+    }
+
+    /// The items of each leaf. The caller must keep their order and their weights.
+    pub(crate) fn leaves_mut(&mut self) -> Vec<&mut I> {
+        let mut all = Vec::new();
+        leaves_mut(&mut self.node, &mut all);
+        all
     }
 }
 

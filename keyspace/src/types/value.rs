@@ -4,8 +4,11 @@ use std::borrow::Cow;
 
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
+use crate::base::mutant;
 use crate::base::wire::Reader;
-use crate::chunking::{Elements, PartReader};
+use crate::chunking::{self, Address, AnyPart, Elements, PartReader};
+use crate::flash::store::ReadAhead;
+use crate::flash::value::{Assemble, StoredValue, Unloaded};
 use crate::rdb::Payload;
 use crate::types::for_each_type;
 use crate::types::string::{self, Str, StringValue};
@@ -28,6 +31,8 @@ macro_rules! define_value {
         pub(crate) enum Value {
             String(StringValue),
             $($Type($Type),)*
+            /// A split value on flash. A look at it loads it into a cache, and a change replaces the handle.
+            Unloaded(Unloaded<Value>),
         }
 
         /// A read-only reference to a value. It dereferences to the interface that all types share.
@@ -71,13 +76,14 @@ macro_rules! define_value {
                 match self {
                     Self::String(string) => ValueRef::String(string.as_str()),
                     $(Self::$Type(value) => ValueRef::$Type(value.get_ref()),)*
+                    Self::Unloaded(unloaded) => Self::loaded_ref(unloaded),
                 }
             }
 
             /// See [`Collection::packed`].
             pub(crate) fn packed(&self) -> Option<Packed<Cow<'_, [u8]>>> {
                 match self {
-                    Self::String(_) => None,
+                    Self::String(_) | Self::Unloaded(_) => None,
                     $(Self::$Type(value) => value.packed(),)*
                 }
             }
@@ -87,6 +93,7 @@ macro_rules! define_value {
                 match self {
                     Self::String(_) => NEVER,
                     $(Self::$Type(value) => value.get_ref().next_expiry(),)*
+                    Self::Unloaded(unloaded) => unloaded.stored().next_expiry,
                 }
             }
 
@@ -95,6 +102,7 @@ macro_rules! define_value {
                 match self {
                     Self::String(_) => NEVER,
                     $(Self::$Type(value) => value.get_ref().last_expiry(),)*
+                    Self::Unloaded(unloaded) => unloaded.stored().last_expiry,
                 }
             }
 
@@ -103,6 +111,7 @@ macro_rules! define_value {
                 match self {
                     Self::String(_) => 0,
                     $(Self::$Type(value) => Collection::drop_expired(value, now_ms, most),)*
+                    Self::Unloaded(_) => self.made_resident().drop_expired(now_ms, most),
                 }
             }
 
@@ -111,6 +120,7 @@ macro_rules! define_value {
                 match self {
                     Self::String(string) => string.elements(),
                     $(Self::$Type(value) => value.elements(),)*
+                    Self::Unloaded(unloaded) => Self::loaded_elements(unloaded),
                 }
             }
 
@@ -119,6 +129,7 @@ macro_rules! define_value {
                 match self {
                     Self::String(string) => string.elements_mut(),
                     $(Self::$Type(value) => value.elements_mut(),)*
+                    Self::Unloaded(_) => self.resident_elements(),
                 }
             }
 
@@ -154,7 +165,7 @@ macro_rules! define_value {
         }
 
         /// Readers for the elements of split values of all types.
-        pub(crate) static PARTS: &[&[PartReader]] = &[string::PARTS, $($Type::PARTS,)*];
+        static PARTS: &[&[PartReader]] = &[string::PARTS, $($Type::PARTS,)*];
 
         $(
             impl From<$Type> for Value {
@@ -182,6 +193,57 @@ macro_rules! define_value {
 }
 
 for_each_type!(define_value, cells::Cells);
+
+// These stay out of line, so that the methods above are not recursive.
+impl Value {
+    #[cold]
+    #[inline(never)]
+    fn loaded_ref(unloaded: &Unloaded<Self>) -> ValueRef<'_> {
+        unloaded.get().map_or(ValueRef::String(Str::Flat(&[])), Self::as_ref)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn loaded_elements(unloaded: &Unloaded<Self>) -> Option<&dyn Elements> {
+        unloaded.get()?.elements()
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn resident_elements(&mut self) -> Option<&mut dyn Elements> {
+        self.made_resident().elements_mut()
+    }
+
+    #[cold]
+    fn made_resident(&mut self) -> &mut Self {
+        if let Self::Unloaded(unloaded) = self {
+            *self = unloaded.take();
+        }
+        self
+    }
+}
+
+/// Decodes a chunk of a split value. All of it counts as changed at the revision `at`.
+pub(crate) fn read_part(bytes: &[u8], address: Address, hasher: &Hasher, at: u64) -> Result<AnyPart, Corrupt> {
+    let mut reader = Reader::new("snapshot chunk", bytes);
+    reader.version(chunking::VERSION)?;
+    let kind = reader.u8()?;
+    let part = PARTS.iter().copied().flatten().find(|part| part.kind == kind);
+    (part.ok_or(reader.corrupt("unknown kind of elements"))?.read)(reader, address, hasher, at)
+}
+
+impl Assemble for Value {
+    fn assemble(stored: &StoredValue, blocks: &ReadAhead, hasher: &Hasher) -> Result<Self, Corrupt> {
+        let parts = stored.chunks.iter().zip(&stored.extents).map(|(&(start, revision), extent)| {
+            let revision = if mutant!(ChunkRevisionsLost) { 1 } else { revision };
+            read_part(blocks.get(extent), Address { db: 0, slot: 0, value: Some(0), start }, hasher, revision)
+        });
+        let (parts, mut head) = (parts.collect::<Result<_, _>>()?, Reader::new("flash block", &stored.head));
+        let mut value = Self::read(stored.form, &mut head, true, hasher, stored.changed_at)?;
+        let is_whole = value.elements_mut().is_some_and(|elements| elements.fill(parts, stored.changed_at));
+        if is_whole { Ok(value) } else { Err(head.corrupt("parts of a value are missing")) }
+    }
+}
 
 impl From<StringValue> for Value {
     fn from(value: StringValue) -> Self {

@@ -4,15 +4,23 @@
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::acl::{Definition, Named, Vocabulary};
 use quorate_keyspace::entry::{encode_admitted_unit, encode_users_unit};
+use quorate_keyspace::flash::{Flash, MemoryStore};
 use quorate_keyspace::spec::Handler;
 use quorate_keyspace::{
-    Admission, Args, Keyspace, LEVEL, Moment, Proto, ReplyBuf, Stamp, UnitHead, UnitKind, UserChange, View, Watch,
-    commands, encode_entry, encode_expire_unit, encode_level_unit, encode_setting_unit, encode_unit, snapshot::Restore,
+    Admission, Args, Keyspace, LEVEL, Moment, Proto, ReplyBuf, Stamp, SweepGoal, Sweeper, UnitHead, UnitKind,
+    UserChange, View, Watch, commands, encode_entry, encode_expire_unit, encode_level_unit, encode_setting_unit,
+    encode_unit, snapshot::Restore,
 };
+
+/// With the environment variable `FLASH`, members move all keys to this store after each entry, and when they are restored.
+#[expect(clippy::disallowed_methods, reason = "no result may depend on it, which is what such a run tests")]
+static FLASH: LazyLock<Option<Flash>> =
+    LazyLock::new(|| std::env::var("FLASH").is_ok().then(|| Flash::new(Arc::new(MemoryStore::default()))));
 
 /// A keyspace with its own clock.
 pub struct Member {
@@ -147,7 +155,11 @@ impl Member {
     /// Applies a unit and returns its replies.
     pub fn apply(&mut self, unit: Bytes) -> String {
         let entry = self.entry(&[unit]);
-        shown(&self.keyspace.apply(&entry, true).expect("an entry of ours")[0])
+        let replies = self.keyspace.apply(&entry, true).expect("an entry of ours");
+        if let Some(flash) = &*FLASH {
+            self.keyspace.sweep(&mut Sweeper::new(flash.clone()), SweepGoal::UnloadAll);
+        }
+        shown(&replies[0])
     }
 
     /// Runs a command like a session: reads directly, everything else through the log.
@@ -221,7 +233,15 @@ impl Member {
 
 /// Encodes and decodes a view.
 pub fn restore(view: &View) -> View {
+    restore_to(view, FLASH.as_ref())
+}
+
+/// The same with or without flash.
+pub fn restore_to(view: &View, flash: Option<&Flash>) -> View {
     let mut restore = Restore::new(&view.header()).expect("our own header");
+    if let Some(flash) = flash {
+        restore = restore.with_flash(flash.clone());
+    }
     for (chunk, _) in view.chunks() {
         let mut bytes = Vec::new();
         view.encode(chunk, &mut bytes);

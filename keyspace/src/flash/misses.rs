@@ -1,0 +1,100 @@
+//! Cache misses. A thread loads a missed key at once, unless it runs within [`without_io`].
+
+use std::cell::RefCell;
+
+use super::store::{ReadAhead, WINDOW};
+use crate::base::mutant;
+
+/// A key or a value to load. Both methods do nothing once it is cached.
+pub(crate) trait Miss: Send + Sync + 'static {
+    /// Adds the blocks that it needs.
+    fn want(&self, blocks: &mut ReadAhead);
+    /// Decodes it into its cache.
+    fn fill(&self, blocks: &ReadAhead);
+
+    /// Waits until it is cached.
+    fn load(&self) {
+        let mut blocks = ReadAhead::default();
+        self.want(&mut blocks);
+        blocks.read();
+        self.fill(&blocks);
+    }
+}
+
+/// The keys and values that [`without_io`] has not found in memory.
+#[derive(Default)]
+#[must_use = "a result is wrong unless its misses are empty"]
+pub struct Misses {
+    list: Vec<Box<dyn Miss>>,
+    has_scan: bool,
+}
+
+impl Misses {
+    /// Whether everything was in memory.
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty() && !self.has_scan
+    }
+
+    /// Whether a scan has met a block. Scans cache nothing, so it has to run again on a thread that may wait.
+    pub fn has_scan(&self) -> bool {
+        self.has_scan
+    }
+
+    /// Loads the keys and values into their caches, until it has read about `limit` bytes. It waits for the store, and needs
+    /// no lock.
+    pub fn load(&self, limit: u64) {
+        let (mut rest, mut bytes) = (&self.list[..], 0);
+        while !rest.is_empty() && bytes < limit {
+            let (mut blocks, mut count) = (ReadAhead::default(), 0);
+            while count < rest.len() && blocks.count() < WINDOW {
+                rest[count].want(&mut blocks);
+                count += 1;
+            }
+            blocks.read();
+            rest[..count].iter().for_each(|miss| miss.fill(&blocks));
+            (rest, bytes) = (&rest[count..], bytes + blocks.bytes());
+        }
+    }
+}
+
+thread_local!(static RECORDED: RefCell<Option<Misses>> = const { RefCell::new(None) });
+
+/// Runs `look` without waiting for flash. A key that is not in memory appears to be missing, a split value appears to be an
+/// empty string, and a scan ends early. So discard the result unless the misses are empty; then load them, and look again.
+///
+/// # Panics
+/// If `look` applies an entry, or builds a keyspace or a parcel from a view.
+pub fn without_io<T>(look: impl FnOnce() -> T) -> (T, Misses) {
+    /// Ends the scope, also after a panic.
+    struct Outer(Option<Misses>);
+
+    impl Drop for Outer {
+        fn drop(&mut self) {
+            RECORDED.set(self.0.take());
+        }
+    }
+
+    let _outer = Outer(RECORDED.replace(Some(Misses::default())));
+    let result = look();
+    (result, RECORDED.take().unwrap_or_default())
+}
+
+/// Call it before work that cannot be discarded.
+pub(crate) fn assert_may_wait() {
+    assert!(RECORDED.with_borrow(Option::is_none), "invariant: the state never changes within `without_io`");
+}
+
+/// Records a miss if this thread must not wait. Returns whether it did.
+pub(crate) fn record(miss: &(impl Miss + Clone)) -> bool {
+    let push = |misses: &mut Misses| {
+        if !mutant!(MissCountsAsAbsent) {
+            misses.list.push(Box::new(miss.clone()));
+        }
+    };
+    RECORDED.with_borrow_mut(|misses| misses.as_mut().map(push).is_some())
+}
+
+/// The same for a scan.
+pub(crate) fn record_scan() -> bool {
+    RECORDED.with_borrow_mut(|misses| misses.as_mut().map(|misses| misses.has_scan = true).is_some())
+}

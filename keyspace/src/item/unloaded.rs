@@ -1,0 +1,79 @@
+//! Items whose split value is on flash ([`crate::flash::value`]).
+
+use std::borrow::Cow;
+
+use super::Item;
+use crate::chunking::ChangeCollector;
+use crate::flash::value::{StoredValue, Unloaded};
+use crate::trie::Keyed;
+use crate::types::value::Value;
+
+impl Item {
+    /// The handle of its value, if that is on flash.
+    #[inline]
+    pub(crate) fn unloaded(&self) -> Option<&Unloaded<Value>> {
+        if let Some(Value::Unloaded(unloaded)) = self.fixed().value.as_deref() { Some(unloaded) } else { None }
+    }
+
+    /// The same key with an equal value in another form.
+    pub(crate) fn with_value(&self, value: Value) -> Self {
+        let item = Self::new(self.head(), self.key(), Some(Box::new(value)), [&[], &[]]);
+        item.set_access(self.access());
+        item
+    }
+
+    /// The item for a scan, which must not fill caches.
+    #[inline]
+    pub(crate) fn detached(&self) -> Cow<'_, Self> {
+        match self.unloaded().filter(|unloaded| unloaded.cached().is_none()) {
+            Some(unloaded) => Cow::Owned(self.with_value(Value::Unloaded(unloaded.detached()))),
+            None => Cow::Borrowed(self),
+        }
+    }
+
+    /// Appends the chunks of a split value to `blocks`. The caller adds their extents to the result.
+    pub(crate) fn encode_value(&self, blocks: &mut Vec<Vec<u8>>) -> Option<StoredValue> {
+        let (elements, value, mut head) = (self.split()?, self.value(), Vec::new());
+        let mut collector = ChangeCollector::of_slot(0, 0, 0);
+        elements.parts(None, &mut collector);
+        // The last 32 bits of an id are the start.
+        let chunks = collector.finish().into_iter().flat_map(|change| change.chunks);
+        let chunks: Box<[(u32, u64)]> = chunks.map(|(id, revision)| (id as u32, revision)).collect();
+        for (start, _) in &chunks {
+            let mut block = Vec::new();
+            elements.put_part(*start, &mut block);
+            blocks.push(block);
+        }
+        value.put(&mut head);
+        let (footprint, stored_bytes) = self.sizes();
+        Some(StoredValue {
+            form: value.form(),
+            head: head.into(),
+            weight: value.weight(),
+            type_name: value.type_name(),
+            event_class: value.event_class(),
+            footprint,
+            stored_bytes,
+            next_expiry: value.next_expiry(),
+            last_expiry: value.last_expiry(),
+            changed_at: chunks.iter().fold(self.revision(), |last, (_, revision)| last.max(*revision)),
+            chunks,
+            extents: Box::default(),
+        })
+    }
+
+    /// Reports the chunks of a split value that may have changed since a revision.
+    pub(crate) fn report_chunks(&self, since: Option<u64>, out: &mut ChangeCollector) {
+        if let Some(stored) = self.unloaded().map(Unloaded::stored) {
+            out.whole(&stored.chunks, stored.changed_at, since);
+        } else if let Some(elements) = self.split() {
+            elements.parts(since, out);
+        }
+    }
+
+    /// When the next of its elements expires.
+    #[inline]
+    pub(crate) fn next_element_expiry(&self) -> u64 {
+        self.fixed().value.as_ref().map_or(super::NEVER, |value| value.next_expiry())
+    }
+}
