@@ -141,6 +141,8 @@ fn compare(mut plain: Tiered, mut tiered: Tiered, steps: &[(u64, u64)], call: im
         }
         assert_eq!(plain.member.keyspace.stored_bytes(), tiered.member.keyspace.stored_bytes(), "{line:?}");
     }
+    // A removed value keeps its blocks and its cache until it is freed.
+    tiered.member.keyspace.take_garbage();
     tiered.sweep(SweepGoal::UnloadAll);
     checkpoint.take(&tiered.member.keyspace);
     let (one, other) = (plain.member.keyspace.view(), tiered.member.keyspace.view());
@@ -271,7 +273,7 @@ fn eviction_knows_the_use_of_keys_on_flash() {
     let policy = POLICIES.iter().position(|name| *name == "volatile-lru").unwrap();
     tiered.apply(encode_setting_unit("maxmemory-policy", policy as i64));
     tiered.member.now_ms += 10_000;
-    let used = words(&(0..200).fold("EXISTS".to_owned(), |line, n| format!("{line} {{a}}{n}")));
+    let used = words(&(0..200).fold("TOUCH".to_owned(), |line, n| format!("{line} {{a}}{n}")));
     tiered.read(&used);
     while tiered.member.keyspace.keys() > 400 {
         tiered.sweep(SweepGoal::UnloadAll);
