@@ -114,8 +114,14 @@ impl Block {
         let item = Stub { block, at }.loaded().clone();
         if let Some(block) = Arc::get_mut(block) {
             let nth = usize::from(at - block.first);
-            if let Some(cache) = block.groups[nth / GROUP].cache.get_mut() {
-                cache[nth % GROUP].take();
+            let cache = &mut block.groups[nth / GROUP].cache;
+            if let Some(items) = cache.get_mut() {
+                items[nth % GROUP].take();
+                // The sweep only looks for cached items, so it would never free an empty group.
+                if items.iter().all(|item| item.get().is_none()) {
+                    cache.take();
+                    block.charge.remove_cached(size_of::<Cache>() as u64);
+                }
             }
             block.charge.remove_cached(item.stored_bytes());
         }
