@@ -10,6 +10,7 @@
 //! | [`memdisk`] | an in-memory disk that loses, tears and corrupts bytes, driven by a seed |
 //! | [`wal`] | the write-ahead log: one stream of records for all groups |
 //! | [`checkpoint`] | the state of each group as rows keyed by chunk and epoch |
+//! | [`flash`] | swap space for keys that do not fit in memory |
 //! | [`backup`] | the backup file format |
 //! | [`codec`] | versioned, size-limited, checksummed encoding of structs |
 //! | [`identity`] | the lock and the identity of a data directory |
@@ -19,6 +20,7 @@ pub mod changes;
 pub mod checkpoint;
 pub mod codec;
 pub mod disk;
+pub mod flash;
 pub mod histogram;
 pub mod identity;
 pub mod memdisk;

@@ -21,7 +21,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_storage",
         root: "storage/src/lib.rs",
         crates: &[],
-        layers: &["codec disk histogram mutants splitmix", "backup changes identity checkpoint memdisk wal"],
+        layers: &["codec disk histogram mutants splitmix", "backup changes flash identity checkpoint memdisk wal"],
     },
     Crate {
         name: "quorate_lua",
@@ -80,7 +80,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "attachments task",
             // A shard. It knows no tenant, no record of one, and no router.
-            "shard::calls shard::changes shard::feed",
+            "shard::calls shard::changes shard::feed shard::flash",
             "shard::engine",
             "shard::feed::source",
             "shard::executor",
