@@ -88,6 +88,12 @@ pub trait StateMachine: Send + Sync + 'static {
         entry.clone()
     }
 
+    /// Returns the size of the state if parts of it are on disk, otherwise 0. Checkpoints and comparisons of such a state cost
+    /// more, so they become rarer as it grows.
+    fn paged_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns a consistent, immutable view of the whole state. This must take only microseconds.
     fn view(&self) -> Arc<dyn View>;
 
@@ -113,6 +119,9 @@ pub struct Change {
     pub chunks: Vec<(u128, u64)>,
 }
 
+/// The number of chunks for one call of [`View::read_ahead`].
+pub const READ_AHEAD_CHUNKS: usize = 64;
+
 /// An immutable state that is read in chunks.
 pub trait View: Send + Sync {
     /// Returns the data that a [`Restore`] needs before the chunks.
@@ -136,6 +145,13 @@ pub trait View: Send + Sync {
         let _ = since;
         Box::new(std::iter::once(Change { ids: 0..=u128::MAX, chunks: self.chunks().collect() }))
     }
+    /// Returns whether parts of it may be on disk. Then `encode` and `digest` block, except for the chunks of the last
+    /// `read_ahead`.
+    fn is_paged(&self) -> bool {
+        false
+    }
+    /// Reads these chunks from disk in parallel, and keeps them until the next call. Blocks.
+    fn read_ahead(&self, _chunks: &[u128]) {}
     /// Appends the bytes of a chunk.
     fn encode(&self, chunk: u128, out: &mut Vec<u8>);
     /// Returns a digest of a chunk's bytes. It is the same on all members with the same data. Leaves the bytes in
@@ -151,6 +167,10 @@ pub trait View: Send + Sync {
 
 /// A state under construction.
 pub trait Restore: Send {
+    /// Returns whether the other methods may wait for a disk.
+    fn may_block(&self) -> bool {
+        false
+    }
     /// Adds a chunk. Chunks arrive in ascending order of their ids, each at most once.
     fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError>;
     /// Returns the state after the last chunk.

@@ -54,6 +54,11 @@ impl Default for RaftTimings {
     }
 }
 
+/// The least time between two checkpoints or comparisons of a [paged](crate::StateMachine::paged_bytes) state: two minutes a GB.
+pub(crate) fn paged_interval(bytes: u64) -> Duration {
+    Duration::from_millis((bytes >> 20) * 120_000 / 1024)
+}
+
 /// Limits on memory, messages and checkpoints.
 #[derive(Clone, Debug)]
 pub struct Limits {

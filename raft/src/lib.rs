@@ -40,7 +40,9 @@ mod transport;
 mod types;
 mod unauthenticated;
 
-pub use api::{ApplyError, BoxFuture, Change, Pieces, Restore, Service, ServiceId, StateMachine, View};
+pub use api::{
+    ApplyError, BoxFuture, Change, Pieces, READ_AHEAD_CHUNKS, Restore, Service, ServiceId, StateMachine, View,
+};
 pub use chain::Chain;
 pub use clock::GroupClock;
 pub use codec::catalog::{Catalog, CatalogChange};

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use quorate_storage::checkpoint::{CheckpointError, CheckpointStore, Writer};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
-use crate::api::{Change, View};
+use crate::api::{Change, READ_AHEAD_CHUNKS, View};
 use crate::codec::manifest::encode_manifest;
 use crate::codec::system::SystemState;
 use crate::config::{CHECKPOINT_STEP_BYTES, Limits};
@@ -355,7 +355,9 @@ impl Job {
         self.view.before_checkpoint();
         let mut changes = Changes::of(&*self.view, &self.contents, full);
         let chunks = self.contents.chunks.len().max(changes.puts.len());
-        let full = full || store.should_be_full_without(group, changes.puts.len(), chunks, &changes.removals);
+        // The store is rewritten once half of `weighed` has changed. For a paged state, that pays off from a fifth.
+        let weighed = if self.view.is_paged() { chunks * 2 / 5 } else { chunks };
+        let full = full || store.should_be_full_without(group, changes.puts.len(), weighed, &changes.removals);
         let writer = if full { store.begin_full(group)? } else { store.begin(group)? };
         if writer.is_full_checkpoint() && !changes.full {
             changes = Changes::of(&*self.view, &self.contents, true);
@@ -379,6 +381,10 @@ impl Job {
         }
         while left > 0 {
             if let Some((id, _)) = changes.puts.get(*at).copied() {
+                if at.is_multiple_of(READ_AHEAD_CHUNKS) && self.view.is_paged() {
+                    let next = changes.puts[*at..].iter().take(READ_AHEAD_CHUNKS);
+                    self.view.read_ahead(&next.map(|(id, _)| *id).collect::<Vec<_>>());
+                }
                 self.buffer.clear();
                 self.view.encode(id, &mut self.buffer);
                 writer.put(id, &self.buffer)?;

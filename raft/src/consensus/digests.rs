@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
-use crate::api::View;
+use crate::api::{READ_AHEAD_CHUNKS, View};
 use crate::consensus::health::Health;
 use crate::runtime::{self, Instant, spawn};
 
@@ -164,17 +164,19 @@ fn step(
     fresh: impl Fn(u128) -> bool,
 ) -> (Vec<u128>, usize) {
     let (mut digests, mut bytes, mut buffer) = (Vec::new(), 0, Vec::new());
-    for (id, revision) in chunks {
+    let kept = |(id, revision): &(u128, u64)| known.get(id).filter(|(at, _)| at == revision && !fresh(*id)).copied();
+    for window in chunks.chunks(if view.is_paged() { READ_AHEAD_CHUNKS } else { 1 }) {
         if bytes >= STEP_BYTES {
             break;
         }
-        match known.get(id).filter(|(at, _)| at == revision && !fresh(*id)) {
-            Some((_, digest)) => digests.push(*digest),
-            None => {
-                buffer.clear();
-                digests.push(view.digest(*id, &mut buffer));
-                bytes += buffer.len();
-            }
+        if view.is_paged() {
+            let unknown = window.iter().filter(|chunk| kept(chunk).is_none());
+            view.read_ahead(&unknown.map(|(id, _)| *id).collect::<Vec<_>>());
+        }
+        for chunk in window {
+            buffer.clear();
+            digests.push(kept(chunk).map_or_else(|| view.digest(chunk.0, &mut buffer), |(_, digest)| digest));
+            bytes += buffer.len();
         }
     }
     (digests, bytes)

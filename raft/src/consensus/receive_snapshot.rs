@@ -16,7 +16,7 @@ use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
-use crate::api::{Restore, StateMachine};
+use crate::api::{Restore, StateMachine, View};
 use crate::codec::rpc::Append;
 use crate::codec::snapshot::{Begin, Resume, read_end, read_piece};
 use crate::codec::wire::put_vote;
@@ -43,6 +43,40 @@ struct Partial {
     total: u64,
     /// The last complete chunk.
     before: Option<u128>,
+    /// Chunks that wait for a restore that may block, and their size.
+    pending: Vec<(u128, Vec<u8>)>,
+    pending_bytes: usize,
+}
+
+impl Partial {
+    /// Chunks of this size go to another thread together.
+    const BATCH_BYTES: usize = 256 << 10;
+
+    async fn add(mut self, id: u128, bytes: &[u8]) -> Result<Self, String> {
+        if !self.restore.may_block() {
+            self.restore.add(id, bytes).map_err(|e| e.to_string())?;
+            return Ok(self);
+        }
+        self.pending.push((id, bytes.to_vec()));
+        self.pending_bytes += bytes.len();
+        if self.pending_bytes < Self::BATCH_BYTES {
+            return Ok(self);
+        }
+        crate::runtime::blocking(move || self.add_pending()).await.map_err(|e| e.to_string())?
+    }
+
+    fn add_pending(mut self) -> Result<Self, String> {
+        for (id, bytes) in std::mem::take(&mut self.pending) {
+            self.restore.add(id, &bytes).map_err(|e| e.to_string())?;
+        }
+        Ok(Self { pending_bytes: 0, ..self })
+    }
+
+    async fn finish(self) -> Result<Arc<dyn View>, String> {
+        let may_block = self.restore.may_block();
+        let finish = move || self.add_pending()?.restore.finish().map_err(|e| e.to_string());
+        if may_block { crate::runtime::blocking(finish).await.map_err(|e| e.to_string())? } else { finish() }
+    }
 }
 
 /// Keeps the last partial snapshot, under the bytes of its first message. The same message means the same position of
@@ -168,7 +202,7 @@ impl SnapshotReceiver {
             }
             None => {
                 let restore = self.machine.restore(&begin.header, false).map_err(|e| e.to_string())?;
-                Partial { restore, chunks: 0, total: 0, before: None }
+                Partial { restore, chunks: 0, total: 0, before: None, pending: Vec::new(), pending_bytes: 0 }
             }
         };
         let from = partial.before.map_or(0, |before| before + 1);
@@ -196,7 +230,7 @@ impl SnapshotReceiver {
                 if partial.before.is_some_and(|before| before >= id) {
                     return Err("the chunks are not in order".to_owned().into());
                 }
-                partial.restore.add(id, &whole).map_err(|e| e.to_string())?;
+                partial = partial.add(id, &whole).await?;
                 (partial.before, partial.total) = (Some(id), total);
                 partial.chunks += 1;
                 // Building takes CPU time: let heartbeats run in between.
@@ -215,7 +249,7 @@ impl SnapshotReceiver {
             return Ok(vote);
         }
         self.check_room(total)?;
-        let view = partial.restore.finish().map_err(|e| e.to_string())?;
+        let view = partial.finish().await?;
         self.counters.snapshot_bytes_received.fetch_add(total, Relaxed);
         let last_membership = begin.membership;
         #[cfg(madsim)]
@@ -318,7 +352,10 @@ mod tests {
     fn a_partial_snapshot_is_kept_for_the_full_time_after_each_interruption() {
         let (kept, begin) = (PartialStore::default(), Bytes::from_static(b"beginning"));
         let restore = Box::new(Nothing);
-        let first = kept.put(begin.clone(), Partial { restore, chunks: 1, total: 1, before: Some(0) });
+        let first = kept.put(
+            begin.clone(),
+            Partial { restore, chunks: 1, total: 1, before: Some(0), pending: Vec::new(), pending_bytes: 0 },
+        );
         let partial = kept.take(&begin).unwrap();
         let second = kept.put(begin.clone(), partial);
         kept.expire(first);

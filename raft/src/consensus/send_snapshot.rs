@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 
-use crate::api::View;
+use crate::api::{READ_AHEAD_CHUNKS, View};
 use crate::codec::snapshot::{Resume, put_begin, put_end, put_piece};
 use crate::codec::system::SystemState;
 use crate::codec::wire::Reader;
@@ -148,6 +148,12 @@ impl Client {
         let first = outgoing.ids.partition_point(|id| *id < resume.from);
         for at in first..outgoing.ids.len() {
             let id = outgoing.ids[at];
+            if (at - first).is_multiple_of(READ_AHEAD_CHUNKS) && outgoing.view.is_paged() {
+                let next: Vec<u128> = outgoing.ids[at..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
+                let view = outgoing.view.clone();
+                let read = runtime::blocking(move || view.read_ahead(&next)).await;
+                read.map_err(|error| RequestError::Rejected(0, error.to_string()))?;
+            }
             bytes.clear();
             outgoing.view.encode(id, &mut bytes);
             let mut rest = &bytes[..];

@@ -275,6 +275,11 @@ impl StateMachineAdapter {
         &self.shared.checkpoints
     }
 
+    /// See [`StateMachine::paged_bytes`].
+    pub(crate) fn paged_bytes(&self) -> u64 {
+        self.shared.machine.paged_bytes()
+    }
+
     /// Returns the CPU time that the last digest of the state took.
     pub(crate) fn digest_work(&self) -> Duration {
         self.shared.digests.work()

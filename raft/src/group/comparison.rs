@@ -16,6 +16,7 @@ use super::Group;
 use super::messages::{Request, outcome};
 use super::replica::Replica;
 use crate::codec::system::SystemCommand;
+use crate::config::paged_interval;
 use crate::consensus::digests::{Digest, DigestAt};
 use crate::error::{CallError, ChangeError};
 use crate::runtime::Instant;
@@ -77,7 +78,8 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(replica) = group.upgrade().filter(|replica| !replica.is_stopping()) else { return };
-        let rest = replica.consensus.machine.digest_work() * REST;
+        let machine = &replica.consensus.machine;
+        let rest = (machine.digest_work() * REST).max(paged_interval(machine.paged_bytes()));
         if Instant::now() < last + every.max(rest) || !replica.consensus.raft.is_leader() {
             continue;
         }

@@ -17,6 +17,7 @@ use super::hand_over::Target;
 use super::replica::{CAUGHT_UP, LeaderInfo, Replica};
 use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
+use crate::config::paged_interval;
 use crate::error::ChangeError;
 use crate::placement::listing;
 use crate::runtime::{self, Instant, spawn};
@@ -33,6 +34,8 @@ const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(5);
 /// How much of the log is kept for the receivers of snapshots. If more is written meanwhile, they need another snapshot.
 const SNAPSHOT_LOG_BYTES: u64 = 1 << 30;
+/// For a paged state, that limit and `checkpoint_log_bytes` are at least one of this many parts of its size.
+const PAGED_LOG_PARTS: u64 = 8;
 /// For how long a member may delay a purge without acknowledging an entry.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// Time between two syncs that only test the disk.
@@ -50,6 +53,8 @@ pub(super) struct Maintenance {
     /// The marker that this directory holds a log of the group is written, or about to be.
     is_marked: bool,
     last_checkpoint: Instant,
+    /// This group's part of the node's `extra_log_bytes`.
+    extra_log_bytes: u64,
     /// Since when the disk has had no room for the log.
     full_since: Option<Instant>,
     /// When this leader last looked for a member with room.
@@ -92,6 +97,12 @@ enum MaintenanceTask {
     ClearLeaving(u64),
 }
 
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        self.set_extra_log_bytes(0);
+    }
+}
+
 impl Maintenance {
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         let now = Instant::now();
@@ -100,6 +111,7 @@ impl Maintenance {
             next_round: now,
             is_marked: false,
             last_checkpoint: now,
+            extra_log_bytes: 0,
             full_since: None,
             last_room_search: now,
             last_probe: now,
@@ -133,6 +145,7 @@ impl Maintenance {
         } else {
             self.full_since.get_or_insert_with(Instant::now);
         }
+        self.set_extra_log_bytes(self.paged_log_bytes().saturating_sub(self.replica.limits.checkpoint_log_bytes));
         self.probe_disk();
         self.mark();
         self.checkpoint(metrics);
@@ -180,12 +193,23 @@ impl Maintenance {
         if mutants::on(Mutant::IdleGroupsKeepLog) {
             return false;
         }
-        self.replica.consensus.log.pinned_bytes() > self.most_log_bytes()
+        // All groups share the log, so it grows by the sum of their limits.
+        let of_others = self.replica.siblings.extra_log_bytes.load(SeqCst).saturating_sub(self.extra_log_bytes);
+        self.replica.consensus.log.pinned_bytes() > self.most_log_bytes() + 2 * of_others
     }
 
     /// Twice the size that the log reaches between two checkpoints.
     fn most_log_bytes(&self) -> u64 {
-        2 * (self.replica.limits.checkpoint_log_bytes + self.replica.limits.keep_log_bytes)
+        2 * (self.replica.limits.checkpoint_log_bytes + self.extra_log_bytes + self.replica.limits.keep_log_bytes)
+    }
+
+    fn paged_log_bytes(&self) -> u64 {
+        self.replica.consensus.machine.paged_bytes() / PAGED_LOG_PARTS
+    }
+
+    fn set_extra_log_bytes(&mut self, bytes: u64) {
+        let before = std::mem::replace(&mut self.extra_log_bytes, bytes);
+        self.replica.siblings.extra_log_bytes.fetch_add(bytes.wrapping_sub(before), SeqCst);
     }
 
     /// Starts a checkpoint when the log has grown, after some time, or when the disk is full.
@@ -196,11 +220,12 @@ impl Maintenance {
         let elapsed = self.last_checkpoint.elapsed();
         let is_lost = checkpoints.store.is_damaged();
         let is_needed = applied > checkpoints.durable.index() || is_lost;
-        let is_large = consensus.log.bytes() > limits.checkpoint_log_bytes + limits.keep_log_bytes;
+        let is_large = consensus.log.bytes() > self.most_log_bytes() / 2;
+        let interval = limits.checkpoint_interval.max(paged_interval(consensus.machine.paged_bytes()));
         let is_urgent = (is_large || is_lost || self.pins_log()) && elapsed >= CHECKPOINT_PAUSE;
         // The log that a checkpoint makes obsolete may be just the room that is missing.
         let gives_room = self.is_full() && elapsed >= SEEK_ROOM_EVERY;
-        if !is_needed || !(is_urgent || gives_room || elapsed >= limits.checkpoint_interval) {
+        if !is_needed || !(is_urgent || gives_room || elapsed >= interval) {
             return;
         }
         let is_dependent = self.replica.is_dependent();
@@ -234,8 +259,11 @@ impl Maintenance {
         };
         let entries = last.saturating_sub(first) + 1;
         let average = (consensus.log.bytes() / entries).max(1);
-        let (keep_bytes, keep_needed) =
-            if self.is_full() { (0, 0) } else { (limits.keep_log_bytes, SNAPSHOT_LOG_BYTES) };
+        let (keep_bytes, keep_needed) = if self.is_full() {
+            (0, 0)
+        } else {
+            (limits.keep_log_bytes, SNAPSHOT_LOG_BYTES.max(self.paged_log_bytes()))
+        };
         let pins_log = self.pins_log();
         let keep_bytes = if pins_log { 0 } else { keep_bytes };
         let all_but = |bytes: u64| durable.min(last.saturating_sub(bytes / average));

@@ -5,7 +5,7 @@
 //! safety: leases still need the heartbeats of their own group.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -47,6 +47,8 @@ pub(crate) struct Siblings<G> {
     pub(crate) checkpoint_turns: Arc<Semaphore>,
     /// Held while a dependent group writes a snapshot that it has received.
     pub(crate) install_turn: Arc<Semaphore>,
+    /// How much more log than `checkpoint_log_bytes` the groups with a paged state write between checkpoints, together.
+    pub(super) extra_log_bytes: AtomicU64,
 }
 
 impl<G> Default for Siblings<G> {
@@ -58,6 +60,7 @@ impl<G> Default for Siblings<G> {
             is_running: AtomicBool::new(false),
             checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINTS)),
             install_turn: Arc::new(Semaphore::new(1)),
+            extra_log_bytes: AtomicU64::new(0),
         }
     }
 }
