@@ -21,11 +21,20 @@ impl BackgroundThreads {
     /// # Panics
     /// Never: a runtime without drivers needs no system resources.
     pub fn new(name: &str, threads: usize) -> Self {
+        Self::start(name, threads, || quorate_raft::lower_priority(NICE))
+    }
+
+    /// The same without a lower priority, for threads that wait for a disk on behalf of clients.
+    pub fn for_io(name: &str, threads: usize) -> Self {
+        Self::start(name, threads, || ())
+    }
+
+    fn start(name: &str, threads: usize, on_start: fn()) -> Self {
         let runtime = Builder::new_current_thread()
             .thread_name(name)
             .max_blocking_threads(threads)
             .thread_keep_alive(KEEP_ALIVE)
-            .on_thread_start(|| quorate_raft::lower_priority(NICE))
+            .on_thread_start(on_start)
             .build();
         Self { runtime: Some(runtime.expect("a runtime without drivers needs no system resources")) }
     }

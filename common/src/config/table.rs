@@ -171,6 +171,17 @@ settings! {
     ReplyMemoryLimit "reply-memory-limit", Kind::Memory(1 << 20, ANY), "768mb", NONE,
         "Maximum total memory for long replies in progress; reads beyond it return an error";
 
+    ["Flash"]
+    FlashRam "flash-ram", Kind::Memory(0, ANY), "0", REPLICATED,
+        "Memory for one copy of the tenant; rarely used keys beyond it move to the flash file; 0: no flash";
+    FlashDir "flash-dir", Kind::Text, "", PINNED | PATH, "Directory for this member's flash file [default: 'dir']";
+    FlashMaxBytes "flash-max-bytes", Kind::Memory(0, ANY), "0", NONE,
+        "Evict keys of tenants with flash, or reject their commands that need memory, while their data on this member \
+         exceeds this; 0: a fifth of the file system of 'dir'";
+    FlashTestBudget "flash-test-budget", Kind::Int(-1, ANY), "-1", NONE,
+        "For tests only: bytes of memory for each replica of this member, instead of flash-ram; 0: move all keys to flash \
+         after each write; -1: disabled";
+
     ["Replication"]
     InitialMembers "initial-members", Kind::Shaped(shapes::addresses), "", PINNED | WORDS,
         "Admin addresses of all members of a new group, this one included. If the data directory is empty, the member forms \

@@ -89,7 +89,7 @@ impl Settings {
     /// which [`Settings::plan`] reports.
     pub fn refusal_for_tenant(&self, name: &str, value: &str) -> Option<String> {
         let index = self.index(name)?;
-        if !self.is_tenants_own(index) {
+        if !self.is_tenants_own(index) || index == Id::FlashRam as usize {
             return Some("only the operator of the cluster can change this setting".to_owned());
         }
         let limit = self.value_at(index).number;

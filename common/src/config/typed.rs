@@ -421,6 +421,16 @@ impl Settings {
         std::path::PathBuf::from(&*self.text(Id::Dir))
     }
 
+    /// `flash-dir`, or else `dir`.
+    pub fn flash_dir(&self) -> std::path::PathBuf {
+        self.given_text(Id::FlashDir).map_or_else(|| self.dir(), |dir| std::path::PathBuf::from(&*dir))
+    }
+
+    /// `flash-max-bytes`; `None` for the default, which depends on the file system.
+    pub fn flash_max_bytes(&self) -> Option<u64> {
+        Some(self.natural(Id::FlashMaxBytes)).filter(|bytes| *bytes > 0)
+    }
+
     /// `databases`.
     pub fn databases(&self) -> u16 {
         self.natural(Id::Databases) as u16

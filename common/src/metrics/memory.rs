@@ -12,11 +12,14 @@
 //! size of the data, and is corrected only when the allocator's differs noticeably: buffers that come and go evict no keys.
 //!
 //! The quota of a tenant applies to the size of its data alone (`quota.rs`). The member's limit applies to all tenants together.
+//!
+//! A replica with flash reports only the data that is in memory. All its data counts towards the quota and `flash-max-bytes`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 
 use parking_lot::Mutex;
+use quorate_raft::Signal;
 
 use super::process::format_size;
 use super::shard_sizes::ShardSizes;
@@ -24,6 +27,8 @@ use super::{Metrics, allocator};
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
 const NEAR_PERCENT: u64 = 90;
+/// Above this percentage of `maxmemory`, replicas with flash unload keys even within their budgets.
+pub const SWEEP_PERCENT: u64 = 85;
 
 /// Eviction frees one of this many parts of `maxmemory` ahead of time, so that one entry makes room for many writes.
 const AHEAD_PARTS: u64 = 1000;
@@ -107,6 +112,13 @@ pub(super) struct Accounting {
     history: Mutex<History>,
     /// See [`Metrics::feed_bytes`].
     feed_bytes: Arc<AtomicUsize>,
+    /// See [`Metrics::note_flash_data`].
+    own_flash_data: AtomicU64,
+    /// For a member: the sum of all replicas, and `flash-max-bytes`.
+    flash_data: AtomicU64,
+    flash_limit: AtomicU64,
+    /// See [`Metrics::memory_pressure`].
+    pressure: Signal,
 }
 
 #[derive(Debug, Default)]
@@ -206,6 +218,50 @@ impl Metrics {
         bytes == 0 || !(1..member.allocated_bytes() + bytes).contains(&member.memory_limit.get())
     }
 
+    /// Whether the member uses more than this percentage of its `maxmemory`.
+    pub fn member_exceeds(&self, percent: u64) -> bool {
+        let member = self.member.as_deref().unwrap_or(self);
+        let limit = member.memory_limit.get();
+        limit > 0 && member.counted_memory(member.allocated_bytes()) > limit / 100 * percent
+    }
+
+    /// Signals to all replicas of the member that those with flash may have to unload keys.
+    pub fn memory_pressure(&self) -> &Signal {
+        &self.member.as_deref().unwrap_or(self).accounting.pressure
+    }
+
+    /// Records the size of all data of a replica that uses flash; 0 for any other.
+    pub fn note_flash_data(&self, bytes: u64) {
+        let change = bytes.wrapping_sub(self.accounting.own_flash_data.swap(bytes, SeqCst));
+        self.member.as_deref().unwrap_or(self).accounting.flash_data.fetch_add(change, SeqCst);
+    }
+
+    /// The size that this replica has recorded with [`Metrics::note_flash_data`].
+    #[inline]
+    pub fn own_flash_data(&self) -> u64 {
+        self.accounting.own_flash_data.load(Relaxed)
+    }
+
+    /// The sum of these sizes on the member, and its limit.
+    pub fn flash_data(&self) -> (u64, u64) {
+        let Accounting { flash_data, flash_limit, .. } = &self.member.as_deref().unwrap_or(self).accounting;
+        (flash_data.load(Relaxed), flash_limit.load(Relaxed))
+    }
+
+    /// Sets a member's `flash-max-bytes`; 0: no limit.
+    pub fn set_flash_limit(&self, bytes: u64) {
+        self.accounting.flash_limit.store(bytes, Relaxed);
+    }
+
+    /// The bytes beyond `flash-max-bytes`. Replicas without flash cannot reduce them, so they ignore them.
+    #[inline]
+    fn beyond_flash_limit(&self) -> u64 {
+        match (self.own_flash_data() > 0).then(|| self.flash_data()) {
+            Some((data, limit @ 1..)) => data.saturating_sub(limit),
+            _ => 0,
+        }
+    }
+
     /// Records whether this member votes.
     pub fn set_voter(&self, votes: bool) {
         self.accounting.is_learner.store(!votes, Relaxed);
@@ -229,7 +285,7 @@ impl Metrics {
             let excess = self.accounting.excess.load(Relaxed);
             return self.counted_memory(self.allocated_bytes()).saturating_sub(limit.saturating_add(excess));
         };
-        let own = if self.is_enforced() { sizes.own() } else { self.allocated_bytes() };
+        let own = if self.is_enforced() || self.own_flash_data() > 0 { sizes.own() } else { self.allocated_bytes() };
         // A share is older than the last write or move, so it never decides alone.
         let all = if self.accounting.share.load(Relaxed) == 0 { own } else { sizes.total() };
         own.saturating_sub(self.own_limit()).min(all.saturating_sub(limit))
@@ -237,7 +293,7 @@ impl Metrics {
 
     /// The bytes that eviction should free; 0 if there is room, or no key to evict.
     pub fn excess_memory(&self) -> u64 {
-        let beyond = if self.evicts() { self.beyond_limit() } else { 0 };
+        let beyond = if self.evicts() { self.beyond_limit().max(self.beyond_flash_limit()) } else { 0 };
         let shards = self.limiting_member().map_or(1, |member| member.accounting.evictable_shards.load(Relaxed).max(1));
         if beyond == 0 { 0 } else { (beyond + self.own_limit() / AHEAD_PARTS).div_ceil(shards) }
     }
@@ -245,7 +301,8 @@ impl Metrics {
     /// Whether commands that need memory have to wait for eviction.
     #[inline]
     pub fn is_eviction_behind(&self) -> bool {
-        let is_behind = || self.evicts() && self.beyond_limit() > self.own_limit() / SLACK_PARTS;
+        let is_behind =
+            || self.evicts() && self.beyond_limit().max(self.beyond_flash_limit()) > self.own_limit() / SLACK_PARTS;
         self.fed_room().map_or_else(is_behind, |room| room == Room::Evicting)
     }
 
@@ -316,11 +373,15 @@ impl Metrics {
     }
 
     fn exceeds_limits(&self) -> bool {
+        self.exceeds_maxmemory() || self.beyond_flash_limit() > 0 && !self.has_evictable_keys()
+    }
+
+    fn exceeds_maxmemory(&self) -> bool {
         let is_used_up = !self.accounting.shares_limit && !self.has_evictable_keys() && self.beyond_limit() > 0;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
         }
-        is_used_up || self.member.as_ref().is_some_and(|member| member.exceeds_limits())
+        is_used_up || self.member.as_ref().is_some_and(|member| member.exceeds_maxmemory())
     }
 
     /// A warning for operators, if this member is at or near `maxmemory`.
@@ -341,6 +402,9 @@ impl Metrics {
     /// Samples the memory. Logs when the member reaches its limit, and when it is no longer near it.
     pub(super) fn watch_memory(&self, now_ms: u64) {
         let used = self.counted_memory(self.refresh_memory());
+        if self.measures_process() && self.member_exceeds(SWEEP_PERCENT) {
+            self.accounting.pressure.notify();
+        }
         let (is_exceeded, maxmemory) = (self.is_memory_used_up(), self.memory_limit.get());
         let was_exceeded = self.accounting.was_exceeded.swap(false, Relaxed);
         let mut history = self.accounting.history.lock();
