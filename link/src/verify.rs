@@ -102,7 +102,8 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
         }
         comparison.select(at.db).await?;
         at.scan = if at.side >= shards.len() {
-            let (keys, next) = engine.with(|view| view.stored_keys(at.db, at.scan, SCAN_KEYS));
+            let view = engine.current();
+            let (keys, next) = blocking(move || view.stored_keys(at.db, at.scan, SCAN_KEYS)).await?;
             for (nth, shard) in shards.iter().enumerate().filter(|(nth, shard)| *nth == 0 || !shard.slots.is_empty()) {
                 comparison.compare(nth, keys.iter().filter(|key| shard.owns(key)).cloned().collect(), true).await?;
             }
@@ -175,10 +176,16 @@ impl Comparison<'_> {
                 self.catch_up().await?;
             }
             let (view, mut commands) = (self.links.executor.engine().current(), Vec::new());
-            let mut names = Vec::new();
-            for key in suspects.keys() {
-                names.push(command_for(view.stored(self.db, key).filter(|_| !only_existence)));
-                for name in [names[names.len() - 1], if self.is_old { "PTTL" } else { "PEXPIRETIME" }] {
+            // This loads the keys from flash, and the view keeps them.
+            let db = self.db;
+            let look =
+                || -> Vec<&'static str> { suspects.keys().map(|key| command_for(view.stored(db, key))).collect() };
+            let mut names = self.links.executor.engine().when_loaded(look).await;
+            for (key, name) in suspects.keys().zip(&mut names) {
+                if only_existence {
+                    *name = "EXISTS";
+                }
+                for name in [*name, if self.is_old { "PTTL" } else { "PEXPIRETIME" }] {
                     if self.target_of(key) == Some(shard) {
                         put_command(&mut commands, &[b"ASKING"]);
                     }
@@ -252,9 +259,10 @@ impl Comparison<'_> {
             (Some(ours), Some(left)) if self.is_old => ours.abs_diff(now_ms + left) < RELATIVE_TTL_MS,
             (ours, theirs) => ours == theirs,
         };
+        let is_inline = !self.links.executor.engine().uses_flash();
         let has_same_value = match name {
             "EXISTS" => return true,
-            "DUMP" if value.bytes().len() <= INLINE_BYTES && stored.bytes() <= INLINE_BYTES as u64 => {
+            "DUMP" if is_inline && value.bytes().len() <= INLINE_BYTES && stored.bytes() <= INLINE_BYTES as u64 => {
                 stored.has_value_of(value.bytes(), LARGEST)
             }
             "DUMP" => {

@@ -16,7 +16,7 @@ use quorate_frontend::server::catalog;
 use quorate_frontend::session::Shared;
 use quorate_frontend::session::registry::Clients;
 use quorate_frontend::{announce, revocation};
-use quorate_keyspace::View;
+use quorate_keyspace::{MIN_FLASH_BUDGET, View};
 use quorate_raft::{Catalog, Group, Limits, Node, NodeConfig, PeerTls, RaftTimings, Skips, spawn};
 use quorate_shard::Task;
 use quorate_shard::catalog::TenantRecord;
@@ -71,8 +71,14 @@ pub(super) async fn bring_up<'a>(
     stop: Arc<Stop>,
 ) -> anyhow::Result<Option<Running<'a>>> {
     settings.check().map_err(anyhow::Error::new)?;
+    anyhow::ensure!(
+        !(1..MIN_FLASH_BUDGET).contains(&settings.number(Id::FlashRam).unsigned_abs()),
+        "flash-ram is too small: use at least {}mb, or 0 for no flash",
+        MIN_FLASH_BUDGET >> 20
+    );
     let dir = DataDir::open(environment.disk(), &settings.dir())?;
     let member = Member::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
+    member.flash.use_disk(environment.disk());
     let default = Shared::new(member.add_tenant(META_GROUP, TenantRecord::of_default(&Catalog::default())));
     users::prepare(&default, &dir)?;
     // Before the member joins or creates a group.

@@ -348,7 +348,9 @@ fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
     };
     let log = Surveyor::new(&place(path), log_problem(dir)?, member.cluster).with_context(|| unusable(path))?;
     let survey = |data: &Path, group: GroupId| {
-        let engine = Arc::new(Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics.clone()));
+        let engine = Arc::new(
+            Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics.clone()).with_scratch_flash(path),
+        );
         let part = new_part(path)?;
         let copy = part.join(CHECKPOINT);
         let copied = copy_store(&data.join(CHECKPOINT), &copy)

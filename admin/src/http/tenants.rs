@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
-use quorate_shard::backup::{changes::without_link, load_tenants};
+use quorate_shard::backup::{changes::without_link, load_tenants_in};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord, check_name};
 use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
@@ -192,8 +192,10 @@ pub(super) async fn restore(
         let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.member.metrics.clone());
         let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };
         let wanted = from.unwrap_or_else(|| name.clone());
-        let loaded =
-            tokio::task::spawn_blocking(move || load(upload, &wanted)).await.map_err(|error| error.to_string());
+        let flash_dir = app.service.cluster()?.member.settings.flash_dir();
+        let loaded = tokio::task::spawn_blocking(move || load(upload, &wanted, &flash_dir))
+            .await
+            .map_err(|error| error.to_string());
         let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
         let (view, record) = loaded.and_then(|loaded| loaded).map_err(bad)?;
         // Without a record, the tenant gets the limits of a new one.
@@ -217,13 +219,13 @@ pub(super) async fn restore(
 }
 
 /// Returns the state and the record of one tenant. The backup of a single tenant has no record.
-fn load(upload: Upload, wanted: &str) -> Result<(View, Option<TenantRecord>), String> {
+fn load(upload: Upload, wanted: &str, flash_dir: &std::path::Path) -> Result<(View, Option<TenantRecord>), String> {
     let (mut found, mut names) = (None, Vec::new());
     let is_wanted = |name: Option<&str>| {
         names.extend(name.map(str::to_owned));
         name.is_none_or(|name| name == wanted)
     };
-    load_tenants("the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
+    load_tenants_in(flash_dir, "the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
         found = Some((view, tenant.cloned()));
         Ok::<(), quorate_shard::backup::FileError>(())
     })

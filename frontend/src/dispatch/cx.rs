@@ -12,7 +12,7 @@ use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Command, Handler, Meta, ReadFn, flag};
-use quorate_keyspace::{Keyspace, View};
+use quorate_keyspace::{Keyspace, Moment, View};
 use quorate_raft::GroupStatus;
 use quorate_shard::shard::executor::{ClientCommand, Executor};
 use quorate_shard::tenant::{Router, Routes};
@@ -261,12 +261,26 @@ pub async fn read(
     first: usize,
     out: &mut ReplyBuf,
 ) -> Result<(), CmdError> {
-    let command =
-        Command { meta: Meta { flags: flag::NO_TOUCH, ..Meta::BASE }, handler: Handler::Read(run), subcommands: &[] };
-    let (db, mark) = (cx.db, out.mark());
-    let mut look = |keyspace: &View, moment: &quorate_keyspace::Moment| {
-        out.truncate(mark);
+    let (executor, db, mark, proto) = (cx.executor()?, cx.db, out.mark(), out.proto());
+    let reply = move |keyspace: &View, moment: &Moment, args: &[&[u8]], out: &mut ReplyBuf| {
+        let meta = Meta { flags: flag::NO_TOUCH, ..Meta::BASE };
+        let command = Command { meta, handler: Handler::Read(run), subcommands: &[] };
         keyspace.read_at(moment, moment.seed, db, &command, Args::new(args, first), out);
     };
-    Ok(cx.executor()?.inspect(&mut look).await?)
+    if executor.engine().uses_flash() {
+        let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();
+        let look = move |keyspace: &View, moment: &Moment| {
+            let mut out = ReplyBuf::new(proto);
+            reply(keyspace, moment, &args.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut out);
+            out.take()
+        };
+        let bytes = executor.inspect_off_thread(look).await?;
+        out.raw(&bytes);
+        return Ok(());
+    }
+    let mut look = |keyspace: &View, moment: &Moment| {
+        out.truncate(mark);
+        reply(keyspace, moment, args, out);
+    };
+    Ok(executor.inspect(&mut look).await?)
 }

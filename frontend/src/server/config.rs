@@ -70,6 +70,11 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
             let problem = "not all members run a version that supports this setting".to_owned();
             return Err(failed(SetError::Failed { name: (*name).to_owned(), problem }));
         }
+        if *name == "flash-ram" {
+            let bytes = cx.settings.replicated_number(name, text).ok_or(CmdError::NOT_INTEGER)?.unsigned_abs();
+            cx.check_flash_ram(bytes)
+                .map_err(|problem| failed(SetError::Failed { name: (*name).to_owned(), problem }))?;
+        }
     }
     if let Some((_, password)) = pairs.iter().find(|(name, _)| is(name, "requirepass")) {
         set_default_password(cx, password).await?;

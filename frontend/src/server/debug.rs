@@ -39,7 +39,8 @@ fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
                 out.ok();
             }
             ("damage-memory", [key]) => {
-                if !cx.executor()?.engine().damage(cx.db, key) {
+                let (engine, db, key) = (cx.executor()?.engine().clone(), cx.db, key.to_vec());
+                if !quorate_raft::blocking(move || engine.damage(db, &key)).await.unwrap_or(false) {
                     return Err(CmdError::NO_SUCH_KEY);
                 }
                 out.ok();

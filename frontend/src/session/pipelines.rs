@@ -109,8 +109,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 // As in `bounded`, which knows the sizes in the first shard only.
                 let engine = routes.group(first)?.engine();
                 let is_known = !is_cross_shard && !engine.is_fed();
-                let size =
-                    if is_known { engine.with(|view| value_bytes(view, self.state.db, call)) } else { ANSWER_BYTES };
+                let size = if is_known {
+                    engine.with(|view| value_bytes(engine, view, self.state.db, call))
+                } else {
+                    ANSWER_BYTES
+                };
                 if bytes.is_some_and(|bytes| bytes + size > ANSWER_BYTES) {
                     break;
                 }

@@ -4,8 +4,10 @@
 //! replies.
 
 use quorate_keyspace::View;
+use quorate_keyspace::flash::without_io;
 use quorate_keyspace::level::MEASURED_WORK;
 use quorate_keyspace::spec::{self, flag};
+use quorate_shard::shard::engine::Engine;
 use quorate_shard::shard::executor::ANSWER_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -15,6 +17,8 @@ use crate::dispatch::{Call, Class, Resolved, slices};
 
 /// Maximum number of commands in a unit of writes that return values.
 const UNIT_VALUES: usize = 64;
+/// The assumed size of the values of a call, if some are on flash.
+const UNLOADED_BYTES: usize = 16 << 10;
 
 /// Maximum number of scripts in a unit. The keyspace defers the rest of a unit that takes long.
 const UNIT_SCRIPTS: usize = 128;
@@ -29,10 +33,15 @@ pub(super) fn returns_value(call: &Call<'_>) -> bool {
 }
 
 /// The size of the strings that a call names.
-pub(super) fn value_bytes(view: &View, db: u16, call: &Call<'_>) -> usize {
+pub(super) fn value_bytes(engine: &Engine, view: &View, db: u16, call: &Call<'_>) -> usize {
     let args = slices(call.request);
     let keys = spec::keys_of(call.entry.meta, &args).unwrap_or_default();
-    keys.iter().map(|(key, _)| view.string_len(db, args[*key])).sum()
+    let sum = || keys.iter().map(|(key, _)| view.string_len(db, args[*key])).sum::<usize>();
+    if !engine.uses_flash() {
+        return sum();
+    }
+    let (bytes, misses) = without_io(sum);
+    if misses.is_empty() { bytes } else { bytes + UNLOADED_BYTES }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
@@ -98,7 +107,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         engine.with(|keyspace| {
             let mut bytes = 0;
             for (count, (nth, call)) in value_calls().enumerate() {
-                bytes += value_bytes(keyspace, db, call);
+                bytes += value_bytes(engine, keyspace, db, call);
                 // A member without a replica knows no sizes.
                 if count > 0 && (bytes > ANSWER_BYTES || count >= UNIT_VALUES || engine.is_fed()) {
                     return nth;

@@ -11,7 +11,7 @@ use crate::base::resp::read_command;
 use crate::base::wire::Reader;
 use crate::commands;
 use crate::entry::{Entry, Unit};
-use crate::flash::{Misses, without_io};
+use crate::flash::{Misses, misses, without_io};
 use crate::sites;
 use crate::spec::{Group, key, keys_of};
 use crate::state::keyspace_state::KeyspaceState;
@@ -20,7 +20,8 @@ use crate::state::locks::ShardLock;
 use crate::steps::Step;
 
 impl Keyspace {
-    /// The keys and values that an entry names and that are not in memory. It does no IO.
+    /// The keys and values that an entry names and that are not in memory. It does no IO. They [have a
+    /// scan](Misses::has_scan) if a command reads keys that it does not name.
     pub fn misses_of_entry(&self, entry: &[u8]) -> Misses {
         let look = || -> Result<(), Corrupt> {
             let mut entry = Entry::open(entry, level::LEVEL)?;
@@ -44,6 +45,9 @@ impl KeyspaceState {
 
     fn look_at_command(&self, db: u16, args: &[&[u8]]) {
         let Ok((command, _)) = commands::lookup_full(args) else { return };
+        if matches!(command.meta.name, "sort" | "sort_ro" | "keys" | "scan" | "randomkey") {
+            misses::record_scan();
+        }
         for (at, flags) in keys_of(&command.meta, args).unwrap_or_default() {
             self.look_at_key(db, args[at], command.meta.group != Group::Generic && flags & key::OW == 0);
         }

@@ -8,13 +8,13 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quorate_keyspace::snapshot::Restore;
 use quorate_keyspace::{Keyspace, Layout};
 use quorate_storage::backup::{BackupError, Head, Reader};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
+use crate::shard::flash::scratch_restore;
 
 /// The metadata of a verified backup. With several tenants, all but `bytes` and `tenants` describes `default`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +94,7 @@ fn io_error<'p>(what: &'static str, path: &'p Path) -> impl FnOnce(io::Error) ->
 }
 
 /// Reads and verifies a whole backup, and loads its states as a restored member would. Needs memory for the largest one.
+/// The keys of a tenant with flash go to a nameless file beside the backup instead.
 pub fn verify(path: &Path) -> Result<Facts, FileError> {
     load_tenants(path, File::open(path).map_err(io_error("open", path))?, |_| true, |_, _, _| Ok(()))
 }
@@ -124,6 +125,20 @@ pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
 pub fn load_tenants<E: From<FileError>>(
     path: &Path,
     input: impl Read,
+    is_wanted: impl FnMut(Option<&str>) -> bool,
+    take: impl FnMut(Option<&TenantRecord>, &Head, quorate_keyspace::View) -> Result<(), E>,
+) -> Result<Facts, E> {
+    load_tenants_in(path.parent().unwrap_or(path), path, input, is_wanted, take)
+}
+
+/// Like [`load_tenants`], but the keys of a tenant with flash go to a nameless file in `flash_dir`.
+///
+/// # Errors
+/// As [`load_tenants`].
+pub fn load_tenants_in<E: From<FileError>>(
+    flash_dir: &Path,
+    path: &Path,
+    input: impl Read,
     mut is_wanted: impl FnMut(Option<&str>) -> bool,
     mut take: impl FnMut(Option<&TenantRecord>, &Head, quorate_keyspace::View) -> Result<(), E>,
 ) -> Result<Facts, E> {
@@ -143,7 +158,8 @@ pub fn load_tenants<E: From<FileError>>(
                 while reader.next_chunk().map_err(broken)?.is_some() {}
                 return Ok(());
             }
-            let mut restore = Restore::new(&reader.head().state).map_err(|error| unloadable(error.to_string()))?;
+            let mut restore =
+                scratch_restore(flash_dir, &reader.head().state).map_err(|error| unloadable(error.to_string()))?;
             while let Some((chunk, bytes)) = reader.next_chunk().map_err(broken)? {
                 restore.add(chunk, &bytes).map_err(|error| unloadable(error.to_string()))?;
             }

@@ -28,7 +28,10 @@ pub use cluster::ClusterCut;
 #[doc(hidden)]
 #[allow(deprecated, reason = "the paths of earlier releases")]
 pub use compat::{Cut, load_each};
-pub use file::{Existing, Facts, FileError, Saved, facts, load, load_tenants, run_at_low_priority, save, utc, verify};
+pub use file::{
+    Existing, Facts, FileError, Saved, facts, load, load_tenants, load_tenants_in, run_at_low_priority, save, utc,
+    verify,
+};
 pub use remote::HeldState;
 pub(crate) use remote::serve_states;
 pub(crate) use shards::joined;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_common::wire::{get_bytes, put_bytes};
+use quorate_keyspace::flash::Flash;
 use quorate_keyspace::{Restore, View};
 use quorate_raft::services::{STATES, service_fn};
 use quorate_raft::{Capture, MemberId, blocking, spawn};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::source::{Label, Puller, Source};
+use super::source::{Label, Puller, Source, next_id};
 use crate::shard::engine::{keyspace_of, state_of};
 use crate::shard::executor::Executor;
 
@@ -118,7 +119,7 @@ fn next_chunks(view: &dyn quorate_raft::View, rest: Option<Ids>) -> (Bytes, Ids)
     };
     let (mut out, mut chunk) = (BytesMut::new(), Vec::new());
     while out.len() < PIECE_BYTES
-        && let Some(id) = rest.next()
+        && let Some(id) = next_id(view, &mut rest)
     {
         chunk.clear();
         view.encode(id, &mut chunk);
@@ -149,14 +150,17 @@ impl HeldState {
         Self::ask(executor, Request::HoldReleased(number)).await
     }
 
-    /// Copies the state to this member.
-    pub(crate) async fn fetch(self) -> Option<View> {
+    /// Copies the state to this member. Its keys go to `flash`, if there is one.
+    pub(crate) async fn fetch(self, flash: Option<Flash>) -> Option<View> {
         let next = async || {
             let (done, piece) = oneshot::channel();
             self.puller.send((None, done)).await.ok()?;
             piece.await.ok()
         };
         let mut restore = Restore::new(&next().await?).ok()?;
+        if let Some(flash) = flash {
+            restore = restore.with_flash(flash);
+        }
         loop {
             let mut piece = next().await?;
             if piece.is_empty() {

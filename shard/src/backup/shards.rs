@@ -94,7 +94,9 @@ pub async fn joined(router: &Router, buckets: Buckets) -> Result<Option<View>, E
             shard.engine().is_primary() || shard.engine().known(View::layout).buckets & buckets != 0
         });
     }
-    let copied = states.iter().filter(|(_, state)| matches!(state, State::Elsewhere(_)));
+    let copied = states
+        .iter()
+        .filter(|(shard, state)| matches!(state, State::Elsewhere(_)) && shard.engine().flash_for_copy().is_none());
     if !router
         .primary()
         .engine()
@@ -105,10 +107,10 @@ pub async fn joined(router: &Router, buckets: Buckets) -> Result<Option<View>, E
         return Err(ExecError::NotDone(Refusal::Invalid(why.to_owned())));
     }
     let mut views = Vec::new();
-    for (_, state) in states {
+    for (shard, state) in states {
         let view = match state {
             State::Here(state) => keyspace_of(&*state.view).cloned(),
-            State::Elsewhere(held) => held.fetch().await,
+            State::Elsewhere(held) => held.fetch(shard.engine().flash_for_copy()).await,
         };
         views.push(view.ok_or_else(|| unavailable("A member has failed that held one of the shards; try again"))?);
     }

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_raft::{Capture, View};
+use quorate_raft::{Capture, READ_AHEAD_CHUNKS, View};
 use quorate_storage::backup::{Encoder, Head, PIECE_BYTES, begin_bundle};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -23,6 +23,14 @@ pub(super) struct Label {
 
 /// Asks another member for the next piece of a backup, or without a label for bare chunks. An empty one is the end.
 pub(super) type Puller = mpsc::Sender<(Option<Label>, oneshot::Sender<Bytes>)>;
+
+/// Takes the id of the next chunk to encode, and reads ahead from flash.
+pub(super) fn next_id(view: &dyn View, ids: &mut std::vec::IntoIter<u128>) -> Option<u128> {
+    if ids.len().is_multiple_of(READ_AHEAD_CHUNKS) {
+        view.read_ahead(&ids.as_slice()[..ids.len().min(READ_AHEAD_CHUNKS)]);
+    }
+    ids.next()
+}
 
 /// A further backup of a bundle.
 pub(super) enum Part {
@@ -142,7 +150,7 @@ impl Iterator for Source {
         let mut encoder = self.encoder.take()?;
         let mut done = None;
         while out.len() < PIECE_BYTES {
-            let Some(id) = self.chunks.next() else {
+            let Some(id) = next_id(&*self.view, &mut self.chunks) else {
                 let _ = encoder.end(&mut out);
                 return Some(out.into());
             };

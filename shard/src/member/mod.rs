@@ -23,6 +23,7 @@ pub(crate) use self::tenants::Planted;
 pub use self::tenants::{Seed, Tenants};
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::shard::executor::{Executor, LongReads};
+use crate::shard::flash::FlashDevice;
 use crate::shard::roster::Roster;
 use crate::tenant::{MetaGroup, Provision, ServerFacts, SharedFacts, Tenant};
 
@@ -42,6 +43,8 @@ pub struct Member {
     pub metrics: Arc<Metrics>,
     /// What the members of the cluster say about themselves.
     pub roster: Arc<Roster>,
+    /// The flash file, which all tenants share.
+    pub flash: Arc<FlashDevice>,
     /// Its tenants.
     pub tenants: Tenants,
     /// All tenants share its memory for replies.
@@ -61,10 +64,11 @@ impl Member {
         stop: Arc<Stop>,
         commands: Vec<String>,
     ) -> Arc<Self> {
-        let wall = env.clone();
+        let (wall, metrics) = (env.clone(), Arc::new(Metrics::new(commands)));
         Arc::new(Self {
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
-            metrics: Arc::new(Metrics::new(commands)),
+            flash: FlashDevice::of_member(&settings, env.clone(), metrics.clone()),
+            metrics,
             roster: Arc::new(Roster::new(settings.clone())),
             tenants: Tenants::default(),
             long_reads: Arc::default(),
@@ -124,6 +128,7 @@ impl Member {
             metrics: self.metrics.clone(),
             users: Users::new(self.settings.clone()),
             long_reads: self.long_reads.clone(),
+            flash: self.flash.clone(),
             roster: self.roster.clone(),
             env: self.env.clone(),
             clock: self.clock.clone(),
@@ -147,6 +152,7 @@ impl Member {
             metrics: Arc::new(self.metrics.for_tenant()),
             users: Users::of_tenant(settings.clone()),
             long_reads: Arc::new(self.long_reads.with_own_threads()),
+            flash: self.flash.clone(),
             roster: Arc::new(Roster::new(settings.clone())),
             env: self.env.clone(),
             clock: self.clock.clone(),

@@ -7,6 +7,7 @@
 
 mod apply;
 mod colocation;
+mod flash;
 mod freeing;
 #[cfg(not(madsim))]
 mod loader;
@@ -85,6 +86,8 @@ pub struct Engine {
     link_state: AtomicU64,
     pub(super) reconfigured: Signal,
     pub(super) feed: Feed,
+    /// `None` if all keys stay in memory, whatever the settings.
+    tier: Option<flash::Tier>,
 }
 
 impl Engine {
@@ -125,6 +128,7 @@ impl Engine {
             link_state: AtomicU64::new(0),
             reconfigured: Signal::default(),
             feed: Feed::default(),
+            tier: None,
         }
     }
 
@@ -203,7 +207,10 @@ impl Engine {
 
     /// Records the size of the data, and whether keys can be evicted. Invariant: see [`Metrics::note_data`].
     fn note_data(&self, (footprint, has_policy, has_evictable_keys): (u64, bool, bool)) {
-        self.memory.note_data(footprint);
+        // Otherwise `note_flash` has recorded the part that is in memory.
+        if !self.uses_flash() {
+            self.memory.note_data(footprint);
+        }
         self.memory.note_evictable(has_evictable_keys);
         if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
             self.memory.overhead.set(if has_policy { self.memory.fixed_overhead.get() } else { 0 });
@@ -214,9 +221,10 @@ impl Engine {
         }
     }
 
-    /// Records the shard's part of the tenant's data, for the quota.
+    /// Records the shard's part of the tenant's data, for the quota and for `flash-ram`.
     pub(super) fn note_size(&self, view: &keyspace_view::View) {
         self.memory.note_size(view, !self.is_fed());
+        self.note_share(view);
     }
 
     /// Whether the group has an eviction policy.
@@ -224,7 +232,7 @@ impl Engine {
         self.has_policy.load(Ordering::Relaxed)
     }
 
-    /// A unit that evicts about this many bytes. `None` while a long entry is applied.
+    /// A unit that evicts about this many bytes. `None` while a long entry is applied. It may wait for flash.
     pub fn choose_evictions(&self, evictor: &mut Evictor, bytes: u64) -> Option<Bytes> {
         self.unless_busy(|keyspace| evictor.choose(keyspace, self.now_ms(), bytes))?
     }
@@ -338,7 +346,7 @@ impl Engine {
         self.with(keyspace_view::View::clone)
     }
 
-    /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied.
+    /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied. It may wait for flash.
     pub fn due(&self, now_ms: u64, limit: usize) -> Option<Vec<(u16, Bytes)>> {
         #[cfg(madsim)]
         if mutants::on(Mutant::FollowerExpires) {
@@ -387,7 +395,7 @@ impl Engine {
         // A long entry may still hold the lock.
         let _ = quorate_raft::blocking(move || {
             let empty = Keyspace::new(engine.with(keyspace_view::View::databases), [0, 0]);
-            freeing::free(std::mem::replace(&mut *engine.keyspace.write(), engine.adapt(empty)));
+            engine.replace(engine.adapt(empty));
             drop(engine.restart_history(Position::default()));
             engine.note_data((0, false, false));
             engine.memory.note_excess(0);
@@ -396,7 +404,14 @@ impl Engine {
         .await;
     }
 
-    /// See [`Keyspace::damage`].
+    /// Frees the old keyspace in the background, because that takes a while for millions of keys.
+    fn replace(&self, new: Keyspace) {
+        let mut keyspace = self.keyspace.write();
+        freeing::free(std::mem::replace(&mut *keyspace, new));
+        self.note_flash(&keyspace, true);
+    }
+
+    /// See [`Keyspace::damage`]. It may wait for flash.
     pub fn damage(&self, db: u16, key: &[u8]) -> bool {
         self.keyspace.write().damage(db, key)
     }

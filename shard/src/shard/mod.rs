@@ -6,6 +6,7 @@
 //! | [`executor`] | runs reads and writes here or on the leader |
 //! | [`calls`] | blocking commands, and writes that run exactly once |
 //! | `feed` | the effects of entries, for a member without a replica |
+//! | [`flash`] | connects keyspaces with the member's flash file |
 //! | [`changes`] | this member's copy of the change log |
 //! | [`roster`] | zones, priorities and planned stops of the members |
 //! | `tasks` | the background tasks |
@@ -15,6 +16,7 @@ pub mod changes;
 pub mod engine;
 pub mod executor;
 mod feed;
+pub mod flash;
 pub mod roster;
 pub(crate) mod tasks;
 
@@ -36,6 +38,7 @@ use quorate_storage::changes::Store;
 
 use self::engine::Engine;
 use self::executor::{Executor, LongReads, ServerCommandRunner};
+use self::flash::TenantFlash;
 use self::roster::Roster;
 use crate::attachments::Attachments;
 use crate::task::Task;
@@ -62,6 +65,7 @@ pub(crate) struct Resources {
     /// Gets the effects of its entries.
     pub(crate) hub: Arc<Hub>,
     pub(crate) long_reads: Arc<LongReads>,
+    pub(crate) flash: Arc<TenantFlash>,
     pub(crate) active_expire: Arc<AtomicBool>,
     /// Counts its commands, together with those of the owner's other shards.
     pub(crate) statistics: Arc<Metrics>,
@@ -107,6 +111,7 @@ impl Shard {
             Some(users) => engine.with_users(users.clone()),
             None => engine.without_buckets(metrics.clone()),
         };
+        let engine = engine.with_flash(resources.flash.clone());
         let engine = Arc::new(engine.sharing_history_limit(metrics.feed_bytes().clone()));
         engine.begin_fed();
         engine.report_to(hub.clone(), group.incarnation().as_u128());
@@ -184,12 +189,21 @@ impl Shard {
 
 fn follow_settings(settings: &Settings, executor: &Arc<Executor>, roster: &Arc<Roster>) {
     let (executor, roster) = (Arc::downgrade(executor), Arc::downgrade(roster));
-    let ids = [Id::WriteTimeout, Id::ReplyMemoryLimit, Id::LeaderPriority, Id::Maxmemory, Id::Appendfsync, Id::Zone];
+    let ids = [
+        Id::WriteTimeout,
+        Id::ReplyMemoryLimit,
+        Id::LeaderPriority,
+        Id::Maxmemory,
+        Id::Appendfsync,
+        Id::Zone,
+        Id::FlashTestBudget,
+    ];
     settings.follow(&ids, move |settings| {
         let Some((executor, roster)) = executor.upgrade().zip(roster.upgrade()) else { return };
         executor.set_limits(settings.write_timeout(), settings.reply_memory_limit());
         executor.group().set_stands_back(executor.group().member_id(), settings.leader_priority() == 0);
         executor.want_room();
+        executor.engine().wake_sweep();
         roster.note_change();
     });
 }

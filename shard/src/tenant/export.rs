@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 pub use quorate_keyspace::export::Target;
 use quorate_keyspace::rdb::Sink;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, View, export};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, Moment, View, export};
 use quorate_raft::{blocking, spawn};
 use tokio::sync::mpsc;
 
@@ -119,7 +119,9 @@ impl OutgoingKey {
     /// If no leader responds in time, or too many exports are running.
     pub async fn read(executor: &Executor, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Self>>, ExecError> {
         let is_small = |view: &View, key: &Bytes| view.stored(db, key).is_none_or(|key| key.bytes() <= LARGE_BYTES);
-        let first_large = executor.engine().with(|view| keys.iter().position(|key| !is_small(view, key)));
+        let view = executor.engine().current();
+        let first_large =
+            executor.engine().when_loaded(move || keys.iter().position(|key| !is_small(&view, key))).await;
         if first_large == Some(0)
             && let Some(large) = Box::pin(Self::of_replica(executor, db, &keys[0])).await?
         {
@@ -140,9 +142,9 @@ impl OutgoingKey {
         let turn = executor.export_turn().await?;
         let revision = executor.latest_revision().await?;
         executor.until_applied(revision).await;
-        let (view, moment) = (executor.engine().current(), executor.engine().moment());
-        let found = view.portable(&moment, db, key);
-        let is_current = view.revision() >= revision && moment.hidden() == 0 && moment.obstacle().is_none();
+        let look = |view: &View, moment: &Moment| (view.portable(moment, db, key), view.revision());
+        let ((found, seen), moment) = executor.engine().look_at(executor.engine().moment(), look).await;
+        let is_current = seen >= revision && moment.hidden() == 0 && moment.obstacle().is_none();
         Ok(found.filter(|_| is_current).map(|key| Self {
             revision: key.revision(),
             left_ms: key.left_ms(),

@@ -8,6 +8,7 @@
 //! | `cross_shard` | transactions and reads on several shards, and changes of the metadata |
 //! | `moves` | gets the buckets of a move to their new shard |
 //! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
+//! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
 //!
 //! The *metadata* are the users, the settings and the link. Every shard has a copy, and the *primary* shard publishes its own.
@@ -15,6 +16,7 @@
 pub(crate) mod cross_shard;
 pub mod export;
 mod facts;
+mod flash;
 mod init;
 mod moves;
 mod open;
@@ -47,6 +49,7 @@ use crate::attachments::Attachments;
 use crate::catalog::{Sharding, TenantRecord};
 use crate::shard::Shard;
 use crate::shard::executor::{Executor, LongReads};
+use crate::shard::flash::{FlashDevice, TenantFlash};
 use crate::shard::roster::{Listed, Roster};
 
 /// A tenant on this member. It is *loading* until its primary shard is open and has its users, and *ready* from then on.
@@ -61,6 +64,8 @@ pub struct Tenant {
     pub hub: Arc<Hub>,
     /// Threads and memory for long reads.
     pub long_reads: Arc<LongReads>,
+    /// Its access to the member's flash file.
+    pub flash: Arc<TenantFlash>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
     pub active_expire: Arc<AtomicBool>,
     /// That of the primary shard.
@@ -102,6 +107,7 @@ pub(crate) struct Provision {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) users: Users,
     pub(crate) long_reads: Arc<LongReads>,
+    pub(crate) flash: Arc<FlashDevice>,
     pub(crate) roster: Arc<Roster>,
     pub(crate) env: Arc<dyn Env>,
     pub(crate) clock: Arc<GroupClock>,
@@ -119,6 +125,7 @@ impl Tenant {
         Arc::new(Self {
             hub: Arc::new(Hub::charging(given.settings.clone(), &given.metrics.local)),
             configured: given.settings.replicated(),
+            flash: TenantFlash::new(given.flash, given.settings.clone()),
             settings: given.settings,
             metrics: given.metrics,
             users: Arc::new(given.users),

@@ -85,7 +85,7 @@ async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: 
         tracing::info!(from, "copying the buckets of a move from another member");
         loop {
             if let Some(held) = HeldState::of_move(source.clone(), number).await
-                && let Some(view) = held.fetch().await
+                && let Some(view) = held.fetch(source.engine().flash_for_copy()).await
             {
                 return index(number, view).await;
             }

@@ -57,6 +57,7 @@ impl Tenant {
             clock: self.clock.clone(),
             hub: self.hub.clone(),
             long_reads: self.long_reads.clone(),
+            flash: self.flash.clone(),
             active_expire: self.active_expire.clone(),
             statistics: self.metrics.clone(),
             users: None,

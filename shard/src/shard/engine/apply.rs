@@ -56,19 +56,20 @@ impl Engine {
     }
 
     /// Applies an entry. With `timeout`, returns `None` and changes nothing if the entry is long, or if the lock is not
-    /// available in time.
+    /// available in time. `may_wait`: it needs keys that are still on flash.
     fn apply_within(
         &self,
         entry: &Bytes,
         replies: bool,
         timeout: Option<Duration>,
         guard: bool,
+        may_wait: bool,
     ) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let began = Instant::now();
         let mut keyspace = match timeout {
             // The estimate hashes keys, too.
-            Some(_) if time_of_bytes(entry) > LONG_ENTRY => return None,
-            Some(timeout) => self.keyspace.try_write_for(timeout)?,
+            Some(_) if time_of_bytes(entry) > LONG_ENTRY || self.uses_flash() => return None,
+            Some(timeout) => self.keyspace.try_write_for(timeout).filter(|_| !self.uses_flash())?,
             None => self.keyspace.write(),
         };
         let (wanted, collected) = (self.interests(), self.collected());
@@ -78,18 +79,20 @@ impl Engine {
         let (index, recorded) = (self.applying.index(), keyspace.change_position());
         let options =
             ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None, index };
+        if may_wait {
+            (self.show)(keyspace.for_readers());
+        }
         // Damaged bytes are reported when they are applied.
         let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
         let estimate = self.estimate(entry, work);
         if timeout.is_some() && estimate.whole > LONG_ENTRY {
             return None;
         }
-        let options = if estimate.long_command {
+        let is_long = estimate.long_command || work.runs_script && self.uses_flash();
+        if is_long && !may_wait {
             (self.show)(keyspace.for_readers());
-            ApplyOptions { show: None, ..options }
-        } else {
-            options
-        };
+        }
+        let options = if is_long || may_wait { ApplyOptions { show: None, ..options } } else { options };
         let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
         let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
         let settings = (keyspace.is_created(), keyspace.settings().clone());
@@ -145,6 +148,7 @@ impl Engine {
         if !self.is_fed() {
             self.note_size(&keyspace);
         }
+        self.note_flash(&keyspace, new_moves.is_some());
         // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
         drop(keyspace);
@@ -195,6 +199,15 @@ impl Engine {
         Some(Ok(applied.replies))
     }
 
+    /// Applies an entry on a thread that may wait.
+    fn apply_blocking(&self, entry: &Bytes, replies: bool, guard: bool) -> Result<Vec<Bytes>, ApplyError> {
+        let stopped = || ApplyError::new("cannot read the flash file");
+        let may_wait = self.or_stop(|| self.load_entry(entry)).ok_or_else(stopped)?;
+        let replies = self.apply_within(entry, replies, None, guard, may_wait).expect("it does not give up")?;
+        self.or_stop(|| self.unload_for_test()).ok_or_else(stopped)?;
+        Ok(replies)
+    }
+
     /// Hands the effects of an entry to the listeners, once reads see the entry and before any reply leaves. `for_all`: they
     /// include those for other members, and whether this one leads.
     fn report(&self, effects: &[Effect], wanted: Interests, for_all: Option<bool>, revision: u64) {
@@ -241,7 +254,7 @@ impl StateMachine for Engine {
     }
 
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_within(entry, want_replies, None, false).expect("it does not give up")
+        self.apply_blocking(entry, want_replies, false)
     }
 
     fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
@@ -252,11 +265,11 @@ impl StateMachine for Engine {
             self.worked(work.steps);
             return Some(self.apply(entry, want_replies));
         }
-        self.apply_within(entry, want_replies, Some(LOCK_TIMEOUT), false)
+        self.apply_within(entry, want_replies, Some(LOCK_TIMEOUT), false, false)
     }
 
     fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_within(entry, want_replies, None, true).expect("it does not give up")
+        self.apply_blocking(entry, want_replies, true)
     }
 
     fn prepare(&self, entry: &Bytes) -> Option<BoxFuture<()>> {
@@ -272,20 +285,30 @@ impl StateMachine for Engine {
         without_unit(entry, unit).unwrap_or_else(|_| entry.clone())
     }
 
+    fn paged_bytes(&self) -> u64 {
+        self.memory.own_flash_data()
+    }
+
     fn view(&self) -> Arc<dyn View> {
         // No entry is being applied: consensus does one thing after the other.
-        Arc::new(KeyspaceView(FreedInBackground::new(self.keyspace.read().view()), Some(self.changes.clone())))
+        let keyspace = self.keyspace.read();
+        Arc::new(KeyspaceView::of_replica(keyspace.view(), self.changes.clone(), self.uses_flash()))
     }
 
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
-        let restore = keyspace_view::Restore::with_known_level(self.known_level, header).map_err(failed)?;
+        let mut restore = keyspace_view::Restore::with_known_level(self.known_level, header).map_err(failed)?;
+        let flash = self.flash_for(restore.settings());
+        let has_flash = flash.is_some();
+        if let Some(flash) = flash {
+            restore = restore.with_flash(flash);
+        }
         // The simulator has only one thread.
         #[cfg(not(madsim))]
-        if fast {
-            return super::loader::restore(restore);
+        if fast || has_flash {
+            return super::loader::restore(restore, has_flash);
         }
         let _ = fast;
-        Ok(Box::new(KeyspaceRestore(FreedInBackground::new(restore))))
+        Ok(Box::new(KeyspaceRestore(FreedInBackground::new(restore), has_flash)))
     }
 
     fn install(&self, view: Arc<dyn View>) {
@@ -297,16 +320,15 @@ impl StateMachine for Engine {
         let keyspace = self.adapt(Keyspace::from_view(&view.0));
         self.note_moved_at(index);
         self.clock.observe(keyspace.now_ms());
-        self.note_data(data_of(&keyspace));
+        let data = data_of(&keyspace);
         if !self.is_fed() {
             self.note_size(&keyspace);
         }
         self.note_link(&keyspace);
         self.note_colocation(keyspace.colocation());
         self.changes.add(keyspace.change_position(), 0, Bytes::new());
-        // Freeing millions of keys takes a while.
-        let old = std::mem::replace(&mut *self.keyspace.write(), keyspace);
-        freeing::free(old);
+        self.replace(keyspace);
+        self.note_data(data);
         let source = self.restart_history(Position { index, revision: view.0.revision() });
         let level = self.level.fetch_max(view.0.level(), Ordering::Relaxed);
         if !self.is_fed() {

@@ -1,81 +1,85 @@
 //! Loads a state on several threads, which the keyspace crate itself does not have.
 //!
-//! The caller reads the chunks, and workers decode them. Their results are inserted in order once all are complete. The
-//! queue of each worker is bounded.
+//! The caller reads the chunks, and workers decode them in turn. The caller inserts their results in the same order, so only a
+//! bounded number of chunks is in memory besides the state.
 
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Receiver, Sender, channel};
 
-use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::Corrupt;
 use quorate_keyspace::snapshot::{self, Decoded, Decoder};
 use quorate_raft::{ApplyError, Restore, View};
 
+use super::freeing::FreedInBackground;
 use super::views::{KeyspaceView, failed};
 
-/// Maximum number of chunks in a worker's queue.
+/// Maximum number of chunks that each worker has got, and that are not inserted yet.
 const WAITING: usize = 32;
 /// More workers would only wait for the reader.
 const MAX_WORKERS: usize = 8;
+/// With flash, each worker waits for its writes.
+const FLASH_WORKERS: usize = 16;
 
+/// Its thread ends when this is dropped.
 struct Worker {
-    chunks: SyncSender<(u128, Vec<u8>)>,
-    thread: JoinHandle<Result<Vec<Decoded>, Corrupt>>,
+    chunks: Sender<(u128, Vec<u8>)>,
+    decoded: Receiver<Result<Decoded, Corrupt>>,
 }
 
 struct Parallel {
-    restore: snapshot::Restore,
+    restore: FreedInBackground<snapshot::Restore>,
     workers: Vec<Worker>,
-    next: usize,
-    _hold: Hold,
+    /// The numbers of chunks that were added, and inserted.
+    added: usize,
+    placed: usize,
 }
 
-/// Creates a restore that decodes on one thread per processor.
-pub(super) fn restore(restore: snapshot::Restore) -> Result<Box<dyn Restore>, ApplyError> {
-    let count = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS);
+/// Creates a restore that decodes on one thread per processor, or on more if it writes to flash.
+pub(super) fn restore(restore: snapshot::Restore, has_flash: bool) -> Result<Box<dyn Restore>, ApplyError> {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let count = if has_flash { FLASH_WORKERS } else { processors.min(MAX_WORKERS) };
     let workers = (0..count).map(|_| worker(restore.decoder())).collect::<Result<_, _>>()?;
-    Ok(Box::new(Parallel { restore, workers, next: 0, _hold: Hold::default() }))
+    Ok(Box::new(Parallel { restore: FreedInBackground::new(restore), workers, added: 0, placed: 0 }))
 }
 
 fn worker(decoder: Decoder) -> Result<Worker, ApplyError> {
-    let (chunks, queue) = sync_channel::<(u128, Vec<u8>)>(WAITING);
-    let work = move || queue.into_iter().map(|(chunk, bytes)| decoder.decode(chunk, &bytes)).collect();
+    let ((chunks, queue), (results, decoded)) = (channel::<(u128, Vec<u8>)>(), channel());
+    let work = move || queue.into_iter().all(|(chunk, bytes)| results.send(decoder.decode(chunk, &bytes)).is_ok());
     let thread = std::thread::Builder::new().name("loader".to_owned()).spawn(work);
-    let thread = thread.map_err(|error| ApplyError::new(format!("cannot start a thread to load the data: {error}")))?;
-    Ok(Worker { chunks, thread })
+    thread.map_err(|error| ApplyError::new(format!("cannot start a thread to load the data: {error}")))?;
+    Ok(Worker { chunks, decoded })
 }
 
-impl Worker {
-    fn end(self) -> Result<Vec<Decoded>, ApplyError> {
-        drop(self.chunks);
-        let decoded = self.thread.join().map_err(|_| ApplyError::new("a thread that loads the data panicked"))?;
-        decoded.map_err(failed)
+fn panicked() -> ApplyError {
+    ApplyError::new("a thread that loads the data panicked")
+}
+
+impl Parallel {
+    /// Inserts chunks until at most `waiting` are left.
+    fn place(&mut self, waiting: usize) -> Result<(), ApplyError> {
+        while self.added - self.placed > waiting {
+            let decoded = self.workers[self.placed % self.workers.len()].decoded.recv().map_err(|_| panicked())?;
+            self.placed += 1;
+            self.restore.place(decoded.map_err(failed)?).map_err(failed)?;
+        }
+        Ok(())
     }
 }
 
 impl Restore for Parallel {
-    fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
-        self.next = (self.next + 1) % self.workers.len();
-        if self.workers[self.next].chunks.send((chunk, bytes.to_vec())).is_ok() {
-            return Ok(());
-        }
-        // A worker ends early only because of a damaged chunk, and returns the error.
-        let ended = self.workers.swap_remove(self.next).end();
-        Err(ended.err().unwrap_or_else(|| ApplyError::new("a thread that loads the data has stopped")))
+    fn may_block(&self) -> bool {
+        true
     }
 
-    fn finish(self: Box<Self>) -> Result<std::sync::Arc<dyn View>, ApplyError> {
-        let mut restore = self.restore;
-        let mut all = Vec::new();
-        for worker in self.workers {
-            all.append(&mut worker.end()?);
-        }
-        // Restore the original order. A duplicate chunk stays a duplicate, and is detected.
-        all.sort_by_key(Decoded::chunk);
-        for decoded in all {
-            restore.place(decoded).map_err(failed)?;
-        }
-        let view = restore.finish().map_err(failed)?;
+    fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
+        let worker = &self.workers[self.added % self.workers.len()];
+        worker.chunks.send((chunk, bytes.to_vec())).map_err(|_| panicked())?;
+        self.added += 1;
+        self.place(WAITING * self.workers.len())
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<std::sync::Arc<dyn View>, ApplyError> {
+        self.place(0)?;
+        let view = self.restore.into_inner().finish().map_err(failed)?;
         Ok(std::sync::Arc::new(KeyspaceView::new(view)))
     }
 }
@@ -114,7 +118,7 @@ mod tests {
     #[test]
     fn parallel_loading_restores_the_state() {
         let view = sample();
-        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap()).unwrap();
+        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap(), false).unwrap();
         for (id, bytes) in chunks(&view) {
             loading.add(id, &bytes).unwrap();
         }
@@ -129,14 +133,14 @@ mod tests {
         let view = sample();
         let chunks = chunks(&view);
         for damaged in [0, chunks.len() / 2, chunks.len() - 1] {
-            let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap()).unwrap();
+            let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap(), false).unwrap();
             let added = chunks.iter().enumerate().try_for_each(|(at, (id, bytes))| {
                 let cut = if at == damaged { bytes.len() - 1 } else { bytes.len() };
                 loading.add(*id, &bytes[..cut])
             });
             assert!(added.and_then(|()| loading.finish().map(drop)).is_err(), "{damaged}");
         }
-        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap()).unwrap();
+        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap(), false).unwrap();
         for (id, bytes) in chunks.iter().chain(&chunks[..1]) {
             let _ = loading.add(*id, bytes);
         }

@@ -3,6 +3,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use quorate_keyspace::flash::ReadAhead;
 use quorate_keyspace::{Corrupt, snapshot as keyspace_view};
 use quorate_raft::{ApplyError, Change, Restore, View};
 
@@ -29,11 +31,20 @@ pub fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
 }
 
 /// A view in the form that consensus uses.
-pub(crate) struct KeyspaceView(pub(crate) FreedInBackground<keyspace_view::View>, pub(super) Option<Arc<ChangeLog>>);
+pub(crate) struct KeyspaceView(
+    pub(crate) FreedInBackground<keyspace_view::View>,
+    Option<Arc<ChangeLog>>,
+    /// The chunks of the last [`View::read_ahead`], and their blocks. `None` if no key is on flash.
+    Option<Mutex<(Vec<u128>, ReadAhead)>>,
+);
 
 impl KeyspaceView {
     pub(crate) fn new(view: keyspace_view::View) -> Self {
-        Self(FreedInBackground::new(view), None)
+        Self(FreedInBackground::new(view), None, Some(Mutex::default()))
+    }
+
+    pub(super) fn of_replica(view: keyspace_view::View, changes: Arc<ChangeLog>, uses_flash: bool) -> Self {
+        Self(FreedInBackground::new(view), Some(changes), uses_flash.then(Mutex::default))
     }
 }
 
@@ -58,12 +69,26 @@ impl View for KeyspaceView {
         Box::new(self.0.changes(since).map(|change| Change { ids: change.ids, chunks: change.chunks }))
     }
 
+    fn is_paged(&self) -> bool {
+        self.2.is_some()
+    }
+
+    fn read_ahead(&self, chunks: &[u128]) {
+        if let Some(ahead) = &self.2 {
+            let blocks = self.0.read_ahead(chunks);
+            *ahead.lock() = (chunks.to_vec(), blocks);
+        }
+    }
+
     fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
-        self.0.encode(chunk, out);
+        match self.2.as_ref().map(Mutex::lock).filter(|ahead| ahead.0.contains(&chunk)) {
+            Some(mut ahead) => self.0.encode_from(&mut ahead.1, chunk, out),
+            None => self.0.encode(chunk, out),
+        }
     }
 
     fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128 {
-        self.0.encode(chunk, buffer);
+        self.encode(chunk, buffer);
         keyspace_view::digest_of(buffer)
     }
 
@@ -80,9 +105,14 @@ impl View for KeyspaceView {
     }
 }
 
-pub(super) struct KeyspaceRestore(pub(super) FreedInBackground<keyspace_view::Restore>);
+/// A restore on the caller's thread, and whether it writes to flash.
+pub(super) struct KeyspaceRestore(pub(super) FreedInBackground<keyspace_view::Restore>, pub(super) bool);
 
 impl Restore for KeyspaceRestore {
+    fn may_block(&self) -> bool {
+        self.1
+    }
+
     fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
         self.0.add(chunk, bytes).map_err(failed)
     }

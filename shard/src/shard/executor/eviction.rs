@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::{Evictor, View};
+use quorate_keyspace::Evictor;
 use quorate_raft::Signal;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout};
@@ -94,7 +94,7 @@ impl Executor {
             return;
         }
         let (log, metrics) = (self.node.wal_stats(), self.engine.memory());
-        let (data, tables) = self.engine.with(|keyspace| (keyspace.footprint(), keyspace.table_bytes()));
+        let (data, tables) = self.engine.with(|keyspace| (self.engine.memory_of(keyspace), keyspace.table_bytes()));
         let changing = log.cache_bytes + log.index_bytes + tables;
         // The size of the data is an estimate, and it may change meanwhile.
         let rest = metrics.all_allocated_bytes().saturating_sub(changing + data.min(MAX_FIXED_BYTES) / 2);
@@ -104,7 +104,8 @@ impl Executor {
 
     /// Call this once the group is open, before clients use it.
     pub(crate) fn measure_overhead(&self) {
-        let rest = self.engine.memory().all_allocated_bytes().saturating_sub(self.engine.with(View::footprint));
+        let data = self.engine.with(|keyspace| self.engine.memory_of(keyspace));
+        let rest = self.engine.memory().all_allocated_bytes().saturating_sub(data);
         self.engine.memory().fixed_overhead.set(rest.min(MAX_FIXED_BYTES));
         self.note_overhead();
     }
@@ -139,7 +140,7 @@ impl Executor {
         let Some(mut held) = self.within(deadline, self.eviction.evictor.lock()).await else { return Attempt::Again };
         let (evictor, last) = held.get_or_insert_with(|| (Evictor::new(self.engine.moment().seed), 0));
         if seen >= *last
-            && let Some(unit) = self.engine.choose_evictions(evictor, bytes)
+            && let Some(unit) = self.engine.load_evictions(evictor, bytes).await
         {
             let outcome = self.propose(self.group.propose_upkeep(unit), deadline).await;
             *last = self.revision();

@@ -112,8 +112,12 @@ impl Executor {
             let (engine, group, unit) = (self.engine.clone(), self.group.clone(), unit.clone());
             let reservation = self.reply_memory().begin(&self.metrics.local);
             let memory = reservation.clone();
-            let run = move || read(&engine, &group, &unit, confirmed, may_need_memory, memory);
-            let Some(done) = self.long_reads.run(run).await else {
+            let run = move || {
+                let done = engine.or_stop(|| read(&engine, &group, &unit, confirmed, may_need_memory, memory));
+                engine.note_loads();
+                done
+            };
+            let Some(done) = self.long_reads.run(run).await.flatten() else {
                 return Attempt::Done(Err(ExecError::invalid("the command failed on this member; see its log")));
             };
             let Some(Read { answered, moment, term }) = done else {

@@ -7,7 +7,7 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::wire::{Malformed, get_bytes};
-use quorate_keyspace::Moment;
+use quorate_keyspace::{Moment, View};
 use tokio::time::Instant;
 
 use super::wire::Request;
@@ -45,15 +45,15 @@ impl Executor {
     }
 
     pub(super) async fn portables_here(&self, db: u16, keys: &[Bytes], deadline: Instant) -> Attempt<Bytes> {
-        let look = |moment: &Moment| -> Vec<_> {
-            let keyspace = self.engine.current();
+        let look = |keyspace: &View, moment: &Moment| -> Vec<_> {
             keys.iter().map(|key| keyspace.portable(moment, db, key)).collect()
         };
-        let found = match self.fresh(deadline, look).await {
+        let found = match self.fresh(deadline, |moment| self.engine.look_at(moment, look)).await {
             Attempt::Done(Ok(found)) => found,
             other => return other.map(|_| Bytes::new()),
         };
-        if found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES) {
+        // Encoding loads a value that is on flash.
+        if !self.engine.uses_flash() && found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES) {
             return Attempt::Done(encode(&found, &|_| true).ok_or(NO_MEMORY));
         }
         let memory = self.reply_memory().begin(&self.metrics.local);

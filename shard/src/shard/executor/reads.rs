@@ -3,9 +3,15 @@
 //! Invariant: the lease is checked after the reads and before their replies leave, so that one check covers a pause at any
 //! point. Without a lease, the reads run again after a barrier. Long reads are checked when their view is taken
 //! (`long_reads.rs`).
+//!
+//! A quick read never waits for flash. It records the keys that it misses, and runs again once they are loaded. After a second
+//! miss, it becomes a long read.
+
+use std::future::ready;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::config::ReadMode;
+use quorate_keyspace::flash::{Misses, without_io};
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
@@ -32,6 +38,8 @@ pub(super) struct Reads<'a, R, U> {
     pub(super) unit: U,
     /// Set when the reads first have to wait: most never look at the clock.
     pub(super) deadline: Option<Instant>,
+    /// The keys on flash that the last attempt has missed.
+    pub(super) misses: Option<Box<Misses>>,
 }
 
 /// Runs the reads of an encoded unit. A malformed unit counts as a long read, which reports it.
@@ -46,7 +54,16 @@ pub(super) fn reads_of_unit<'a>(
     out: &'a mut ReplyBuf,
 ) -> Reads<'a, impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32, impl Fn() -> Unit> {
     let run = reads_of_bytes(unit);
-    Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit: || Unit::of_member(unit.clone()), deadline: None }
+    let unit = || Unit::of_member(unit.clone());
+    Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit, deadline: None, misses: None }
+}
+
+/// Runs reads without waiting for flash. Returns 0 after a miss. Not inlined, so that other tenants do not pay for it.
+#[inline(never)]
+fn run_in_memory(run: &mut dyn FnMut() -> u32, missed: &mut Option<Box<Misses>>) -> u32 {
+    let (answered, misses) = without_io(run);
+    *missed = (!misses.is_empty()).then(|| Box::new(misses));
+    if missed.is_some() { 0 } else { answered }
 }
 
 impl Executor {
@@ -79,7 +96,8 @@ impl Executor {
             return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
         }
         let (mark, start) = (out.mark(), out.bytes().len());
-        let mut reads = Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None };
+        let mut reads =
+            Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None, misses: None };
         let mut waits_until = None;
         loop {
             let (is_fed, is_local) = (self.engine.is_fed(), mode == ReadMode::Local);
@@ -100,7 +118,13 @@ impl Executor {
                     let may_share = mode == ReadMode::Lease && !reading.is_alone && waits_until.is_none();
                     let is_current = may_share && !is_fed && self.catch_up_for_read(leader).await;
                     let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
-                    match is_current.then(|| self.read_quickly(&mut reads, is_whole)) {
+                    let mut quick = is_current.then(|| self.read_quickly(&mut reads, is_whole));
+                    if let Some(misses) = reads.misses.take().filter(|_| is_current)
+                        && Box::pin(self.engine.load(*misses)).await
+                    {
+                        quick = Some(self.read_quickly(&mut reads, is_whole));
+                    }
+                    match quick {
                         Some(Ok(answer)) => Attempt::Done(Ok(answer)),
                         // Boxed, to keep the future of every session small.
                         _ => Box::pin(self.forward_reads(leader, may_share && is_fed, &mut reads)).await?,
@@ -159,16 +183,28 @@ impl Executor {
     }
 
     /// Runs reads under the lock. Returns how many were answered.
-    fn run_reads<R, U>(&self, reads: &mut Reads<'_, R, U>, moment: &Moment) -> u32
+    fn run_reads<R, U>(&self, reads: &mut Reads<'_, R, U>, moment: &mut Moment) -> u32
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
     {
         let (budget, mark) = (self.engine.quick(ANSWER_BYTES, reads.may_need_memory), reads.out.mark());
-        // A view without data counts as a long read, which reports it.
-        let run = |view: &View| if lacks_data(view) { 0 } else { (reads.run)(view, moment, budget, reads.out) };
-        let answered = self.engine.with(run);
+        reads.misses = None;
+        let answered = self.engine.with(|view| {
+            let mut run = || (reads.run)(view, moment, budget, reads.out);
+            match () {
+                // A view without data counts as a long read, which reports it.
+                () if lacks_data(view) => 0,
+                () if self.engine.uses_flash() => run_in_memory(&mut run, &mut reads.misses),
+                () => run(),
+            }
+        });
         self.engine.worked(moment.steps());
         self.long_reads.workers().charge(moment.steps());
+        if reads.misses.is_some() {
+            // It has counted the keys on flash as missing.
+            *moment = self.engine.moment();
+            return 0;
+        }
         if moment.is_obstructed(mark, reads.out) { 1 } else { answered }
     }
 
@@ -181,8 +217,8 @@ impl Executor {
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
     {
-        let (mark, moment) = (reads.out.mark(), self.engine.moment());
-        let answered = self.run_reads(reads, &moment);
+        let (mark, mut moment) = (reads.out.mark(), self.engine.moment());
+        let answered = self.run_reads(reads, &mut moment);
         if answered > 0 && is_current(&moment) {
             self.count(&moment);
             return Ok(ReadReplies::in_buffer(answered));
@@ -204,7 +240,8 @@ impl Executor {
     {
         let (mode, mark) = (reads.mode, reads.out.mark());
         let is_current = |moment: &Moment| mode == ReadMode::Local || self.is_leased(moment);
-        let is_long = match if mode == ReadMode::Quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
+        let is_quorum = mode == ReadMode::Quorum;
+        let is_long = match if is_quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
             Ok(answer) => return Attempt::Done(Ok(answer)),
             Err(is_long) => is_long,
         };
@@ -216,20 +253,31 @@ impl Executor {
                 Err(_) if mode == ReadMode::Local => self.deadline(),
                 Err(error) => return Attempt::Done(Err(error)),
             };
-            if !is_long {
-                let began = Instant::now();
-                let look = |moment: &Moment| {
-                    self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
-                    reads.out.truncate(mark);
-                    self.run_reads(reads, moment)
+            let (mut is_long, mut may_load) = (is_long, true);
+            loop {
+                if !is_long {
+                    let began = Instant::now();
+                    let look = |mut moment: Moment| {
+                        self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
+                        reads.out.truncate(mark);
+                        ready((self.run_reads(reads, &mut moment), moment))
+                    };
+                    let attempt = self.fresh(deadline, look).await;
+                    if !matches!(attempt, Attempt::Done(Ok(1..))) {
+                        reads.out.truncate(mark);
+                    }
+                    if !matches!(attempt, Attempt::Done(Ok(0))) {
+                        return attempt.map(ReadReplies::in_buffer);
+                    }
+                }
+                let Some(misses) = reads.misses.take().filter(|_| std::mem::take(&mut may_load)) else { break };
+                if !self.engine.load(*misses).await {
+                    break;
+                }
+                is_long = match if is_quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
+                    Ok(answer) => return Attempt::Done(Ok(answer)),
+                    Err(is_long) => is_long,
                 };
-                let attempt = self.fresh(deadline, look).await;
-                if !matches!(attempt, Attempt::Done(Ok(1..))) {
-                    reads.out.truncate(mark);
-                }
-                if !matches!(attempt, Attempt::Done(Ok(0))) {
-                    return attempt.map(ReadReplies::in_buffer);
-                }
             }
             self.read_long(mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
         })
@@ -337,7 +385,7 @@ impl Executor {
     /// A read that omitted a key because of this member's clock must not be answered before this succeeds. Otherwise a
     /// new leader with a slower clock could show the key again.
     pub(super) async fn advance_time<T>(&self, deadline: Instant) -> Result<(), Attempt<T>> {
-        let due = self.engine.due(self.engine.now_ms(), EXPIRE_KEYS);
+        let due = self.engine.load_due(EXPIRE_KEYS).await;
         self.remove(&due.unwrap_or_default(), deadline).await
     }
 
@@ -355,7 +403,7 @@ impl Executor {
     /// Active expiry: proposes the removal of expired keys in batches until none are left. Runs on the leader. Keys
     /// that could not be removed stay hidden and are proposed again.
     pub async fn expire(&self) {
-        while let Some(due) = self.engine.due(self.engine.now_ms(), EXPIRE_KEYS).filter(|due| !due.is_empty()) {
+        while let Some(due) = self.engine.load_due(EXPIRE_KEYS).await.filter(|due| !due.is_empty()) {
             if self.remove::<()>(&due, self.deadline()).await.is_err() || due.len() < EXPIRE_KEYS {
                 return;
             }
@@ -363,9 +411,8 @@ impl Executor {
     }
 
     pub(super) async fn revisions_here(&self, keys: &[(u16, Bytes)], deadline: Instant) -> Attempt<Bytes> {
-        let look = |moment: &Moment| {
+        let look = |keyspace: &View, moment: &Moment| {
             let mut out = BytesMut::with_capacity(8 * keys.len());
-            let keyspace = self.engine.current();
             if keys.is_empty() {
                 let users = Some(keyspace.users().version).filter(|version| *version > 0);
                 [keyspace.revision()].into_iter().chain(users).for_each(|number| out.put_u64(number));
@@ -373,7 +420,7 @@ impl Executor {
             keys.iter().for_each(|(db, key)| out.put_u64(keyspace.revision_of(moment, *db, key)));
             out.freeze()
         };
-        self.fresh(deadline, look).await
+        self.fresh(deadline, |moment| self.engine.look_at(moment, look)).await
     }
 
     /// Passes a read barrier. Returns the result of the attempt if that fails, otherwise `None`.
@@ -386,14 +433,19 @@ impl Executor {
     }
 
     /// Reads after a barrier. If the result omits keys that another leader might show again, advances group time and
-    /// reads a second time as of that moment. A third read is never needed.
-    pub(super) async fn fresh<T>(&self, deadline: Instant, mut look: impl FnMut(&Moment) -> T) -> Attempt<T> {
+    /// reads a second time as of that moment. A third read is never needed. `look` also returns the moment that it used.
+    pub(super) async fn fresh<T, F: Future<Output = (T, Moment)>>(
+        &self,
+        deadline: Instant,
+        mut look: impl FnMut(Moment) -> F,
+    ) -> Attempt<T> {
         let mut moment = self.engine.moment();
         loop {
             if let Some(nothing) = self.barrier(deadline).await {
                 return nothing;
             }
-            let found = look(&moment);
+            let found;
+            (found, moment) = look(moment).await;
             match moment.obstacle() {
                 Some(Obstacle::Moved(_)) => return Attempt::Done(Err(ExecError::MOVED)),
                 Some(Obstacle::Locked) => return Attempt::Again,
@@ -413,27 +465,47 @@ impl Executor {
     /// Runs a read that is not a keyspace command on this member's state. As for any read, keys that the leader reports
     /// as expired stay expired under the next leader. The caller has passed a barrier if it needs one.
     pub async fn inspect(&self, look: &mut (dyn FnMut(&View, &Moment) + Send)) -> Result<(), ExecError> {
-        let deadline = self.begin()?;
-        let mut moment = self.engine.moment();
+        let (deadline, mut next) = (self.begin()?, Some(self.engine.moment()));
+        while let Some(moment) = next {
+            let ((), moment) = self.engine.look_at(moment, &mut *look).await;
+            next = self.next_inspection(moment, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Executor::inspect`], but on another thread, so that `look` may scan keys on flash.
+    pub async fn inspect_off_thread<T: Send + 'static>(
+        &self,
+        look: impl Fn(&View, &Moment) -> T + Clone + Send + 'static,
+    ) -> Result<T, ExecError> {
+        let (deadline, mut moment) = (self.begin()?, self.engine.moment());
         loop {
-            look(&self.engine.current(), &moment);
-            if !self.group.is_leader() {
-                self.check_replica()?;
-            }
-            if moment.obstacle().is_some() {
-                return Err(ExecError::MOVED);
-            }
-            if moment.hidden() == 0 || !self.group.is_leader() {
-                return Ok(());
-            }
-            match self.advance_time(deadline).await {
-                Ok(()) => moment = self.engine.applied_moment(),
-                Err(attempt) => {
-                    if let Some(result) = self.end_of(attempt, deadline).await {
-                        return result;
-                    }
-                }
-            }
+            let (view, look) = (self.engine.current(), look.clone());
+            let done = self.engine.read_off_thread(move || (look(&view, &moment), moment)).await;
+            let (found, used) =
+                done.ok_or_else(|| ExecError::invalid("the command failed on this member; see its log"))?;
+            let Some(next) = self.next_inspection(used, deadline).await? else { return Ok(found) };
+            moment = next;
+        }
+    }
+
+    /// The moment at which to repeat an inspection, unless its result is valid.
+    async fn next_inspection(&self, moment: Moment, deadline: Instant) -> Result<Option<Moment>, ExecError> {
+        if !self.group.is_leader() {
+            self.check_replica()?;
+        }
+        if moment.obstacle().is_some() {
+            return Err(ExecError::MOVED);
+        }
+        if moment.hidden() == 0 || !self.group.is_leader() {
+            return Ok(None);
+        }
+        let Err(attempt) = self.advance_time::<()>(deadline).await else {
+            return Ok(Some(self.engine.applied_moment()));
+        };
+        match self.end_of(attempt, deadline).await {
+            Some(result) => result.map(|()| None),
+            None => Ok(Some(self.engine.moment())),
         }
     }
 }

@@ -48,6 +48,7 @@ pub(super) fn start(
         Task::start(expire_keys(shard(), active_expire.clone())),
         Task::start(async move { evicting.evict_keys(|| runner.evict_clients()).await }),
         Task::start(executor.engine().changes().clone().write_to_disk()),
+        Task::start(executor.engine().clone().sweep_flash()),
         Task::start(uses::share_reads(shard())),
         Task::start(profiles::exchange(roster.clone(), shard())),
         Task::start(profiles::follow_priority(roster.clone(), shard())),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_keyspace::flash::without_io;
 use quorate_raft::Pieces;
 use quorate_raft::services::{KEY_USES, service_fn};
 use tokio::time::sleep;
@@ -20,7 +21,9 @@ const MERGED: usize = 256;
 async fn merge_reads(engine: Arc<Engine>, body: Bytes) -> Pieces {
     for reads in body.as_chunks().0.chunks(MERGED) {
         let now_ms = engine.now_ms();
-        engine.with(|keyspace| reads.iter().for_each(|read| keyspace.merge_use(read, now_ms)));
+        let merge = || engine.with(|keyspace| reads.iter().for_each(|read| keyspace.merge_use(read, now_ms)));
+        let ((), misses) = without_io(merge);
+        engine.warm(misses).await;
         tokio::task::yield_now().await;
     }
     Vec::new()

@@ -1,0 +1,434 @@
+//! The engine's part in the flash tier: it sweeps keys to flash, and loads them on threads that may wait.
+//!
+//! Invariant: [`Engine::uses_flash`] holds before any reader can see a stub. Only code that holds the keyspace's lock changes it.
+
+#[cfg(test)]
+mod tests;
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_common::metrics::memory::SWEEP_PERCENT;
+use quorate_keyspace::flash::{Flash, Misses, without_io};
+use quorate_keyspace::{
+    Evictor, FlashUsage, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View,
+};
+use quorate_raft::blocking;
+use tokio::sync::Notify;
+
+use super::Engine;
+use crate::shard::flash::{FlashStats, TenantFlash, budget};
+
+/// Maximum size of the blocks that an entry or a quick read loads in advance.
+const LOAD_BYTES: u64 = 64 << 20;
+/// Maximum number of batches that an entry waits for.
+const BACKPRESSURE_BATCHES: usize = 64;
+/// Entries wait for the sweep above this percentage of `maxmemory`.
+const BACKPRESSURE_PERCENT: u64 = 95;
+/// After this many circles that have freed nothing, all keys are in use, so the sweep unloads them regardless.
+const IDLE_CIRCLES: u8 = 4;
+/// A sweep must be able to free one of this many parts of the budget, or [`LEAST_GAIN_BYTES`] if that is less.
+const LEAST_GAIN_PARTS: u64 = 64;
+const LEAST_GAIN_BYTES: u64 = 16 << 20;
+/// Idle shards check their share of `flash-ram` when the tenant's data passes a multiple of this size.
+const SHARE_STEP_BYTES: u64 = 4 << 20;
+/// The pause after a batch has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The flash tier of one replica.
+pub(super) struct Tier {
+    tenant: Arc<TenantFlash>,
+    is_used: AtomicBool,
+    /// This shard's part of [`TenantFlash::data`].
+    data: AtomicU64,
+    /// Taken before the keyspace's lock.
+    sweeper: Mutex<Sweeper>,
+    /// Taken after the keyspace's lock.
+    state: Mutex<State>,
+    wake: Notify,
+    /// Held while keys load that other members' clients have read.
+    warming: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct State {
+    usage: FlashUsage,
+    /// `None` while flash is off.
+    budget: Option<u64>,
+    /// The part of [`movable`] that stayed after a circle that unloaded everything, such as values above 16 MB.
+    stuck_bytes: u64,
+    idle_circles: u8,
+    /// Whether the current circle has made progress.
+    has_progress: bool,
+    is_paused: bool,
+}
+
+/// The memory that a sweep may free.
+fn movable(usage: &FlashUsage) -> u64 {
+    usage.resident - usage.fixed + usage.cached
+}
+
+impl State {
+    /// What the sweep should do now. `is_short`: the member is near `maxmemory`.
+    fn goal(&self, is_short: bool) -> Option<SweepGoal> {
+        match self.budget {
+            _ if self.is_paused => None,
+            None => (self.usage.on_flash > 0 && !is_short).then_some(SweepGoal::LoadAll),
+            // Each entry unloads all keys itself.
+            Some(0) => None,
+            Some(budget) => {
+                let gains = movable(&self.usage) > self.stuck_bytes + LEAST_GAIN_BYTES.min(budget / LEAST_GAIN_PARTS);
+                let goal =
+                    if self.idle_circles < IDLE_CIRCLES { SweepGoal::UnloadUnused } else { SweepGoal::UnloadAll };
+                (gains && (is_short || self.usage.memory() > budget)).then_some(goal)
+            }
+        }
+    }
+
+    fn end_circle(&mut self, goal: SweepGoal) {
+        match goal {
+            _ if std::mem::take(&mut self.has_progress) => self.idle_circles = 0,
+            SweepGoal::UnloadUnused => self.idle_circles = self.idle_circles.saturating_add(1),
+            SweepGoal::UnloadAll => (self.stuck_bytes, self.idle_circles) = (movable(&self.usage), 0),
+            SweepGoal::LoadAll => self.is_paused = self.usage.on_flash > 0,
+        }
+    }
+}
+
+impl Tier {
+    /// Records the size of the shard. Returns whether the other shards should check their budgets.
+    fn note_data(&self, bytes: u64) -> bool {
+        let change = bytes.wrapping_sub(self.data.swap(bytes, Relaxed));
+        let before = self.tenant.data.fetch_add(change, Relaxed);
+        before / SHARE_STEP_BYTES != before.wrapping_add(change) / SHARE_STEP_BYTES
+    }
+}
+
+impl Drop for Tier {
+    fn drop(&mut self) {
+        self.note_data(0);
+    }
+}
+
+/// A batch of the sweep whose IO is done.
+struct Swept {
+    goal: SweepGoal,
+    /// `None` if it changes nothing.
+    batch: Option<SweepBatch>,
+    ends_circle: bool,
+}
+
+impl Engine {
+    /// Lets the replica move keys to the tenant's flash.
+    #[must_use]
+    pub(crate) fn with_flash(self, tenant: Arc<TenantFlash>) -> Self {
+        let tier = Tier {
+            sweeper: Mutex::new(Sweeper::new(tenant.flash.clone())),
+            tenant,
+            is_used: AtomicBool::new(false),
+            data: AtomicU64::new(0),
+            state: Mutex::default(),
+            wake: Notify::new(),
+            warming: tokio::sync::Mutex::new(()),
+        };
+        Self { tier: Some(tier), ..self }
+    }
+
+    /// For an engine outside a member: if its state has `flash-ram`, keys go to a nameless file in `dir`.
+    #[must_use]
+    pub fn with_scratch_flash(self, dir: &Path) -> Self {
+        self.with_flash(TenantFlash::scratch(dir))
+    }
+
+    /// Whether the replica may have keys on flash. Then any look at a key outside [`without_io`] may wait for the disk.
+    #[inline]
+    pub fn uses_flash(&self) -> bool {
+        self.tier.as_ref().is_some_and(|tier| tier.is_used.load(Relaxed))
+    }
+
+    /// Where the replica's data is. All 0 unless it [uses flash](Engine::uses_flash).
+    pub fn flash_stats(&self) -> FlashStats {
+        let Some(tier) = self.used_tier() else { return FlashStats::default() };
+        let state = tier.state.lock();
+        let FlashUsage { index, resident, fixed, cached, on_flash, .. } = state.usage;
+        FlashStats { budget: state.budget.unwrap_or(0), index, resident, fixed, cached, on_flash }
+    }
+
+    fn used_tier(&self) -> Option<&Tier> {
+        self.tier.as_ref().filter(|_| self.uses_flash())
+    }
+
+    /// Where a restore puts the keys of a state with these settings.
+    pub(super) fn flash_for(&self, settings: &Settings) -> Option<Flash> {
+        self.tier.as_ref().filter(|tier| tier.tenant.is_on(settings)).map(|tier| tier.tenant.flash.clone())
+    }
+
+    /// The same for a copy of this shard's keys from another member.
+    pub(crate) fn flash_for_copy(&self) -> Option<Flash> {
+        self.known(|view| self.flash_for(view.settings()))
+    }
+
+    /// The estimated memory of the replica's data, without its tables of slots.
+    pub(in crate::shard) fn memory_of(&self, view: &View) -> u64 {
+        if self.uses_flash() {
+            view.flash_usage().memory().saturating_sub(view.table_bytes())
+        } else {
+            view.footprint()
+        }
+    }
+
+    /// Records the shard's part of the tenant's data, for the budgets.
+    #[inline]
+    pub(super) fn note_share(&self, view: &View) {
+        let bytes = if view.settings().get(Setting::FlashRam) > 0 { view.footprint() } else { 0 };
+        if self.tier.as_ref().is_some_and(|tier| tier.data.load(Relaxed) != bytes && tier.note_data(bytes)) {
+            self.memory.memory_pressure().notify();
+        }
+    }
+
+    /// Records where the data is, and wakes the sweep if it has work. The caller holds the lock of `keyspace`. `may_be_new`: it
+    /// may have got stubs from elsewhere.
+    #[inline]
+    pub(super) fn note_flash(&self, keyspace: &View, may_be_new: bool) {
+        if let Some(tier) = &self.tier
+            && (may_be_new || self.uses_flash() || tier.tenant.is_on(keyspace.settings()))
+        {
+            self.note_usage(tier, keyspace);
+        }
+    }
+
+    fn note_usage(&self, tier: &Tier, keyspace: &View) {
+        let (usage, data, ram) =
+            (keyspace.flash_usage(), keyspace.footprint(), keyspace.settings().get(Setting::FlashRam));
+        // A feed knows the size better than a replica that still replays its log.
+        if !self.is_fed() || !self.is_informed() {
+            self.note_share(keyspace);
+        }
+        let share = (ram > 0).then(|| budget(ram.unsigned_abs(), data, tier.tenant.data.load(Relaxed)));
+        let budget = tier.tenant.test_budget().or(share);
+        // Released buckets keep their stubs, and the usage leaves them out.
+        let is_used =
+            budget.is_some() || usage.on_flash > 0 || self.uses_flash() && keyspace.layout().released().is_some();
+        tier.is_used.store(is_used, Relaxed);
+        let memory = if is_used { usage.memory().saturating_sub(keyspace.table_bytes()) } else { data };
+        self.memory.note_data(memory);
+        self.memory.note_flash_data(if is_used { data } else { 0 });
+        let is_short = self.memory.member_exceeds(SWEEP_PERCENT);
+        let mut state = tier.state.lock();
+        (state.usage, state.budget, state.stuck_bytes) = (usage, budget, state.stuck_bytes.min(movable(&usage)));
+        if state.goal(is_short).is_some() {
+            tier.wake.notify_one();
+        } else {
+            state.idle_circles = 0;
+        }
+    }
+
+    /// Call this after reads may have filled caches. An entry that holds the lock records the usage itself.
+    pub(in crate::shard) fn note_loads(&self) {
+        if let Some(keyspace) = self.keyspace.try_read() {
+            self.note_flash(&keyspace, false);
+        }
+    }
+
+    /// Makes the sweep check the settings and the usage.
+    pub(in crate::shard) fn wake_sweep(&self) {
+        self.tier.as_ref().inspect(|tier| tier.wake.notify_one());
+    }
+
+    /// Runs work that may read flash. If the disk fails, this stops the member and returns `None`.
+    pub(in crate::shard) fn or_stop<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let panic = match catch_unwind(AssertUnwindSafe(work)) {
+            Ok(done) => return Some(done),
+            Err(panic) => panic,
+        };
+        match panic.downcast::<LocalFailure>() {
+            Ok(failure) => self.env.stop(&failure.0),
+            Err(panic) => resume_unwind(panic),
+        }
+        None
+    }
+
+    /// Runs work that may read flash on another thread. `None` if it has panicked, or the member stops.
+    pub(in crate::shard) async fn off_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Option<T> {
+        let engine = self.clone();
+        blocking(move || engine.or_stop(|| work(&engine))).await.ok().flatten()
+    }
+
+    /// The same for a client's read, which may fill caches.
+    pub(in crate::shard) async fn read_off_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let _turn = match &self.tier {
+            Some(tier) => tier.tenant.read_turns.acquire().await.ok(),
+            None => None,
+        };
+        self.off_thread(move |engine| {
+            let done = work();
+            engine.note_loads();
+            done
+        })
+        .await
+    }
+
+    /// Loads what a read has missed. Returns whether another attempt can succeed without IO.
+    pub(in crate::shard) async fn load(self: &Arc<Self>, misses: Misses) -> bool {
+        !misses.has_scan() && self.read_off_thread(move || misses.load(LOAD_BYTES)).await.is_some()
+    }
+
+    /// Loads keys that other members' clients read, unless earlier ones are still loading.
+    pub(in crate::shard) async fn warm(self: &Arc<Self>, misses: Misses) {
+        let turn = self.tier.as_ref().filter(|_| !misses.is_empty()).and_then(|tier| tier.warming.try_lock().ok());
+        if turn.is_some() {
+            self.load(misses).await;
+        }
+    }
+
+    /// Repeats `look` until all that it needs is in memory, without blocking this thread. It must read one view, whose caches
+    /// only grow, and must not scan.
+    pub async fn when_loaded<T>(self: &Arc<Self>, mut look: impl FnMut() -> T) -> T {
+        loop {
+            let misses = match without_io(&mut look) {
+                (found, misses) if misses.is_empty() => return found,
+                (_, misses) => misses,
+            };
+            // Boxed, to keep the future of every session small.
+            if !Box::pin(self.load(misses)).await {
+                return look();
+            }
+        }
+    }
+
+    /// Reads the latest state [once its keys are loaded](Engine::when_loaded). Returns the moment of the last attempt.
+    pub(crate) async fn look_at<T>(
+        self: &Arc<Self>,
+        moment: Moment,
+        mut look: impl FnMut(&View, &Moment) -> T,
+    ) -> (T, Moment) {
+        let (view, now_ms, mut first) = (self.current(), moment.now_ms, Some(moment));
+        self.when_loaded(move || {
+            let moment = first.take().unwrap_or_else(|| self.at(now_ms));
+            (look(&view, &moment), moment)
+        })
+        .await
+    }
+
+    /// [`Engine::due`] without blocking this thread. It may leave out keys on flash, which a later call finds.
+    pub(in crate::shard) async fn load_due(self: &Arc<Self>, limit: usize) -> Option<Vec<(u16, Bytes)>> {
+        let (due, misses) = without_io(|| self.due(self.now_ms(), limit));
+        if misses.is_empty() || !Box::pin(self.load(misses)).await {
+            return due;
+        }
+        without_io(|| self.due(self.now_ms(), limit)).0
+    }
+
+    /// [`Engine::choose_evictions`] without blocking this thread.
+    pub(in crate::shard) async fn load_evictions(self: &Arc<Self>, evictor: &mut Evictor, bytes: u64) -> Option<Bytes> {
+        if !self.uses_flash() {
+            return self.choose_evictions(evictor, bytes);
+        }
+        let sample = self.unless_busy(|keyspace| evictor.sample(keyspace, self.now_ms(), bytes))??;
+        self.off_thread(move |_| sample.choose()).await?
+    }
+
+    /// Makes room for an entry, and loads the keys that it names. Returns whether applying it may still wait for the disk.
+    pub(super) fn load_entry(&self, entry: &[u8]) -> bool {
+        let Some(tier) = self.used_tier() else { return false };
+        for _ in 0..BACKPRESSURE_BATCHES {
+            let (is_short, state) = (self.memory.member_exceeds(BACKPRESSURE_PERCENT), tier.state.lock());
+            let is_behind = state.budget.is_some_and(|budget| is_short || state.usage.needs_backpressure(budget));
+            let Some(goal) = state.goal(is_short).filter(|_| is_behind) else { break };
+            drop(state);
+            self.install_swept(tier, self.sweep_batch(&tier.sweeper, goal));
+        }
+        let misses = self.keyspace.read().misses_of_entry(entry);
+        if misses.is_empty() {
+            return false;
+        }
+        misses.load(LOAD_BYTES);
+        !self.keyspace.read().misses_of_entry(entry).is_empty()
+    }
+
+    /// Unloads every key, if `flash-test-budget` is 0.
+    pub(super) fn unload_for_test(&self) {
+        let Some(tier) = self.used_tier().filter(|tier| tier.tenant.test_budget() == Some(0)) else { return };
+        let (sweeper, mut is_done) = (Mutex::new(Sweeper::new(tier.tenant.flash.clone())), false);
+        while !is_done {
+            let swept = self.sweep_batch(&sweeper, SweepGoal::UnloadAll);
+            is_done = swept.ends_circle;
+            self.install_swept(tier, swept);
+        }
+    }
+
+    /// Plans the next batch, and does its IO without any lock.
+    fn sweep_batch(&self, sweeper: &Mutex<Sweeper>, goal: SweepGoal) -> Swept {
+        let plan = sweeper.lock().plan(&self.keyspace.read(), goal);
+        Swept { goal, ends_circle: plan.ends_circle(), batch: (!plan.is_empty()).then(|| plan.run()) }
+    }
+
+    fn install_swept(&self, tier: &Tier, Swept { goal, batch, ends_circle }: Swept) {
+        let (mut has_progress, has_failed) = (false, batch.as_ref().is_some_and(SweepBatch::has_failed));
+        if let Some(mut batch) = batch {
+            let left = |usage: FlashUsage| if goal == SweepGoal::LoadAll { usage.on_flash } else { movable(&usage) };
+            let mut keyspace = self.keyspace.write();
+            let before = left(keyspace.flash_usage());
+            keyspace.install(&mut batch);
+            has_progress = left(keyspace.flash_usage()) < before;
+            // The batch frees the old leaves, so it outlives the lock.
+            self.note_usage(tier, &keyspace);
+        }
+        let mut state = tier.state.lock();
+        state.has_progress |= has_progress;
+        if has_failed {
+            (state.is_paused, state.idle_circles) = (true, 0);
+            tier.wake.notify_one();
+        } else if ends_circle {
+            state.end_circle(goal);
+        }
+    }
+
+    /// Keeps the replica within its budget, and loads all keys once flash is off. Runs until the shard closes.
+    pub(in crate::shard) async fn sweep_flash(self: Arc<Self>) {
+        let Some(tier) = &self.tier else { return };
+        loop {
+            let pressure = self.memory.memory_pressure().next();
+            let is_short = self.uses_flash() && self.memory.member_exceeds(SWEEP_PERCENT);
+            let (goal, is_paused) = {
+                let state = tier.state.lock();
+                (state.goal(is_short), state.is_paused)
+            };
+            if let Some(goal) = goal {
+                if self.sweep_off_thread(goal).await.is_none() {
+                    tier.state.lock().is_paused = true;
+                }
+                continue;
+            }
+            if is_paused {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                tier.state.lock().is_paused = false;
+            } else {
+                tokio::select! {
+                    biased;
+                    () = tier.wake.notified() => {}
+                    () = pressure, if self.uses_flash() => {}
+                }
+            }
+            self.note_loads();
+        }
+    }
+
+    /// Two steps, so that entries come between them in the simulator, too.
+    async fn sweep_off_thread(self: &Arc<Self>, goal: SweepGoal) -> Option<()> {
+        let write = move |engine: &Self| Some(engine.sweep_batch(&engine.tier.as_ref()?.sweeper, goal));
+        let swept = self.off_thread(write).await??;
+        self.off_thread(move |engine| engine.tier.as_ref().map(|tier| engine.install_swept(tier, swept))).await?
+    }
+}

@@ -1,0 +1,336 @@
+//! Connects keyspaces with the member's flash file, and counts their IO. `engine/flash.rs` decides when keys move.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+#[cfg(not(madsim))]
+use quorate_common::background::BackgroundThreads;
+use quorate_common::config::{Id, Settings};
+use quorate_common::env::{Env, SystemEnv};
+use quorate_common::metrics::Metrics;
+use quorate_common::metrics::histogram::{Counter, Histogram};
+use quorate_keyspace::flash::{BlockStore, Flash, Span};
+use quorate_keyspace::{Corrupt, MIN_FLASH_BUDGET, Restore, Setting};
+use quorate_storage::disk::{Disk, OsDisk};
+use quorate_storage::flash::{FlashFile, Run};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// The threads that transfer the runs of a batch in parallel.
+#[cfg(not(madsim))]
+const THREADS: usize = 32;
+/// Maximum number of a tenant's reads that wait for the disk at a time. Each has a thread.
+const WAITING_READS: usize = 64;
+/// The default of `flash-max-bytes` is one of this many parts of the file system: checkpoints and the log need the others.
+const DISK_PARTS: u64 = 5;
+
+/// A replica's share of `flash-ram`, in proportion to its data. 0 if the tenant has no flash.
+pub fn budget(ram: u64, own_data: u64, tenant_data: u64) -> u64 {
+    let share = (u128::from(ram) * u128::from(own_data)).checked_div(tenant_data.max(own_data).into());
+    if ram == 0 { 0 } else { share.map_or(0, |share| share as u64).max(MIN_FLASH_BUDGET) }
+}
+
+/// Where the data of this member's replicas is, in estimated bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FlashStats {
+    /// Their share of `flash-ram`.
+    pub budget: u64,
+    /// What stays in memory of the keys on flash.
+    pub index: u64,
+    /// Data that is only in memory.
+    pub resident: u64,
+    /// The part of `resident` that never moves to flash.
+    pub fixed: u64,
+    /// Data on flash that is in memory, too.
+    pub cached: u64,
+    /// Data on flash.
+    pub on_flash: u64,
+}
+
+impl FlashStats {
+    /// What counts towards the budget.
+    pub fn memory(&self) -> u64 {
+        self.index + self.resident + self.cached
+    }
+}
+
+impl std::iter::Sum for FlashStats {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, one| Self {
+            budget: sum.budget.saturating_add(one.budget),
+            index: sum.index + one.index,
+            resident: sum.resident + one.resident,
+            fixed: sum.fixed + one.fixed,
+            cached: sum.cached + one.cached,
+            on_flash: sum.on_flash + one.on_flash,
+        })
+    }
+}
+
+/// The state of a member's flash file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceStats {
+    /// The size of the file.
+    pub file_bytes: u64,
+    /// The size of its allocated pages.
+    pub used_bytes: u64,
+    /// Blocks read.
+    pub reads: u64,
+    /// Blocks written.
+    pub writes: u64,
+    /// Blocks that could not be written. Their keys stayed in memory.
+    pub failed_writes: u64,
+    /// Whether the last batch of writes had a failure.
+    pub is_failing: bool,
+    /// All data of the replicas that use flash.
+    pub data_bytes: u64,
+    /// Its limit, `flash-max-bytes`; 0: none.
+    pub max_bytes: u64,
+}
+
+/// A member's flash file. The first write creates it.
+pub struct FlashDevice {
+    dir: PathBuf,
+    env: Arc<dyn Env>,
+    metrics: Arc<Metrics>,
+    /// Locked while the file is created.
+    disk: Mutex<Arc<dyn Disk>>,
+    file: OnceLock<Arc<FlashFile>>,
+    #[cfg(not(madsim))]
+    threads: BackgroundThreads,
+    reads: Counter,
+    writes: Counter,
+    failed_writes: Counter,
+    is_failing: AtomicBool,
+    latency: Histogram,
+}
+
+impl FlashDevice {
+    fn new(dir: PathBuf, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Arc<Self> {
+        Arc::new(Self {
+            dir,
+            env,
+            metrics,
+            disk: Mutex::new(Arc::new(OsDisk)),
+            file: OnceLock::new(),
+            #[cfg(not(madsim))]
+            threads: BackgroundThreads::for_io("flash", THREADS),
+            reads: Counter::new(),
+            writes: Counter::new(),
+            failed_writes: Counter::new(),
+            is_failing: AtomicBool::new(false),
+            latency: Histogram::new(),
+        })
+    }
+
+    /// The device of a member. It keeps the limit in `metrics` equal to `flash-max-bytes`.
+    pub(crate) fn of_member(settings: &Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Arc<Self> {
+        let limits = Arc::downgrade(&metrics);
+        settings.follow(&[Id::FlashMaxBytes], move |settings| {
+            let disk = (!cfg!(madsim)).then(|| rustix::fs::statvfs(settings.dir()).ok()).flatten();
+            let default = disk.map_or(0, |disk| disk.f_blocks * disk.f_frsize / DISK_PARTS);
+            limits.upgrade().inspect(|limits| limits.set_flash_limit(settings.flash_max_bytes().unwrap_or(default)));
+        });
+        Self::new(settings.flash_dir(), env, metrics)
+    }
+
+    /// Replaces the real file system. Call it before any replica loads.
+    pub fn use_disk(&self, disk: Arc<dyn Disk>) {
+        *self.disk.lock() = disk;
+    }
+
+    /// Its sizes and counters.
+    pub fn stats(&self) -> DeviceStats {
+        let (file_bytes, used_bytes) = self.file.get().map_or((0, 0), |file| file.sizes());
+        let (data_bytes, max_bytes) = self.metrics.flash_data();
+        DeviceStats {
+            file_bytes,
+            used_bytes,
+            reads: self.reads.get(),
+            writes: self.writes.get(),
+            failed_writes: self.failed_writes.get(),
+            is_failing: self.is_failing.load(Relaxed),
+            data_bytes,
+            max_bytes,
+        }
+    }
+
+    /// The nanoseconds that each batch of reads took.
+    pub fn latency(&self) -> &Histogram {
+        &self.latency
+    }
+
+    fn open(&self) -> io::Result<Arc<FlashFile>> {
+        let disk = self.disk.lock();
+        if let Some(file) = self.file.get() {
+            return Ok(file.clone());
+        }
+        disk.create_dir_all(&self.dir)?;
+        // Several members may share the directory.
+        let file = FlashFile::create(&**disk, &self.dir.join(format!("flash-{:016x}", self.env.random())))?;
+        Ok(self.file.get_or_init(|| Arc::new(file)).clone())
+    }
+
+    /// The simulator has only one thread.
+    fn spawn(&self, work: impl FnOnce() + Send + 'static) {
+        #[cfg(madsim)]
+        work();
+        #[cfg(not(madsim))]
+        self.threads.spawn(work);
+    }
+
+    /// Transfers the first run on this thread, and the others in parallel. Returns the results in their order.
+    fn transfer<R: Send + 'static, T: Send + 'static>(
+        &self,
+        file: &Arc<FlashFile>,
+        runs: Vec<R>,
+        work: fn(&FlashFile, R) -> T,
+    ) -> Vec<T> {
+        let mut runs = runs.into_iter();
+        let first = runs.next();
+        let start = |run: R| {
+            let ((done, result), file) = (std::sync::mpsc::sync_channel(1), file.clone());
+            self.spawn(move || _ = done.send(work(&file, run)));
+            result
+        };
+        let others: Vec<_> = runs.map(start).collect();
+        let others = others.iter().map(|result| result.recv().expect("a transfer does not panic"));
+        first.map(|run| work(file, run)).into_iter().chain(others).collect()
+    }
+
+    fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<u64>> {
+        let runs = match self.open() {
+            Ok(file) => self.transfer(&file, file.allocate(blocks), FlashFile::write),
+            Err(error) => vec![(vec![None; blocks.len()], Err(error))],
+        };
+        let error = runs.iter().find_map(|(_, written)| written.as_ref().err());
+        match (self.is_failing.swap(error.is_some(), Relaxed), error) {
+            (false, Some(error)) if self.metrics.client_lines.admits() => tracing::warn!(
+                dir = %self.dir.display(),
+                %error,
+                "cannot write the flash file: keys stay in memory, and no data is lost. Free disk space, or check the disk"
+            ),
+            (true, None) if self.metrics.client_lines.admits() => tracing::info!("the flash file accepts writes again"),
+            _ => {}
+        }
+        let addresses: Vec<_> = runs.into_iter().flat_map(|(addresses, _)| addresses).collect();
+        let written = addresses.iter().flatten().count();
+        self.writes.add(written as u64);
+        self.failed_writes.add((blocks.len() - written) as u64);
+        addresses
+    }
+
+    fn read(&self, blocks: &[Span]) -> io::Result<Vec<Vec<u8>>> {
+        let file = self.file.get().ok_or(io::ErrorKind::NotFound)?;
+        let runs = Run::of(blocks.iter().map(|block| (block.address, block.len as usize)));
+        let mut all = Vec::with_capacity(blocks.len());
+        for run in self.transfer(file, runs, |file, run| file.read(&run)) {
+            all.extend(run?);
+        }
+        self.reads.add(blocks.len() as u64);
+        Ok(all)
+    }
+}
+
+/// A tenant's access to the device.
+struct Store {
+    device: Arc<FlashDevice>,
+    latency: Histogram,
+}
+
+/// In a debug build, panics on a thread that runs tasks, such as those of sessions and consensus.
+fn assert_may_block() {
+    #[cfg(all(debug_assertions, not(madsim)))]
+    {
+        let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
+        drop(sender);
+        let _ = receiver.blocking_recv();
+    }
+}
+
+impl BlockStore for Store {
+    fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<u64>> {
+        assert_may_block();
+        self.device.write(blocks)
+    }
+
+    fn read(&self, blocks: &[Span]) -> Result<Vec<Vec<u8>>, String> {
+        assert_may_block();
+        let began = Instant::now();
+        let read = self.device.read(blocks).map_err(|error| error.to_string());
+        let took = began.elapsed().as_nanos() as u64;
+        self.latency.record(took);
+        self.device.latency.record(took);
+        read
+    }
+
+    fn free(&self, block: Span) {
+        let Some(file) = self.device.file.get() else { return };
+        if file.free(block.address, block.len as usize) {
+            let file = file.clone();
+            // After an error, the file only stays larger than necessary.
+            self.device.spawn(move || _ = file.trim());
+        }
+    }
+}
+
+/// What the shards of a tenant share on this member. Blocks can move between them.
+pub struct TenantFlash {
+    store: Arc<Store>,
+    pub(super) flash: Flash,
+    settings: Settings,
+    /// The data of all shards, including those without a replica here. 0 without `flash-ram`.
+    pub(super) data: AtomicU64,
+    /// See [`WAITING_READS`].
+    pub(super) read_turns: Semaphore,
+}
+
+impl TenantFlash {
+    pub(crate) fn new(device: Arc<FlashDevice>, settings: Settings) -> Arc<Self> {
+        let store = Arc::new(Store { device, latency: Histogram::new() });
+        let (flash, read_turns) = (Flash::new(store.clone()), Semaphore::new(WAITING_READS));
+        Arc::new(Self { store, flash, settings, data: AtomicU64::new(0), read_turns })
+    }
+
+    /// One with its own file in `dir`, for a state that no member serves.
+    pub(super) fn scratch(dir: &Path) -> Arc<Self> {
+        Self::new(FlashDevice::new(dir.to_owned(), Arc::new(SystemEnv), Arc::default()), Settings::default())
+    }
+
+    /// The number of keys and values that reads and writes have loaded.
+    pub fn loads(&self) -> u64 {
+        self.flash.loads()
+    }
+
+    /// The nanoseconds that each batch of reads took.
+    pub fn latency(&self) -> &Histogram {
+        &self.store.latency
+    }
+
+    /// `flash-test-budget`.
+    #[inline]
+    pub(super) fn test_budget(&self) -> Option<u64> {
+        u64::try_from(self.settings.number(Id::FlashTestBudget)).ok()
+    }
+
+    /// Whether a replica with these settings moves keys to flash.
+    #[inline]
+    pub(super) fn is_on(&self, settings: &quorate_keyspace::Settings) -> bool {
+        settings.get(Setting::FlashRam) > 0 || self.test_budget().is_some()
+    }
+}
+
+/// Begins to restore a state that no member serves. If it has `flash-ram`, its keys go to a nameless file in `dir`.
+///
+/// # Errors
+/// If the header is damaged.
+pub fn scratch_restore(dir: &Path, header: &[u8]) -> Result<Restore, Corrupt> {
+    let restore = Restore::new(header)?;
+    let has_flash = restore.settings().get(Setting::FlashRam) > 0;
+    Ok(if has_flash { restore.with_flash(TenantFlash::scratch(dir).flash.clone()) } else { restore })
+}

@@ -1,0 +1,91 @@
+//! Reads, checks and changes a tenant's `flash-ram`.
+
+use quorate_common::metrics::process::{format_size, machine_bytes};
+use quorate_keyspace::{MIN_FLASH_BUDGET, Setting, encode_setting_unit, level};
+
+use super::Tenant;
+use crate::shard::executor::ExecError;
+use crate::shard::flash::FlashStats;
+
+/// The index of a key on flash, and of its TTL. The first was measured between 22 and 42 bytes.
+const KEY_BYTES: u64 = 32;
+const EXPIRY_BYTES: u64 = 28;
+const MB: u64 = 1 << 20;
+
+impl Tenant {
+    /// Where the data of this member's replicas is.
+    pub fn flash_stats(&self) -> FlashStats {
+        self.shards().iter().map(|shard| shard.executor().engine().flash_stats()).sum()
+    }
+
+    /// The group's `flash-ram`; 0 without flash.
+    pub fn flash_ram(&self) -> u64 {
+        let ram =
+            self.router().map(|router| router.primary().engine().known(|view| view.settings().get(Setting::FlashRam)));
+        ram.map_or(0, i64::unsigned_abs)
+    }
+
+    /// The smallest `flash-ram` that works for the present data, in whole megabytes.
+    pub fn min_flash_ram(&self) -> u64 {
+        let Some(router) = self.router() else { return MIN_FLASH_BUDGET };
+        let (totals, shards) = (router.totals(), router.routes().map_or(1, |routes| routes.shards().len() as u64));
+        let expires: u64 = (0..totals.databases()).map(|db| totals.keyspace_info(db, 0).expires).sum();
+        let needed = KEY_BYTES * totals.keys() + EXPIRY_BYTES * expires + totals.flash_usage().fixed;
+        needed.max(shards * MIN_FLASH_BUDGET).next_multiple_of(MB)
+    }
+
+    /// Checks a new value of `flash-ram`.
+    ///
+    /// # Errors
+    /// Why it cannot work, and what to do.
+    pub fn check_flash_ram(&self, bytes: u64) -> Result<(), String> {
+        let router =
+            self.router().ok_or("the tenant is still loading on this member; nothing was changed. Try again")?;
+        if bytes == self.flash_ram() {
+            return Ok(());
+        }
+        if router.routes().map_or(router.level(), |routes| routes.level().min(router.level())) < level::FLASH {
+            let version = level::required_version(level::FLASH);
+            return Err(format!(
+                "flash needs version {version} on all members; nothing was changed. Upgrade them first"
+            ));
+        }
+        if bytes == 0 {
+            let stats = self.flash_stats();
+            let (more, machine) = (stats.on_flash.saturating_sub(stats.cached), machine_bytes());
+            if self.metrics.has_room_for(more) && (machine == 0 || stats.memory() + more <= machine) {
+                return Ok(());
+            }
+            return Err(format!(
+                "without flash, this member needs {} more memory, which exceeds its maxmemory or its machine; nothing was \
+                 changed. Delete keys, or add memory",
+                format_size(more)
+            ));
+        }
+        let least = self.min_flash_ram();
+        if bytes >= least {
+            return Ok(());
+        }
+        Err(format!(
+            "{} of memory is too little for the tenant's shards and the index of its keys; nothing was changed. Use at least {}mb",
+            format_size(bytes),
+            least / MB
+        ))
+    }
+
+    /// Checks a new value of `flash-ram`, and sets it in all shards.
+    ///
+    /// # Errors
+    /// If the value cannot work, or the groups do not confirm it.
+    pub async fn set_flash_ram(&self, bytes: u64) -> Result<(), ExecError> {
+        self.check_flash_ram(bytes).map_err(ExecError::invalid)?;
+        let value = i64::try_from(bytes).map_err(ExecError::invalid)?;
+        // Below that level, the value is 0 and stays so.
+        let Some(router) = self.router().filter(|router| router.level() >= level::FLASH) else { return Ok(()) };
+        let reply = router.change_metadata(encode_setting_unit("flash-ram", value)).await?.concat();
+        match reply.strip_prefix(b"-") {
+            Some(error) => Err(ExecError::invalid(String::from_utf8_lossy(error.trim_ascii_end()))),
+            None => Ok(()),
+        }
+    }
+}
