@@ -680,6 +680,9 @@ pub struct TenantOptions {
     /// Whether both accounts of its memory are enforced. Earlier versions reject the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enforce: Option<bool>,
+    /// The memory for one copy of it in bytes; its other keys move to flash. 0: no flash. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ram: Option<u64>,
 }
 
 /// One tenant, as the answering member sees it.
@@ -727,6 +730,29 @@ pub struct TenantView {
     /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`.
     #[serde(default)]
     pub enforced: bool,
+    /// The memory for one copy of it in bytes; null without flash.
+    pub ram: Option<u64>,
+    /// Where its data is; null without flash, and in the response to a change.
+    pub flash: Option<FlashView>,
+}
+
+/// The figures of a tenant with flash, from the members that respond. Sizes are those of one copy.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct FlashView {
+    /// Its estimated memory: the index, and the keys that are resident or cached.
+    pub memory_bytes: u64,
+    /// The part of that memory that cannot move to flash.
+    pub index_bytes: u64,
+    /// Its data on flash.
+    pub flash_bytes: u64,
+    /// The keys and values that the members have loaded since they started.
+    pub loads: u64,
+    /// Their reads that found a key, and their writes.
+    pub accesses: u64,
+    /// The 99th percentile of the time to read from flash, on the slowest member.
+    pub load_p99_us: u64,
+    /// The members with a replica whose flash is nearly full, or fails.
+    pub full_members: Vec<u64>,
 }
 
 /// A request about tenants.
@@ -751,6 +777,8 @@ pub enum TenantRequest {
     Follow { version: u64, name: String },
     /// Asks a member for the recent requests of a tenant that several shards would refuse.
     CrossSlot { name: String },
+    /// Asks a member whether its replicas of a tenant can work with this much RAM.
+    CheckRam { name: String, ram: u64 },
     /// The recent past of a tenant on this member.
     Activity { name: String },
 }

@@ -47,6 +47,10 @@ impl Cluster {
         {
             let hint = if error == Colocation::HAS_SHARDS {
                 format!("merge the shards first, with 'quorate tenant set {name} --shards 1'")
+            } else if error.reason().contains("flash-ram") {
+                format!(
+                    "keys that change their slot are in memory meanwhile, so run 'quorate tenant set {name} --ram 0' first"
+                )
             } else {
                 "try again when the copy is complete".to_owned()
             };

@@ -8,6 +8,7 @@
 //! | [`waiting`] | answers the admin port of a process that has not joined yet |
 //! | [`moved`] | finds the other members after their addresses have changed |
 //! | [`tenants`] | creates, changes, lists and deletes tenants |
+//! | `flash` | checks and sets the RAM of a tenant with flash |
 //! | `limits` | warns when the limits of the tenants cannot keep them apart |
 //! | `placer`, `shards` | decide where replicas belong, and move them |
 //! | `resharder`, `resharding` | decide which buckets move between shards, and move them |
@@ -17,6 +18,7 @@
 pub mod api;
 mod cluster;
 mod colocation;
+mod flash;
 pub mod forming;
 mod idempotency;
 pub mod join;

@@ -4,7 +4,8 @@
 //!
 //! 1. Each shard has its number of replicas, and none on a member that is lost, drained or removed.
 //! 2. No zone has a majority of a shard's replicas, if another zone could take one.
-//! 3. Members stay below 70 % of their `maxmemory`.
+//! 3. Members stay below 70 % of their `maxmemory` and `flash-max-bytes`. A replica with flash counts its budget against the
+//!    first, and its data against the second.
 //! 4. Members hold about the same number of bytes, and lead about the same number of shards.
 //!
 //! Rules 2 to 4 wait while a member is down, because it will probably return. Each of their steps narrows a difference by more than
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 /// The memory of an empty replica.
 const REPLICA_BYTES: u64 = 3 << 20;
-/// A member takes no replica that would bring it above this percentage of its `maxmemory`.
+/// A member takes no replica that would bring it above this percentage of its `maxmemory` or `flash-max-bytes`.
 const FULL_PERCENT: u64 = 70;
 /// A member may differ from the mean by this percentage.
 const SPREAD_PERCENT: u64 = 20;
@@ -53,6 +54,9 @@ pub(crate) struct Host {
     pub(crate) limit: u64,
     /// The memory that eviction can free: the keys of the first group of `default`.
     pub(crate) evictable: u64,
+    /// The data of its replicas with flash, and `flash-max-bytes`.
+    pub(crate) flash: u64,
+    pub(crate) flash_limit: u64,
     pub(crate) priority: u32,
 }
 
@@ -88,6 +92,8 @@ pub(crate) struct Shard {
     /// The members whose replicas are about to be removed.
     pub(crate) leaving: Vec<MemberId>,
     pub(crate) bytes: u64,
+    /// With flash: the memory that a replica needs for those bytes.
+    pub(crate) ram: Option<u64>,
     /// Its tenant is being resharded, so only rule 1 applies.
     pub(crate) is_pinned: bool,
 }
@@ -99,6 +105,14 @@ impl Shard {
 
     fn weight(&self) -> u64 {
         self.bytes + REPLICA_BYTES
+    }
+
+    fn memory(&self) -> u64 {
+        self.ram.unwrap_or(self.bytes) + REPLICA_BYTES
+    }
+
+    fn flash(&self) -> u64 {
+        self.ram.map_or(0, |_| self.bytes)
     }
 }
 
@@ -124,8 +138,16 @@ pub(crate) struct Plan {
 struct Load {
     bytes: u64,
     used: u64,
+    flash: u64,
     incoming: usize,
     leads: u64,
+}
+
+impl Load {
+    fn release(&mut self, shard: &Shard) {
+        self.used = self.used.saturating_sub(shard.memory());
+        self.flash = self.flash.saturating_sub(shard.flash());
+    }
 }
 
 /// The cluster as the placer sees it, including the steps that it has planned.
@@ -138,14 +160,15 @@ pub(crate) struct Placer<'a> {
 
 impl<'a> Placer<'a> {
     pub(crate) fn new(hosts: &'a BTreeMap<MemberId, Host>, shards: &'a BTreeMap<GroupId, Shard>) -> Self {
-        let loads = hosts.iter().map(|(id, host)| (*id, Load { used: host.used, ..Load::default() })).collect();
+        let load = |host: &Host| Load { used: host.used, flash: host.flash, ..Load::default() };
+        let loads = hosts.iter().map(|(id, host)| (*id, load(host))).collect();
         let mut placer = Self { hosts, shards, loads, plan: Plan::default() };
         for shard in shards.values() {
             for id in &shard.placed {
                 placer.add(shard, *id, shard.leader.is_some() && !shard.voters.contains(id));
             }
             for id in &shard.leaving {
-                placer.change(*id, |load| load.used = load.used.saturating_sub(shard.weight()));
+                placer.change(*id, |load| load.release(shard));
             }
             shard.leader.inspect(|id| placer.change(*id, |load| load.leads += 1));
         }
@@ -159,8 +182,11 @@ impl<'a> Placer<'a> {
     fn add(&mut self, shard: &Shard, id: MemberId, is_new: bool) {
         self.change(id, |load| {
             load.bytes += shard.weight();
-            load.used += if is_new { shard.weight() } else { 0 };
-            load.incoming += usize::from(is_new);
+            if is_new {
+                load.used += shard.memory();
+                load.flash += shard.flash();
+                load.incoming += 1;
+            }
         });
     }
 
@@ -211,12 +237,19 @@ impl<'a> Placer<'a> {
 
     /// The memory that a member would use with one more replica, once it has those that it is receiving.
     pub(crate) fn used_with(&self, id: MemberId, shard: &Shard) -> u64 {
-        self.loads[&id].used + shard.weight()
+        self.loads[&id].used + shard.memory()
+    }
+
+    /// Whether a member would stay within this percentage of its `flash-max-bytes` with one more replica.
+    pub(crate) fn has_flash_for(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
+        let limit = self.hosts[&id].flash_limit;
+        shard.ram.is_none() || limit == 0 || self.loads[&id].flash + shard.bytes <= limit / 100 * percent
     }
 
     fn has_room(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
         let Host { limit, lacks_disk, .. } = self.hosts[&id];
-        !lacks_disk && (limit == 0 || self.used_with(id, shard) <= limit / 100 * percent)
+        let has_memory = limit == 0 || self.used_with(id, shard) <= limit / 100 * percent;
+        !lacks_disk && has_memory && self.has_flash_for(id, shard, percent)
     }
 
     /// Whether a member can take a replica that need not move.
@@ -237,7 +270,8 @@ impl<'a> Placer<'a> {
         to.inspect(|to| self.add(shard, *to, true));
         from.inspect(|from| {
             self.change(*from, |load| {
-                (load.bytes, load.used) = (load.bytes - shard.weight(), load.used.saturating_sub(shard.weight()));
+                load.bytes -= shard.weight();
+                load.release(shard);
             });
         });
         self.plan.moves.insert(group, Move { from, to, why });
@@ -353,16 +387,25 @@ impl<'a> Placer<'a> {
 
     /// One step of rule 3.
     fn relieve(&mut self) -> Option<()> {
-        let (all, hosts) = (self.ranked(|load| load.used), self.hosts);
-        let is_full = |(used, id): &&(u64, MemberId)| (1..*used).contains(&(hosts[id].limit / 100 * FULL_PERCENT));
+        self.relieve_of("maxmemory", |load| load.used, |host| host.limit, |_| true).or_else(|| {
+            self.relieve_of("flash-max-bytes", |load| load.flash, |host| host.flash_limit, |shard| shard.flash() > 0)
+        })
+    }
+
+    /// Moves a shard that `helps` off a member that is too near to the limit of a setting.
+    fn relieve_of(
+        &mut self,
+        setting: &str,
+        figure: fn(&Load) -> u64,
+        limit: fn(&Host) -> u64,
+        helps: fn(&Shard) -> bool,
+    ) -> Option<()> {
+        let (all, hosts) = (self.ranked(figure), self.hosts);
+        let is_full = |(used, id): &&(u64, MemberId)| (1..*used).contains(&(limit(&hosts[id]) / 100 * FULL_PERCENT));
         let mut pairs = all.iter().filter(is_full).flat_map(|(_, from)| all.iter().map(|(_, to)| (*from, *to)));
-        let (group, from, to) = pairs.find_map(|(from, to)| Some((self.movable(from, to, |_| true)?, from, to)))?;
-        self.decide(
-            group,
-            Some(from),
-            Some(to),
-            format!("member {from} uses more than {FULL_PERCENT} % of its maxmemory"),
-        );
+        let (group, from, to) = pairs.find_map(|(from, to)| Some((self.movable(from, to, helps)?, from, to)))?;
+        let why = format!("member {from} uses more than {FULL_PERCENT} % of its {setting}");
+        self.decide(group, Some(from), Some(to), why);
         Some(())
     }
 

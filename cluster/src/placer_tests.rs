@@ -53,7 +53,10 @@ impl Cluster {
 
     fn plan(&mut self) -> Plan {
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
-            self.host(id).used = self.bytes_on(id);
+            let held = || self.shards.values().filter(|shard| shard.placed.contains(&id));
+            let (used, flash): (u64, u64) = (held().map(Shard::memory).sum(), held().map(Shard::flash).sum());
+            let host = self.host(id);
+            (host.used, host.flash) = (used, flash);
         }
         Placer::new(&self.hosts, &self.shards).plan()
     }
@@ -150,6 +153,23 @@ fn the_number_of_replicas_follows_the_wish_and_the_members() {
     let kept = cluster.shards[&2].placed[..2].to_vec();
     cluster.hosts.retain(|id, _| kept.contains(id));
     assert_eq!((cluster.settle(), &cluster.shards[&2].placed), ((1, vec![]), &kept));
+}
+
+#[test]
+fn a_shard_with_flash_needs_memory_for_its_budget_and_flash_for_its_data() {
+    const GB: u64 = 1 << 30;
+    let mut cluster = Cluster::in_zones("---");
+    cluster.create(3, 50 * GB);
+    cluster.shards.get_mut(&2).unwrap().ram = Some(10 * GB);
+    cluster.join("-");
+    cluster.host(1).flash_limit = 60 * GB;
+    for (limit, flash_limit, moves) in [(12, 100, false), (20, 60, false), (20, 100, true)] {
+        let host = cluster.host(4);
+        (host.limit, host.flash_limit) = (limit * GB, flash_limit * GB);
+        assert_eq!(cluster.plan().moves.contains_key(&2), moves, "{limit} GB of memory, {flash_limit} GB of flash");
+    }
+    assert_eq!(cluster.plan().moves[&2].why, "member 1 uses more than 70 % of its flash-max-bytes");
+    assert_eq!((cluster.settle().0, cluster.replicas()), (1, vec![0, 1, 1, 1]));
 }
 
 #[test]

@@ -166,12 +166,15 @@ impl Resharder<'_> {
             let (host, no_room) = (&self.hosts[id], format!("member {id} has no room for a replica of shard {group}"));
             // A tenant must not evict its own keys to make room for their move.
             let own = if self.is_default { host.evictable } else { 0 };
-            let needed = placer.used_with(*id, shard) + shard.bytes / ROUNDING_PARTS + own;
+            let needed = placer.used_with(*id, shard) + shard.ram.unwrap_or(shard.bytes) / ROUNDING_PARTS + own;
             if host.lacks_disk {
                 return Err(format!("{no_room} on its disk"));
             }
             if host.limit != 0 && needed > host.limit / 100 * FULL_PERCENT {
                 return Err(format!("{no_room} below {FULL_PERCENT} % of its maxmemory"));
+            }
+            if !placer.has_flash_for(*id, shard, FULL_PERCENT) {
+                return Err(format!("{no_room} below {FULL_PERCENT} % of its flash-max-bytes"));
             }
         }
         Ok(())

@@ -48,6 +48,8 @@ struct Report {
     evictable: u64,
     limit: u64,
     priority: u32,
+    flash: u64,
+    flash_limit: u64,
     /// The groups that it leads.
     leads: Vec<Lead>,
 }
@@ -57,6 +59,8 @@ struct Lead {
     group: GroupId,
     term: u64,
     bytes: u64,
+    /// See [`Shard::ram`].
+    ram: Option<u64>,
     is_changing: bool,
     replicas: Vec<Listed>,
     #[serde(default)]
@@ -87,6 +91,12 @@ pub(crate) struct Survey {
     pub(crate) shards: BTreeMap<GroupId, Shard>,
 }
 
+/// The memory that a replica with flash needs: its budget, unless its data needs less or its index needs more.
+fn ram_of(executor: &Executor) -> Option<u64> {
+    let (stats, bytes) = (executor.engine().flash_stats(), executor.engine().with(View::footprint));
+    (stats.budget > 0).then(|| stats.budget.min(bytes).max(stats.index + stats.fixed))
+}
+
 async fn lead_of(executor: &Executor) -> Option<Lead> {
     let status = executor.group().is_leader().then(|| executor.group().status())?.await;
     let listed = |member: &quorate_raft::MemberStatus| Listed {
@@ -100,6 +110,7 @@ async fn lead_of(executor: &Executor) -> Option<Lead> {
         group: executor.group().id(),
         term: status.term,
         bytes: executor.engine().with(View::footprint),
+        ram: ram_of(executor),
         is_changing: status.membership_changing,
         ownership: executor.engine().with(ownership_of),
         replicas: status.members.iter().map(listed).collect(),
@@ -150,7 +161,9 @@ impl Cluster {
             None => false,
         };
         let with_policy = meta.filter(|meta| meta.engine().has_policy());
-        let evictable = with_policy.map_or(0, |meta| meta.engine().with(View::footprint));
+        let evictable =
+            with_policy.map_or(0, |meta| ram_of(meta).unwrap_or_else(|| meta.engine().with(View::footprint)));
+        let device = member.flash.stats();
         Report {
             zone: member.settings.zone().map(|zone| zone.to_string()),
             is_fit: is_fit && !member.roster.is_stopping(),
@@ -160,6 +173,8 @@ impl Cluster {
             evictable,
             limit: member.settings.maxmemory(),
             priority: member.settings.leader_priority(),
+            flash: device.data_bytes,
+            flash_limit: device.max_bytes,
             leads,
         }
     }
@@ -197,8 +212,19 @@ impl Cluster {
                 None if group.is_alive(id) => seen.answered_at = now,
                 None => silent.push(id),
             }
-            let Report { is_fit, is_disk_full, unsaved, used, evictable, limit, priority, leads: led, .. } =
-                report.unwrap_or_default();
+            let Report {
+                is_fit,
+                is_disk_full,
+                unsaved,
+                used,
+                evictable,
+                limit,
+                priority,
+                flash,
+                flash_limit,
+                leads: led,
+                ..
+            } = report.unwrap_or_default();
             // Only a move repeats a failed checkpoint at once. The failure of another one may be long ago.
             let is_disk_full = is_disk_full || unsaved.iter().any(|group| targets.contains(group));
             seen.unfit_at = if is_fit { seen.unfit_at } else { Some(now) };
@@ -211,7 +237,19 @@ impl Cluster {
             let lacks_disk = seen.full_at.is_some();
             hosts.insert(
                 id,
-                Host { zone, health, is_draining, lacks_disk, is_disk_full, used, limit, evictable, priority },
+                Host {
+                    zone,
+                    health,
+                    is_draining,
+                    lacks_disk,
+                    is_disk_full,
+                    used,
+                    limit,
+                    evictable,
+                    flash,
+                    flash_limit,
+                    priority,
+                },
             );
             for lead in led {
                 if leads.get(&lead.group).is_none_or(|(_, known)| known.term < lead.term) {
@@ -327,6 +365,7 @@ fn shard_of(tenant: &TenantRecord, lead: Option<&(MemberId, Lead)>) -> Shard {
         voters: staying.iter().filter(|listed| listed.votes).map(|listed| listed.member).collect(),
         leaving: leaving.iter().map(|listed| listed.member).collect(),
         bytes: lead.bytes,
+        ram: lead.ram,
         placed,
         is_pinned: false,
     }

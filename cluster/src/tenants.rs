@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::api::{ApiError, Request, TenantOptions, TenantRequest, TenantView};
 use crate::cluster::Cluster;
+use crate::flash::check_budgets;
 use crate::placer::Placer;
 use crate::shards::Survey;
 
@@ -98,6 +99,9 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
     }
     if options.maxmemory.is_some_and(|bytes| i64::try_from(bytes).is_err()) {
         return invalid("maxmemory is too large".to_owned());
+    }
+    if options.ram.is_some_and(|bytes| i64::try_from(bytes).is_err()) {
+        return invalid("ram is too large".to_owned());
     }
     if options.local_memory.is_some_and(|bytes| (1..MIN_LOCAL_BYTES).contains(&bytes)) {
         return invalid("the limit of local memory must be at least 1mb, or 0 for the default".to_owned());
@@ -185,6 +189,8 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         local_bytes: accounts.map(|metrics| metrics.local_bytes()),
         local_memory: tenant.local_limit(),
         enforced: tenant.enforced,
+        ram: whole.map(|whole| whole.flash_ram()).filter(|bytes| *bytes > 0),
+        flash: None,
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
         port: Some(tenant.port).filter(|port| *port != 0),
         tls: tenant.tls,
@@ -229,6 +235,7 @@ impl Cluster {
         for (is_used, needed, what) in [
             (options.colocate.is_some(), level::COLOCATION, "colocation rules"),
             (has_limits, level::ENFORCED_LIMITS, "enforcement and a limit of local memory"),
+            (options.ram.is_some(), level::FLASH, "tenants with flash"),
         ] {
             if is_used && self.meta()?.engine().level() < needed {
                 let message = format!("{what} need version {} on all members", level::required_version(needed));
@@ -264,6 +271,7 @@ impl Cluster {
                 }
                 Ok(json!(counts))
             }
+            TenantRequest::CheckRam { name, ram } => self.judge_ram(&name, ram),
             // The admin service answers this.
             TenantRequest::Activity { name } => Err(no_such_tenant(&name)),
             TenantRequest::Create { name, options } => {
@@ -271,7 +279,7 @@ impl Cluster {
                 let generated = options.password.is_none().then(|| generate_password(member));
                 let options = TenantOptions { password: options.password.or(generated.clone()), ..options };
                 self.configure(&name, &options).await?;
-                if let Some(colocate) = options.colocate {
+                if let Some(colocate) = options.colocate.clone() {
                     let options =
                         TenantOptions { colocate: Some(colocate), shards: options.shards, ..TenantOptions::default() };
                     let hint =
@@ -279,6 +287,7 @@ impl Cluster {
                     let set = self.answer_tenants_here(TenantRequest::Set { name: name.clone(), options }).await;
                     set.map_err(|error| ApiError { hint, ..error })?;
                 }
+                self.set_ram(&name, &options).await?;
                 self.report(&name, generated).await
             }
             TenantRequest::Reserve { name, options, member: id } => {
@@ -298,6 +307,7 @@ impl Cluster {
                 meta.group().read_index().await?;
                 let (primary, before) = find_for(&meta.group().catalog(), meta.group().id(), &name, &options)?;
                 let wanted = amend(before.clone(), &options)?;
+                self.check_ram(&name, &options, wanted.sharding.wanted).await?;
                 if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
                     self.check_split(primary, &name, &options).await?;
                 }
@@ -322,6 +332,7 @@ impl Cluster {
                     None => error,
                 })?;
                 self.configure(&name, &options).await?;
+                self.set_ram(&name, &options).await?;
                 self.report(&name, None).await
             }
             TenantRequest::Delete { name, group } => {
@@ -360,6 +371,7 @@ impl Cluster {
         let enforced = restoring_on.is_none() && self.can_enforce();
         let new = TenantRecord { name: name.to_owned(), enforced, restoring_on, ..TenantRecord::default() };
         let tenant = amend(new, options)?;
+        check_budgets(name, options.ram.unwrap_or(0), tenant.sharding.wanted)?;
         check(&meta.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
         let Survey { mut hosts, shards, .. } = self.survey().await?;

@@ -81,6 +81,9 @@ struct Change {
     name: String,
     #[command(flatten)]
     limits: Limits,
+    /// Memory for one copy of it, such as 20gb; rarely used keys move to the members' SSDs. 0 keeps all keys in memory
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    ram: Option<u64>,
     /// What happens at the quota, as in Redis; its users can also set this
     #[arg(long, value_name = "POLICY")]
     maxmemory_policy: Option<String>,
@@ -152,6 +155,7 @@ impl Change {
             force: self.force.then_some(true),
             colocate: (self.no_colocate || !self.colocate.is_empty()).then(|| self.colocate.clone()),
             maxmemory_policy: self.maxmemory_policy.clone(),
+            ram: self.ram,
             ..self.limits.options()
         })
     }
@@ -300,7 +304,24 @@ fn tenants_table(tenants: &[TenantView]) -> String {
     let head = [
         "name", "state", "leader", "port", "keys", "data", "stored", "quota", "local", "enforced", "eviction", "shards",
     ];
-    table(&head, &rows) + &rules_text(tenants)
+    table(&head, &rows) + &flash_table(tenants) + &rules_text(tenants)
+}
+
+/// Empty unless a tenant has flash.
+fn flash_table(tenants: &[TenantView]) -> String {
+    let row = |tenant: &TenantView| {
+        let figures = tenant.flash.as_ref().map(|flash| {
+            let hits = 1.0 - flash.loads as f64 / flash.accesses.max(flash.loads).max(1) as f64;
+            let (hits, p99) = (format!("{:.1} %", 100.0 * hits), format!("{:.2} ms", flash.load_p99_us as f64 / 1e3));
+            [bytes(flash.memory_bytes), bytes(flash.index_bytes), bytes(flash.flash_bytes), hits, p99]
+        });
+        let first = [tenant.name.clone(), tenant.ram.map_or_else(|| "-".to_owned(), bytes)];
+        Vec::from_iter(first.into_iter().chain(figures.unwrap_or_else(|| ["-"; 5].map(str::to_owned))))
+    };
+    let rows: Vec<_> =
+        tenants.iter().filter(|tenant| tenant.ram.is_some() || tenant.flash.is_some()).map(row).collect();
+    let head = ["name", "ram", "in memory", "index", "on flash", "hits", "load p99"];
+    if rows.is_empty() { String::new() } else { format!("\nFlash:\n\n{}", table(&head, &rows)) }
 }
 
 fn rules_text(tenants: &[TenantView]) -> String {

@@ -1,0 +1,111 @@
+//! Checks and sets the RAM of a tenant, beyond which its keys move to flash.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_common::metrics::process::format_size;
+use quorate_keyspace::{MIN_FLASH_BUDGET, View, level};
+use quorate_shard::shard::executor::{ExecError, Executor};
+use quorate_shard::tenant::Tenant;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::api::{ApiError, TenantOptions, TenantRequest};
+use crate::cluster::Cluster;
+
+/// How long the leader waits for a tenant's group to start, and to reach the feature level of the cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// What one member says about a value of `--ram`.
+#[derive(Default, Serialize, Deserialize)]
+struct Verdict {
+    /// The smallest value that works for its replicas.
+    least: u64,
+    /// Why they cannot have the value.
+    refusal: Option<String>,
+}
+
+fn too_small(name: &str, ram: u64, least: u64, needs: &str) -> ApiError {
+    let message = format!("{} of RAM is too little for {needs} of {name}", format_size(ram));
+    let hint = format!("nothing was changed: the smallest value that works is --ram {}mb", least.div_ceil(1 << 20));
+    ApiError::new(409, "ram_too_small", message, hint)
+}
+
+/// Checks that each shard gets the least budget.
+pub(crate) fn check_budgets(name: &str, ram: u64, shards: usize) -> Result<(), ApiError> {
+    let least = MIN_FLASH_BUDGET * shards.max(1) as u64;
+    let needs = if shards > 1 { format!("the {shards} shards") } else { "the shard".to_owned() };
+    if (1..least).contains(&ram) { Err(too_small(name, ram, least, &needs)) } else { Ok(()) }
+}
+
+impl Cluster {
+    /// Checks the RAM that a tenant would have with these options and this number of shards, on each member that responds.
+    pub(crate) async fn check_ram(&self, name: &str, options: &TenantOptions, shards: usize) -> Result<(), ApiError> {
+        let Some(ram) = options.ram else {
+            let present = self.member.tenants.get(name).filter(|_| options.shards.is_some());
+            return check_budgets(name, present.map_or(0, |tenant| tenant.flash_ram()), shards);
+        };
+        let answers = self.ask_members(TenantRequest::CheckRam { name: name.to_owned(), ram }).await?;
+        let verdicts: Vec<Verdict> =
+            answers.into_iter().filter_map(|answer| serde_json::from_value(answer.ok()?).ok()).collect();
+        let least = verdicts.iter().map(|verdict| verdict.least).max().unwrap_or(0);
+        if least > MIN_FLASH_BUDGET * shards as u64 && (1..least).contains(&ram) {
+            return Err(too_small(name, ram, least, "the index"));
+        }
+        check_budgets(name, ram, shards)?;
+        let refusal = verdicts.into_iter().find_map(|verdict| verdict.refusal);
+        refusal.map_or(Ok(()), |why| Err(ApiError::new(409, "refused", why, "nothing was changed")))
+    }
+
+    /// This member's answer to [`TenantRequest::CheckRam`].
+    pub(crate) fn judge_ram(&self, name: &str, ram: u64) -> Result<Value, ApiError> {
+        // A group that has not reached the cluster's level yet is checked when it has.
+        let is_ready = |tenant: &Arc<Tenant>| tenant.ready().is_some_and(|router| router.level() >= level::FLASH);
+        let Some(tenant) = self.member.tenants.get(name).filter(is_ready) else { return Ok(json!(Verdict::default())) };
+        let id = self.meta()?.group().member_id();
+        let refusal = tenant.check_flash_ram(ram).err().or_else(|| self.lacks_flash(&tenant).filter(|_| ram > 0));
+        let refusal = refusal.map(|why| format!("member {id} rejects this RAM for {name}: {why}"));
+        Ok(json!(Verdict { least: tenant.min_flash_ram(), refusal }))
+    }
+
+    /// Data above `flash-max-bytes` counts as an excess over `maxmemory`, so turning flash on would evict keys or reject writes.
+    fn lacks_flash(&self, tenant: &Tenant) -> Option<String> {
+        let is_new = |shard: &&Arc<Executor>| shard.group().replica_number().is_some() && !shard.engine().uses_flash();
+        let shards = tenant.router()?.groups();
+        let added: u64 = shards.iter().filter(is_new).map(|shard| shard.engine().with(View::footprint)).sum();
+        let device = self.member.flash.stats();
+        let needed = device.data_bytes + added;
+        (added > 0 && (1..needed).contains(&device.max_bytes)).then(|| {
+            let (needed, limit) = (format_size(needed), format_size(device.max_bytes));
+            format!("its replicas with flash would hold {needed}, but its flash-max-bytes is {limit}; raise that first")
+        })
+    }
+
+    /// Writes the RAM to the tenant's log, if the options have one. Call it after all other changes of a request.
+    pub(crate) async fn set_ram(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
+        let Some(ram) = options.ram else { return Ok(()) };
+        let (member, meta) = (&self.member, self.meta()?);
+        let failed = |status, code, outcome: &str, why: String| {
+            let hint = format!("any other options have taken effect: run 'quorate tenant set {name} --ram SIZE'");
+            ApiError::new(status, code, format!("the RAM of {name} {outcome}: {why}"), hint)
+        };
+        let started = async {
+            member.tenants.until_followed(meta.group().catalog().version, "").await;
+            let tenant = member.tenants.get(name)?;
+            let primary = tenant.router()?.primary().clone();
+            primary.engine().progress().until(|| primary.engine().level() >= level::FLASH).await;
+            Some((tenant, primary))
+        };
+        let started = timeout(START_TIMEOUT, started).await.ok().flatten();
+        let (tenant, primary) =
+            started.ok_or_else(|| failed(503, "loading", "was not set", "its group has not started".to_owned()))?;
+        tenant.set_flash_ram(ram).await.map_err(|error| match error {
+            ExecError::NotDone(_) => failed(409, "refused", "was not set", error.to_string()),
+            ExecError::Unknown(_) => failed(504, "unknown_outcome", "may or may not be set", error.to_string()),
+        })?;
+        primary.until_applied(primary.acknowledged()).await;
+        tracing::info!(tenant = name, ram, "RAM of a tenant set on request");
+        Ok(())
+    }
+}
