@@ -7,6 +7,7 @@ use quorate_common::metrics::slowlog::SlowEntry;
 use quorate_shard::member::Member;
 use serde_json::{Value, json};
 
+use crate::flash;
 use crate::inventory::{OpenTenant, open_tenants};
 use crate::load::{Load, used_buckets};
 use crate::tenant_events::TenantEvents;
@@ -57,6 +58,7 @@ impl Activity {
             "tenant_events": self.tenant_events.all(),
             "slow": slow_commands(&tenants),
             "local_bytes": local_bytes(&tenants),
+            "flash": flash::report(member, &tenants),
             "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
             "backups": member.settings.backup_dir().map(|dir| json!({
                 "dir": dir.to_string_lossy(),
@@ -94,6 +96,7 @@ impl Activity {
             "events": events,
             "tenant_events": tenant_events,
             "local_bytes": { name: metrics.local_bytes() },
+            "flash": flash::report(member, std::slice::from_ref(&tenant)),
             "slow": slow_commands(&[tenant]),
             "clients": metrics.clients.get(),
             "latencies": latencies,

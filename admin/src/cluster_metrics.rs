@@ -98,6 +98,7 @@ impl AdminService {
         let tenants = open_tenants(member);
         shard_metrics(page, &tenants);
         tenant_metrics(page, &tenants);
+        crate::flash::metrics(page, member, &tenants);
         certificate_metrics(page, member);
 
         let (leads, mut shards) = (meta.group().is_leader(), Vec::new());

@@ -7,6 +7,7 @@ use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
 use crate::activity::raise_local_bytes;
+use crate::flash;
 use crate::service::AdminService;
 use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, SiteRequest, TenantRequest};
 use quorate_cluster::{Cluster, REPORT_TIMEOUT};
@@ -69,6 +70,7 @@ impl AdminService {
         let mut tenants = self.cluster().ok().map(Cluster::tenants);
         for report in &reports {
             raise_local_bytes(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]);
+            flash::add_report(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]["flash"]);
         }
         let memory_of = |report: &Value| report["activity"]["samples"].as_array()?.last()?["memory"].as_u64();
         let used_memory = if tenant.is_none() { reports.iter().filter_map(memory_of).sum() } else { 0 };

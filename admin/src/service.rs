@@ -22,6 +22,8 @@ use serde_json::{Value, json};
 
 use crate::activity::{Activity, raise_local_bytes};
 use crate::backend::{Backend, BoxFuture, LiveBackend};
+use crate::flash;
+use crate::inventory::open_tenants;
 use crate::local::ShardFacts;
 use crate::site::SiteRow;
 use quorate_cluster::api::{
@@ -380,15 +382,18 @@ impl AdminService {
         Ok(answer)
     }
 
-    /// Lists the tenants, each with its highest local memory on any member that responds.
+    /// Lists the tenants, each with its highest local memory on any member that responds, and the figures of its flash.
     async fn list_tenants(&self, cluster: &Cluster) -> Result<Value, ApiError> {
         let (group, mut tenants) = (cluster.meta()?.group(), cluster.tenants());
         let mut others: Vec<MemberId> = group.members().into_iter().map(|(id, ..)| id).collect();
-        others.retain(|id| tenants.len() > 1 && *id != group.member_id());
+        let has_figures = tenants.len() > 1 || tenants.iter().any(|tenant| tenant.ram.is_some());
+        others.retain(|id| has_figures && *id != group.member_id());
+        flash::add_report(&mut tenants, &flash::report(&cluster.member, &open_tenants(&cluster.member)));
         let request = Request::Activity;
         let asked: Vec<_> = others.into_iter().map(|id| self.ask(id, &request, STATUS_TIMEOUT)).collect();
         for activity in join_all(asked).await.into_iter().flatten() {
             raise_local_bytes(&mut tenants, &activity);
+            flash::add_report(&mut tenants, &activity["flash"]);
         }
         Ok(json!({ "tenants": tenants }))
     }
@@ -433,6 +438,7 @@ impl AdminService {
                 .chain(local.unapplied_settings())
                 .chain(self.links.get().and_then(|links| links.warning()))
                 .chain(status.disk_hangs.map(disk_hangs))
+                .chain(self.cluster.iter().filter_map(|cluster| flash::warning(&cluster.member)))
                 .chain(mixed_sync_policies(&profiles))
                 .chain(self.cluster.iter().flat_map(|cluster| cluster.limit_warnings(&profiles)))
                 .collect(),

@@ -47,8 +47,8 @@ pub struct TroubleView {
     pub tenant: String,
     /// The shard that has the problem, if the tenant has several.
     pub shard: Option<u64>,
-    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory`, `link`, `site` or
-    /// `tombstones`.
+    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory`, `flash_ram`,
+    /// `flash_disk`, `link`, `site` or `tombstones`.
     pub code: String,
     /// The problem in words.
     pub message: String,
@@ -116,6 +116,9 @@ impl AdminService {
             {
                 let (used, limit) = (format_size(used), format_size(limit));
                 add(None, "local_memory", format!("near its limit of local memory on a member ({used} of {limit})"));
+            }
+            for (code, message) in crate::flash::troubles(tenant) {
+                add(None, code, message);
             }
             if let Some(message) = self.failing_link(name) {
                 add(None, "link", message);

@@ -130,6 +130,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its local memory on {{ $labels.instance }}"
+      - alert: QuorateFlashRamTooSmall
+        expr: max by (group, tenant) (quorate_tenant_flash_index_bytes / (quorate_tenant_flash_budget_bytes > 0)) > 0.75
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The index of the tenant {{ $labels.tenant }} takes {{ $value | humanizePercentage }} of its RAM"
+      - alert: QuorateFlashFull
+        expr: quorate_flash_failing == 1 or quorate_flash_counted_bytes / (quorate_flash_limit_bytes > 0) > 0.9
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The flash of {{ $labels.instance }} is nearly full, or fails"
       - alert: QuorateReshardingStuck
         expr: max by (group, tenant) (quorate_tenant_resharding_step_seconds) > 1800
         labels: { severity: warning }

@@ -42,6 +42,9 @@ class Monitoring(Case):
         def tenant(**figures):
             return {f"quorate_tenant_{name}{shop}": f"{value}x60" for name, value in figures.items()}
 
+        def flash(**figures):
+            return {f"quorate_flash_{name}": f"{value}x60" for name, value in figures.items()}
+
         def quota(data, limit, evicts, **others):
             return tenant(data_bytes=data, quota_bytes=limit, can_evict=evicts, **others)
 
@@ -63,6 +66,13 @@ class Monitoring(Case):
             ("QuorateTenantNearLocalLimit", tenant(local_bytes=65, local_limit_bytes=100, enforced=1), False),
             ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=100, enforced=0), False),
             ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=0, enforced=1), False),
+            ("QuorateFlashRamTooSmall", tenant(flash_index_bytes=80, flash_budget_bytes=100), True),
+            ("QuorateFlashRamTooSmall", tenant(flash_index_bytes=70, flash_budget_bytes=100), False),
+            ("QuorateFlashRamTooSmall", tenant(flash_index_bytes=80, flash_budget_bytes=0), False),
+            ("QuorateFlashFull", flash(failing=1, counted_bytes=5, limit_bytes=100), True),
+            ("QuorateFlashFull", flash(failing=0, counted_bytes=95, limit_bytes=100), True),
+            ("QuorateFlashFull", flash(failing=0, counted_bytes=85, limit_bytes=100), False),
+            ("QuorateFlashFull", flash(failing=0, counted_bytes=95, limit_bytes=0), False),
             ("QuorateReshardingStuck", {step: "0+60x60"}, True),
             ("QuorateReshardingStuck", {step: "0+60x25 0+60x25"}, False),
             ("QuoratePlacementStuck", {pending: "1x60"}, True),
@@ -92,7 +102,7 @@ class Monitoring(Case):
             self.serve(host, "--admin-token", TOKEN, *flags)
         self.healthy()
         self.client(self.hosts[0]).set("key", "value")
-        shop = self.create_tenant("shop", maxmemory=2**20, shards=2)
+        shop = self.create_tenant("shop", maxmemory=2**20, shards=2, ram=2**26)
         shop.mset({f"key{n}": "value" for n in range(20)})
         self.add_site()
         self.start_prometheus()

@@ -64,8 +64,8 @@ fn the_page_of_settings_is_current() {
 fn the_page_of_metrics_is_current() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2));
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only with a tenant or a site, or after a command or an error.
-    crate::tenants::create(leader, "shop");
+    // Some metrics have samples only with a tenant, flash or a site, or after a command or an error.
+    crate::tenants::create(leader, "shop --ram 16mb");
     let peer = Site::start("us", "");
     let url = |member: &Member| format!("redis://{} --site-token {}", member.client, "0".repeat(16));
     run(leader, &format!("site create eu {}", url(leader)));

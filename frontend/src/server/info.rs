@@ -1,4 +1,4 @@
-//! INFO: Redis' sections and fields where they apply, and sections about Raft and sites.
+//! INFO: Redis' sections and fields where they apply, and sections about Raft, sites and flash.
 //!
 //! For features that Quorate lacks, fields that monitoring tools require have the value of a server that does not use
 //! the feature. No value is made up. `tests/peers/fields.rs` lists the fields of Redis that are missing, and why.
@@ -56,6 +56,7 @@ static SECTIONS: &[Section] = &[
     section("replication", "Replication", true, replication),
     section("raft", "Raft", true, raft),
     section("sites", "Sites", false, sites),
+    section("flash", "Flash", false, flash),
     section("cpu", "CPU", true, cpu),
     section("modules", "Modules", true, modules),
     section("commandstats", "Commandstats", false, commandstats),
@@ -159,6 +160,35 @@ fn sites(facts: &Facts<'_>, out: &mut String) {
             if cursor.time_ms == 0 { -1 } else { executor.engine().now_ms().saturating_sub(cursor.time_ms) as i64 };
         let _ =
             write!(out, "site_peer{nth}:name={},copied={},lag_ms={lag}\r\n", peer.name, u8::from(cursor.revision > 0));
+    }
+}
+
+/// The figures of this member's replicas. Only `default` sees those of the member's file.
+fn flash(facts: &Facts<'_>, out: &mut String) {
+    let (stats, loads, latency) = (facts.cx.flash_stats(), facts.cx.flash.loads(), facts.cx.flash.latency());
+    let accesses = facts.cx.flash_accesses();
+    fields!(out,
+        "flash_ram" => facts.cx.flash_ram(),
+        "flash_budget" => stats.budget,
+        "flash_memory_bytes" => stats.memory(),
+        "flash_index_bytes" => stats.index + stats.fixed,
+        "flash_cached_bytes" => stats.cached,
+        "flash_data_bytes" => stats.on_flash,
+        "flash_loads" => loads,
+        "flash_accesses" => accesses,
+        "flash_hit_ratio" => format!("{:.4}", 1.0 - loads as f64 / accesses.max(loads).max(1) as f64),
+        "flash_load_usec_p50" => latency.quantile(0.5).div_ceil(1000),
+        "flash_load_usec_p99" => latency.quantile(0.99).div_ceil(1000),
+    );
+    if facts.cx.controls_member() {
+        let device = facts.cx.member().flash.stats();
+        fields!(out,
+            "flash_file_bytes" => device.file_bytes,
+            "flash_file_used_bytes" => device.used_bytes,
+            "flash_counted_bytes" => device.data_bytes,
+            "flash_max_bytes" => device.max_bytes,
+            "flash_last_write_status" => if device.is_failing { "err" } else { "ok" },
+        );
     }
 }
 

@@ -18,7 +18,9 @@
  * @typedef {{name: string, state: string, recorded_keys: number, tombstones: number, conflicts: number, peers: Peer[]}} Site
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
- *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean}} Tenant
+ *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean, ram: ?number, flash: ?Flash}} Tenant
+ * @typedef {{memory_bytes: number, index_bytes: number, flash_bytes: number, loads: number, accesses: number,
+ *   load_p99_us: number}} Flash
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica
  * @typedef {{group: number, tenant: string, state: string, why: ?string, leader: ?number, bytes: number, buckets: number,
  *   replicas: Replica[]}} Shard

@@ -29,6 +29,8 @@ function options(tenant) {
   const local = field('Local memory in MB', { value: limit, placeholder: 'follows the quota' });
   const enforce = field('Enforce both limits', { type: 'checkbox', checked: tenant.enforced ?? false });
   const limits = [quota, local, ...(name ? [enforce] : [])];
+  const present = tenant.ram ? `${tenant.ram / MB}` : '';
+  const ram = field('RAM in MB, with the rest on flash', { value: present, placeholder: 'no flash' });
   const policy = field('Eviction policy', { value: maxmemory_policy });
   const parts = field('Shards', { value: `${shards ?? ''}`, placeholder: '1' });
   const force = field('Split even if recent requests would fail', { type: 'checkbox' });
@@ -38,7 +40,7 @@ function options(tenant) {
   const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
   const password = field('New password', { type: 'password', autocomplete: 'new-password', placeholder: 'optional' });
   const layout = [parts, ...(shards === 1 ? [force] : []), copies];
-  const fields = isDefault ? [policy, ...layout, password] : [...limits, policy, ...layout, own, secure, migrate, password];
+  const fields = isDefault ? [ram, policy, ...layout, password] : [...limits, ram, policy, ...layout, own, secure, migrate, password];
   /** @param {HTMLInputElement} input @param {?number} [present] @returns {number | undefined} */
   const changed = (input, present) => ([0, present].includes(number(input)) ? undefined : number(input));
   return {
@@ -46,6 +48,7 @@ function options(tenant) {
     read: () => ({
       // The tenant's users may have changed it meanwhile.
       maxmemory_policy: policy.input.value === maxmemory_policy ? undefined : policy.input.value.trim(),
+      ram: ram.input.value === present ? undefined : Math.round(number(ram.input) * MB),
       shards: changed(parts.input, shards),
       force: force.input.checked || undefined,
       // A cluster may have fewer members than the present number.

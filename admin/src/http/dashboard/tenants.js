@@ -19,6 +19,8 @@ const TROUBLES = {
   resharding: 'resharding stuck',
   quota: 'near quota',
   local_memory: 'near local limit',
+  flash_ram: 'too little RAM',
+  flash_disk: 'flash full',
   link: 'link fails',
   site: 'site not synced',
   tombstones: 'many tombstones',

@@ -74,6 +74,7 @@ function tenantPage(overview, name) {
       figure('Quota', maxmemory ? bytes(maxmemory) : 'none'),
       figure('Local memory', localMemory(tenant)),
       figure('Shards', `${tenant.shards}`),
+      ...flashFigures(tenant),
     ],
     charts: charts(overview, true),
     shards: shardRows(shardsOf(overview).get(name) ?? []),
@@ -81,6 +82,19 @@ function tenantPage(overview, name) {
     slow: slowCommands(overview, false),
     link: link(overview),
   };
+}
+
+/** @param {import('./api.js').Tenant} tenant @returns {Element[]} none without flash */
+function flashFigures({ ram, flash }) {
+  if (!flash) return [];
+  const { memory_bytes, index_bytes, flash_bytes, loads, accesses, load_p99_us } = flash;
+  return [
+    figure('In memory', ram ? `${bytes(memory_bytes)} of ${bytes(ram)}` : bytes(memory_bytes)),
+    figure('Index', bytes(index_bytes)),
+    figure('On flash', bytes(flash_bytes)),
+    figure('Hit ratio', accesses ? `${(100 * Math.max(0, 1 - loads / accesses)).toFixed(1)} %` : null),
+    figure('Load p99', load_p99_us ? duration(load_p99_us / 1000) : null),
+  ];
 }
 
 /** @param {string} label @param {?string} [value] @returns {Element} */
