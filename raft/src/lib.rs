@@ -63,7 +63,7 @@ pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 pub use runtime::lower_priority;
 pub use runtime::{Spawner, blocking, spawn};
 #[cfg(madsim)]
-pub use runtime::{run_openrafts_suite, set_clock_rate};
+pub use runtime::{delay_blocking_work, run_openrafts_suite, set_clock_rate};
 pub use signal::Signal;
 pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};

@@ -179,9 +179,47 @@ async fn taking_its_time<T>(work: impl FnOnce() -> T) -> T {
     let before = madsim::rand::random::<u64>();
     let most_us = if before.is_multiple_of(8) { 150_000 } else { 1_000 };
     tokio::time::sleep(Duration::from_micros((before >> 8) % most_us)).await;
+    let running = BlockingWork::begin();
     let done = work();
-    tokio::time::sleep(Duration::from_micros((before >> 32) % most_us)).await;
+    let delay = running.end();
+    tokio::time::sleep(delay + Duration::from_micros((before >> 32) % most_us)).await;
     done
+}
+
+#[cfg(madsim)]
+thread_local! {
+    /// While blocking work runs: how much longer it takes.
+    static DELAY: std::cell::Cell<Option<Duration>> = const { std::cell::Cell::new(None) };
+}
+
+/// Clears [`DELAY`] also if the work panics.
+#[cfg(madsim)]
+struct BlockingWork;
+
+#[cfg(madsim)]
+impl BlockingWork {
+    fn begin() -> Self {
+        DELAY.set(Some(Duration::ZERO));
+        Self
+    }
+
+    fn end(self) -> Duration {
+        DELAY.get().unwrap_or_default()
+    }
+}
+
+#[cfg(madsim)]
+impl Drop for BlockingWork {
+    fn drop(&mut self) {
+        DELAY.set(None);
+    }
+}
+
+/// Lets the running [`blocking`] work take at least this time. Returns false if the caller is on a shared thread instead.
+#[cfg(madsim)]
+pub fn delay_blocking_work(time: Duration) -> bool {
+    DELAY.set(DELAY.get().map(|delay| delay.max(time)));
+    DELAY.get().is_some()
 }
 
 /// Calls `step` with pauses until it returns `None`, on a thread of its own.

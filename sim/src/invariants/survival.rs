@@ -24,3 +24,10 @@ pub fn ended(machine: usize, words: &str, trace: &Trace) {
         trace.violation(NAME, format!("machine {machine} cannot start: {words}"));
     }
 }
+
+/// Checks why a process with a sound flash disk has stopped itself.
+pub fn stopped(machine: usize, reason: &str, trace: &Trace) {
+    if reason.contains("flash file") {
+        trace.violation(NAME, format!("machine {machine} has lost a block: {reason}"));
+    }
+}

@@ -146,6 +146,8 @@ pub struct Plan {
     pub site: usize,
     /// The eviction policy. With one, a further client fills the memory.
     pub eviction: Option<&'static str>,
+    /// The values of `flash-test-budget` that machines take in turn, also at each start. Empty in a run without flash.
+    pub flash_budgets: &'static [i64],
     /// Whether clients also send operations as scripts.
     pub scripts: bool,
     /// Mean time between two operations of a producer.
@@ -187,6 +189,9 @@ pub const MOST_UNEVEN: u64 = 3;
 
 /// The smallest `maxmemory` in runs with eviction. The keys that the policy protects must stay well below it.
 pub const LEAST_MAXMEMORY: u64 = 128 << 10;
+
+/// Every key on flash after each entry; the unused ones; some; and only those that `flash-ram` requires.
+pub const MIXED_BUDGETS: &[i64] = &[0, 1, 256 << 10, -1];
 
 const POLICIES: &[&str] = &["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"];
 
@@ -232,6 +237,11 @@ impl Plan {
     /// The `maxmemory` of that machine; 0 is unlimited.
     pub fn maxmemory(&self, machine: usize) -> u64 {
         self.eviction.map_or(0, |_| LEAST_MAXMEMORY + (self.seed % 3 + machine as u64) % 3 * (8 << 10))
+    }
+
+    /// The `flash-test-budget` of a machine's nth process.
+    pub fn flash_budget(&self, machine: usize, life: u64) -> Option<i64> {
+        Some(self.flash_budgets[(machine + life as usize).checked_rem(self.flash_budgets.len())?])
     }
 
     /// Minimum and maximum latency of a packet.
@@ -327,12 +337,17 @@ impl Plan {
         plan
     }
 
-    /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead.
+    /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead. Some
+    /// seeds use flash.
     pub fn random(seed: u64) -> Self {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
         if is_plain && Chance::new(seed.rotate_left(44)).one_in(5) {
             plan.use_sites();
+        }
+        // Each entry then waits for another thread, which is too slow for the checks of a calm run and of memory.
+        if !plan.faults.is_empty() && plan.eviction.is_none() && Chance::new(seed.rotate_left(52)).one_in(6) {
+            plan.flash_budgets = MIXED_BUDGETS;
         }
         plan
     }
@@ -405,6 +420,7 @@ impl Plan {
             has_sites: false,
             site: 0,
             eviction: None,
+            flash_budgets: &[],
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
             tuning,

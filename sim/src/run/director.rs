@@ -28,7 +28,7 @@ use crate::world::process;
 use crate::world::run::Run;
 
 /// No assertion of the server or of its dependencies fails.
-const NO_PANIC: &str = "no panic";
+pub const NO_PANIC: &str = "no panic";
 
 /// Runs a plan on a new thread, because the standard library seeds its hash maps once per thread.
 pub fn run(plan: Plan) -> Report {

@@ -11,6 +11,7 @@ use crate::invariants::{
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
+use crate::run::director::NO_PANIC;
 use crate::scenarios;
 use crate::workloads::{retries, users};
 
@@ -58,6 +59,24 @@ const fn at_sites(mutant: InKeyspace, words: &'static str, oracles: &'static [&'
         faults: &[Fault::Partition],
         needs: with_sites,
     }
+}
+
+/// A fault of flash. Busy clients meet sweeps and checkpoints all the time.
+const fn with_flash(mutant: InKeyspace, words: &'static str, oracles: &'static [&'static str]) -> MutantSpec {
+    MutantSpec {
+        mutant: Mutant::InKeyspace(mutant),
+        words,
+        within: 10,
+        oracles,
+        faults: &[Fault::Kill],
+        needs: busy_flash,
+    }
+}
+
+fn busy_flash(plan: &mut Plan) {
+    plan.use_small_log();
+    (plan.flash_budgets, plan.tuning.known_level, plan.tuning.step_us) = (&[0, 1, 1], LEVEL, 0);
+    (plan.clients, plan.think) = (12, Duration::from_millis(5));
 }
 
 fn with_sites(plan: &mut Plan) {
@@ -702,6 +721,19 @@ pub const ROWS: &[MutantSpec] = &[
     at_sites(InKeyspace::NoRelay, "a site does not relay the writes of other sites", &[sites::RULES]),
     at_sites(InKeyspace::OneAckIsEnough, "a site collects tombstones that one peer lacks", &[sites::RULES]),
     at_sites(InKeyspace::ExpiredEarly, "a site expires keys without waiting for its peers", &[sites::EXPIRY]),
+    with_flash(InKeyspace::StaleLeafInstalled, "the sweep installs a leaf that has changed", STATE),
+    with_flash(InKeyspace::BlockFreedUnderView, "a block is freed under a view", &[survival::NAME, NO_PANIC]),
+    with_flash(InKeyspace::MissCountsAsAbsent, "a key on flash counts as missing", LINEAR),
+    scripted(
+        Mutant::InKeyspace(InKeyspace::ChunkRevisionsLost),
+        "a loaded value loses its chunks' revisions",
+        |plan| {
+            play(plan, "a_checkpoint_has_the_changes_of_a_value_in_flash");
+        },
+    ),
+    scripted(Mutant::InKeyspace(InKeyspace::BlockChecksumIgnored), "a block's checksum is ignored", |plan| {
+        play(plan, "a_flipped_bit_in_flash_stops_only_its_member");
+    }),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -11,6 +11,7 @@ mod clients;
 mod clocks;
 mod crashes;
 mod disks;
+mod flash;
 mod leaders;
 mod links;
 mod locks;
@@ -34,7 +35,7 @@ use std::time::Duration;
 
 use quorate_keyspace::{LEVEL, level};
 
-use crate::plan::{Fault, LONG_STEP_US, Plan, ScenarioName};
+use crate::plan::{Fault, LONG_STEP_US, MIXED_BUDGETS, Plan, ScenarioName};
 use crate::world::run::Run;
 use script::{ScenarioResult, Stage};
 
@@ -144,11 +145,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(panics::a_local_failure_of_a_majority_loses_no_write),
     scenario!(upgrades::an_upgrade_member_by_member_uses_new_features_at_its_end, |plan| plan.tuning.known_level = 0),
     scenario!(members::members_are_the_same_after_replay_and_snapshot, with_snapshots),
-    scenario!(links::a_following_group_holds_a_state_of_its_source, |plan| {
-        with_random_faults(plan);
-        plan.use_no_extras();
-        (plan.clients, plan.preload) = (0, 0);
-    }),
+    scenario!(links::a_following_group_holds_a_state_of_its_source, with_source),
     scenario!(changes::a_reader_of_the_change_log_gets_no_gap, with_random_faults),
     scenario!(changes::every_member_has_the_whole_change_log, |plan| {
         with_random_faults(plan);
@@ -216,6 +213,21 @@ pub const ALL: &[Scenario] = &[
         with_pipelines(plan);
         plan.clients = 0;
     }),
+    scenario!(flash::replicas_on_flash_agree_through_moves_and_changes_of_ram, |plan| {
+        with_pipelines(plan);
+        (plan.clients, plan.flash_budgets) = (3, MIXED_BUDGETS);
+    }),
+    scenario!(flash::a_group_on_flash_follows_its_source, |plan| {
+        with_source(plan);
+        plan.flash_budgets = MIXED_BUDGETS;
+    }),
+    scenario!(flash::slow_flash_reads_cause_no_election, all_on_flash),
+    scenario!(flash::a_flipped_bit_in_flash_stops_only_its_member, all_on_flash),
+    scenario!(flash::the_flash_file_fills_and_empties, all_on_flash),
+    scenario!(flash::a_checkpoint_has_the_changes_of_a_value_in_flash, |plan| {
+        all_on_flash(plan);
+        plan.tuning.checkpoint_step_bytes = 1 << 20;
+    }),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
@@ -271,6 +283,18 @@ fn with_random_faults(plan: &mut Plan) {
     (plan.tuning.known_level, plan.tuning.forms) = (LEVEL, false);
     plan.use_small_log();
     plan.faults.extend([Fault::Kill, Fault::PowerCut, Fault::Partition, Fault::Pause]);
+}
+
+/// Random faults, and no clients but those of a link.
+fn with_source(plan: &mut Plan) {
+    with_random_faults(plan);
+    plan.use_no_extras();
+    (plan.clients, plan.preload) = (0, 0);
+}
+
+/// All members unload every key after each entry.
+fn all_on_flash(plan: &mut Plan) {
+    (plan.flash_budgets, plan.tuning.write_timeout_ms) = (&[0], 5000);
 }
 
 /// Random faults, and clients on a tenant whose shards come and go.

@@ -37,6 +37,10 @@ impl CheckedEngine {
     }
 
     fn applied(&self, entry: &Bytes) {
+        self.machine.flash.without_faults(|| self.show_to_oracles(entry));
+    }
+
+    fn show_to_oracles(&self, entry: &Bytes) {
         let Context { oracles, trace, plan, .. } = &*self.machine.context;
         if self.replica.applied(oracles.states.lock().entry(self.shard.clone()).or_default(), entry) {
             queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
@@ -121,6 +125,10 @@ impl StateMachine for CheckedEngine {
         self.engine.must_sync(entry)
     }
 
+    fn paged_bytes(&self) -> u64 {
+        self.engine.paged_bytes()
+    }
+
     fn view(&self) -> Arc<dyn View> {
         let view = self.engine.view();
         if self.machine.has(Mutant::OldView) {
@@ -152,7 +160,8 @@ impl StateMachine for CheckedEngine {
 
     fn install_at(&self, index: u64, view: Arc<dyn View>) {
         self.engine.install_at(index, view);
-        self.replica.installed(self.machine.context.oracles.states.lock().entry(self.shard.clone()).or_default());
+        let mut states = self.machine.context.oracles.states.lock();
+        self.machine.flash.without_faults(|| self.replica.installed(states.entry(self.shard.clone()).or_default()));
     }
 }
 

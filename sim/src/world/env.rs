@@ -8,6 +8,7 @@ use quorate::env::Env;
 use quorate_keyspace::LocalFailure;
 use tokio::time::sleep;
 
+use crate::invariants::survival;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::Kind;
@@ -41,6 +42,9 @@ impl Env for SimEnv {
     fn stop(&self, reason: &str) {
         self.0.record(Kind::Process, format!("stops itself: {reason}"));
         self.0.context.cover(coverage::LOCAL_FAILURES);
+        if !self.0.flash.has_flipped.swap(false, Relaxed) {
+            survival::stopped(self.0.number, reason, &self.0.context.trace);
+        }
         restart_after(&self.0, Duration::from_millis(300));
     }
 

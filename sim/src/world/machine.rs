@@ -30,6 +30,7 @@ use crate::plan::{Plan, TENANT, Tuning};
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
 use crate::world::context::Context;
+use crate::world::flash::FlashDisk;
 
 /// The ports of every machine.
 pub const CLIENT_PORT: u16 = 7001;
@@ -68,6 +69,7 @@ pub struct Machine {
     pub context: Arc<Context>,
     pub disk: Mutex<MemDisk>,
     pub rows: Mutex<MemRows>,
+    pub flash: FlashDisk,
     /// The checkpoints of the other tenants, by their directories.
     pub tenant_rows: Mutex<BTreeMap<PathBuf, MemRows>>,
     /// The member in the current process.
@@ -120,6 +122,7 @@ impl Machine {
             context,
             disk: Mutex::new(MemDisk::new()),
             rows: Mutex::new(MemRows::new()),
+            flash: FlashDisk::default(),
             tenant_rows: Mutex::default(),
             member: Mutex::default(),
             engine: Mutex::default(),

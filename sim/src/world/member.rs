@@ -32,6 +32,7 @@ use crate::record::trace::{Kind, Lane, Mark};
 use crate::world::context::Context;
 use crate::world::engine::CheckedEngine;
 use crate::world::env::{SimEnv, restart_after};
+use crate::world::flash::WithFlash;
 use crate::world::lying_disk::{LyingDisk, LyingRows};
 use crate::world::machine::{Machine, RunningMember};
 use crate::world::{admin, events};
@@ -46,7 +47,9 @@ impl MemberEnvironment for SimWorld {
 
     fn disk(&self) -> Arc<dyn Disk> {
         let disk = self.0.disk.lock().clone();
-        if self.0.has(Mutant::AckBeforeFsync) { Arc::new(LyingDisk(disk)) } else { Arc::new(disk) }
+        let disk: Arc<dyn Disk> =
+            if self.0.has(Mutant::AckBeforeFsync) { Arc::new(LyingDisk(disk)) } else { Arc::new(disk) };
+        Arc::new(WithFlash(disk, Arc::downgrade(&self.0)))
     }
 
     fn open(&self, mut config: NodeConfig) -> BoxFuture<Result<Node, NodeError>> {

@@ -5,6 +5,7 @@ pub mod context;
 pub mod engine;
 pub mod env;
 pub mod events;
+pub mod flash;
 pub mod lying_disk;
 pub mod machine;
 pub mod member;

@@ -118,7 +118,8 @@ fn settings(machine: &Machine) -> Settings {
     ];
     let zone = ["a", "b", "c"][machine.number % 3].to_owned();
     let placement = [("zone", zone), ("replace-after", ["1s", "10m"][plan.seed as usize / 8 % 2].to_owned())];
-    let pairs = pairs.iter().chain(placement.iter().filter(|_| plan.has_tenant));
+    let flash = plan.flash_budget(machine.number, machine.life()).map(|bytes| ("flash-test-budget", bytes.to_string()));
+    let pairs = pairs.iter().chain(placement.iter().filter(|_| plan.has_tenant)).chain(&flash);
     let pairs: Vec<(&str, &str)> = pairs.map(|(name, value)| (*name, value.as_str())).collect();
     Settings::of(&pairs).unwrap_or_else(|error| panic!("the settings of the simulation are not valid: {error}"))
 }

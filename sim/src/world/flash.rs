@@ -1,0 +1,138 @@
+//! The flash file of a machine. It has its own faults, and ends with its process.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_storage::disk::{Disk, DiskFile, LockGuard};
+
+use crate::world::machine::Machine;
+
+/// The text that [`FlashDisk::flips_needle`] damages.
+pub const NEEDLE: &str = "needle";
+
+/// The faults of a machine's flash disk.
+#[derive(Default)]
+pub struct FlashDisk {
+    /// Writes fail.
+    pub is_full: AtomicBool,
+    /// The duration of each read.
+    pub read_ms: AtomicU64,
+    /// The next read that contains [`NEEDLE`] returns it with a flipped bit.
+    pub flips_needle: AtomicBool,
+    pub has_flipped: AtomicBool,
+    /// The number of reads by the server.
+    pub reads: AtomicU64,
+    is_inspected: AtomicBool,
+}
+
+impl FlashDisk {
+    /// Lets an oracle read the keys without meeting a fault.
+    pub fn without_faults<T>(&self, look: impl FnOnce() -> T) -> T {
+        self.is_inspected.store(true, Relaxed);
+        let found = look();
+        self.is_inspected.store(false, Relaxed);
+        found
+    }
+}
+
+/// A machine's disk, with the flash file beside it.
+pub struct WithFlash(pub Arc<dyn Disk>, pub Weak<Machine>);
+
+/// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive.
+struct FlashFile(Mutex<Vec<u8>>, Weak<Machine>);
+
+impl Disk for WithFlash {
+    fn create_swap(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(FlashFile(Mutex::default(), self.1.clone())))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.0.open(path)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.0.create(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.0.remove(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.0.list(dir)
+    }
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.0.create_dir_all(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<LockGuard> {
+        self.0.lock(path)
+    }
+}
+
+impl DiskFile for FlashFile {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let range = offset as usize..offset as usize + buf.len();
+        buf.copy_from_slice(self.0.lock().get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let Some(machine) = self.1.upgrade().filter(|machine| !machine.flash.is_inspected.load(Relaxed)) else {
+            return Ok(());
+        };
+        let disk = &machine.flash;
+        if disk.reads.fetch_add(1, Relaxed) == 0 {
+            machine.context.cover("machines that read from flash");
+        }
+        if disk.flips_needle.load(Relaxed)
+            && let Some(at) = buf.windows(NEEDLE.len()).position(|window| window == NEEDLE.as_bytes())
+        {
+            buf[at] ^= 1;
+            disk.flips_needle.store(false, Relaxed);
+            disk.has_flipped.store(true, Relaxed);
+        }
+        // A read on a shared thread stalls the whole member.
+        let time = Duration::from_millis(disk.read_ms.load(Relaxed));
+        if !quorate_raft::delay_blocking_work(time) {
+            machine.is_busy(time);
+        }
+        Ok(())
+    }
+
+    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.allocate(offset + data.len() as u64)?;
+        self.0.lock()[offset as usize..][..data.len()].copy_from_slice(data);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.0.lock().len() as u64)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.0.lock().resize(bytes as usize, 0);
+        Ok(())
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        if self.1.upgrade().is_some_and(|machine| machine.flash.is_full.load(Relaxed)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.set_len(bytes.max(self.size()?))
+    }
+}
