@@ -64,6 +64,8 @@ pub enum Wait {
 pub enum Keys {
     /// Random keys out of this many.
     Random(u64),
+    /// The same, but 95 % of the requests use the first 5 % of the keys.
+    Skewed(u64),
     /// Each key once; then the load ends.
     Each(u64),
 }
@@ -207,7 +209,7 @@ pub fn run_until(
         }
         let over = match plan.keys {
             Keys::Each(_) => clients.iter().all(|client| client.idle),
-            Keys::Random(_) => measuring && enough(now - started),
+            Keys::Random(_) | Keys::Skewed(_) => measuring && enough(now - started),
         };
         if over {
             return Ok(Outcome {
@@ -261,6 +263,10 @@ impl Shared {
     fn key(&mut self) -> Option<u64> {
         match self.plan.keys {
             Keys::Random(count) => Some(self.random() % count),
+            Keys::Skewed(count) => {
+                let (hot, is_cold) = (count / 20, (self.random() >> 32).is_multiple_of(20));
+                Some(if is_cold { hot + self.random() % (count - hot) } else { self.random() % hot })
+            }
             Keys::Each(count) => {
                 self.next_key += 1;
                 (self.next_key <= count).then_some(self.next_key - 1)

@@ -8,6 +8,7 @@ mod bullmq;
 mod checkpoint;
 mod eviction;
 mod failover;
+mod flash;
 mod load;
 mod memory;
 mod neighbours;
@@ -104,6 +105,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "sites") {
         report.tenants += &sites::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "flash") {
+        report.tenants += &flash::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

@@ -73,8 +73,15 @@ pub struct Options {
     /// Number of keys for the memory and the rounds of a site; a second run has ten times as many
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..))]
     pub site_keys: u64,
+    /// Data of the tenant with flash, in MB; its RAM is a fifth
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(80..))]
+    pub flash_mb: u64,
+    /// Binary of Kvrocks, for flash
+    #[arg(long, default_value = "kvrocks")]
+    pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants,
-    /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites
+    /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
+    /// flash
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents and rows of neighbours whose name contains it; repeatable
@@ -107,6 +114,7 @@ impl Options {
             options.slow_fields = options.slow_fields.min(500_000);
             options.cache_keys = options.cache_keys.min(200_000);
             options.site_keys = options.site_keys.min(50_000);
+            options.flash_mb = options.flash_mb.min(160);
             options.idle_seconds = options.idle_seconds.min(10);
             options.soak_keys = options.soak_keys.min(100_000);
             options.soak_checkpoints = options.soak_checkpoints.min(20);

@@ -144,7 +144,7 @@ pub const CRATES: &[Crate] = &[
             "api placer resharder",
             "join peers",
             "cluster forming leave moved waiting",
-            "colocation idempotency limits resharding shards tenants",
+            "colocation flash idempotency limits resharding shards tenants",
         ],
     },
     Crate {
@@ -161,7 +161,7 @@ pub const CRATES: &[Crate] = &[
         ],
         layers: &[
             "inventory tenant_events",
-            "load",
+            "flash load",
             "activity link metrics site skip",
             "backend local",
             "service",
@@ -206,7 +206,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "load options subscribers",
             "sides",
-            "checkpoint eviction failover memory neighbours restart rounds slow soak tenants",
+            "checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
             "placement plot sentinel shards sites bullmq",
             "report",
         ],
