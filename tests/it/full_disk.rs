@@ -63,7 +63,7 @@ impl SmallDisk {
     }
 }
 
-fn limit(member: &mut Member, bytes: Option<u64>) {
+pub fn limit(member: &mut Member, bytes: Option<u64>) {
     let pid = Pid::from_raw(member.process().pid() as i32);
     prlimit(Some(pid.expect("a process")), Resource::Fsize, Rlimit { current: bytes, maximum: None }).expect("a limit");
 }

@@ -18,6 +18,8 @@ mod durability;
 mod entries;
 mod eviction;
 mod failing_disk;
+mod flash;
+mod flash_disk;
 mod forming;
 mod fsync;
 mod full_disk;

@@ -9,7 +9,7 @@ use serde_json::json;
 use std::fs;
 
 /// Restarts the member with `--rebuild`, joining through all others.
-fn tell_to_rebuild(cluster: &mut Cluster, at: usize) {
+pub fn tell_to_rebuild(cluster: &mut Cluster, at: usize) {
     let others = cluster.members.iter().enumerate().filter(|(other, _)| *other != at);
     let joins: Vec<String> = others.flat_map(|(_, other)| ["--join".to_owned(), other.admin_url()]).collect();
     let command = cluster.members[at].command_mut();

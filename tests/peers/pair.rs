@@ -26,9 +26,14 @@ enum Other {
 impl Pair {
     /// Redis and a single member.
     pub fn with_ours() -> Pair {
+        Pair::with_args("")
+    }
+
+    /// The same with more arguments for the member.
+    pub fn with_args(args: &str) -> Pair {
         let mut ports = PortBlock::take();
         let genuine = RedisServer::start(&mut ports, &[]);
-        let other = Other::Ours(Cluster::start(ClusterOptions::new(BINARY).members(1)));
+        let other = Other::Ours(Cluster::start(ClusterOptions::new(BINARY).members(1).args(args)));
         Pair { genuine, _ports: ports, other, is_sharded: false, is_site: false }
     }
 

@@ -82,6 +82,7 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
         let (mut default, mut shop) = (other.conn(), log_in(other, "shop"));
         assert_eq!(level(&cluster), released_level);
         assert!(try_run(&cluster.members[2], "tenant set shop --enforce").is_err());
+        assert!(try_run(&cluster.members[2], "tenant set shop --ram 32mb").is_err());
         std::thread::scope(|scope| {
             let upgrade = scope.spawn(|| {
                 assert!(cluster.members[upgraded].stop().success());
@@ -104,6 +105,7 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
     }
     assert!(try_run(&cluster.members[2], "status").unwrap().contains("limits of shop are not enforced"));
     try_run(&cluster.members[2], "tenant set shop --enforce").unwrap();
+    try_run(&cluster.members[2], "tenant set shop --ram 32mb").unwrap();
     try_run(&cluster.members[0], "check").unwrap();
 }
 

@@ -102,6 +102,14 @@ fn random_commands_reply_as_redis_does_on_a_site() {
 }
 
 #[test]
+fn random_commands_reply_as_redis_does_with_every_key_on_flash() {
+    let pair = Pair::with_args("--flash-test-budget 0");
+    check(&pair);
+    let [_, mut ours] = pair.conns();
+    assert_ne!(ours.info("flash", "flash_loads"), "0");
+}
+
+#[test]
 fn random_commands_cause_the_events_of_redis() {
     let (seed, commands) = extent();
     let redis = RedisServer::start(&mut PortBlock::take(), &[]);
