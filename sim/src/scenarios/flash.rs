@@ -10,7 +10,7 @@ use super::links;
 use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 use crate::plan::TENANT;
 use crate::workloads::client::Connection;
-use crate::world::flash::NEEDLE;
+use crate::world::flash_faults::NEEDLE;
 
 const STOPS: &str = "stops itself: cannot read the flash file";
 
@@ -51,24 +51,30 @@ async fn begin(s: &Stage) -> Result<(usize, Connection), String> {
     Ok((leader, s.connection(leader).await?))
 }
 
+async fn set_ram(s: &Stage, machine: usize, bytes: u64) -> ScenarioResult {
+    let options = TenantOptions { ram: Some(bytes), ..TenantOptions::default() };
+    s.admin(machine, Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options })).await.map(drop)
+}
+
 /// Besides the usual clients, one grows and reads split values.
 pub async fn replicas_on_flash_agree_through_moves_and_changes_of_ram(s: Stage) -> ScenarioResult {
+    let deadline = s.deadline();
+    while let Err(why) = set_ram(&s, s.leader().await?, 128 << 20).await {
+        expect(s.run.trace.now() < deadline, why)?;
+        s.wait(100).await;
+    }
     let (mut client, stage) = (s.caller(), s.clone());
     let changes = tokio::spawn(async move {
-        let mut accepted = 0;
         while !stage.run.is_healed() && client.goes_on(150).await {
             let (key, field) = (client.chance.below(2), client.chance.below(30));
             client.ask(&format!("HSET split:{key} {field} {}; HLEN split:{}", "v".repeat(1500), 1 - key)).await;
             if client.chance.one_in(8) {
-                let options = TenantOptions { ram: Some([64 << 20, 0][accepted % 2]), ..TenantOptions::default() };
-                let request = Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options });
-                let machine = *client.chance.pick(&stage.numbers());
-                accepted += usize::from(stage.admin(machine, request).await.is_ok());
+                let (machine, bytes) = (*client.chance.pick(&stage.numbers()), client.chance.below(2) * (128 << 20));
+                // Faults may reject it.
+                let _ = set_ram(&stage, machine, bytes).await;
             }
         }
     });
-    let options = TenantOptions { ram: Some(128 << 20), ..TenantOptions::default() };
-    s.admin(s.leader().await?, Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options })).await?;
     s.random_faults().await;
     changes.await.map_err(|error| error.to_string())?;
     has_read_flash(&s)

@@ -2,43 +2,15 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::Weak;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_storage::disk::{Disk, DiskFile, LockGuard};
 
+use crate::world::flash_faults::NEEDLE;
 use crate::world::machine::Machine;
-
-/// The text that [`FlashDisk::flips_needle`] damages.
-pub const NEEDLE: &str = "needle";
-
-/// The faults of a machine's flash disk.
-#[derive(Default)]
-pub struct FlashDisk {
-    /// Writes fail.
-    pub is_full: AtomicBool,
-    /// The duration of each read.
-    pub read_ms: AtomicU64,
-    /// The next read that contains [`NEEDLE`] returns it with a flipped bit.
-    pub flips_needle: AtomicBool,
-    pub has_flipped: AtomicBool,
-    /// The number of reads by the server.
-    pub reads: AtomicU64,
-    is_inspected: AtomicBool,
-}
-
-impl FlashDisk {
-    /// Lets an oracle read the keys without meeting a fault.
-    pub fn without_faults<T>(&self, look: impl FnOnce() -> T) -> T {
-        self.is_inspected.store(true, Relaxed);
-        let found = look();
-        self.is_inspected.store(false, Relaxed);
-        found
-    }
-}
 
 /// A machine's disk, with the flash file beside it.
 pub struct WithFlash(pub Arc<dyn Disk>, pub Weak<Machine>);

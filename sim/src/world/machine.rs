@@ -30,7 +30,7 @@ use crate::plan::{Plan, TENANT, Tuning};
 use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
 use crate::world::context::Context;
-use crate::world::flash::FlashDisk;
+use crate::world::flash_faults::FlashFaults;
 
 /// The ports of every machine.
 pub const CLIENT_PORT: u16 = 7001;
@@ -69,7 +69,7 @@ pub struct Machine {
     pub context: Arc<Context>,
     pub disk: Mutex<MemDisk>,
     pub rows: Mutex<MemRows>,
-    pub flash: FlashDisk,
+    pub flash: FlashFaults,
     /// The checkpoints of the other tenants, by their directories.
     pub tenant_rows: Mutex<BTreeMap<PathBuf, MemRows>>,
     /// The member in the current process.
@@ -122,7 +122,7 @@ impl Machine {
             context,
             disk: Mutex::new(MemDisk::new()),
             rows: Mutex::new(MemRows::new()),
-            flash: FlashDisk::default(),
+            flash: FlashFaults::default(),
             tenant_rows: Mutex::default(),
             member: Mutex::default(),
             engine: Mutex::default(),

@@ -6,6 +6,7 @@ pub mod engine;
 pub mod env;
 pub mod events;
 pub mod flash;
+pub mod flash_faults;
 pub mod lying_disk;
 pub mod machine;
 pub mod member;
