@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use crate::api::{ApiError, TenantOptions, TenantRequest};
 use crate::cluster::Cluster;
 
+const UNCHANGED: &str = "nothing was changed";
 /// How long the leader waits for a tenant's group to start, and to reach the feature level of the cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(12);
 
@@ -26,17 +27,15 @@ struct Verdict {
     refusal: Option<String>,
 }
 
-fn too_small(name: &str, ram: u64, least: u64, needs: &str) -> ApiError {
-    let message = format!("{} of RAM is too little for {needs} of {name}", format_size(ram));
-    let hint = format!("nothing was changed: the smallest value that works is --ram {}mb", least.div_ceil(1 << 20));
-    ApiError::new(409, "ram_too_small", message, hint)
-}
-
-/// Checks that each shard gets the least budget.
-pub(crate) fn check_budgets(name: &str, ram: u64, shards: usize) -> Result<(), ApiError> {
-    let least = MIN_FLASH_BUDGET * shards.max(1) as u64;
-    let needs = if shards > 1 { format!("the {shards} shards") } else { "the shard".to_owned() };
-    if (1..least).contains(&ram) { Err(too_small(name, ram, least, &needs)) } else { Ok(()) }
+/// Checks that a tenant's RAM holds its index, which needs `least` bytes, and gives each shard the least budget.
+pub(crate) fn check_least(name: &str, ram: u64, shards: usize, least: u64) -> Result<(), ApiError> {
+    let least = least.max(MIN_FLASH_BUDGET * shards.max(1) as u64);
+    if !(1..least).contains(&ram) {
+        return Ok(());
+    }
+    let message = format!("{} of RAM is too little for the shards and the index of {name}", format_size(ram));
+    let hint = format!("{UNCHANGED}: the smallest value that works is --ram {}mb", least.div_ceil(1 << 20));
+    Err(ApiError::new(409, "ram_too_small", message, hint))
 }
 
 impl Cluster {
@@ -44,18 +43,18 @@ impl Cluster {
     pub(crate) async fn check_ram(&self, name: &str, options: &TenantOptions, shards: usize) -> Result<(), ApiError> {
         let Some(ram) = options.ram else {
             let present = self.member.tenants.get(name).filter(|_| options.shards.is_some());
-            return check_budgets(name, present.map_or(0, |tenant| tenant.flash_ram()), shards);
+            return check_least(name, present.map_or(0, |tenant| tenant.flash_ram()), shards, 0);
         };
         let answers = self.ask_members(TenantRequest::CheckRam { name: name.to_owned(), ram }).await?;
         let verdicts: Vec<Verdict> =
             answers.into_iter().filter_map(|answer| serde_json::from_value(answer.ok()?).ok()).collect();
-        let least = verdicts.iter().map(|verdict| verdict.least).max().unwrap_or(0);
-        if least > MIN_FLASH_BUDGET * shards as u64 && (1..least).contains(&ram) {
-            return Err(too_small(name, ram, least, "the index"));
-        }
-        check_budgets(name, ram, shards)?;
-        let refusal = verdicts.into_iter().find_map(|verdict| verdict.refusal);
-        refusal.map_or(Ok(()), |why| Err(ApiError::new(409, "refused", why, "nothing was changed")))
+        check_least(name, ram, shards, verdicts.iter().map(|verdict| verdict.least).max().unwrap_or(0))?;
+        let Some(why) = verdicts.into_iter().find_map(|verdict| verdict.refusal) else { return Ok(()) };
+        // A refusal is one text, as CONFIG SET returns it.
+        Err(match why.split_once(&format!("; {UNCHANGED}. ")) {
+            Some((message, advice)) => ApiError::new(409, "refused", message, format!("{UNCHANGED}. {advice}")),
+            None => ApiError::new(409, "refused", why.as_str(), UNCHANGED),
+        })
     }
 
     /// This member's answer to [`TenantRequest::CheckRam`].
@@ -78,7 +77,7 @@ impl Cluster {
         let needed = device.data_bytes + added;
         (added > 0 && (1..needed).contains(&device.max_bytes)).then(|| {
             let (needed, limit) = (format_size(needed), format_size(device.max_bytes));
-            format!("its replicas with flash would hold {needed}, but its flash-max-bytes is {limit}; raise that first")
+            format!("its replicas with flash would hold {needed}, but its flash-max-bytes is {limit}; {UNCHANGED}. Raise that first")
         })
     }
 

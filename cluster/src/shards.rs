@@ -161,8 +161,10 @@ impl Cluster {
             None => false,
         };
         let with_policy = meta.filter(|meta| meta.engine().has_policy());
-        let evictable =
-            with_policy.map_or(0, |meta| ram_of(meta).unwrap_or_else(|| meta.engine().with(View::footprint)));
+        let evictable = with_policy.map_or(0, |meta| match meta.engine().uses_flash() {
+            true => meta.engine().flash_stats().memory(),
+            false => meta.engine().with(View::footprint),
+        });
         let device = member.flash.stats();
         Report {
             zone: member.settings.zone().map(|zone| zone.to_string()),

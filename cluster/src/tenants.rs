@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use crate::api::{ApiError, Request, TenantOptions, TenantRequest, TenantView};
 use crate::cluster::Cluster;
-use crate::flash::check_budgets;
+use crate::flash::check_least;
 use crate::placer::Placer;
 use crate::shards::Survey;
 
@@ -371,7 +371,7 @@ impl Cluster {
         let enforced = restoring_on.is_none() && self.can_enforce();
         let new = TenantRecord { name: name.to_owned(), enforced, restoring_on, ..TenantRecord::default() };
         let tenant = amend(new, options)?;
-        check_budgets(name, options.ram.unwrap_or(0), tenant.sharding.wanted)?;
+        check_least(name, options.ram.unwrap_or(0), tenant.sharding.wanted, 0)?;
         check(&meta.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;
         let Survey { mut hosts, shards, .. } = self.survey().await?;

@@ -53,8 +53,11 @@ pub fn figure(conn: &mut Conn, name: &str) -> usize {
 /// Waits until the member is within its budget, and has at least half of that many keys on flash.
 pub fn wait_unloaded(conn: &mut Conn, keys: usize) {
     wait_until("most keys are on flash", || {
-        let [memory, budget, data] = ["memory_bytes", "budget", "data_bytes"].map(|name| figure(conn, name));
-        (data >= keys * VALUE_BYTES / 2 && (budget < VALUE_BYTES || memory <= budget)).then_some(())
+        let [memory, index, budget, data] =
+            ["memory_bytes", "index_bytes", "budget", "data_bytes"].map(|name| figure(conn, name));
+        // The index alone can exceed a tiny budget.
+        let is_within = budget == 0 || memory <= budget.max(index + budget / 32);
+        (is_within && data >= keys * VALUE_BYTES / 2).then_some(())
     });
 }
 

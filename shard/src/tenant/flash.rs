@@ -1,7 +1,7 @@
 //! Reads, checks and changes a tenant's `flash-ram`.
 
 use quorate_common::metrics::process::{format_size, machine_bytes};
-use quorate_keyspace::{MIN_FLASH_BUDGET, Setting, encode_setting_unit, level};
+use quorate_keyspace::{MIN_FLASH_BUDGET, Setting, View, encode_setting_unit, level};
 
 use super::Tenant;
 use crate::shard::executor::ExecError;
@@ -16,6 +16,13 @@ impl Tenant {
     /// Where the data of this member's replicas is.
     pub fn flash_stats(&self) -> FlashStats {
         self.shards().iter().map(|shard| shard.executor().engine().flash_stats()).sum()
+    }
+
+    /// The reads on this member that found their key, and the writes that its replicas have applied. Each of them may have
+    /// loaded a key, so they are the base of the hit ratio.
+    pub fn flash_accesses(&self) -> u64 {
+        let writes: u64 = self.shards().iter().map(|shard| shard.executor().engine().with(View::writes)).sum();
+        self.metrics.hits.get() + writes
     }
 
     /// The group's `flash-ram`; 0 without flash.
