@@ -235,6 +235,11 @@ impl Engine {
         }
     }
 
+    /// Whether the member exceeds `maxmemory`, and this replica can still unload keys instead of evicting them.
+    pub(in crate::shard) fn sweep_makes_room(&self) -> bool {
+        self.used_tier().is_some_and(|tier| self.memory.member_exceeds(100) && tier.state.lock().goal(true).is_some())
+    }
+
     /// Makes the sweep check the settings and the usage.
     pub(in crate::shard) fn wake_sweep(&self) {
         self.tier.as_ref().inspect(|tier| tier.wake.notify_one());

@@ -77,7 +77,7 @@ impl Executor {
             self.note_overhead();
             let went_on = match metrics.excess_memory() {
                 0 => Ok(true),
-                _ if engine.is_fed() => Ok(false),
+                _ if engine.is_fed() || engine.sweep_makes_room() => Ok(false),
                 _ if evict_clients() => Ok(false),
                 bytes => self.make_room(bytes).await,
             };
