@@ -153,7 +153,8 @@ impl<'a> Export<'a> {
     }
 }
 
-/// A key, to compare it with that of another server.
+/// A key, to compare it with that of another server. Only a digest or a comparison reads a split value from flash, and
+/// neither caches it.
 pub struct StoredKey<'a> {
     view: &'a View,
     item: &'a Item,
@@ -180,7 +181,7 @@ impl View {
 impl StoredKey<'_> {
     /// The key's type, length and expiry.
     pub fn outline(&self) -> (&'static str, usize, Option<u64>) {
-        (self.item.value().type_name(), self.item.value().len(), self.item.expire_at())
+        (self.item.type_name(), self.item.elements(), self.item.expire_at())
     }
 
     /// Whether the key or all its fields have expired at this time.
@@ -195,13 +196,14 @@ impl StoredKey<'_> {
 
     /// A digest of its value, as far as Redis replicates that exactly.
     pub fn digest(&self) -> (&'static str, u128) {
-        digest(self.item)
+        digest(&self.item.detached())
     }
 
     /// Whether a payload of DUMP has the same value, as far as Redis replicates it exactly.
     pub fn has_value_of(&self, payload: &[u8], limit: usize) -> bool {
+        let item = self.item.detached();
         // A small payload can stand for a long string.
-        let limit = match self.item.as_str() {
+        let limit = match item.as_str() {
             Some(string) => limit.min(string.len()),
             None if payload.first() == Some(&string::RDB_TYPE) => return false,
             None => limit,
@@ -215,7 +217,7 @@ impl StoredKey<'_> {
                 Restored::String(bytes) => Item::string(head, b"", &bytes),
                 Restored::Collection(value) => Item::object(head, b"", value),
             };
-            digest(&other) == digest(self.item)
+            digest(&other) == digest(&item)
         })
     }
 }

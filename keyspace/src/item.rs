@@ -259,7 +259,7 @@ impl Item {
 
     /// The number of elements in its value; of a string, its bytes.
     pub fn elements(&self) -> usize {
-        self.value().len()
+        self.unloaded().map_or_else(|| self.value().len(), |value| value.stored().elements)
     }
 
     /// Calls `each` with the parts of each element of the value. Equal values give the same calls, in any order.
@@ -345,6 +345,9 @@ impl Item {
 
     /// Like [`Item::footprint`], but with the parts of a split value, and with the gaps of a sparse string.
     pub(crate) fn dense_bytes(&self) -> u64 {
+        if let Some(value) = self.unloaded() {
+            return value.stored().dense_bytes;
+        }
         let elements = self.fixed().value.as_deref().and_then(Value::elements);
         let bytes = self.as_str().map(Str::len).or(elements.map(|elements| elements.full_weight()));
         self.footprint().max(bytes.unwrap_or(0) as u64)

@@ -315,14 +315,84 @@ fn blocks_and_their_memory_follow_a_move() {
 }
 
 #[test]
-fn colocation_rules_change_only_if_the_keys_fit_into_memory() {
+fn colocation_rules_change_within_the_budget() {
+    let [plain, tiered] = [false, true].map(|has_flash| {
+        let mut side = Tiered::new();
+        side.apply(encode_setting_unit("flash-ram", 20_000));
+        side.add_split_values();
+        (0..300).for_each(|n| _ = side.run(&format!("SET s{n} {} EX 9000", "v".repeat(100))));
+        if has_flash {
+            side.sweep(SweepGoal::UnloadAll);
+        }
+        assert_eq!(side.apply(Step::Colocate(vec!["s".to_owned()]).encode()).replies[0], "+OK\r\n");
+        side
+    });
+    let (keyspace, usage) = (&tiered.member.keyspace, tiered.member.keyspace.flash_usage());
+    assert!((1..=10_000).contains(&usage.resident) && tiered.flash.loads() == 0, "{usage:?}");
+    assert!(fingerprint(&plain.member.keyspace) == fingerprint(keyspace));
+    assert_eq!(usage.on_flash, Keyspace::from_view(keyspace).flash_usage().on_flash);
+}
+
+#[test]
+fn the_gaps_of_a_sparse_string_take_neither_memory_nor_flash() {
+    let mut tiered = Tiered::new();
+    for line in ["SETRANGE small 100000000 x", &format!("SETRANGE split 100000000 {}", "x".repeat(20_000))] {
+        tiered.run(line);
+    }
+    let resident = tiered.member.keyspace.flash_usage().resident;
+    assert!((20_000..30_000).contains(&resident), "{resident}");
+    tiered.sweep(SweepGoal::UnloadAll);
+    assert_eq!([tiered.run("STRLEN small"), tiered.run("STRLEN split")], [r":100000001\r\n", r":100020000\r\n"]);
+    let (keyspace, usage) = (&tiered.member.keyspace, tiered.member.keyspace.flash_usage());
+    assert_eq!((usage.resident, usage.on_flash), (0, resident));
+    assert!(usage.cached < 30_000 && keyspace.footprint() < 30_000 && keyspace.stored_bytes() > 200_000_000);
+}
+
+#[test]
+fn an_entry_loads_ahead_the_split_values_that_it_needs() {
+    let expire = encode_expire_unit([(0, &b"hash1"[..])].into_iter());
+    let commands = ["RENAME list1 other", "COPY set1 other", "MOVE stream1 1"].map(|line| unit_of(&words(line)));
+    for unit in commands.into_iter().chain([expire]) {
+        let mut tiered = Tiered::new();
+        tiered.add_split_values();
+        ["HSET hash1 short v", "HPEXPIRE hash1 10 FIELDS 1 short"].into_iter().for_each(|line| _ = tiered.run(line));
+        tiered.sweep(SweepGoal::UnloadAll);
+        tiered.member.now_ms += 20;
+        let entry = tiered.member.entry(&[unit]);
+        tiered.member.keyspace.misses_of_entry(&entry).load(u64::MAX);
+        assert_eq!(tiered.store.reads(), 1);
+        tiered.member.keyspace.apply(&entry, true).unwrap();
+        assert_eq!(tiered.store.reads(), 1);
+    }
+}
+
+#[test]
+fn the_limit_of_a_load_counts_its_keys_and_not_their_blocks() {
+    let tiered = Tiered::with_keys(5000, "");
+    let keyspace = &tiered.member.keyspace;
+    let misses = || without_io(|| (0..500).for_each(|n| _ = keyspace.string_len(0, format!("{{a}}{n}").as_bytes()))).1;
+    misses().load(1);
+    assert!(!misses().is_empty());
+    misses().load(100_000);
+    assert!(misses().is_empty());
+}
+
+#[test]
+fn a_comparison_with_a_source_caches_no_split_value() {
     let mut tiered = Tiered::new();
     tiered.add_split_values();
-    tiered.run("SET small v");
+    let facts = |view: &View| view.stored(0, b"set1").map(|key| (key.outline(), key.bytes())).unwrap();
+    let digest = |view: &View| view.stored(0, b"set1").unwrap().digest();
+    let before = (facts(&tiered.member.keyspace), digest(&tiered.member.keyspace));
     tiered.sweep(SweepGoal::UnloadAll);
-    for (ram, reply) in [(1000, "exceeds flash-ram"), (1 << 30, "+OK")] {
-        tiered.apply(encode_setting_unit("flash-ram", ram));
-        assert!(shown(&tiered.apply(Step::Colocate(vec!["s".to_owned()]).encode()).replies[0]).contains(reply));
-    }
-    assert_eq!([tiered.run("SCARD set1"), tiered.run("STRLEN small")], [r":8\r\n", r":1\r\n"]);
+    let keyspace = &tiered.member.keyspace;
+    assert_eq!((facts(keyspace), tiered.store.reads()), (before.0, 0));
+    assert_eq!((digest(keyspace), keyspace.flash_usage().cached), (before.1, 0));
+}
+
+#[test]
+fn a_member_without_a_replica_knows_that_keys_can_move_to_flash() {
+    let keyspace = Tiered::with_keys(100, "").member.keyspace;
+    let outline = Keyspace::new(16, [0, 0]).next_outline(&keyspace.encode_outline(0)).unwrap();
+    assert_eq!((outline.stored_bytes(), outline.flash_usage().fixed), (keyspace.stored_bytes(), 0));
 }

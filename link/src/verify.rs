@@ -176,7 +176,7 @@ impl Comparison<'_> {
                 self.catch_up().await?;
             }
             let (view, mut commands) = (self.links.executor.engine().current(), Vec::new());
-            // This loads the keys from flash, and the view keeps them.
+            // This loads the keys from flash, and the view keeps them. Split values load one by one, for their comparison.
             let db = self.db;
             let look =
                 || -> Vec<&'static str> { suspects.keys().map(|key| command_for(view.stored(db, key))).collect() };

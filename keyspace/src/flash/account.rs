@@ -32,8 +32,6 @@ impl Account {
 
 /// In place of the cached bytes of a charge that has ended.
 const RETIRED: u32 = u32::MAX;
-/// The most that one cached value counts. Only the gaps of a sparse string exceed it.
-const LARGEST: u64 = 32 << 20;
 
 /// What one handle counts in an account. It is *retired* when the live keyspace drops the handle, because the sweep cannot
 /// free what only a view holds.
@@ -56,7 +54,7 @@ impl Charge {
     }
 
     pub(crate) fn add_cached(&self, bytes: u64) {
-        let bytes = bytes.min(LARGEST) as u32;
+        let bytes = bytes as u32;
         // The sum overflows if the charge is retired.
         if self.cached.fetch_update(Relaxed, Relaxed, |cached| cached.checked_add(bytes)).is_ok() {
             self.account.cached.fetch_add(bytes.into(), Relaxed);

@@ -9,8 +9,8 @@ use crate::base::mutant;
 pub(crate) trait Miss: Send + Sync + 'static {
     /// Adds the blocks that it needs.
     fn want(&self, blocks: &mut ReadAhead);
-    /// Decodes it into its cache.
-    fn fill(&self, blocks: &ReadAhead);
+    /// Decodes it into its cache. Returns the bytes that this has added.
+    fn fill(&self, blocks: &ReadAhead) -> u64;
 
     /// Waits until it is cached.
     fn load(&self) {
@@ -40,8 +40,8 @@ impl Misses {
         self.has_scan
     }
 
-    /// Loads the keys and values into their caches, until it has read about `limit` bytes. It waits for the store, and needs
-    /// no lock.
+    /// Loads the keys and values into their caches, until these have grown by about `limit` bytes. It waits for the store, and
+    /// needs no lock.
     pub fn load(&self, limit: u64) {
         let (mut rest, mut bytes) = (&self.list[..], 0);
         while !rest.is_empty() && bytes < limit {
@@ -51,8 +51,8 @@ impl Misses {
                 count += 1;
             }
             blocks.read();
-            rest[..count].iter().for_each(|miss| miss.fill(&blocks));
-            (rest, bytes) = (&rest[count..], bytes + blocks.bytes());
+            bytes += rest[..count].iter().map(|miss| miss.fill(&blocks)).sum::<u64>();
+            rest = &rest[count..];
         }
     }
 }

@@ -98,6 +98,10 @@ impl Extent {
         Span { address: self.address, len: self.len }
     }
 
+    pub(crate) fn flash(&self) -> &Flash {
+        &self.flash
+    }
+
     pub(crate) fn count_load(&self) {
         self.flash.0.loads.fetch_add(1, Relaxed);
     }
@@ -142,11 +146,6 @@ impl ReadAhead {
     /// The number of wanted blocks.
     pub(crate) fn count(&self) -> usize {
         self.extents.len()
-    }
-
-    /// The size of the blocks that were read.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.blocks.iter().map(|block| block.len() as u64).sum()
     }
 
     /// Reads the wanted blocks that are still missing.

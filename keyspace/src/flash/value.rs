@@ -21,9 +21,12 @@ pub(crate) struct StoredValue {
     pub(crate) weight: usize,
     pub(crate) type_name: &'static str,
     pub(crate) event_class: u16,
+    pub(crate) elements: usize,
     /// The sizes of its item.
     pub(crate) footprint: u64,
     pub(crate) stored_bytes: u64,
+    pub(crate) gap_bytes: u64,
+    pub(crate) dense_bytes: u64,
     /// When the next and the last of its elements expire.
     pub(crate) next_expiry: u64,
     pub(crate) last_expiry: u64,
@@ -35,6 +38,10 @@ pub(crate) struct StoredValue {
 }
 
 impl StoredValue {
+    fn tier_bytes(&self) -> u64 {
+        self.stored_bytes - self.gap_bytes
+    }
+
     /// The block of the chunk that begins at `start`, if there is one.
     pub(crate) fn extent(&self, start: u32) -> Option<&Arc<Extent>> {
         self.extents.get(self.chunks.binary_search_by_key(&start, |(start, _)| *start).ok()?)
@@ -62,7 +69,7 @@ struct Handle<V> {
 impl<V: Assemble> Unloaded<V> {
     pub(crate) fn new(stored: Arc<StoredValue>, account: &Arc<Account>, cached: Option<V>) -> Self {
         /// The item with its handle, and each chunk with its extent.
-        const HEAD_BYTES: usize = 384;
+        const HEAD_BYTES: usize = 416;
         const CHUNK_BYTES: usize = 56;
         let charge = Charge::new(account, HEAD_BYTES + CHUNK_BYTES * stored.chunks.len());
         let unloaded = Self::with_charge(stored, charge);
@@ -81,7 +88,7 @@ impl<V: Assemble> Unloaded<V> {
 
     fn put(&self, value: V) {
         if self.0.cache.set(value).is_ok() {
-            self.0.charge.add_cached(self.0.stored.stored_bytes);
+            self.0.charge.add_cached(self.0.stored.tier_bytes());
         }
     }
 
@@ -144,11 +151,13 @@ impl<V: Assemble> Miss for Unloaded<V> {
         }
     }
 
-    fn fill(&self, blocks: &ReadAhead) {
-        if self.cached().is_none() {
-            self.stored().extents[0].count_load();
-            self.0.is_used.store(true, Relaxed);
-            self.put(decoded(V::assemble(self.stored(), blocks, &self.0.charge.account.hasher)));
+    fn fill(&self, blocks: &ReadAhead) -> u64 {
+        if self.cached().is_some() {
+            return 0;
         }
+        self.stored().extents[0].count_load();
+        self.0.is_used.store(true, Relaxed);
+        self.put(decoded(V::assemble(self.stored(), blocks, &self.0.charge.account.hasher)));
+        self.stored().tier_bytes()
     }
 }

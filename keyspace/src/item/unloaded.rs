@@ -6,6 +6,7 @@ use super::Item;
 use crate::chunking::ChangeCollector;
 use crate::flash::value::{StoredValue, Unloaded};
 use crate::trie::Keyed;
+use crate::types::string::StringValue;
 use crate::types::value::Value;
 
 impl Item {
@@ -13,6 +14,24 @@ impl Item {
     #[inline]
     pub(crate) fn unloaded(&self) -> Option<&Unloaded<Value>> {
         if let Some(Value::Unloaded(unloaded)) = self.fixed().value.as_deref() { Some(unloaded) } else { None }
+    }
+
+    /// What it counts in memory and on flash: [`Item::stored_bytes`] without the gaps of a sparse string.
+    ///
+    /// Invariant: it depends on the contents only, so a decoded item counts as much as the original.
+    pub(crate) fn tier_bytes(&self) -> u64 {
+        self.stored_bytes() - self.gap_bytes()
+    }
+
+    #[inline]
+    pub(crate) fn gap_bytes(&self) -> u64 {
+        match self.fixed().value.as_deref() {
+            Some(Value::String(string @ StringValue::Rope(rope))) => {
+                string.as_str().len().min(u32::MAX as usize).saturating_sub(rope.memory_bytes()) as u64
+            }
+            Some(Value::Unloaded(value)) => value.stored().gap_bytes,
+            _ => 0,
+        }
     }
 
     /// The same key with an equal value in another form.
@@ -52,8 +71,11 @@ impl Item {
             weight: value.weight(),
             type_name: value.type_name(),
             event_class: value.event_class(),
+            elements: value.len(),
             footprint,
             stored_bytes,
+            gap_bytes: self.gap_bytes(),
+            dense_bytes: self.dense_bytes(),
             next_expiry: value.next_expiry(),
             last_expiry: value.last_expiry(),
             changed_at: chunks.iter().fold(self.revision(), |last, (_, revision)| last.max(*revision)),

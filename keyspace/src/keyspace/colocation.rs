@@ -13,14 +13,13 @@ use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::item::Item;
 use crate::keyspace::sites::HAS_SITES;
+use crate::keyspace::sweep::{SweepGoal, Sweeper};
 use crate::state::db::{Database, Place};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::scan::scan;
 use crate::trie::Keyed;
 
 const IS_LOADING: CmdError = CmdError::fixed("ERR it imports data or copies its source");
-/// The keys that move are in memory until the entry ends.
-const EXCEEDS_RAM: CmdError = CmdError::fixed("ERR its data exceeds flash-ram; raise that first");
 
 impl KeyspaceState {
     pub(super) fn colocate(&mut self, rules: Vec<String>, out: &mut ReplyBuf) {
@@ -32,8 +31,6 @@ impl KeyspaceState {
             out.fail(&HAS_SITES);
         } else if self.link().is_some_and(|link| link.is_loading) {
             out.fail(&IS_LOADING);
-        } else if (1..self.key_bytes()).contains(&(self.settings.limit(Setting::FlashRam) as u64)) {
-            out.fail(&EXCEEDS_RAM);
         } else if !self.locks.is_empty() {
             Obstacle::Locked.put(out);
         } else {
@@ -47,19 +44,30 @@ impl KeyspaceState {
 
     fn move_keys(&mut self, db: usize) {
         let (before, revision, colocation) = (self.dbs[db].clone(), self.revision, self.colocation.clone());
-        // Without a frequency, the move does not count as a use of the keys.
-        let mut database =
-            Database { slots: &mut self.view.dbs[db], due: &mut self.due[db], former: None, frequency: None };
-        for ((slot, hash), item) in scan(before.keys()) {
+        // Each sweep can rewrite all blocks, so as many keys as possible share one.
+        let (most_loaded, mut loaded) = (self.settings.limit(Setting::FlashRam) as u64 / 2, 0);
+        let keys = before.keys().map(|((slot, hash), key)| ((slot, hash, key.stub()), key));
+        for ((slot, hash, stub), item) in scan(keys) {
             let new = Place { key: item.key(), slot: colocation.slot_of(item.key()), hash };
             if new.slot == slot {
                 continue;
             }
+            // Without a frequency, the move does not count as a use of the keys.
+            let mut database =
+                Database { slots: &mut self.view.dbs[db], due: &mut self.due[db], former: None, frequency: None };
+            // A load would read the block again, and fill a cache that `before` keeps.
+            database.slots.make_resident(Place { slot, ..new }, Some(&item));
             let moved = database.remove(Place { slot, ..new }, revision);
             database.upsert(new, revision, |_| moved);
             if item.is_split() {
                 // The chunks of its value have new ids, but old revisions.
                 database.slots.moved_bucket(new.slot, revision);
+            }
+            let Some(stub) = stub.filter(|_| most_loaded > 0) else { continue };
+            loaded += item.tier_bytes();
+            if loaded > most_loaded {
+                self.view.run_sweep(&mut Sweeper::new(stub.block.extent().flash().clone()), SweepGoal::UnloadAll);
+                loaded = 0;
             }
         }
     }

@@ -12,6 +12,7 @@ use crate::base::wire::Reader;
 use crate::commands;
 use crate::entry::{Entry, Unit};
 use crate::flash::{Misses, misses, without_io};
+use crate::item::Item;
 use crate::sites;
 use crate::spec::{Group, key, keys_of};
 use crate::state::keyspace_state::KeyspaceState;
@@ -36,9 +37,9 @@ impl Keyspace {
 }
 
 impl KeyspaceState {
-    fn look_at_key(&self, db: u16, key: &[u8], needs_value: bool) {
-        let item = self.dbs.get(usize::from(db)).filter(|slots| slots.has_unloaded());
-        if let Some(item) = item.and_then(|slots| slots.get(self.place(key))).filter(|_| needs_value) {
+    fn look_at_key(&self, db: u16, key: &[u8], needs_value: impl FnOnce(&Item) -> bool) {
+        let slots = self.dbs.get(usize::from(db)).filter(|slots| slots.has_unloaded());
+        if let Some(item) = slots.and_then(|slots| slots.get(self.place(key))).filter(|item| needs_value(item)) {
             item.value();
         }
     }
@@ -48,8 +49,12 @@ impl KeyspaceState {
         if matches!(command.meta.name, "sort" | "sort_ro" | "keys" | "scan" | "randomkey") {
             misses::record_scan();
         }
+        // A site records the value of each key that it keeps.
+        let uses_values = command.meta.group != Group::Generic
+            || matches!(command.meta.name, "rename" | "renamenx" | "move" | "copy" | "dump" | "sort" | "sort_ro")
+            || self.sites.is_some();
         for (at, flags) in keys_of(&command.meta, args).unwrap_or_default() {
-            self.look_at_key(db, args[at], command.meta.group != Group::Generic && flags & key::OW == 0);
+            self.look_at_key(db, args[at], |_| uses_values && flags & (key::OW | key::RM) == 0);
         }
     }
 
@@ -67,7 +72,7 @@ impl KeyspaceState {
         match unit {
             Unit::Commands(mut commands) | Unit::Call(_, mut commands) => {
                 while let Some((db, key, _)) = commands.next_watch()? {
-                    self.look_at_key(db, key, true);
+                    self.look_at_key(db, key, |_| true);
                 }
                 while let Some(db) = commands.next_command(&mut args)? {
                     self.look_at_command(db, &args);
@@ -75,7 +80,8 @@ impl KeyspaceState {
             }
             Unit::Expire(mut keys) | Unit::Evict(_, mut keys) => {
                 while let Some((db, key)) = keys.next_key()? {
-                    self.look_at_key(db, key, false);
+                    // The removal of expired fields changes the value.
+                    self.look_at_key(db, key, |item| item.due_at() < item.last_expiry());
                 }
             }
             Unit::Link { step: LinkStep::Commands { shard, mut bytes, .. }, .. } => {
@@ -92,7 +98,8 @@ impl KeyspaceState {
             }
             Unit::Step(step) => match &*step {
                 Step::TakeLock(_, lock, keys) => {
-                    keys.iter().for_each(|key| (0..self.databases()).for_each(|db| self.look_at_key(db, key, false)));
+                    keys.iter()
+                        .for_each(|key| (0..self.databases()).for_each(|db| self.look_at_key(db, key, |_| true)));
                     self.look_at_lock(lock)?;
                 }
                 Step::Decide(id, ..) | Step::Commit(id, _) => {
@@ -105,7 +112,7 @@ impl KeyspaceState {
                 if let sites::Step::Merge { page, .. } = *step
                     && let Ok(page) = self.open_page(page, u64::MAX)
                 {
-                    page.keys.iter().for_each(|key| self.look_at_key(key.db, key.key, true));
+                    page.keys.iter().for_each(|key| self.look_at_key(key.db, key.key, |_| true));
                 }
             }
             _ => {}

@@ -189,7 +189,7 @@ impl KeyspaceState {
                 }
                 // Without touches, this records only a key that has no live cell.
                 self.touches.work += 1;
-                self.record_key(db, self.place(item.key()), &Touched::default());
+                self.record_item(db, self.place(item.key()), Some(&item), &Touched::default());
             }
             let next = if next == 0 { (db + 1, 0) } else { (db, next) };
             self.view.shadow_state.unrecorded = Some(next).filter(|(db, _)| *db < self.databases());

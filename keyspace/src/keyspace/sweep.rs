@@ -42,7 +42,8 @@ pub struct FlashUsage {
     pub fixed: u64,
     /// Data on flash that is in memory, too.
     pub cached: u64,
-    /// Data on flash, as a quota counts it. The store needs more, for whole pages and outdated keys.
+    /// Data on flash, as a quota counts it but without the gaps of sparse strings. The store needs more, for whole pages and
+    /// outdated keys.
     pub on_flash: u64,
 }
 
@@ -169,12 +170,8 @@ impl Sweeper {
                 let has_unloaded =
                     || items.keys().any(|key| key.resident().is_none_or(|item| item.unloaded().is_some()));
                 if unload.map_or_else(has_unloaded, |unload| unload.changes(items)) {
-                    bytes += items
-                        .resident()
-                        .iter()
-                        .filter(|item| Item::is_split(item))
-                        .map(Item::stored_bytes)
-                        .sum::<u64>();
+                    bytes +=
+                        items.resident().iter().filter(|item| Item::is_split(item)).map(Item::tier_bytes).sum::<u64>();
                     visits.push(Visit { db, slot, leaf, unload });
                 } else {
                     unload::clear_uses(items);
@@ -215,10 +212,21 @@ impl SweepBatch {
 impl Keyspace {
     /// Swaps in the leaves of a batch, except for those that have changed since its plan. It does no IO.
     pub fn install(&mut self, batch: &mut SweepBatch) {
+        self.state.view.install_batch(batch);
+    }
+
+    /// Runs a sweep to the end of its circle, for callers that may hold the keyspace during IO.
+    pub fn sweep(&mut self, sweeper: &mut Sweeper, goal: SweepGoal) {
+        self.state.view.run_sweep(sweeper, goal);
+    }
+}
+
+impl View {
+    fn install_batch(&mut self, batch: &mut SweepBatch) {
         let (hasher, mut written) = (self.hasher, take(&mut batch.written).into_iter());
         for Visit { db, slot, leaf, unload } in &batch.visits {
             let (tag, written) = (leaf.tags()[0], written.next().unwrap_or_default());
-            let Some(slots) = self.state.view.slots_mut(*db) else { continue };
+            let Some(slots) = self.slots_mut(*db) else { continue };
             let is_same =
                 |now: SharedLeaf<KeyItems>| now.is(leaf) || mutant!(StaleLeafInstalled) && now.tags() == leaf.tags();
             if !slots.slot(*slot).and_then(|keys| keys.leaf_from(tag)).is_some_and(is_same) {
@@ -234,12 +242,11 @@ impl Keyspace {
         }
     }
 
-    /// Runs a sweep to the end of its circle, for callers that may hold the keyspace during IO.
-    pub fn sweep(&mut self, sweeper: &mut Sweeper, goal: SweepGoal) {
+    pub(super) fn run_sweep(&mut self, sweeper: &mut Sweeper, goal: SweepGoal) {
         loop {
             let plan = sweeper.plan(self, goal);
             let is_last = plan.ends_circle();
-            self.install(&mut plan.run());
+            self.install_batch(&mut plan.run());
             if is_last {
                 return;
             }

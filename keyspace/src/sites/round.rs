@@ -12,9 +12,10 @@ use triomphe::Arc;
 use super::page::{END, Head, PAGE_BYTES, Progress};
 use crate::base::buckets::Buckets;
 use crate::base::{mutant, wire};
+use crate::flash::store::WINDOW;
 use crate::item::Item;
 use crate::sequence::Page as _;
-use crate::state::prefetch::{BATCH, Prefetch};
+use crate::state::prefetch::Prefetch;
 use crate::state::shadow::complete_cell;
 use crate::state::shadows::cells_of;
 use crate::state::sites::{BUCKETS, Sites};
@@ -119,13 +120,14 @@ impl Round {
         let (view, bucket, since) = (&self.view, self.bucket, self.since.revisions[self.bucket]);
         let changed = || Vec::from_iter(view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())));
         let keys = &self.keys.get_or_insert_with(changed)[self.sent_keys..];
-        for (nth, (db, shadow)) in keys.iter().enumerate() {
-            if nth % BATCH == 0 {
-                let mut ahead = Prefetch::new(view);
-                keys[nth..].iter().take(BATCH).for_each(|(db, shadow)| ahead.add(*db, shadow.key()));
-                ahead.fetch();
-            }
-            let mut key = self.open.take().unwrap_or_else(|| OpenKey::new(view, *db, shadow, since));
+        let with_items = keys.chunks(WINDOW).flat_map(|batch| {
+            let (names, mut ahead) = (batch.iter().map(|(db, shadow)| (*db, shadow.key())), Prefetch::new(view));
+            names.clone().for_each(|(db, key)| ahead.add(db, key));
+            ahead.fetch();
+            batch.iter().zip(view.visible_items(names))
+        });
+        for ((db, shadow), visible) in with_items {
+            let mut key = self.open.take().unwrap_or_else(|| OpenKey::new(shadow, visible, since));
             let start = body.len();
             wire::put_u64(body, (*db).into());
             wire::put_bytes(body, shadow.key());
@@ -198,9 +200,8 @@ struct OpenKey {
 }
 
 impl OpenKey {
-    fn new(view: &View, db: u16, shadow: &Item, since: u64) -> Self {
+    fn new(shadow: &Item, visible: Option<Item>, since: u64) -> Self {
         let cells = cells_of(Some(shadow));
-        let visible = view.dbs[usize::from(db)].copy(view.place(shadow.key()));
         let pages = cells.records().changed_pages(since).into_iter();
         Self { cells, visible, pages, paths: VecDeque::new(), encoded: VecDeque::new() }
     }

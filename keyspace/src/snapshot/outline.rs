@@ -63,7 +63,9 @@ impl View {
         for db in &mut next.dbs {
             *db = Slots::read_totals(&mut reader, &empty)?;
         }
-        next.other_bytes = if reader.left() > 0 { reader.u64()? } else { next.footprint() };
+        let stored_bytes = if reader.left() > 0 { reader.u64()? } else { next.footprint() };
+        // Only the sum is known. It counts as keys, because all else would count as data that cannot move to flash.
+        next.dbs[0].set_stored_bytes(stored_bytes);
         reader.end()?;
         if has_scripts {
             next.scripts = self.scripts.clone();

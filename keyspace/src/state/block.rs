@@ -123,7 +123,7 @@ impl Block {
                     block.charge.remove_cached(size_of::<Cache>() as u64);
                 }
             }
-            block.charge.remove_cached(item.stored_bytes());
+            block.charge.remove_cached(item.tier_bytes());
         }
         item
     }
@@ -216,7 +216,7 @@ impl<'a> Stub<'a> {
     }
 
     fn put(self, item: Item) {
-        let ((group, nth), charge, bytes) = (self.group(), &self.block.charge, item.stored_bytes());
+        let ((group, nth), charge, bytes) = (self.group(), &self.block.charge, item.tier_bytes());
         let cache = group.cache.get_or_init(|| {
             charge.add_cached(size_of::<Cache>() as u64);
             Box::default()
@@ -284,12 +284,14 @@ impl Miss for OwnedStub {
         }
     }
 
-    fn fill(&self, blocks: &ReadAhead) {
+    fn fill(&self, blocks: &ReadAhead) -> u64 {
         let stub = self.stub();
-        if stub.cached().is_none() {
-            self.block.extent.count_load();
-            stub.mark_used();
-            stub.put(stub.decode(blocks));
+        if stub.cached().is_some() {
+            return 0;
         }
+        self.block.extent.count_load();
+        stub.mark_used();
+        stub.put(stub.decode(blocks));
+        stub.cached().map_or(0, Item::tier_bytes)
     }
 }

@@ -7,8 +7,6 @@
 mod scans;
 mod tier;
 
-use std::borrow::Cow;
-
 use triomphe::Arc;
 
 use crate::base::buckets::Buckets;
@@ -23,7 +21,6 @@ use crate::item::{Item, NEVER};
 pub(crate) use crate::state::expiries::Expiries;
 use crate::state::former_keys::FormerKeys;
 use crate::state::keys::{Key, Keys};
-use crate::state::scan::scan;
 use crate::trie::{FreeInSteps, Keyed, Trie};
 
 const WIDTH: usize = 128;
@@ -51,7 +48,8 @@ struct Totals {
     footprint: u64,
     /// The sum of [`Item::stored_bytes`].
     stored: u64,
-    /// The part of `stored` that is on flash. No part of the state.
+    /// The sum of [`Item::tier_bytes`], and the part of it that is on flash. No part of the state.
+    tiered: u64,
     unloaded: u64,
 }
 
@@ -60,14 +58,15 @@ impl Totals {
     fn of(item: &Item) -> Self {
         let end = item.expire_at();
         let (footprint, stored) = item.sizes();
-        let unloaded = if item.unloaded().is_some() { stored } else { 0 };
-        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored, unloaded }
+        let tiered = stored - item.gap_bytes();
+        let unloaded = if item.unloaded().is_some() { tiered } else { 0 };
+        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored, tiered, unloaded }
     }
 
-    /// The footprint of an item changes when it is decoded, so a stub counts the stored bytes instead.
+    /// The footprint of an item changes when it is decoded, so a stub counts [`Item::tier_bytes`] instead.
     fn of_stub(item: &Item) -> Self {
         let totals = Self::of(item);
-        Self { footprint: totals.stored, unloaded: totals.stored, ..totals }
+        Self { footprint: totals.tiered, unloaded: totals.tiered, ..totals }
     }
 
     #[inline]
@@ -76,6 +75,7 @@ impl Totals {
         self.ends_sum += other.ends_sum;
         self.footprint += other.footprint;
         self.stored += other.stored;
+        self.tiered += other.tiered;
         self.unloaded += other.unloaded;
     }
 
@@ -85,6 +85,7 @@ impl Totals {
         self.ends_sum -= other.ends_sum;
         self.footprint = self.footprint.saturating_sub(other.footprint);
         self.stored = self.stored.saturating_sub(other.stored);
+        self.tiered = self.tiered.saturating_sub(other.tiered);
         self.unloaded -= other.unloaded;
     }
 }
@@ -164,9 +165,14 @@ impl Slots {
         let mut totals = Self { len: reader.u64()?, ..empty.clone() };
         if totals.len > 0 {
             let (expires, footprint, ends_sum) = (reader.u64()?, reader.u64()?, reader.u128_le()?);
-            totals.totals = Totals { expires, footprint, ends_sum, stored: 0, unloaded: 0 };
+            totals.totals = Totals { expires, footprint, ends_sum, ..Totals::default() };
         }
         Ok(totals)
+    }
+
+    /// Sets the size of an outline's database.
+    pub(crate) fn set_stored_bytes(&mut self, bytes: u64) {
+        self.totals.stored = bytes;
     }
 
     pub(crate) fn row_bytes(&self) -> u64 {
@@ -243,15 +249,6 @@ impl Slots {
     pub(crate) fn get(&self, place: Place<'_>) -> Option<&Item> {
         let leaf = self.slot(place.slot)?.leaf(place.hash)?;
         leaf.find(place.hash, |key| key.item().filter(|item| item.key() == place.key))
-    }
-
-    /// The same without caching it, for work on many keys.
-    pub(crate) fn copy(&self, place: Place<'_>) -> Option<Item> {
-        if !self.has_unloaded() {
-            return self.get(place).cloned();
-        }
-        let mut items = scan(self.with_tag(place.slot, place.hash).map(|key| ((), key))).map(|((), item)| item);
-        items.find(|item| item.key() == place.key).map(Cow::into_owned)
     }
 
     /// The keys with this tag.
@@ -384,8 +381,10 @@ struct Counted {
 }
 
 impl Counted {
-    const NONE: Self =
-        Self { totals: Totals { expires: 0, ends_sum: 0, footprint: 0, stored: 0, unloaded: 0 }, due: NEVER };
+    const NONE: Self = Self {
+        totals: Totals { expires: 0, ends_sum: 0, footprint: 0, stored: 0, tiered: 0, unloaded: 0 },
+        due: NEVER,
+    };
 
     #[inline]
     fn of(item: &Item) -> Self {
@@ -435,7 +434,7 @@ impl Database<'_> {
     #[inline]
     fn slot_to_change<'s>(slots: &'s mut Slots, place: Place<'_>, revision: u64) -> &'s mut Keys {
         if slots.has_unloaded() {
-            slots.make_resident(place);
+            slots.make_resident(place, None);
         }
         let slot = slots.slot_mut(place.slot);
         slot.stamp(revision);

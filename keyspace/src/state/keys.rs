@@ -203,14 +203,14 @@ impl KeyItems {
         }
     }
 
-    /// Replaces a stub by its item, and drops the block with its last stub.
-    pub(crate) fn make_resident(&mut self, at: usize) {
+    /// Replaces a stub by its item, which it loads unless it is `known`. Drops the block with its last stub.
+    pub(crate) fn make_resident(&mut self, at: usize, known: Option<&Item>) {
         let Self::Mixed(mixed) = self else { return };
         let (stub @ [block, position], index) = (mixed.stubs[at], mixed.rank(at));
         if stub == RESIDENT {
             return;
         }
-        let item = Block::take(&mut mixed.blocks[usize::from(block)], position);
+        let item = known.cloned().unwrap_or_else(|| Block::take(&mut mixed.blocks[usize::from(block)], position));
         trie::insert(&mut mixed.resident, index, item);
         mixed.stubs[at] = RESIDENT;
         if mixed.stubs.iter().all(|[other, _]| *other != block) {

@@ -6,10 +6,12 @@
 use std::mem::take;
 
 use crate::base::buckets::BUCKET_SLOTS;
+use crate::flash::store::WINDOW;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Place, Slots};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::scan::scan;
 use crate::state::shadow::{Difference, ELEMENT_BYTES, Shadow, element, why_unsupported};
 use crate::state::sites::ShadowState;
 use crate::state::touches::{Touch, Touched};
@@ -28,6 +30,26 @@ impl View {
     /// The shadow of a key.
     pub(crate) fn shadow(&self, db: u16, place: Place<'_>) -> Option<&Item> {
         self.shadows.get(usize::from(db))?.get(place)
+    }
+
+    /// The visible items of a few keys, each with its database. It reads those on flash together, and caches none.
+    pub(crate) fn visible_items<'k>(&self, keys: impl Iterator<Item = (u16, &'k [u8])>) -> Vec<Option<Item>> {
+        let (mut items, mut candidates) = (Vec::with_capacity(keys.size_hint().0), Vec::new());
+        for (nth, (db, key)) in keys.enumerate() {
+            let (slots, place) = (&self.dbs[usize::from(db)], self.place(key));
+            if slots.has_unloaded() {
+                candidates.extend(slots.with_tag(place.slot, place.hash).map(|found| ((nth, key), found)));
+                items.push(None);
+            } else {
+                items.push(slots.get(place).cloned());
+            }
+        }
+        for ((nth, key), item) in scan(candidates.into_iter()) {
+            if item.key() == key {
+                items[nth] = Some(item.into_owned());
+            }
+        }
+        items
     }
 
     /// Whether eviction pauses, because tombstones take a quarter of the data while a peer is unreachable. An evicted key
@@ -97,13 +119,24 @@ impl KeyspaceState {
     /// Turns a change of a visible key into cells. Returns what the key must change in turn.
     #[cold]
     pub(crate) fn record_key(&mut self, db: u16, place: Place<'_>, touched: &Touched) -> Option<Difference> {
-        let item = self.dbs[usize::from(db)].copy(place);
+        let item = self.dbs[usize::from(db)].get(place).cloned();
+        self.record_item(db, place, item.as_ref(), touched)
+    }
+
+    /// The same with the key's present item.
+    pub(crate) fn record_item(
+        &mut self,
+        db: u16,
+        place: Place<'_>,
+        item: Option<&Item>,
+        touched: &Touched,
+    ) -> Option<Difference> {
         let (may_be_unrecorded, mut difference) = (self.shadow_state.unrecorded.is_some(), None);
-        if may_be_unrecorded && item.as_ref().is_some_and(|item| self.gains_unsupported(db, item, touched)) {
+        if may_be_unrecorded && item.is_some_and(|item| self.gains_unsupported(db, item, touched)) {
             // Data from before the first site has moved, perhaps behind the cursor. The batches must find it.
             self.view.shadow_state.unrecorded = Some((0, 0));
         }
-        self.edit_shadow(db, place, |shadow| difference = shadow.record(item.as_ref(), touched, may_be_unrecorded));
+        self.edit_shadow(db, place, |shadow| difference = shadow.record(item, touched, may_be_unrecorded));
         difference
     }
 
@@ -134,15 +167,19 @@ impl KeyspaceState {
             return;
         }
         let (visible, shadows) = (self.dbs[usize::from(db)].clone(), self.shadows[usize::from(db)].clone());
-        for shadow in shadows.iter() {
-            let place = self.place(shadow.key());
-            self.touches.work += 1;
-            if visible.copy(place).is_none() && cells_of(Some(shadow)).visible_kind().is_some() {
-                self.record_key(db, place, &Touched::WHOLE);
+        let mut rest = shadows.iter().peekable();
+        while rest.peek().is_some() {
+            let batch: Vec<&Item> = rest.by_ref().take(WINDOW).collect();
+            let items = self.visible_items(batch.iter().map(|shadow| (db, shadow.key())));
+            for (shadow, item) in batch.into_iter().zip(items) {
+                self.touches.work += 1;
+                if item.is_none() && cells_of(Some(shadow)).visible_kind().is_some() {
+                    self.record_item(db, self.place(shadow.key()), None, &Touched::WHOLE);
+                }
             }
         }
         for item in visible.scan() {
-            self.record_key(db, self.place(item.key()), &Touched::WHOLE);
+            self.record_item(db, self.place(item.key()), Some(&item), &Touched::WHOLE);
         }
     }
 

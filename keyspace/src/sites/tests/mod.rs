@@ -8,8 +8,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use self::world::{Member, World, site};
 use crate::base::hasher::Rng;
 use crate::base::mutants::{self, Mutant};
-use crate::sites::Step;
+use crate::flash::{Flash, MemoryStore};
+use crate::sites::{PAGE_BYTES, Progress, Reply, Step};
 use crate::state::shadows::cells_of;
+use crate::{ALL_BUCKETS, SweepGoal, Sweeper};
 
 /// The conflict rules by example.
 const EXAMPLES: &[&str] = &[
@@ -170,4 +172,24 @@ fn finding_a_change_visits_one_part() {
     let cells = cells_of(view.shadow(0, place));
     let (changed, all) = (cells.records().changed_pages(since).len(), cells.records().pages().count());
     assert!((1..400).contains(&keys) && (1..all / 3).contains(&changed), "{keys} keys, {changed} of {all} pages");
+}
+
+#[test]
+fn recording_and_rounds_read_many_keys_from_flash_together() {
+    let store = std::sync::Arc::new(MemoryStore::default());
+    let flash = Flash::new(store.clone());
+    let [plain, tiered] = [false, true].map(|has_flash| {
+        let mut member = Member::new(1);
+        (0..640).for_each(|n| _ = member.run(&["SET", &format!("{{k}}{n}"), "value"]));
+        if has_flash {
+            member.keyspace.sweep(&mut Sweeper::new(flash.clone()), SweepGoal::UnloadAll);
+        }
+        member.step(&Step::Begin { token: &[7; 16], own: 1, credentials: 0, list: vec![site(1)] });
+        while matches!(member.step(&Step::Record), Reply::Recording(_)) {}
+        member.step(&Step::Add { site: site(2), databases: 1 });
+        let start = Progress { buckets: ALL_BUCKETS, revisions: [0; 128] };
+        Vec::from_iter(member.keyspace.round(2, &start, PAGE_BYTES).unwrap().map(|page| page.bytes))
+    });
+    assert!(plain == tiered && plain.concat().len() > 640 * 5);
+    assert!(store.reads() < 100 && flash.loads() == 0, "{} reads", store.reads());
 }

@@ -4,6 +4,7 @@ use triomphe::Arc;
 
 use super::{Place, Row, Slots, Totals, WIDTH};
 use crate::flash::account::Account;
+use crate::item::Item;
 use crate::state::keys::{Key, KeyItems};
 use crate::trie::SharedLeaf;
 
@@ -24,7 +25,7 @@ impl Slots {
     }
 
     fn tiers_of<'a>(totals: Totals, rows: impl Iterator<Item = &'a Arc<Row>>) -> Tiers {
-        let resident = totals.stored.saturating_sub(totals.unloaded);
+        let resident = totals.tiered.saturating_sub(totals.unloaded);
         let mut tiers = Tiers { resident, unloaded: totals.unloaded, ..Tiers::default() };
         for account in rows.filter_map(|row| row.account.as_ref()) {
             tiers.index += account.index_bytes();
@@ -67,22 +68,24 @@ impl Slots {
         let before = of_resident(leaf);
         edit(tags, leaf);
         let after = of_resident(leaf);
-        // The stored bytes that resident items lose are those that stubs gain. See `Totals::of_stub`.
+        // The bytes that resident items lose are those that stubs gain. See `Totals::of_stub`.
         let changed = |own: Totals, other: Totals| Totals {
-            footprint: own.footprint + other.stored,
-            unloaded: own.unloaded + other.stored,
+            footprint: own.footprint + other.tiered,
+            unloaded: own.unloaded + other.tiered,
             ..Totals::default()
         };
         self.recount(slot, changed(before, after), changed(after, before));
     }
 
-    /// Makes all keys with the tag of this one resident, before a write.
+    /// Makes all keys with the tag of this one resident, before a write. `known`: the key exists, and has this item.
     #[inline(never)]
-    pub(super) fn make_resident(&mut self, place: Place<'_>) {
+    pub(crate) fn make_resident(&mut self, place: Place<'_>, known: Option<&Item>) {
         let leaf = self.slot(place.slot).and_then(|keys| keys.leaf(place.hash));
         if leaf.and_then(|leaf| leaf.find(place.hash, Key::stub)).is_some() {
             self.rearrange(place.slot, place.hash, |tags, leaf| {
-                (0..tags.len()).filter(|at| tags[*at] == place.hash).for_each(|at| leaf.make_resident(at));
+                let positions = (0..tags.len()).filter(|at| tags[*at] == place.hash);
+                let known = known.filter(|_| positions.clone().count() == 1);
+                positions.for_each(|at| leaf.make_resident(at, known));
             });
         }
     }
