@@ -593,8 +593,8 @@ const DISK_HANGS: &str = "disk hangs";
 /// The warning of a member whose disk has hung for this time.
 pub(super) fn disk_hangs(time: Duration) -> String {
     format!(
-        "the disk hangs: a write or sync of the log has not returned for {} seconds, so this member accepts no entries. Check \
-         the disk and the kernel's log",
+        "the disk hangs: an operation on the log or the flash file has not returned for {} seconds, so this member accepts no \
+         entries. Check the disk and the kernel's log",
         time.as_secs()
     )
 }

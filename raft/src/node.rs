@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,6 +48,8 @@ struct Inner {
     siblings: Arc<Siblings<Handle>>,
     promises: Arc<Promises>,
     disk: Arc<DiskWatch>,
+    /// See [`Node::watch_file`].
+    other_file: OnceLock<Box<dyn Fn() -> Option<u64> + Send + Sync>>,
     /// The runtime on which the node was opened.
     consensus: Spawner,
     stopped: AtomicBool,
@@ -80,11 +82,12 @@ fn checkpoint_error(path: &Path, error: &CheckpointError) -> NodeError {
 
 /// Runs until the node is dropped, and not on the consensus thread, which waits for the disk once the log's queue is full.
 fn watch_disk(node: Weak<Inner>) -> std::io::Result<()> {
-    let mut before = None;
+    let mut before = [None; 2];
     runtime::repeat("disk-watch", disk_watch::LOOK_EVERY, move || {
         let node = node.upgrade()?;
-        let pending = node.stores.wal.pending_batch();
-        node.disk.look(pending.is_some() && pending == before);
+        let pending = [node.stores.wal.pending_batch(), node.other_file.get().and_then(|pending| pending())];
+        let is_stalled = |at: usize| pending[at].is_some() && pending[at] == before[at];
+        node.disk.look(is_stalled(0), is_stalled(1));
         before = pending;
         Some(())
     })
@@ -133,6 +136,7 @@ impl Node {
             siblings: Arc::default(),
             promises,
             disk: Arc::default(),
+            other_file: OnceLock::new(),
             consensus: Spawner::current(),
             stopped: AtomicBool::new(false),
         });
@@ -325,6 +329,16 @@ impl Node {
     /// Returns false if the disk has no room for the log. Reject writes then.
     pub fn has_room(&self) -> bool {
         self.inner.stores.wal.has_room()
+    }
+
+    /// Treats a hang of the state machines' file like one of the log. `pending` identifies its oldest operation in progress.
+    pub fn watch_file(&self, pending: impl Fn() -> Option<u64> + Send + Sync + 'static) {
+        let _ = self.inner.other_file.set(Box::new(pending));
+    }
+
+    /// Resolves once the disk hangs, but not at once: the log and that file may be on different disks.
+    pub fn until_disk_hangs(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.inner.disk.until_it_hangs(disk_watch::LOOK_EVERY))
     }
 
     /// Makes this member wait at least `lease` after each request of a leader of a version before 0.4.0, before it takes part in

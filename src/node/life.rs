@@ -122,6 +122,8 @@ impl Bound {
             users::mark_seeding(&self.default, &self.dir)?;
         }
         let node = self.open_node(&found, opening.skips.clone(), environment).await?;
+        let flash = self.member.flash.clone();
+        node.watch_file(move || flash.pending_transfer());
         let group = node.main_group(META_GROUP);
         if found.has_run_before() {
             node.preview(&group).await;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -126,12 +127,29 @@ pub struct FlashFile {
     space: Mutex<Space>,
     /// Writes share it, so that [`FlashFile::trim`] cannot cut off a block that was allocated meanwhile.
     resizing: RwLock<()>,
+    /// The number of the next read or write, and those of the ones that have not returned.
+    transfers: AtomicU64,
+    pending: Mutex<BTreeSet<u64>>,
 }
 
 impl FlashFile {
     /// Creates an empty file. `path` exists only during this call.
     pub fn create(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
-        Ok(Self { file: disk.create_swap(path)?, space: Mutex::default(), resizing: RwLock::default() })
+        let (space, resizing, transfers, pending) = Default::default();
+        Ok(Self { file: disk.create_swap(path)?, space, resizing, transfers, pending })
+    }
+
+    /// A number for the oldest read or write that has not returned. It stays the same while the disk hangs.
+    pub fn pending_transfer(&self) -> Option<u64> {
+        self.pending.lock().first().copied()
+    }
+
+    fn transfer<T>(&self, io: impl FnOnce() -> T) -> T {
+        let number = self.transfers.fetch_add(1, Relaxed);
+        self.pending.lock().insert(number);
+        let done = io();
+        self.pending.lock().remove(&number);
+        done
     }
 
     /// The size of the file, and of its allocated pages.
@@ -159,7 +177,7 @@ impl FlashFile {
     /// Returns the address of each block. After an error there is none, and the pages are free again.
     pub fn write(&self, NewRun(run, mut pages): NewRun) -> (Vec<Option<u64>>, io::Result<()>) {
         let _resizing = self.resizing.read();
-        let written = self.file.write_at(pages.aligned(), run.address);
+        let written = self.transfer(|| self.file.write_at(pages.aligned(), run.address));
         let mut space = self.space.lock();
         match written {
             Ok(()) => space.size = space.size.max(run.address + run.bytes as u64),
@@ -172,7 +190,7 @@ impl FlashFile {
     pub fn read(&self, run: &Run) -> io::Result<Vec<Vec<u8>>> {
         let mut pages = Pages::of(run);
         let bytes = pages.aligned();
-        self.file.read_at(bytes, run.address)?;
+        self.transfer(|| self.file.read_at(bytes, run.address))?;
         Ok(run.blocks().map(|(at, len)| bytes[at..at + len].to_vec()).collect())
     }
 
@@ -243,6 +261,17 @@ mod tests {
         assert_eq!(file.sizes(), (0, 0));
         disk.set_capacity(None);
         assert_eq!(write(&file, &[vec![1], vec![2]]), [Some(0), Some(4096)]);
+    }
+
+    #[test]
+    fn a_transfer_that_hangs_stays_pending_while_others_return() {
+        let (_disk, file) = in_memory();
+        file.transfer(|| {
+            let hung = file.pending_transfer();
+            write(&file, &[vec![1]]);
+            assert!(hung.is_some() && file.pending_transfer() == hung);
+        });
+        assert_eq!(file.pending_transfer(), None);
     }
 
     proptest! {

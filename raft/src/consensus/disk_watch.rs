@@ -1,7 +1,7 @@
-//! Notices a disk that hangs: the log has work, but completes none of it. Such a disk reports no error, and the member's
-//! connections stay alive.
+//! Notices a disk that hangs: an operation of the log or of the flash file does not return. Such a disk reports no error, and the
+//! member's connections stay alive.
 
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 #[cfg(madsim)]
@@ -19,40 +19,47 @@ pub(crate) const HANGS: &str = "the disk of this member hangs";
 /// Shared by the groups of a node, like the log.
 #[derive(Default)]
 pub(crate) struct DiskWatch {
-    /// Looks in a row at which the log waited for the same batch.
+    /// Looks in a row at which the same operation was pending.
     stalled: AtomicU32,
+    is_log_stalled: AtomicBool,
     began_to_hang: Signal,
 }
 
 impl DiskWatch {
-    /// `is_stalled`: the log waits for the same batch as at the last call.
-    pub(crate) fn look(&self, is_stalled: bool) {
+    /// Each argument says whether the same operation is pending as at the last call.
+    pub(crate) fn look(&self, is_log_stalled: bool, is_file_stalled: bool) {
         #[cfg(madsim)]
         if mutants::on(Mutant::StalledStreamKept) {
             return;
         }
-        if !is_stalled {
+        self.is_log_stalled.store(is_log_stalled, SeqCst);
+        if !is_log_stalled && !is_file_stalled {
             if let Some(hung) = self.hangs_for() {
                 tracing::warn!(seconds = hung.as_secs(), "the disk responds again");
             }
             self.stalled.store(0, SeqCst);
         } else if self.stalled.fetch_add(1, SeqCst) + 1 == LOOKS {
             tracing::error!(
-                "the disk hangs: a write or sync of the log has not returned for {} seconds. This member accepts no entries \
-                 until it does: check the disk and the kernel's log",
+                "the disk hangs: an operation on the log or the flash file has not returned for {} seconds. This member \
+                 accepts no entries until it does: check the disk and the kernel's log",
                 (LOOK_EVERY * LOOKS).as_secs()
             );
             self.began_to_hang.notify();
         }
     }
 
-    /// For how long the log has waited, if the disk hangs.
+    /// For how long the disk has hung, if it does.
     pub(crate) fn hangs_for(&self) -> Option<Duration> {
         Some(self.stalled.load(SeqCst)).filter(|looks| *looks >= LOOKS).map(|looks| LOOK_EVERY * looks)
     }
 
     pub(crate) fn hangs(&self) -> bool {
         self.hangs_for().is_some()
+    }
+
+    /// Whether the flash file hangs while the log works. Then entries are committed, but perhaps not applied.
+    pub(crate) fn only_file_hangs(&self) -> bool {
+        self.hangs() && !self.is_log_stalled.load(SeqCst)
     }
 
     /// Resolves when the disk hangs, and still does after `grace`.

@@ -72,9 +72,11 @@ impl Replica {
         #[cfg(madsim)]
         let most = if mutants::on(Mutant::SuccessorNotProbed) { CATCH_UP_TIMEOUT } else { most };
         let deadline = Instant::now() + most;
-        tokio::time::timeout(deadline - Instant::now(), self.consensus.proposer.gate().drained())
-            .await
-            .map_err(|_| late())?;
+        // An entry that waits for flash would keep this member the leader, because heartbeats go on.
+        if !self.consensus.disk.only_file_hangs() {
+            let drained = self.consensus.proposer.gate().drained();
+            tokio::time::timeout(deadline - Instant::now(), drained).await.map_err(|_| late())?;
+        }
         let last = self.consensus.log.last_index();
         self.consensus.wait_for(deadline, |m| !leads(m) || matched(m, target) >= last).await.ok_or_else(late)?;
         if !leads(&self.leading()?) {
