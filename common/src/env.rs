@@ -22,11 +22,10 @@ pub trait Env: Send + Sync + 'static {
     fn was_busy(&self, _time: Duration) {}
 
     /// Ends the process at once, because this machine has refused a resource that a command needs. Whatever the member
-    /// replied instead, other members would reply something else.
+    /// replied instead, other members would reply something else. `reason` ends with the remedy.
     fn stop(&self, reason: &str) {
         tracing::error!(
-            "this member stopped itself: {reason}. No data was lost. Raise the limits of this process (ulimit, cgroup), or \
-             give its machine more memory, and start it again"
+            "this member stopped itself: {reason}. Then start it again: its log and checkpoints are intact"
         );
         std::process::exit(1);
     }

@@ -44,7 +44,7 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
     // Log panics with a backtrace, where operators look for problems.
     std::panic::set_hook(Box::new(|panic| {
         if let Some(reason) = local_failure(panic) {
-            SystemEnv.stop(reason);
+            SystemEnv.stop(&reason);
         }
         let thread = std::thread::current();
         let trace = Backtrace::force_capture();
@@ -64,12 +64,13 @@ pub(super) fn check(settings: &Settings) -> anyhow::Result<()> {
 
 /// The reason of a panic that this machine has caused, and not a bug. tokio and the standard library report a thread that
 /// cannot start in this way.
-fn local_failure<'p>(panic: &'p PanicHookInfo<'_>) -> Option<&'p str> {
+fn local_failure(panic: &PanicHookInfo<'_>) -> Option<String> {
     const NO_THREAD: [&str; 2] = ["OS can't spawn worker thread", "failed to spawn thread"];
-    match panic.payload().downcast_ref() {
-        Some(LocalFailure(reason)) => Some(reason),
-        None => panic.payload_as_str().filter(|text| NO_THREAD.iter().any(|start| text.starts_with(start))),
+    if let Some(LocalFailure(reason)) = panic.payload().downcast_ref() {
+        return Some(reason.clone());
     }
+    let text = panic.payload_as_str().filter(|text| NO_THREAD.iter().any(|start| text.starts_with(start)))?;
+    Some(format!("{text}. Raise the limits of this process (ulimit, cgroup), or give its machine more memory"))
 }
 
 /// The log file. Clones write to the same one.
