@@ -5,13 +5,11 @@ use quorate_common::metrics::process::format_size;
 use quorate_common::metrics::text::{Page, Unit};
 use quorate_shard::member::Member;
 use quorate_shard::shard::Shard;
-use quorate_shard::shard::flash::FlashStats;
+use quorate_shard::shard::flash::{FlashStats, INDEX_PERCENT};
 use serde_json::{Value, json};
 
 use crate::inventory::OpenTenant;
 
-/// A tenant is in trouble if its index exceeds this percentage of its RAM.
-const INDEX_PERCENT: u64 = 75;
 /// A member warns above this percentage of its `flash-max-bytes`.
 const FULL_PERCENT: u64 = 90;
 

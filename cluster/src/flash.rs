@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_common::metrics::process::format_size;
-use quorate_keyspace::{MIN_FLASH_BUDGET, View, level};
-use quorate_shard::shard::executor::{ExecError, Executor};
+use quorate_keyspace::{MIN_FLASH_BUDGET, level};
+use quorate_shard::shard::executor::ExecError;
 use quorate_shard::tenant::Tenant;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -63,22 +63,9 @@ impl Cluster {
         let is_ready = |tenant: &Arc<Tenant>| tenant.ready().is_some_and(|router| router.level() >= level::FLASH);
         let Some(tenant) = self.member.tenants.get(name).filter(is_ready) else { return Ok(json!(Verdict::default())) };
         let id = self.meta()?.group().member_id();
-        let refusal = tenant.check_flash_ram(ram).err().or_else(|| self.lacks_flash(&tenant).filter(|_| ram > 0));
+        let refusal = tenant.check_flash_ram(ram).err();
         let refusal = refusal.map(|why| format!("member {id} rejects this RAM for {name}: {why}"));
         Ok(json!(Verdict { least: tenant.min_flash_ram(), refusal }))
-    }
-
-    /// Data above `flash-max-bytes` counts as an excess over `maxmemory`, so turning flash on would evict keys or reject writes.
-    fn lacks_flash(&self, tenant: &Tenant) -> Option<String> {
-        let is_new = |shard: &&Arc<Executor>| shard.group().replica_number().is_some() && !shard.engine().uses_flash();
-        let shards = tenant.router()?.groups();
-        let added: u64 = shards.iter().filter(is_new).map(|shard| shard.engine().with(View::footprint)).sum();
-        let device = self.member.flash.stats();
-        let needed = device.data_bytes + added;
-        (added > 0 && (1..needed).contains(&device.max_bytes)).then(|| {
-            let (needed, limit) = (format_size(needed), format_size(device.max_bytes));
-            format!("its replicas with flash would hold {needed}, but its flash-max-bytes is {limit}; {UNCHANGED}. Raise that first")
-        })
     }
 
     /// Writes the RAM to the tenant's log, if the options have one. Call it after all other changes of a request.

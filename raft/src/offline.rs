@@ -272,10 +272,14 @@ impl NewNode {
 
 /// Encodes a state chunk by chunk.
 pub(crate) fn chunks_of(state: &dyn View) -> impl Iterator<Item = io::Result<(u128, Vec<u8>)>> {
-    state.chunks().map(|(id, _)| {
+    let ids: Vec<u128> = state.chunks().map(|(id, _)| id).collect();
+    (0..ids.len()).map(move |at| {
+        if at.is_multiple_of(crate::READ_AHEAD_CHUNKS) {
+            state.read_ahead(&ids[at..ids.len().min(at + crate::READ_AHEAD_CHUNKS)]);
+        }
         let mut bytes = Vec::new();
-        state.encode(id, &mut bytes);
-        Ok((id, bytes))
+        state.encode(ids[at], &mut bytes);
+        Ok((ids[at], bytes))
     })
 }
 

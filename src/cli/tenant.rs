@@ -81,9 +81,6 @@ struct Change {
     name: String,
     #[command(flatten)]
     limits: Limits,
-    /// Memory for one copy of it, such as 20gb; rarely used keys move to the members' SSDs. 0 keeps all keys in memory
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    ram: Option<u64>,
     /// What happens at the quota, as in Redis; its users can also set this
     #[arg(long, value_name = "POLICY")]
     maxmemory_policy: Option<String>,
@@ -107,6 +104,9 @@ struct Limits {
     /// Quota for all that it stores, such as 8gb; 0 means none
     #[arg(long, value_name = "SIZE", value_parser = size)]
     maxmemory: Option<u64>,
+    /// Memory for one copy of it, such as 20gb; rarely used keys move to the members' SSDs. 0 keeps all keys in memory
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    ram: Option<u64>,
     /// Limit for the memory that its clients cause on each member; 0 means the quota, but between 32mb and 1gb
     #[arg(long, value_name = "SIZE", value_parser = size)]
     local_memory: Option<u64>,
@@ -136,9 +136,9 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 impl Limits {
     fn options(&self) -> TenantOptions {
-        let Self { maxmemory, local_memory, enforce, replicas, shards, port, tls, allow_migrate } = *self;
+        let Self { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate } = *self;
         let others = TenantOptions::default();
-        TenantOptions { maxmemory, local_memory, enforce, replicas, shards, port, tls, allow_migrate, ..others }
+        TenantOptions { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, ..others }
     }
 }
 
@@ -155,7 +155,6 @@ impl Change {
             force: self.force.then_some(true),
             colocate: (self.no_colocate || !self.colocate.is_empty()).then(|| self.colocate.clone()),
             maxmemory_policy: self.maxmemory_policy.clone(),
-            ram: self.ram,
             ..self.limits.options()
         })
     }

@@ -3,6 +3,7 @@
 use std::fs::{self, OpenOptions};
 use std::path::Path;
 
+use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
 
 use crate::flash::{UNLOAD_ALL, VALUE_BYTES, check, figure, fill, refuses, value, wait_for_level, wait_unloaded};
@@ -82,7 +83,8 @@ fn a_member_that_cannot_read_its_flash_stops_and_restarts_whole() {
         assert!(reply.error().is_some() || reply == Value::bulk(value(number)), "{reply:?}");
     }
     assert!(!cluster.members[at].wait_end().success());
-    assert!(cluster.members[at].output().contains("cannot read the flash file"));
+    let output = cluster.members[at].output();
+    assert!(output.contains("cannot read the flash file") && !output.contains("(ulimit, cgroup)"), "{output}");
 
     let mut other = cluster.members[cluster.leader()].conn();
     fill(&mut other, 100..200);
@@ -91,4 +93,31 @@ fn a_member_that_cannot_read_its_flash_stops_and_restarts_whole() {
     cluster.transfer_leader(Some(at));
     check(&mut cluster.members[at].conn(), 0..200);
     run(&cluster.members[at], "check");
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_leader_whose_flash_hangs_fails_cold_reads_and_hands_over() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(UNLOAD_ALL));
+    let at = cluster.leader();
+    let pid = cluster.members[at].process().pid().to_string();
+    let (hung, other) = (&cluster.members[at], &cluster.members[(at + 1) % 3]);
+    let mut conn = hung.conn();
+    fill(&mut conn, 0..1000);
+    wait_unloaded(&mut conn, 1000);
+    let inject = ["-f", "-qq", "-p", &pid, "-e", "trace=pread64", "-e", "inject=pread64:delay_enter=600s"];
+    let mut strace = Process::spawn(Path::new("strace"), &inject, &cluster.root().join("strace")).unwrap();
+    // Requests succeed until strace has attached. Each of these writes loads its key.
+    let mut writer = hung.conn();
+    let mut numbers = 0..1000;
+    wait_until("a cold read fails", || {
+        let number = numbers.next().unwrap();
+        writer.send(&["PERSIST", &format!("key:{}", 999 - number)]).unwrap();
+        let reply = conn.cmd(&format!("GET key:{number}")).unwrap();
+        reply.error().map(|error| assert!(error.contains("hangs; nothing was done"), "{error}"))
+    });
+    wait_until("another member leads", || (other.status()?["leader"].as_u64()? != hung.id()).then_some(()));
+    check(&mut conn, 0..1000);
+    strace.kill();
+    cluster.wait_settled();
 }

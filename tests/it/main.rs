@@ -20,6 +20,7 @@ mod eviction;
 mod failing_disk;
 mod flash;
 mod flash_disk;
+mod flash_ram;
 mod forming;
 mod fsync;
 mod full_disk;

@@ -13,9 +13,10 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::View;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
-use quorate_shard::backup::{changes::without_link, load_tenants_in};
+use quorate_keyspace::{Setting, View};
+use quorate_shard::backup::changes::{with_flash_ram, without_link};
+use quorate_shard::backup::load_tenants_in;
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord, check_name};
 use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
@@ -141,6 +142,7 @@ async fn detached(work: impl Future<Output = Result<Value, ApiError>> + Send + '
 pub(super) struct RestoreQuery {
     from: Option<String>,
     maxmemory: Option<u64>,
+    ram: Option<u64>,
     local_memory: Option<u64>,
     enforce: Option<bool>,
     port: Option<u16>,
@@ -185,7 +187,7 @@ pub(super) async fn restore(
     body: Body,
 ) -> Response {
     let restore = async {
-        let RestoreQuery { from, maxmemory, local_memory, enforce, port, tls, allow_migrate, replicas, shards } =
+        let RestoreQuery { from, maxmemory, ram, local_memory, enforce, port, tls, allow_migrate, replicas, shards } =
             read_query(query)?;
         app.service.cluster()?.supports_tenants()?;
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
@@ -193,7 +195,7 @@ pub(super) async fn restore(
         let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };
         let wanted = from.unwrap_or_else(|| name.clone());
         let flash_dir = app.service.cluster()?.member.settings.flash_dir();
-        let loaded = tokio::task::spawn_blocking(move || load(upload, &wanted, &flash_dir))
+        let loaded = tokio::task::spawn_blocking(move || load(upload, &wanted, &flash_dir, ram))
             .await
             .map_err(|error| error.to_string());
         let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
@@ -203,6 +205,7 @@ pub(super) async fn restore(
         let record = record.unwrap_or_else(|| TenantRecord { enforced, ..TenantRecord::default() });
         let options = TenantOptions {
             maxmemory: maxmemory.or(Some(record.maxmemory)),
+            ram: Some(view.settings().get(Setting::FlashRam).unsigned_abs()).filter(|ram| *ram > 0),
             local_memory: local_memory.or(record.local_memory),
             enforce: enforce.or(record.enforced.then_some(true)),
             port,
@@ -219,13 +222,18 @@ pub(super) async fn restore(
 }
 
 /// Returns the state and the record of one tenant. The backup of a single tenant has no record.
-fn load(upload: Upload, wanted: &str, flash_dir: &std::path::Path) -> Result<(View, Option<TenantRecord>), String> {
+fn load(
+    upload: Upload,
+    wanted: &str,
+    flash_dir: &std::path::Path,
+    ram: Option<u64>,
+) -> Result<(View, Option<TenantRecord>), String> {
     let (mut found, mut names) = (None, Vec::new());
     let is_wanted = |name: Option<&str>| {
         names.extend(name.map(str::to_owned));
         name.is_none_or(|name| name == wanted)
     };
-    load_tenants_in(flash_dir, "the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
+    load_tenants_in(flash_dir, ram, "the upload".as_ref(), upload, is_wanted, |tenant, _, view| {
         found = Some((view, tenant.cloned()));
         Ok::<(), quorate_shard::backup::FileError>(())
     })
@@ -233,7 +241,8 @@ fn load(upload: Upload, wanted: &str, flash_dir: &std::path::Path) -> Result<(Vi
     let missing =
         || format!("the backup has no tenant {wanted:.80?}; choose one with --from: {:.2000}", names.join(", "));
     let (view, record) = found.ok_or_else(missing)?;
-    Ok((without_link(view).map_err(|error| error.to_string())?, record))
+    let view = without_link(view).and_then(|view| ram.into_iter().try_fold(view, with_flash_ram));
+    Ok((view.map_err(|error| error.to_string())?, record))
 }
 
 impl AdminService {

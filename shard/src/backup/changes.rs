@@ -3,14 +3,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::entry::encode_link_unit;
-use quorate_keyspace::{Keyspace, Link, LinkPosition, LinkStep, Stamp, View, encode_entry_at, encode_setting_unit};
+use quorate_keyspace::entry::{encode_level_unit, encode_link_unit};
+use quorate_keyspace::{
+    Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit, level,
+};
 use quorate_storage::disk::OsDisk;
 
 use super::utc;
 use crate::shard::changes::{Cursor, Store};
+use crate::shard::flash::least_ram;
 
 /// The last change that a recovery applies.
 #[derive(Clone, Copy, Debug)]
@@ -107,6 +110,29 @@ fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Res
         bail!("{}", String::from_utf8_lossy(error.trim_ascii_end()));
     }
     Ok(())
+}
+
+/// The state of a backup with another `flash-ram`.
+///
+/// # Errors
+/// If the value cannot work. The text is for operators.
+pub fn with_flash_ram(view: View, ram: u64) -> anyhow::Result<View> {
+    let value = i64::try_from(ram).context("ram is too large")?;
+    if view.settings().get(Setting::FlashRam) == value {
+        return Ok(view);
+    }
+    let mut keyspace = Keyspace::from_view(&view);
+    let usage = keyspace.flash_usage();
+    let least = least_ram(&keyspace, 1, usage.index + usage.fixed);
+    ensure!(
+        !(1..least).contains(&ram),
+        "the backup needs more RAM: the smallest value that works is --ram {}mb",
+        least >> 20
+    );
+    if keyspace.level() < level::FLASH {
+        apply_unit(&mut keyspace, 0, encode_level_unit(level::FLASH))?;
+    }
+    apply_unit(&mut keyspace, 0, encode_setting_unit("flash-ram", value)).map(|()| keyspace.view())
 }
 
 /// The state of a backup without its link, which would replace the restored data with that of its source. It also loses its sites,

@@ -128,15 +128,17 @@ pub fn load_tenants<E: From<FileError>>(
     is_wanted: impl FnMut(Option<&str>) -> bool,
     take: impl FnMut(Option<&TenantRecord>, &Head, quorate_keyspace::View) -> Result<(), E>,
 ) -> Result<Facts, E> {
-    load_tenants_in(path.parent().unwrap_or(path), path, input, is_wanted, take)
+    load_tenants_in(path.parent().unwrap_or(path), None, path, input, is_wanted, take)
 }
 
-/// Like [`load_tenants`], but the keys of a tenant with flash go to a nameless file in `flash_dir`.
+/// Like [`load_tenants`], but the keys of a tenant with flash go to a nameless file in `flash_dir`. `ram` decides instead of
+/// the backup whether a tenant has flash.
 ///
 /// # Errors
 /// As [`load_tenants`].
 pub fn load_tenants_in<E: From<FileError>>(
     flash_dir: &Path,
+    ram: Option<u64>,
     path: &Path,
     input: impl Read,
     mut is_wanted: impl FnMut(Option<&str>) -> bool,
@@ -159,7 +161,7 @@ pub fn load_tenants_in<E: From<FileError>>(
                 return Ok(());
             }
             let mut restore =
-                scratch_restore(flash_dir, &reader.head().state).map_err(|error| unloadable(error.to_string()))?;
+                scratch_restore(flash_dir, ram, &reader.head().state).map_err(|error| unloadable(error.to_string()))?;
             while let Some((chunk, bytes)) = reader.next_chunk().map_err(broken)? {
                 restore.add(chunk, &bytes).map_err(|error| unloadable(error.to_string()))?;
             }

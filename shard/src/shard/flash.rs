@@ -13,17 +13,18 @@ use quorate_common::env::{Env, SystemEnv};
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::histogram::{Counter, Histogram};
 use quorate_keyspace::flash::{BlockStore, Flash, Span};
-use quorate_keyspace::{Corrupt, MIN_FLASH_BUDGET, Restore, Setting};
+use quorate_keyspace::{ALL_BUCKETS, Corrupt, MIN_FLASH_BUDGET, Restore, Setting, View};
 use quorate_storage::disk::{Disk, OsDisk};
 use quorate_storage::flash::{FlashFile, Run};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// The threads that transfer the runs of a batch in parallel.
 #[cfg(not(madsim))]
 const THREADS: usize = 32;
-/// Maximum number of a tenant's reads that wait for the disk at a time. Each has a thread.
-const WAITING_READS: usize = 64;
+/// Maximum number of reads that wait for the disk at a time, of one tenant and of all. Each holds a thread of a pool that other
+/// work needs, too.
+const WAITING_READS: [usize; 2] = [64, 256];
 /// The default of `flash-max-bytes` is one of this many parts of the file system: checkpoints and the log need the others.
 const DISK_PARTS: u64 = 5;
 
@@ -31,6 +32,20 @@ const DISK_PARTS: u64 = 5;
 pub fn budget(ram: u64, own_data: u64, tenant_data: u64) -> u64 {
     let share = (u128::from(ram) * u128::from(own_data)).checked_div(tenant_data.max(own_data).into());
     if ram == 0 { 0 } else { share.map_or(0, |share| share as u64).max(MIN_FLASH_BUDGET) }
+}
+
+/// A tenant is in trouble if its index exceeds this percentage of its `flash-ram`.
+pub const INDEX_PERCENT: u64 = 75;
+
+/// The smallest `flash-ram` that works for a tenant with these totals, in whole megabytes. `known_index`: the size of the index of
+/// those shards that already use flash.
+pub(crate) fn least_ram(totals: &View, shards: u64, known_index: u64) -> u64 {
+    /// The index of a key on flash, and of its TTL. The first was measured between 22 and 42 bytes.
+    const KEY_BYTES: u64 = 32;
+    const EXPIRY_BYTES: u64 = 28;
+    let expires: u64 = (0..totals.databases()).map(|db| totals.keyspace_info(db, 0).expires).sum();
+    let index = KEY_BYTES * totals.keys() + EXPIRY_BYTES * expires + totals.table_bytes() + totals.flash_usage().fixed;
+    (index.max(known_index).div_ceil(INDEX_PERCENT) * 100).max(shards * MIN_FLASH_BUDGET).next_multiple_of(1 << 20)
 }
 
 /// Where the data of this member's replicas is, in estimated bytes.
@@ -108,6 +123,7 @@ pub struct FlashDevice {
     failed_writes: Counter,
     is_failing: AtomicBool,
     latency: Histogram,
+    read_turns: Arc<Semaphore>,
 }
 
 impl FlashDevice {
@@ -125,6 +141,7 @@ impl FlashDevice {
             failed_writes: Counter::new(),
             is_failing: AtomicBool::new(false),
             latency: Histogram::new(),
+            read_turns: Arc::new(Semaphore::new(WAITING_READS[1])),
         })
     }
 
@@ -163,6 +180,11 @@ impl FlashDevice {
     /// The nanoseconds that each batch of reads took.
     pub fn latency(&self) -> &Histogram {
         &self.latency
+    }
+
+    /// See [`FlashFile::pending_transfer`].
+    pub fn pending_transfer(&self) -> Option<u64> {
+        self.file.get()?.pending_transfer()
     }
 
     fn open(&self) -> io::Result<Arc<FlashFile>> {
@@ -284,17 +306,30 @@ pub struct TenantFlash {
     store: Arc<Store>,
     pub(super) flash: Flash,
     settings: Settings,
-    /// The data of all shards, including those without a replica here. 0 without `flash-ram`.
+    /// The data of the shards that have `flash-ram`, including those without a replica here, and the number of their buckets.
     pub(super) data: AtomicU64,
-    /// See [`WAITING_READS`].
-    pub(super) read_turns: Semaphore,
+    pub(super) buckets: AtomicU64,
+    read_turns: Arc<Semaphore>,
 }
 
 impl TenantFlash {
     pub(crate) fn new(device: Arc<FlashDevice>, settings: Settings) -> Arc<Self> {
         let store = Arc::new(Store { device, latency: Histogram::new() });
-        let (flash, read_turns) = (Flash::new(store.clone()), Semaphore::new(WAITING_READS));
-        Arc::new(Self { store, flash, settings, data: AtomicU64::new(0), read_turns })
+        let (flash, read_turns) = (Flash::new(store.clone()), Arc::new(Semaphore::new(WAITING_READS[0])));
+        Arc::new(Self { store, flash, settings, data: AtomicU64::new(0), buckets: AtomicU64::new(0), read_turns })
+    }
+
+    /// The data of all shards. Buckets whose shard is still unknown, as during a restart, count like the others.
+    pub(super) fn whole_data(&self) -> u64 {
+        let all = u64::from(ALL_BUCKETS.count_ones());
+        let data = self.data.load(Relaxed);
+        data.saturating_mul(all).checked_div(self.buckets.load(Relaxed).min(all)).unwrap_or(data)
+    }
+
+    /// Waits until another read may take a thread. See [`WAITING_READS`].
+    pub(super) async fn read_turn(&self) -> Option<[OwnedSemaphorePermit; 2]> {
+        let own = self.read_turns.clone().acquire_owned().await.ok()?;
+        Some([own, self.store.device.read_turns.clone().acquire_owned().await.ok()?])
     }
 
     /// One with its own file in `dir`, for a state that no member serves.
@@ -325,12 +360,13 @@ impl TenantFlash {
     }
 }
 
-/// Begins to restore a state that no member serves. If it has `flash-ram`, its keys go to a nameless file in `dir`.
+/// Begins to restore a state that no member serves. If it has `flash-ram`, its keys go to a nameless file in `dir`. `ram`
+/// decides instead of that setting.
 ///
 /// # Errors
 /// If the header is damaged.
-pub fn scratch_restore(dir: &Path, header: &[u8]) -> Result<Restore, Corrupt> {
+pub fn scratch_restore(dir: &Path, ram: Option<u64>, header: &[u8]) -> Result<Restore, Corrupt> {
     let restore = Restore::new(header)?;
-    let has_flash = restore.settings().get(Setting::FlashRam) > 0;
+    let has_flash = ram.unwrap_or(restore.settings().get(Setting::FlashRam).unsigned_abs()) > 0;
     Ok(if has_flash { restore.with_flash(TenantFlash::scratch(dir).flash.clone()) } else { restore })
 }

@@ -5,12 +5,7 @@ use quorate_keyspace::{MIN_FLASH_BUDGET, Setting, View, encode_setting_unit, lev
 
 use super::Tenant;
 use crate::shard::executor::ExecError;
-use crate::shard::flash::FlashStats;
-
-/// The index of a key on flash, and of its TTL. The first was measured between 22 and 42 bytes.
-const KEY_BYTES: u64 = 32;
-const EXPIRY_BYTES: u64 = 28;
-const MB: u64 = 1 << 20;
+use crate::shard::flash::{FlashStats, least_ram};
 
 impl Tenant {
     /// Where the data of this member's replicas is.
@@ -35,10 +30,8 @@ impl Tenant {
     /// The smallest `flash-ram` that works for the present data, in whole megabytes.
     pub fn min_flash_ram(&self) -> u64 {
         let Some(router) = self.router() else { return MIN_FLASH_BUDGET };
-        let (totals, shards) = (router.totals(), router.routes().map_or(1, |routes| routes.shards().len() as u64));
-        let expires: u64 = (0..totals.databases()).map(|db| totals.keyspace_info(db, 0).expires).sum();
-        let needed = KEY_BYTES * totals.keys() + EXPIRY_BYTES * expires + totals.flash_usage().fixed;
-        needed.max(shards * MIN_FLASH_BUDGET).next_multiple_of(MB)
+        let (stats, shards) = (self.flash_stats(), router.routes().map_or(1, |routes| routes.shards().len() as u64));
+        least_ram(&router.totals(), shards, stats.index + stats.fixed)
     }
 
     /// Checks a new value of `flash-ram`.
@@ -69,6 +62,20 @@ impl Tenant {
                 format_size(more)
             ));
         }
+        // Data above `flash-max-bytes` would evict keys or reject writes.
+        let shards = router.groups();
+        let new =
+            shards.iter().filter(|shard| shard.group().replica_number().is_some() && !shard.engine().uses_flash());
+        let added: u64 = new.map(|shard| shard.engine().with(View::footprint)).sum();
+        let (held, limit) = self.metrics.flash_data();
+        if added > 0 && (1..held + added).contains(&limit) {
+            return Err(format!(
+                "this member's replicas with flash would hold {}, but its flash-max-bytes is {}; nothing was changed. Raise \
+                 that first",
+                format_size(held + added),
+                format_size(limit)
+            ));
+        }
         let least = self.min_flash_ram();
         if bytes >= least {
             return Ok(());
@@ -76,7 +83,7 @@ impl Tenant {
         Err(format!(
             "{} of memory is too little for the tenant's shards and the index of its keys; nothing was changed. Use at least {}mb",
             format_size(bytes),
-            least / MB
+            least >> 20
         ))
     }
 

@@ -212,7 +212,7 @@ fn read_checkpoint(group: u64, path: &Path) -> Result<Option<Checkpoint>, Checkp
     let corrupt = |what| CheckpointError::Corrupt { group, what };
     let facts = raft::checkpoint(loaded.manifest.clone()).map_err(corrupt)?;
     let (epoch, chunks, bytes) = (loaded.epoch, loaded.chunk_count, loaded.bytes);
-    let mut restore = scratch_restore(path.parent().unwrap_or(path), &facts.state);
+    let mut restore = scratch_restore(path.parent().unwrap_or(path), None, &facts.state);
     for chunk in loaded.chunks {
         let (id, bytes) = chunk?;
         // Read all rows in any case, because their digest is verified at the end.

@@ -44,8 +44,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Tier {
     tenant: Arc<TenantFlash>,
     is_used: AtomicBool,
-    /// This shard's part of [`TenantFlash::data`].
+    /// This shard's parts of [`TenantFlash::data`] and [`TenantFlash::buckets`].
     data: AtomicU64,
+    buckets: AtomicU64,
     /// Taken before the keyspace's lock.
     sweeper: Mutex<Sweeper>,
     /// Taken after the keyspace's lock.
@@ -102,7 +103,8 @@ impl State {
 
 impl Tier {
     /// Records the size of the shard. Returns whether the other shards should check their budgets.
-    fn note_data(&self, bytes: u64) -> bool {
+    fn note_data(&self, (bytes, buckets): (u64, u64)) -> bool {
+        self.tenant.buckets.fetch_add(buckets.wrapping_sub(self.buckets.swap(buckets, Relaxed)), Relaxed);
         let change = bytes.wrapping_sub(self.data.swap(bytes, Relaxed));
         let before = self.tenant.data.fetch_add(change, Relaxed);
         before / SHARE_STEP_BYTES != before.wrapping_add(change) / SHARE_STEP_BYTES
@@ -111,7 +113,7 @@ impl Tier {
 
 impl Drop for Tier {
     fn drop(&mut self) {
-        self.note_data(0);
+        self.note_data((0, 0));
     }
 }
 
@@ -132,6 +134,7 @@ impl Engine {
             tenant,
             is_used: AtomicBool::new(false),
             data: AtomicU64::new(0),
+            buckets: AtomicU64::new(0),
             state: Mutex::default(),
             wake: Notify::new(),
             warming: tokio::sync::Mutex::new(()),
@@ -185,8 +188,10 @@ impl Engine {
     /// Records the shard's part of the tenant's data, for the budgets.
     #[inline]
     pub(super) fn note_share(&self, view: &View) {
-        let bytes = if view.settings().get(Setting::FlashRam) > 0 { view.footprint() } else { 0 };
-        if self.tier.as_ref().is_some_and(|tier| tier.data.load(Relaxed) != bytes && tier.note_data(bytes)) {
+        let has_ram = view.settings().get(Setting::FlashRam) > 0;
+        let part = if has_ram { (view.footprint(), view.layout().buckets.count_ones().into()) } else { (0, 0) };
+        let is_new = |tier: &Tier| (tier.data.load(Relaxed), tier.buckets.load(Relaxed)) != part;
+        if self.tier.as_ref().is_some_and(|tier| is_new(tier) && tier.note_data(part)) {
             self.memory.memory_pressure().notify();
         }
     }
@@ -209,7 +214,7 @@ impl Engine {
         if !self.is_fed() || !self.is_informed() {
             self.note_share(keyspace);
         }
-        let share = (ram > 0).then(|| budget(ram.unsigned_abs(), data, tier.tenant.data.load(Relaxed)));
+        let share = (ram > 0).then(|| budget(ram.unsigned_abs(), data, tier.tenant.whole_data()));
         let budget = tier.tenant.test_budget().or(share);
         // Released buckets keep their stubs, and the usage leaves them out.
         let is_used =
@@ -225,6 +230,14 @@ impl Engine {
             tier.wake.notify_one();
         } else {
             state.idle_circles = 0;
+        }
+    }
+
+    /// Keeps the next entry off the consensus thread: it adopts buckets that may have stubs, and the first ones also bring
+    /// `flash-ram`. The caller holds the lock of the keyspace.
+    pub(super) fn expect_stubs(&self) {
+        if let Some(tier) = self.tier.as_ref().filter(|tier| tier.tenant.buckets.load(Relaxed) > 0) {
+            tier.is_used.store(true, Relaxed);
         }
     }
 
@@ -272,11 +285,13 @@ impl Engine {
         self: &Arc<Self>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let _turn = match &self.tier {
-            Some(tier) => tier.tenant.read_turns.acquire().await.ok(),
+        let turn = match &self.tier {
+            Some(tier) => tier.tenant.read_turn().await,
             None => None,
         };
         self.off_thread(move |engine| {
+            // The thread keeps the turn, also if the client stops waiting.
+            let _turn = turn;
             let done = work();
             engine.note_loads();
             done

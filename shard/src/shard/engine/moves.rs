@@ -92,6 +92,8 @@ impl Engine {
 
     /// Provides the parcel for the next entry.
     pub(crate) fn offer(&self, parcel: Parcel) {
-        self.keyspace.write().offer(parcel);
+        let mut keyspace = self.keyspace.write();
+        keyspace.offer(parcel);
+        self.expect_stubs();
     }
 }

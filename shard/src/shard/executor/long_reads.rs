@@ -117,8 +117,11 @@ impl Executor {
                 engine.note_loads();
                 done
             };
-            let Some(done) = self.long_reads.run(run).await.flatten() else {
-                return Attempt::Done(Err(ExecError::invalid("the command failed on this member; see its log")));
+            let failed = || ExecError::invalid("the command failed on this member; see its log");
+            let done = self.unless_disk_hangs(self.long_reads.run(run)).await;
+            let done = match done.and_then(|done| done.flatten().ok_or_else(failed)) {
+                Ok(done) => done,
+                Err(error) => return Attempt::Done(Err(error)),
             };
             let Some(Read { answered, moment, term }) = done else {
                 if let Some(nothing) = self.barrier(self.deadline()).await {

@@ -120,7 +120,7 @@ impl Executor {
                     let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
                     let mut quick = is_current.then(|| self.read_quickly(&mut reads, is_whole));
                     if let Some(misses) = reads.misses.take().filter(|_| is_current)
-                        && Box::pin(self.engine.load(*misses)).await
+                        && Box::pin(self.unless_disk_hangs(self.engine.load(*misses))).await == Ok(true)
                     {
                         quick = Some(self.read_quickly(&mut reads, is_whole));
                     }
@@ -271,8 +271,10 @@ impl Executor {
                     }
                 }
                 let Some(misses) = reads.misses.take().filter(|_| std::mem::take(&mut may_load)) else { break };
-                if !self.engine.load(*misses).await {
-                    break;
+                match self.unless_disk_hangs(self.engine.load(*misses)).await {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => return Attempt::Done(Err(error)),
                 }
                 is_long = match if is_quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
                     Ok(answer) => return Attempt::Done(Ok(answer)),
@@ -282,6 +284,18 @@ impl Executor {
             self.read_long(mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
         })
         .await
+    }
+
+    /// Waits for work that may read flash, until the disk hangs.
+    pub(super) async fn unless_disk_hangs<T>(&self, work: impl Future<Output = T>) -> Result<T, ExecError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            () = async { self.node.until_disk_hangs().await }, if self.engine.uses_flash() => {
+                let id = self.group.member_id();
+                Err(ExecError::unavailable(format!("The disk of member {id} hangs; nothing was done. Try again")))
+            }
+        }
     }
 
     /// Accepts the replies of another member unless they exceed `reply-memory-limit` or the local account.
@@ -385,7 +399,7 @@ impl Executor {
     /// A read that omitted a key because of this member's clock must not be answered before this succeeds. Otherwise a
     /// new leader with a slower clock could show the key again.
     pub(super) async fn advance_time<T>(&self, deadline: Instant) -> Result<(), Attempt<T>> {
-        let due = self.engine.load_due(EXPIRE_KEYS).await;
+        let due = self.unless_disk_hangs(self.engine.load_due(EXPIRE_KEYS)).await.ok().flatten();
         self.remove(&due.unwrap_or_default(), deadline).await
     }
 
@@ -445,7 +459,10 @@ impl Executor {
                 return nothing;
             }
             let found;
-            (found, moment) = look(moment).await;
+            (found, moment) = match self.unless_disk_hangs(look(moment)).await {
+                Ok(looked) => looked,
+                Err(error) => return Attempt::Done(Err(error)),
+            };
             match moment.obstacle() {
                 Some(Obstacle::Moved(_)) => return Attempt::Done(Err(ExecError::MOVED)),
                 Some(Obstacle::Locked) => return Attempt::Again,
@@ -467,7 +484,7 @@ impl Executor {
     pub async fn inspect(&self, look: &mut (dyn FnMut(&View, &Moment) + Send)) -> Result<(), ExecError> {
         let (deadline, mut next) = (self.begin()?, Some(self.engine.moment()));
         while let Some(moment) = next {
-            let ((), moment) = self.engine.look_at(moment, &mut *look).await;
+            let ((), moment) = self.unless_disk_hangs(self.engine.look_at(moment, &mut *look)).await?;
             next = self.next_inspection(moment, deadline).await?;
         }
         Ok(())
@@ -481,7 +498,8 @@ impl Executor {
         let (deadline, mut moment) = (self.begin()?, self.engine.moment());
         loop {
             let (view, look) = (self.engine.current(), look.clone());
-            let done = self.engine.read_off_thread(move || (look(&view, &moment), moment)).await;
+            let done = self.engine.read_off_thread(move || (look(&view, &moment), moment));
+            let done = self.unless_disk_hangs(done).await?;
             let (found, used) =
                 done.ok_or_else(|| ExecError::invalid("the command failed on this member; see its log"))?;
             let Some(next) = self.next_inspection(used, deadline).await? else { return Ok(found) };

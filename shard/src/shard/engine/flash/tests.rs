@@ -86,6 +86,20 @@ fn a_budget_is_a_share_of_the_ram_with_a_minimum() {
 }
 
 #[test]
+fn buckets_of_unknown_shards_count_like_the_known_ones() {
+    let tenant = Replica::new(-1).engine.tier.as_ref().unwrap().tenant.clone();
+    let shard =
+        || Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), Arc::default()).with_flash(tenant.clone());
+    let (first, second) = (shard(), shard());
+    first.tier.as_ref().unwrap().note_data((100, 32));
+    assert_eq!(tenant.whole_data(), 400);
+    second.tier.as_ref().unwrap().note_data((50, 96));
+    assert_eq!(tenant.whole_data(), 150);
+    drop(second);
+    assert_eq!(tenant.whole_data(), 400);
+}
+
+#[test]
 fn entries_and_reads_load_their_keys_on_threads_that_may_wait() {
     let replica = Replica::new(0);
     let engine = &replica.engine;
