@@ -102,12 +102,20 @@ impl State {
 }
 
 impl Tier {
+    fn set_used(&self, is_used: bool) {
+        // Only then does the sweep's task follow the other shards and the member's memory.
+        if !self.is_used.swap(is_used, Relaxed) && is_used {
+            self.wake.notify_one();
+        }
+    }
+
     /// Records the size of the shard. Returns whether the other shards should check their budgets.
     fn note_data(&self, (bytes, buckets): (u64, u64)) -> bool {
-        self.tenant.buckets.fetch_add(buckets.wrapping_sub(self.buckets.swap(buckets, Relaxed)), Relaxed);
+        let more = buckets.wrapping_sub(self.buckets.swap(buckets, Relaxed));
+        self.tenant.buckets.fetch_add(more, Relaxed);
         let change = bytes.wrapping_sub(self.data.swap(bytes, Relaxed));
         let before = self.tenant.data.fetch_add(change, Relaxed);
-        before / SHARE_STEP_BYTES != before.wrapping_add(change) / SHARE_STEP_BYTES
+        more != 0 || before / SHARE_STEP_BYTES != before.wrapping_add(change) / SHARE_STEP_BYTES
     }
 }
 
@@ -219,7 +227,7 @@ impl Engine {
         // Released buckets keep their stubs, and the usage leaves them out.
         let is_used =
             budget.is_some() || usage.on_flash > 0 || self.uses_flash() && keyspace.layout().released().is_some();
-        tier.is_used.store(is_used, Relaxed);
+        tier.set_used(is_used);
         let memory = if is_used { usage.memory().saturating_sub(keyspace.table_bytes()) } else { data };
         self.memory.note_data(memory);
         self.memory.note_flash_data(if is_used { data } else { 0 });
@@ -237,7 +245,7 @@ impl Engine {
     /// `flash-ram`. The caller holds the lock of the keyspace.
     pub(super) fn expect_stubs(&self) {
         if let Some(tier) = self.tier.as_ref().filter(|tier| tier.tenant.buckets.load(Relaxed) > 0) {
-            tier.is_used.store(true, Relaxed);
+            tier.set_used(true);
         }
     }
 

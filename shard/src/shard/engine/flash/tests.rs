@@ -1,6 +1,7 @@
 //! An engine with a flash file on a simulated disk.
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use quorate_common::config::Settings as MemberSettings;
 use quorate_common::env::SystemEnv;
 use quorate_common::metrics::Metrics;
@@ -97,6 +98,22 @@ fn buckets_of_unknown_shards_count_like_the_known_ones() {
     assert_eq!(tenant.whole_data(), 150);
     drop(second);
     assert_eq!(tenant.whole_data(), 400);
+}
+
+#[test]
+fn an_idle_shard_follows_its_siblings_once_flash_is_on() {
+    const RAM: u64 = 1 << 30;
+    let replica = Replica::new(-1);
+    let (engine, tenant) = (&replica.engine, &replica.engine.tier.as_ref().unwrap().tenant);
+    let mut task = Box::pin(engine.clone().sweep_flash());
+    replica.fill();
+    assert!((&mut task).now_or_never().is_none());
+    replica.apply(&[quorate_keyspace::encode_setting_unit("flash-ram", RAM.cast_signed())]);
+    assert!((&mut task).now_or_never().is_none() && engine.flash_stats().budget == RAM);
+    tenant.data.fetch_add(engine.current().footprint(), Relaxed);
+    engine.memory().memory_pressure().notify();
+    assert!((&mut task).now_or_never().is_none());
+    assert_eq!(engine.flash_stats().budget, RAM / 2);
 }
 
 #[test]
