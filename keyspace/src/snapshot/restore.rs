@@ -87,9 +87,15 @@ impl Tier {
         })
     }
 
-    fn unload(&self, db: u16, slot: u16, leaves: Vec<&mut KeyItems>) {
-        if let Some(account) = self.account(db, slot) {
-            unload_now(&self.flash, &account, leaves);
+    fn unload(&self, chunks: &mut [Decoded]) {
+        let mut leaves = Vec::new();
+        for Decoded { address, part } in chunks {
+            if let (Read::Keys(keys), Some(account)) = (part, self.account(address.db, address.slot)) {
+                leaves.extend(keys.leaves_mut().into_iter().map(|leaf| (leaf, account.clone())));
+            }
+        }
+        if !leaves.is_empty() {
+            unload_now(&self.flash, leaves);
         }
     }
 }
@@ -108,9 +114,11 @@ impl Open {
         let key = owner.ok_or(corrupt("a part of a value that isn't there"))?.key().to_vec();
         let fill = |item: &mut Item| {
             let is_filled = item.fill(parts, view.revision);
-            if let Some(tier) = tier.filter(|_| is_filled) {
+            if let Some(tier) = tier.filter(|_| is_filled)
+                && let Some(account) = tier.account(self.db, self.slot)
+            {
                 let mut alone = KeyItems::from(vec![item.clone()]);
-                tier.unload(self.db, self.slot, vec![&mut alone]);
+                unload_now(&tier.flash, vec![(&mut alone, account)]);
                 *item = alone.remove(0);
             }
             is_filled
@@ -303,14 +311,27 @@ pub struct Decoder {
 impl Decoder {
     /// Decodes a chunk.
     pub fn decode(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
+        let mut decoded = self.read(chunk, bytes)?;
+        self.tier.as_ref().inspect(|tier| tier.unload(std::slice::from_mut(&mut decoded)));
+        Ok(decoded)
+    }
+
+    /// Decodes several chunks. With flash, this is much faster, because their keys share one write.
+    pub fn decode_all(&self, chunks: &[(u128, Vec<u8>)]) -> Result<Vec<Decoded>, Corrupt> {
+        let mut decoded: Vec<_> = chunks.iter().map(|(id, bytes)| self.read(*id, bytes)).collect::<Result<_, _>>()?;
+        self.tier.as_ref().inspect(|tier| tier.unload(&mut decoded));
+        Ok(decoded)
+    }
+
+    fn read(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
             SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS),
             db => self.counts.contains(db),
         };
         let address = Address::of(chunk).filter(is_known);
         let address = address.ok_or(corrupt("number of the chunk"))?;
-        let mut part = read_part(bytes, address, &self.hasher, self.revision)?;
-        if let Read::Keys(keys) = &mut part {
+        let part = read_part(bytes, address, &self.hasher, self.revision)?;
+        if let Read::Keys(keys) = &part {
             for item in keys.iter().filter_map(Key::resident) {
                 if usize::from(address.db) < usize::from(RELEASED) + self.databases
                     && self.colocation.slot_of(item.key()) != address.slot
@@ -323,9 +344,6 @@ impl Decoder {
                 if item.revision() == 0 || item.revision() > self.revision {
                     return Err(corrupt("a revision that can't be"));
                 }
-            }
-            if let Some(tier) = &self.tier {
-                tier.unload(address.db, address.slot, keys.leaves_mut());
             }
         }
         Ok(Decoded { address, part })

@@ -183,10 +183,10 @@ pub(crate) fn loaded(old: &KeyItems) -> KeyItems {
     KeyItems::Resident(old.keys().map(resident).collect())
 }
 
-/// Unloads leaves that no reader sees yet.
-pub(crate) fn unload_now(flash: &Flash, account: &Arc<Account>, leaves: Vec<&mut KeyItems>) {
-    let written = write(flash, &leaves.iter().map(|leaf| (&**leaf, Unload::All)).collect::<Vec<_>>());
-    for (leaf, written) in leaves.into_iter().zip(written) {
-        *leaf = swapped(leaf, written, account, Unload::All);
+/// Unloads leaves that no reader sees yet, each with its account.
+pub(crate) fn unload_now(flash: &Flash, leaves: Vec<(&mut KeyItems, Arc<Account>)>) {
+    let written = write(flash, &leaves.iter().map(|(leaf, _)| (&**leaf, Unload::All)).collect::<Vec<_>>());
+    for ((leaf, account), written) in leaves.into_iter().zip(written) {
+        *leaf = swapped(leaf, written, &account, Unload::All);
     }
 }

@@ -305,7 +305,7 @@ impl StateMachine for Engine {
         // The simulator has only one thread.
         #[cfg(not(madsim))]
         if fast || has_flash {
-            return super::loader::restore(restore, has_flash);
+            return super::loader::restore(restore);
         }
         let _ = fast;
         Ok(Box::new(KeyspaceRestore(FreedInBackground::new(restore), has_flash)))

@@ -1,7 +1,7 @@
 //! Loads a state on several threads, which the keyspace crate itself does not have.
 //!
-//! The caller reads the chunks, and workers decode them in turn. The caller inserts their results in the same order, so only a
-//! bounded number of chunks is in memory besides the state.
+//! The caller reads the chunks, and workers decode batches of them in turn. The caller inserts their results in the same order, so
+//! only a bounded number of chunks is in memory besides the state.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
@@ -12,41 +12,45 @@ use quorate_raft::{ApplyError, Restore, View};
 use super::freeing::FreedInBackground;
 use super::views::{KeyspaceView, failed};
 
-/// Maximum number of chunks that each worker has got, and that are not inserted yet.
-const WAITING: usize = 32;
+/// A batch ends with the chunk that reaches this size.
+const BATCH_BYTES: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
+/// Maximum number of batches that each worker has got, and that are not inserted yet.
+const WAITING: usize = 2;
 /// More workers would only wait for the reader.
 const MAX_WORKERS: usize = 8;
-/// With flash, each worker waits for its writes.
-const FLASH_WORKERS: usize = 16;
+
+type Batch = Vec<(u128, Vec<u8>)>;
 
 /// Its thread ends when this is dropped.
 struct Worker {
-    chunks: Sender<(u128, Vec<u8>)>,
-    decoded: Receiver<Result<Decoded, Corrupt>>,
+    batches: Sender<Batch>,
+    decoded: Receiver<Result<Vec<Decoded>, Corrupt>>,
 }
 
 struct Parallel {
     restore: FreedInBackground<snapshot::Restore>,
     workers: Vec<Worker>,
-    /// The numbers of chunks that were added, and inserted.
-    added: usize,
+    batch: Batch,
+    batch_bytes: usize,
+    /// The numbers of batches that were sent, and inserted.
+    sent: usize,
     placed: usize,
 }
 
-/// Creates a restore that decodes on one thread per processor, or on more if it writes to flash.
-pub(super) fn restore(restore: snapshot::Restore, has_flash: bool) -> Result<Box<dyn Restore>, ApplyError> {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let count = if has_flash { FLASH_WORKERS } else { processors.min(MAX_WORKERS) };
+/// Creates a restore that decodes on one thread per processor.
+pub(super) fn restore(restore: snapshot::Restore) -> Result<Box<dyn Restore>, ApplyError> {
+    let count = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS);
     let workers = (0..count).map(|_| worker(restore.decoder())).collect::<Result<_, _>>()?;
-    Ok(Box::new(Parallel { restore: FreedInBackground::new(restore), workers, added: 0, placed: 0 }))
+    let restore = FreedInBackground::new(restore);
+    Ok(Box::new(Parallel { restore, workers, batch: Batch::new(), batch_bytes: 0, sent: 0, placed: 0 }))
 }
 
 fn worker(decoder: Decoder) -> Result<Worker, ApplyError> {
-    let ((chunks, queue), (results, decoded)) = (channel::<(u128, Vec<u8>)>(), channel());
-    let work = move || queue.into_iter().all(|(chunk, bytes)| results.send(decoder.decode(chunk, &bytes)).is_ok());
+    let ((batches, queue), (results, decoded)) = (channel::<Batch>(), channel());
+    let work = move || queue.into_iter().all(|batch| results.send(decoder.decode_all(&batch)).is_ok());
     let thread = std::thread::Builder::new().name("loader".to_owned()).spawn(work);
     thread.map_err(|error| ApplyError::new(format!("cannot start a thread to load the data: {error}")))?;
-    Ok(Worker { chunks, decoded })
+    Ok(Worker { batches, decoded })
 }
 
 fn panicked() -> ApplyError {
@@ -54,12 +58,17 @@ fn panicked() -> ApplyError {
 }
 
 impl Parallel {
-    /// Inserts chunks until at most `waiting` are left.
-    fn place(&mut self, waiting: usize) -> Result<(), ApplyError> {
-        while self.added - self.placed > waiting {
+    /// Sends the current batch, and inserts earlier ones until at most `waiting` are left.
+    fn advance(&mut self, waiting: usize) -> Result<(), ApplyError> {
+        let worker = &self.workers[self.sent % self.workers.len()];
+        worker.batches.send(std::mem::take(&mut self.batch)).map_err(|_| panicked())?;
+        (self.sent, self.batch_bytes) = (self.sent + 1, 0);
+        while self.sent - self.placed > waiting {
             let decoded = self.workers[self.placed % self.workers.len()].decoded.recv().map_err(|_| panicked())?;
             self.placed += 1;
-            self.restore.place(decoded.map_err(failed)?).map_err(failed)?;
+            decoded
+                .and_then(|chunks| chunks.into_iter().try_for_each(|chunk| self.restore.place(chunk)))
+                .map_err(failed)?;
         }
         Ok(())
     }
@@ -71,14 +80,13 @@ impl Restore for Parallel {
     }
 
     fn add(&mut self, chunk: u128, bytes: &[u8]) -> Result<(), ApplyError> {
-        let worker = &self.workers[self.added % self.workers.len()];
-        worker.chunks.send((chunk, bytes.to_vec())).map_err(|_| panicked())?;
-        self.added += 1;
-        self.place(WAITING * self.workers.len())
+        self.batch.push((chunk, bytes.to_vec()));
+        self.batch_bytes += bytes.len();
+        if self.batch_bytes < BATCH_BYTES { Ok(()) } else { self.advance(WAITING * self.workers.len()) }
     }
 
     fn finish(mut self: Box<Self>) -> Result<std::sync::Arc<dyn View>, ApplyError> {
-        self.place(0)?;
+        self.advance(0)?;
         let view = self.restore.into_inner().finish().map_err(failed)?;
         Ok(std::sync::Arc::new(KeyspaceView::new(view)))
     }
@@ -118,7 +126,7 @@ mod tests {
     #[test]
     fn parallel_loading_restores_the_state() {
         let view = sample();
-        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap(), false).unwrap();
+        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap()).unwrap();
         for (id, bytes) in chunks(&view) {
             loading.add(id, &bytes).unwrap();
         }
@@ -133,14 +141,14 @@ mod tests {
         let view = sample();
         let chunks = chunks(&view);
         for damaged in [0, chunks.len() / 2, chunks.len() - 1] {
-            let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap(), false).unwrap();
+            let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap()).unwrap();
             let added = chunks.iter().enumerate().try_for_each(|(at, (id, bytes))| {
                 let cut = if at == damaged { bytes.len() - 1 } else { bytes.len() };
                 loading.add(*id, &bytes[..cut])
             });
             assert!(added.and_then(|()| loading.finish().map(drop)).is_err(), "{damaged}");
         }
-        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap(), false).unwrap();
+        let mut loading = restore(snapshot::Restore::new(&view.header()).unwrap()).unwrap();
         for (id, bytes) in chunks.iter().chain(&chunks[..1]) {
             let _ = loading.add(*id, bytes);
         }
