@@ -38,6 +38,9 @@ struct Options {
     /// Skip the seeds that have no sites
     #[arg(long, conflicts_with_all = ["scenarios", "mutants", "only_shards"])]
     only_sites: bool,
+    /// Skip the seeds that have no flash
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_flash: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -82,7 +85,9 @@ struct Options {
 impl Options {
     fn selects(&self, seed: u64) -> bool {
         let plan = Plan::random(seed);
-        (!self.only_shards || plan.has_shards) && (!self.only_sites || plan.has_sites)
+        (!self.only_shards || plan.has_shards)
+            && (!self.only_sites || plan.has_sites)
+            && (!self.only_flash || !plan.flash_budgets.is_empty())
     }
 }
 
@@ -248,6 +253,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.twice.then(|| "--twice".to_owned()));
     flags.extend(options.only_shards.then(|| "--only-shards".to_owned()));
     flags.extend(options.only_sites.then(|| "--only-sites".to_owned()));
+    flags.extend(options.only_flash.then(|| "--only-flash".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));
     batches::run(&BatchOptions {
