@@ -1,16 +1,15 @@
 //! Measures one member whose data is five times its `--ram`: memory, throughput, checkpoint and restart, beside Kvrocks.
 //!
-//! Both sides sync each write, and get the same memory for their caches. A thread keeps their files out of the page cache.
+//! Both sides get the same memory for their caches. A thread keeps their files out of the page cache.
 
 use crate::load::{self, GET, Keys, Mix, Outcome, Plan, Wait};
 use crate::options::Options;
 use anyhow::{Context, Result, ensure};
 use quorate_testkit::ports::PortBlock;
-use quorate_testkit::process::Process;
+use quorate_testkit::process::{Process, cpu_time_of};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http, wait_for, wait_until};
 use rustix::fs::{Advice, OFlags, fadvise};
 use serde_json::json;
-use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -35,6 +34,7 @@ struct Target<'a> {
     addr: SocketAddr,
     pid: u32,
     keys: u64,
+    value_bytes: u64,
     set: Mix,
 }
 
@@ -52,6 +52,7 @@ impl<'a> Target<'a> {
             addr,
             pid,
             keys: (options.flash_mb << 20) / (value_bytes + KEY_BYTES),
+            value_bytes,
             set: Mix::only(template),
         }
     }
@@ -77,11 +78,8 @@ impl<'a> Target<'a> {
         let before = self.proc_field("io", "read_bytes:")?;
         let uniform = self.run(50, GET, Keys::Random(self.keys))?;
         let read = (self.proc_field("io", "read_bytes:")? - before) / uniform.requests_with_warm.max(1);
-        let verdict = if read < LEAST_READ_BYTES { "**invalid run**" } else { "" };
-        writeln!(
-            out,
-            "| {side}: bytes read from disk per uniform GET | {read} | {verdict} | | ≥ {LEAST_READ_BYTES} |"
-        )?;
+        let (measure, least) = (format!("{side}: bytes read from disk per uniform GET"), LEAST_READ_BYTES as f64);
+        row(out, &measure, read as f64, (least, "the least of a valid run"), "≥ 1");
         Ok(Reads { skewed, uniform: uniform.per_second() })
     }
 
@@ -89,6 +87,19 @@ impl<'a> Target<'a> {
         let text = fs::read_to_string(format!("/proc/{}/{file}", self.pid))?;
         let field = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
         field.with_context(|| format!("/proc/PID/{file} lacks {name}"))
+    }
+
+    /// The CPU time that the server has used.
+    fn cpu_seconds(&self) -> Result<f64> {
+        Ok(cpu_time_of(self.pid).context("the server has ended")?.as_secs_f64())
+    }
+
+    /// Reports the time of a step, and the server's CPU time since it was `cpu_before`.
+    fn report_time(&self, out: &mut String, step: &str, begun: Instant, cpu_before: f64) -> Result<()> {
+        let (data, bytes) = ((self.options.flash_mb as f64 / 1024.0, "GB"), self.value_bytes);
+        row(out, &format!("values of {bytes} bytes: seconds {step}"), begun.elapsed().as_secs_f64(), data, "");
+        row(out, &format!("values of {bytes} bytes: CPU seconds {step}"), self.cpu_seconds()? - cpu_before, data, "");
+        Ok(())
     }
 
     fn megabytes(&self, name: &str) -> Result<f64> {
@@ -102,7 +113,9 @@ fn checked(outcome: Outcome) -> Result<Outcome> {
 }
 
 fn row(out: &mut String, measure: &str, value: f64, (base, of): (f64, &str), target: &str) {
-    let _ = writeln!(out, "| {measure} | {value:.2} | {base:.2} ({of}) | {:.2} | {target} |", value / base);
+    let row = format!("| {measure} | {value:.2} | {base:.2} ({of}) | {:.2} | {target} |\n", value / base);
+    eprint!("{row}");
+    *out += &row;
 }
 
 fn drop_pages(dir: &Path) {
@@ -164,18 +177,44 @@ fn start(options: &Options, ram_mb: u64, value_bytes: u64) -> (Cluster, Target<'
 }
 
 /// Writes all keys, takes a checkpoint, and reports time and memory.
-fn fill_and_save(ours: &Target<'_>, value_bytes: u64, out: &mut String) -> Result<()> {
+fn fill_and_save(ours: &Target<'_>, out: &mut String) -> Result<()> {
     let (empty, ram) = (ours.megabytes("VmRSS:")?, ((ours.options.flash_mb / 5) as f64, "`--ram`"));
-    let (data, name) = ((ours.options.flash_mb as f64 / 1024.0, "GB"), format!("values of {value_bytes} bytes"));
-    row(out, &format!("{name}: seconds to write"), ours.fill(ours.keys)?.elapsed.as_secs_f64(), data, "");
-    let (mut conn, begun) = (Conn::open_with(ours.addr, LONG)?, Instant::now());
+    let (name, begun) = (format!("values of {} bytes", ours.value_bytes), Instant::now());
+    ours.fill(ours.keys)?;
+    ours.report_time(out, "to write", begun, 0.0)?;
+    let (mut conn, begun, cpu) = (Conn::open_with(ours.addr, LONG)?, Instant::now(), ours.cpu_seconds()?);
     // A checkpoint that is still running rejects this one.
     wait_for(LONG, || (conn.cmd("SAVE").ok()? == Value::ok()).then_some(())).context("no checkpoint")?;
-    row(out, &format!("{name}: seconds for a checkpoint"), begun.elapsed().as_secs_f64(), data, "");
+    ours.report_time(out, "until a checkpoint has all keys", begun, cpu)?;
     // The member returns unused pages within a few seconds.
     sleep(Duration::from_secs(5));
     row(out, &format!("{name}: growth of resident MB"), ours.megabytes("VmRSS:")? - empty, ram, "≤ 1.25");
     row(out, &format!("{name}: the same at its peak"), ours.megabytes("VmHWM:")? - empty, ram, "≤ 1.75");
+    for (field, measure) in [("flash_index_bytes", "index"), ("flash_file_bytes", "flash file")] {
+        let megabytes = conn.info("flash", field).parse::<f64>()? / f64::from(1 << 20);
+        row(out, &format!("{name}: MB of the {measure}"), megabytes, (ours.options.flash_mb as f64, "data"), "");
+    }
+    Ok(())
+}
+
+/// Kills the member, and reports how long it takes to serve again.
+fn restart(cluster: &mut Cluster, ours: &Target<'_>, out: &mut String) -> Result<()> {
+    cluster.members[0].kill();
+    drop_pages(cluster.root());
+    let begun = Instant::now();
+    cluster.members[0].start();
+    let size = || Conn::open(ours.addr).ok()?.cmd("DBSIZE").ok()?.as_int();
+    ensure!(wait_for(LONG, size) == Some(ours.keys as i64), "the member has not loaded its keys");
+    let ours = Target { pid: cluster.members[0].process().pid(), ..*ours };
+    ours.report_time(out, "for a restart", begun, 0.0)?;
+    let ram = ((ours.options.flash_mb / 5) as f64, "`--ram`");
+    row(
+        out,
+        &format!("values of {} bytes: peak MB of a restart", ours.value_bytes),
+        ours.megabytes("VmHWM:")?,
+        ram,
+        "",
+    );
     Ok(())
 }
 
@@ -206,7 +245,7 @@ fn kvrocks(options: &Options, out: &mut String) -> Result<Reads> {
         format!("bind 127.0.0.1\nport {}\ndir {}", addr.port(), dir.path().display()),
         format!("rocksdb.block_cache_size {}", options.flash_mb / 5),
         // All values are equal, so compression would let the cache hold everything.
-        "rocksdb.compression no\nrocksdb.write_options.sync yes\n".to_owned(),
+        "rocksdb.compression no\n".to_owned(),
     ];
     fs::write(&file, lines.join("\n"))?;
     let process = Process::spawn(&options.kvrocks, &[Path::new("-c"), file.as_path()], &dir.path().join("output"));
@@ -230,30 +269,19 @@ pub fn measure(options: &Options) -> Result<String> {
     let mut out =
         format!("\n| flash: {data_mb} MB of data, `--ram {ram_mb}mb` | result | relative to | ratio | target |\n");
     out += "|---|---:|---:|---:|---:|\n";
-    for value_bytes in [100, 4000] {
-        let (cluster, ours) = start(options, ram_mb, value_bytes);
-        without_page_cache(cluster.root(), || fill_and_save(&ours, value_bytes, &mut out))?;
+    let mut reads = None;
+    for &value_bytes in &options.flash_values {
+        let (mut cluster, ours) = start(options, ram_mb, value_bytes);
+        without_page_cache(cluster.root(), || -> Result<()> {
+            fill_and_save(&ours, &mut out)?;
+            if value_bytes == VALUE_BYTES {
+                reads = Some(throughput(&ours, &mut out)?);
+            }
+            Ok(())
+        })?;
+        restart(&mut cluster, &ours, &mut out)?;
     }
-    let (mut cluster, ours) = start(options, ram_mb, VALUE_BYTES);
-    let reads = without_page_cache(cluster.root(), || -> Result<Reads> {
-        fill_and_save(&ours, VALUE_BYTES, &mut out)?;
-        throughput(&ours, &mut out)
-    })?;
-    cluster.members[0].kill();
-    drop_pages(cluster.root());
-    let begun = Instant::now();
-    cluster.members[0].start();
-    let size = || Conn::open(ours.addr).ok()?.cmd("DBSIZE").ok()?.as_int();
-    ensure!(wait_for(LONG, size) == Some(ours.keys as i64), "the member has not loaded its keys");
-    row(
-        &mut out,
-        "seconds for a restart after a kill",
-        begun.elapsed().as_secs_f64(),
-        (data_mb as f64 / 1024.0, "GB"),
-        "",
-    );
-    drop(cluster);
-    if options.side.is_none() {
+    if let Some(reads) = reads.filter(|_| options.side.is_none()) {
         let peer = kvrocks(options, &mut out)?;
         row(&mut out, "GETs per second, 95 % on 5 % of the keys", reads.skewed, (peer.skewed, "Kvrocks"), "≥ 1.0");
         row(&mut out, "uniform GETs per second", reads.uniform, (peer.uniform, "Kvrocks"), "≥ 0.7");

@@ -76,6 +76,9 @@ pub struct Options {
     /// Data of the tenant with flash, in MB; its RAM is a fifth
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(80..))]
     pub flash_mb: u64,
+    /// Sizes of its values in bytes; throughput is measured with 500
+    #[arg(long, value_delimiter = ',', default_value = "100,4000,500")]
+    pub flash_values: Vec<u64>,
     /// Binary of Kvrocks, for flash
     #[arg(long, default_value = "kvrocks")]
     pub kvrocks: PathBuf,
