@@ -722,7 +722,12 @@ pub const ROWS: &[MutantSpec] = &[
     at_sites(InKeyspace::OneAckIsEnough, "a site collects tombstones that one peer lacks", &[sites::RULES]),
     at_sites(InKeyspace::ExpiredEarly, "a site expires keys without waiting for its peers", &[sites::EXPIRY]),
     with_flash(InKeyspace::StaleLeafInstalled, "the sweep installs a leaf that has changed", STATE),
-    with_flash(InKeyspace::BlockFreedUnderView, "a block is freed under a view", &[survival::NAME, NO_PANIC]),
+    MutantSpec {
+        oracles: &[survival::NAME, NO_PANIC],
+        ..scripted(Mutant::InKeyspace(InKeyspace::BlockFreedUnderView), "a block is freed under a view", |plan| {
+            play(plan, "replicas_on_flash_agree_through_moves_and_changes_of_ram");
+        })
+    },
     with_flash(InKeyspace::MissCountsAsAbsent, "a key on flash counts as missing", LINEAR),
     scripted(
         Mutant::InKeyspace(InKeyspace::ChunkRevisionsLost),

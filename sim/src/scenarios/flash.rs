@@ -56,7 +56,7 @@ async fn set_ram(s: &Stage, machine: usize, bytes: u64) -> ScenarioResult {
     s.admin(machine, Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options })).await.map(drop)
 }
 
-/// Besides the usual clients, one grows and reads split values.
+/// Besides the usual clients, one grows and reads split values, and keys that share their blocks.
 pub async fn replicas_on_flash_agree_through_moves_and_changes_of_ram(s: Stage) -> ScenarioResult {
     let deadline = s.deadline();
     while let Err(why) = set_ram(&s, s.leader().await?, 128 << 20).await {
@@ -68,6 +68,7 @@ pub async fn replicas_on_flash_agree_through_moves_and_changes_of_ram(s: Stage) 
         while !stage.run.is_healed() && client.goes_on(150).await {
             let (key, field) = (client.chance.below(2), client.chance.below(30));
             client.ask(&format!("HSET split:{key} {field} {}; HLEN split:{}", "v".repeat(1500), 1 - key)).await;
+            client.ask(&format!("APPEND {{leaf:{key}}}{} v; GET {{leaf:{key}}}{}", field % 5, field / 6)).await;
             if client.chance.one_in(8) {
                 let (machine, bytes) = (*client.chance.pick(&stage.numbers()), client.chance.below(2) * (128 << 20));
                 // Faults may reject it.
@@ -140,6 +141,8 @@ pub async fn the_flash_file_fills_and_empties(s: Stage) -> ScenarioResult {
     machine.flash.is_full.store(false, Relaxed);
     for line in ["CONFIG SET flash-test-budget -1", "FLUSHALL"] {
         run(&mut client, "CONFIG SET flash-test-budget 0").await?;
+        // The first entry turns flash on, and the second one unloads the keys.
+        run(&mut client, "INCR small").await?;
         run(&mut client, "INCR small").await?;
         until_info(&s, &mut client, "flash_file_used_bytes:0", false).await?;
         has(&mut client, "large", &large).await?;
