@@ -206,7 +206,7 @@ pub(crate) fn group_metrics(page: &mut Page, status: &GroupStatus) {
     let hung = status.disk_hangs.unwrap_or_default().as_secs_f64();
     page.gauge(
         "quorate_disk_hung_seconds",
-        "Time for which a write or sync of the log has hung; 0 below five seconds.",
+        "Time for which an operation on the log or the flash file has hung; 0 below five seconds.",
         hung,
     );
     let counters = [
