@@ -121,6 +121,24 @@ impl Pages {
 /// A run that has its pages, and must be passed to [`FlashFile::write`].
 pub struct NewRun(Run, Pages);
 
+/// A run with the memory for [`FlashFile::read`]. Create it on the thread that needs the blocks: the allocator keeps a heap for
+/// each thread, so a pool that allocated them would hold megabytes on each of its threads.
+pub struct RunBuffer(Run, Pages);
+
+impl RunBuffer {
+    /// Allocates the memory.
+    pub fn new(run: Run) -> Self {
+        let pages = Pages::of(&run);
+        Self(run, pages)
+    }
+
+    /// Copies the blocks that were read.
+    pub fn into_blocks(mut self) -> Vec<Vec<u8>> {
+        let bytes = self.1.aligned();
+        self.0.blocks().map(|(at, len)| bytes[at..at + len].to_vec()).collect()
+    }
+}
+
 /// See the module's documentation.
 pub struct FlashFile {
     file: Arc<dyn DiskFile>,
@@ -187,11 +205,9 @@ impl FlashFile {
     }
 
     /// Reads the blocks of a run.
-    pub fn read(&self, run: &Run) -> io::Result<Vec<Vec<u8>>> {
-        let mut pages = Pages::of(run);
-        let bytes = pages.aligned();
-        self.transfer(|| self.file.read_at(bytes, run.address))?;
-        Ok(run.blocks().map(|(at, len)| bytes[at..at + len].to_vec()).collect())
+    pub fn read(&self, mut buffer: RunBuffer) -> io::Result<RunBuffer> {
+        self.transfer(|| self.file.read_at(buffer.1.aligned(), buffer.0.address))?;
+        Ok(buffer)
     }
 
     /// Frees a block, without IO. Returns whether to call [`FlashFile::trim`].
@@ -236,7 +252,7 @@ mod tests {
 
     fn read(file: &FlashFile, blocks: &[(u64, Vec<u8>)]) -> Vec<Vec<u8>> {
         let runs = Run::of(blocks.iter().map(|(address, block)| (*address, block.len())));
-        runs.iter().flat_map(|run| file.read(run).unwrap()).collect()
+        runs.into_iter().flat_map(|run| file.read(RunBuffer::new(run)).unwrap().into_blocks()).collect()
     }
 
     #[test]

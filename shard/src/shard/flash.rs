@@ -15,7 +15,7 @@ use quorate_common::metrics::histogram::{Counter, Histogram};
 use quorate_keyspace::flash::{BlockStore, Flash, Span};
 use quorate_keyspace::{ALL_BUCKETS, Corrupt, MIN_FLASH_BUDGET, Restore, Setting, View};
 use quorate_storage::disk::{Disk, OsDisk};
-use quorate_storage::flash::{FlashFile, Run};
+use quorate_storage::flash::{FlashFile, Run, RunBuffer};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -251,8 +251,8 @@ impl FlashDevice {
         let file = self.file.get().ok_or(io::ErrorKind::NotFound)?;
         let runs = Run::of(blocks.iter().map(|block| (block.address, block.len as usize)));
         let mut all = Vec::with_capacity(blocks.len());
-        for run in self.transfer(file, runs, |file, run| file.read(&run)) {
-            all.extend(run?);
+        for run in self.transfer(file, runs.into_iter().map(RunBuffer::new).collect(), FlashFile::read) {
+            all.extend(run?.into_blocks());
         }
         self.reads.add(blocks.len() as u64);
         Ok(all)
