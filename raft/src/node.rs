@@ -1,5 +1,6 @@
 //! One process: its peer port, its log, its checkpoints, and the groups that it hosts.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -33,6 +34,7 @@ use crate::types::{GroupId, Member, MemberId};
 
 /// A dependent group with less log than this takes no checkpoint when the node stops: a replay is faster.
 const QUICK_REPLAY_BYTES: u64 = 1 << 20;
+const CHECKPOINT_DIR: &str = "checkpoint";
 
 /// One process of the store; cheap to clone.
 #[derive(Clone)]
@@ -42,7 +44,11 @@ pub struct Node {
 
 struct Inner {
     config: NodeConfig,
-    stores: Stores,
+    wal: Wal,
+    /// Empty until [`Node::open_group`] if there are `manifests`.
+    checkpoints: OnceLock<CheckpointStore>,
+    /// What a large store has revealed without opening, which takes long.
+    manifests: BTreeMap<GroupId, Bytes>,
     transport: Transport,
     groups: Arc<Groups>,
     siblings: Arc<Siblings<Handle>>,
@@ -85,7 +91,7 @@ fn watch_disk(node: Weak<Inner>) -> std::io::Result<()> {
     let mut before = [None; 2];
     runtime::repeat("disk-watch", disk_watch::LOOK_EVERY, move || {
         let node = node.upgrade()?;
-        let pending = [node.stores.wal.pending_batch(), node.other_file.get().and_then(|pending| pending())];
+        let pending = [node.wal.pending_batch(), node.other_file.get().and_then(|pending| pending())];
         let is_stalled = |at: usize| pending[at].is_some() && pending[at] == before[at];
         node.disk.look(is_stalled(0), is_stalled(1));
         before = pending;
@@ -94,30 +100,41 @@ fn watch_disk(node: Weak<Inner>) -> std::io::Result<()> {
 }
 
 impl Node {
-    /// Opens the log and the checkpoints and listens on the peer port.
+    /// Opens the log and the checkpoints and listens on the peer port. Large checkpoints wait for [`Node::open_group`].
     pub async fn open(config: NodeConfig) -> Result<Node, NodeError> {
         let (disk, dir, wal, checkpoint) =
             (config.disk.clone(), config.dir.clone(), config.wal.clone(), config.checkpoint.clone());
-        let stores = runtime::blocking(move || {
+        let (wal, checkpoints, manifests) = runtime::blocking(move || {
             let (wal, recovered) = Wal::open(disk, &dir.join("wal"), wal).map_err(log_error)?;
             if let Some((file, offset)) = recovered.cut {
                 tracing::warn!(%file, offset, "truncated an incomplete, unsynced write at the end of the log");
             }
-            Ok::<_, NodeError>(Stores { wal, checkpoints: Self::open_checkpoints(&dir, checkpoint)? })
+            let manifests = CheckpointStore::peek(&dir.join(CHECKPOINT_DIR));
+            let checkpoints = manifests.is_empty().then(|| Self::open_checkpoints(&dir, checkpoint)).transpose()?;
+            Ok::<_, NodeError>((wal, checkpoints, manifests))
         })
         .await
         .map_err(storage)??;
-        Self::open_with(config, stores).await
+        Self::listen(config, wal, checkpoints, manifests).await
     }
 
     /// Opens the checkpoint store in a directory. Blocks.
     pub fn open_checkpoints(dir: &Path, config: CheckpointConfig) -> Result<CheckpointStore, NodeError> {
-        let path = dir.join("checkpoint");
+        let path = dir.join(CHECKPOINT_DIR);
         CheckpointStore::open(&path, config).map_err(|error| checkpoint_error(&path, &error))
     }
 
     /// Like [`Node::open`], over a log and checkpoints that the caller has opened.
     pub async fn open_with(config: NodeConfig, stores: Stores) -> Result<Node, NodeError> {
+        Self::listen(config, stores.wal, Some(stores.checkpoints), BTreeMap::new()).await
+    }
+
+    async fn listen(
+        config: NodeConfig,
+        wal: Wal,
+        checkpoints: Option<CheckpointStore>,
+        manifests: BTreeMap<GroupId, Bytes>,
+    ) -> Result<Node, NodeError> {
         if config.limits.unit_bytes + (1 << 20) > config.limits.frame_bytes {
             return Err(NodeError::Config("a unit at its limit must fit into a frame, with 1 MiB to spare".into()));
         }
@@ -130,7 +147,9 @@ impl Node {
             .map_err(|source| NodeError::Listen { addr: config.listen.clone(), source })?;
         let inner = Arc::new(Inner {
             config,
-            stores,
+            wal,
+            checkpoints: checkpoints.map_or_else(OnceLock::new, OnceLock::from),
+            manifests,
             transport,
             groups: Arc::default(),
             siblings: Arc::default(),
@@ -181,11 +200,31 @@ impl Node {
     /// [`Node::open_group`], which reports any damage.
     pub async fn preview(&self, main: &Group) {
         let (node, handle) = (&*self.inner, main.handle.clone());
-        let (store, log) = (node.stores.checkpoints.clone(), self.log(main.id()));
-        if matches!(runtime::blocking(move || handle.preview(&store, &log)).await, Ok(Ok(()))) {
+        let (id, store) = (main.id(), node.checkpoints.get().cloned());
+        let (peeked, log) = (node.manifests.get(&id).cloned(), self.log(id));
+        let preview = move || {
+            let manifest = match store {
+                Some(store) => store.manifest(id).ok()?.map(|(_, bytes)| bytes),
+                None => Some(peeked?),
+            };
+            handle.preview(manifest, &log).ok()
+        };
+        if matches!(runtime::blocking(preview).await, Ok(Some(()))) {
             node.transport.refresh();
             node.siblings.add(&main.handle, &main.handle, &node.consensus);
         }
+    }
+
+    /// The checkpoints of the main group. Opens them if necessary.
+    async fn checkpoints(&self) -> Result<CheckpointStore, NodeError> {
+        let node = &*self.inner;
+        if let Some(store) = node.checkpoints.get() {
+            return Ok(store.clone());
+        }
+        let (dir, config) = (node.config.dir.clone(), node.config.checkpoint.clone());
+        tracing::info!("opening the checkpoint, which reads it once before it is loaded");
+        let store = runtime::blocking(move || Self::open_checkpoints(&dir, config)).await.map_err(storage)??;
+        Ok(node.checkpoints.get_or_init(|| store).clone())
     }
 
     /// Recovers the main group from disk, or begins it, and takes part in it.
@@ -198,7 +237,7 @@ impl Node {
         // The caller's crate compiles the body of an `async fn`. The box makes this crate compile openraft, in parallel.
         Box::pin(async move {
             let (group, node) = (self.main_group(id), &*self.inner);
-            let consensus = self.open_consensus(&group, 0, machine, &node.config, node.stores.checkpoints.clone());
+            let consensus = self.open_consensus(&group, 0, machine, &node.config, self.checkpoints().await?);
             let replica = group.handle.attach(consensus.await?, &node.config, &start, None).await?;
             if let Start::Bootstrap(own) = start {
                 replica.bootstrap(own).await?;
@@ -239,20 +278,20 @@ impl Node {
             return Err(NodeError::Config(format!("group {} is open already, or was deleted", id.group)));
         }
         let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
-        let (promises, disk, log) = (node.promises.clone(), node.disk.clone(), node.stores.wal.group(id.key()));
+        let (promises, disk, log) = (node.promises.clone(), node.disk.clone(), node.wal.group(id.key()));
         let host = Host { is_dependent: handle.is_dependent(), stand_back, events, promises, disk };
         Consensus::open(host, machine, config, log, checkpoints, &node.transport).await
     }
 
     fn log(&self, key: u64) -> LogStore {
-        LogStore::new(self.inner.stores.wal.group(key), Durable::default())
+        LogStore::new(self.inner.wal.group(key), Durable::default())
     }
 
     /// Gives a dependent group that has not begun anywhere a state, with this member as its only voter. Call it before the replica
     /// opens. Blocks.
     pub fn seed_group(&self, id: GroupId, store: &CheckpointStore, state: &dyn crate::View) -> Result<(), NodeError> {
         let new = NewGroup::dependent(self.inner.config.identity, (0, 0, 0));
-        write_group(&self.inner.stores.wal, store, id, &new, Default::default(), &state.header(), chunks_of(state))
+        write_group(&self.inner.wal, store, id, &new, Default::default(), &state.header(), chunks_of(state))
     }
 
     /// Ends the services of a dependent group that the catalog has deleted. Its replica still has to be deleted.
@@ -280,7 +319,7 @@ impl Node {
 
     /// Returns the replicas of which the log has a record, including the deleted ones.
     pub fn replicas(&self) -> Vec<ReplicaId> {
-        self.inner.stores.wal.groups().into_iter().map(ReplicaId::of_key).collect()
+        self.inner.wal.groups().into_iter().map(ReplicaId::of_key).collect()
     }
 
     /// Returns whether this member has a vote or an entry of a replica.
@@ -305,30 +344,30 @@ impl Node {
 
     /// Returns the counters of the log.
     pub fn wal_stats(&self) -> WalStats {
-        self.inner.stores.wal.stats()
+        self.inner.wal.stats()
     }
 
     /// Returns the number that all files of this log contain, and no files of another log.
     pub fn log_salt(&self) -> u64 {
-        self.inner.stores.wal.salt()
+        self.inner.wal.salt()
     }
 
     /// Sets when the log is synced from now on (`appendfsync`).
     pub fn set_sync_policy(&self, policy: SyncPolicy) {
-        self.inner.stores.wal.set_sync_policy(policy);
+        self.inner.wal.set_sync_policy(policy);
     }
 
     /// Syncs everything that the log holds at the time of the call, whatever the policy.
     pub async fn sync_log(&self) -> std::io::Result<()> {
         let (tx, rx) = tokio::sync::oneshot::channel();
         // The groups share one log, so any group will do.
-        self.inner.stores.wal.group(0).sync(Box::new(move |result| drop(tx.send(result))));
+        self.inner.wal.group(0).sync(Box::new(move |result| drop(tx.send(result))));
         rx.await.unwrap_or_else(|_| Err(std::io::Error::other("the log was closed before it responded")))
     }
 
     /// Returns false if the disk has no room for the log. Reject writes then.
     pub fn has_room(&self) -> bool {
-        self.inner.stores.wal.has_room()
+        self.inner.wal.has_room()
     }
 
     /// Treats a hang of the state machines' file like one of the log. `pending` identifies its oldest operation in progress.
@@ -349,12 +388,12 @@ impl Node {
 
     /// Returns whether the disk is too full for the log, or for even the smallest checkpoint.
     pub fn is_disk_full(&self) -> bool {
-        !self.has_room() || self.inner.stores.checkpoints.check_room(0).is_err()
+        !self.has_room() || self.inner.checkpoints.get().is_some_and(|store| store.check_room(0).is_err())
     }
 
     /// Returns the size of the checkpoints on disk, in bytes.
     pub fn checkpoint_disk_bytes(&self) -> u64 {
-        self.inner.stores.checkpoints.disk_bytes()
+        self.inner.checkpoints.get().map_or(0, CheckpointStore::disk_bytes)
     }
 
     /// Calls a service of another member. See [`CallError`] for what a failure means.
@@ -435,7 +474,7 @@ impl Node {
             }
         }
         self.stop_groups(deadline).await;
-        let wal = self.inner.stores.wal.clone();
+        let wal = self.inner.wal.clone();
         if let Ok(Err(error)) = runtime::blocking(move || wal.close()).await {
             tracing::error!(%error, "cannot close the log");
         }

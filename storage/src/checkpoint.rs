@@ -122,7 +122,7 @@ impl CheckpointError {
 pub struct CheckpointConfig {
     /// Cache size of the store.
     pub cache_bytes: u64,
-    /// Size on disk up to which the store is never rewritten to shrink it.
+    /// Size on disk up to which the store is never rewritten to shrink it, and opens quickly.
     pub small_bytes: u64,
 }
 
@@ -449,6 +449,18 @@ impl CheckpointStore {
     pub fn open(path: &Path, config: CheckpointConfig) -> Result<Self, CheckpointError> {
         let rows = sled_rows::SledRows::open(path, config)?;
         Ok(Self::over(Arc::new(rows)))
+    }
+
+    /// The caller's manifests by group, without opening the store. Only a large store reveals them. Damage and interrupted
+    /// commits hide them, and [`CheckpointStore::open`] deals with both.
+    #[must_use]
+    pub fn peek(path: &Path) -> BTreeMap<u64, Bytes> {
+        let current = |(group, witness, row): (u64, Vec<u8>, Vec<u8>)| {
+            let epoch: u64 = codec::decode(WITNESS_VERSION, &witness, MAX_WITNESS_BYTES).ok()?;
+            let manifest: Manifest = codec::decode(MANIFEST_VERSION, &row, MAX_MANIFEST_BYTES).ok()?;
+            (manifest.epoch == epoch).then(|| (group, manifest.caller.into()))
+        };
+        sled_rows::manifest_copies(path).filter_map(current).collect()
     }
 
     /// A store over other rows than sled's, for simulations and tests.

@@ -3,6 +3,8 @@
 use crate::{BINARY, ok};
 use quorate_testkit::resp::{Conn, encode_into};
 use quorate_testkit::{Cluster, ClusterOptions, Member, Value, http, wait_for, wait_until};
+use std::fs::{self, File};
+use std::process::Command;
 use std::time::Duration;
 
 const KEYS: usize = 150_000;
@@ -150,6 +152,35 @@ fn a_loading_member_serves_through_the_leader() {
     assert_eq!(conn.cmd("EXISTS key:7:7").unwrap(), Value::Int(1));
     cluster.members[1..].iter_mut().for_each(Member::kill);
     assert_eq!(conn.cmd("EXISTS key:7:7").unwrap(), Value::Int(1), "local reads need no leader again");
+}
+
+#[test]
+fn a_member_serves_while_it_opens_a_large_checkpoint() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 60s"));
+    let (mut conn, value) = (cluster.members[0].conn(), "x".repeat(1 << 20));
+    for number in 0..66 {
+        assert_eq!(conn.call(&["SET", &format!("key:{number}"), &value]).unwrap(), Value::ok());
+    }
+    wait_until("a checkpoint has all keys", || (conn.cmd("SAVE").unwrap() == Value::ok()).then_some(()));
+    cluster.members[0].kill();
+    // A member reads every file of the store before it opens it, and this one ends only when the test says so.
+    let pipe = cluster.members[0].dir.join("checkpoint/pipe");
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    cluster.members[0].start();
+    let member = &mut cluster.members[0];
+    let mut conn = wait_until("it serves", || {
+        let mut conn = Conn::open(member.client).ok()?;
+        (conn.cmd("SET new 1").ok()? == Value::ok()).then_some(conn)
+    });
+    assert_eq!(conn.cmd("GET key:7").unwrap(), Value::bulk(&value));
+    assert!(http::get(member.admin, "/readyz").unwrap().body.contains("loading"));
+
+    let writer = File::options().write(true).open(&pipe).unwrap();
+    fs::remove_file(&pipe).unwrap();
+    drop(writer);
+    member.wait_ready();
+    ok(&mut conn, "READONLY");
+    assert_eq!(conn.cmd("DBSIZE").unwrap(), Value::Int(67));
 }
 
 #[test]

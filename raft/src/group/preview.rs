@@ -2,7 +2,7 @@
 
 use std::io;
 
-use quorate_storage::checkpoint::CheckpointStore;
+use bytes::Bytes;
 
 use super::replica::Handle;
 use crate::codec::manifest::decode_manifest;
@@ -15,10 +15,9 @@ use crate::types::{Data, Membership, Payload};
 const STEP_BYTES: u64 = 1 << 20;
 
 impl Handle {
-    /// Publishes what the replica will find when it opens. Blocks.
-    pub(crate) fn preview(&self, store: &CheckpointStore, log: &LogStore) -> io::Result<()> {
-        let manifest = store.manifest(self.id).map_err(io::Error::other)?;
-        let manifest = manifest.map(|(_, bytes)| decode_manifest(bytes)).transpose().map_err(io::Error::other)?;
+    /// Publishes what the replica will find when it opens, given the manifest of its checkpoint. Blocks.
+    pub(crate) fn preview(&self, manifest: Option<Bytes>, log: &LogStore) -> io::Result<()> {
+        let manifest = manifest.map(decode_manifest).transpose().map_err(io::Error::other)?;
         let (mut next, mut members, mut system) = match manifest {
             Some((meta, system, _)) => {
                 (meta.last_log_id.map_or(0, |id| id.index() + 1), meta.last_membership.membership().clone(), system)

@@ -34,6 +34,32 @@ fn held(store: &CheckpointStore) -> Model {
 }
 
 #[test]
+fn a_large_store_reveals_only_its_current_manifest_without_opening() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("checkpoint");
+    let (store, mut model) = (opened(&path), Model::new());
+    let peeked = || CheckpointStore::peek(&path).remove(&7).map(Vec::from);
+    store.begin(7).unwrap().commit(b"small").unwrap();
+    assert_eq!(peeked(), None);
+    churn(&store, &mut model, 0..4);
+    assert_eq!(peeked(), Some(3_u64.to_le_bytes().to_vec()));
+
+    let copy = path.join("manifest-0000000000000007");
+    let outdated = fs::read(&copy).unwrap();
+    let mut writer = store.begin_full(7).unwrap();
+    (0..200).for_each(|chunk| writer.put(chunk, &value(1, 10_000)).unwrap());
+    writer.commit(b"full").unwrap();
+    assert_eq!(peeked(), Some(b"full".to_vec()));
+
+    let mut damaged = fs::read(&copy).unwrap();
+    *damaged.last_mut().unwrap() ^= 1;
+    for bytes in [outdated, damaged] {
+        fs::write(&copy, bytes).unwrap();
+        assert_eq!(peeked(), None);
+    }
+}
+
+#[test]
 fn a_full_checkpoint_is_smaller_and_a_kill_leaves_the_previous_one() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("0").join("checkpoint");

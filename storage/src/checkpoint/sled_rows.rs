@@ -12,6 +12,7 @@
 //!   file of its own holds the newest epoch (`epoch-` and the group in 16 hex digits). A new process reads all files
 //!   once before sled does. And before sled is suspended, the last row written (`r`) counts the suspensions: if it is
 //!   missing after the reopen, rows are lost.
+//! * **Slow to open.** sled reads its whole file first. So a large store keeps a copy of each manifest in a file.
 //! * **Panics.** Other damage makes sled return an error or panic; this module turns panics into errors.
 
 mod next;
@@ -25,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::rows::{Row, Rows};
-use super::{CheckpointConfig, CheckpointError};
+use super::{CheckpointConfig, CheckpointError, manifest_key};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::disk::{self, Disk as _, OsDisk};
@@ -53,6 +54,9 @@ const SUSPENSIONS: &[u8] = b"r";
 
 /// Prefix of a group's witness file, followed by the group's number in 16 hex digits.
 const WITNESS: &str = "epoch-";
+
+/// The same for the copy of its manifest row, which only a large store has.
+const MANIFEST_COPY: &str = "manifest-";
 
 /// Maximum size of the file, in halves of the live data, before it is rewritten.
 const MOST_HALVES: u64 = 5;
@@ -220,11 +224,31 @@ fn no_panic<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, String> {
     }
 }
 
-impl SledRows {
-    fn witness_path(&self, group: u64) -> PathBuf {
-        self.path.join(format!("{WITNESS}{group:016x}"))
-    }
+fn file_of(path: &Path, prefix: &str, group: u64) -> PathBuf {
+    path.join(format!("{prefix}{group:016x}"))
+}
 
+/// The groups that have a file with this prefix.
+fn groups_with(path: &Path, prefix: &str) -> io::Result<Vec<u64>> {
+    let mut groups = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let name = entry?.file_name();
+        let number = name.to_str().and_then(|name| name.strip_prefix(prefix));
+        groups.extend(number.and_then(|number| u64::from_str_radix(number, 16).ok()));
+    }
+    groups.sort_unstable();
+    Ok(groups)
+}
+
+/// The group, the witness and the copy of the manifest row, wherever both files can be read.
+pub(super) fn manifest_copies(path: &Path) -> impl Iterator<Item = (u64, Vec<u8>, Vec<u8>)> {
+    groups_with(path, MANIFEST_COPY).unwrap_or_default().into_iter().filter_map(|group| {
+        let read = |prefix| fs::read(file_of(path, prefix, group)).ok();
+        Some((group, read(WITNESS)?, read(MANIFEST_COPY)?))
+    })
+}
+
+impl SledRows {
     pub(super) fn open(path: &Path, config: CheckpointConfig) -> Result<Self, CheckpointError> {
         next::clear(path).map_err(|error| CheckpointError::Store(text(error)))?;
         if !path.exists() {
@@ -521,11 +545,14 @@ impl Rows for SledRows {
     }
 
     fn set_witness(&self, group: u64, bytes: &[u8]) -> Result<(), String> {
-        disk::write_file_atomically(&OsDisk, &self.witness_path(group), bytes).map_err(text)
+        let write = |prefix, bytes| disk::write_file_atomically(&OsDisk, &file_of(&self.path, prefix, group), bytes);
+        let manifest = if self.disk_bytes() > self.config.small_bytes { self.get(&manifest_key(group))? } else { None };
+        manifest.iter().try_for_each(|row| write(MANIFEST_COPY, row)).map_err(text)?;
+        write(WITNESS, bytes).map_err(text)
     }
 
     fn witness(&self, group: u64) -> Result<Option<Vec<u8>>, String> {
-        let path = self.witness_path(group);
+        let path = file_of(&self.path, WITNESS, group);
         match fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -534,14 +561,7 @@ impl Rows for SledRows {
     }
 
     fn witnesses(&self) -> Result<Vec<u64>, String> {
-        let mut groups = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(text)? {
-            let name = entry.map_err(text)?.file_name();
-            let number = name.to_str().and_then(|name| name.strip_prefix(WITNESS));
-            groups.extend(number.and_then(|number| u64::from_str_radix(number, 16).ok()));
-        }
-        groups.sort_unstable();
-        Ok(groups)
+        groups_with(&self.path, WITNESS).map_err(text)
     }
 
     fn disk_bytes(&self) -> u64 {
