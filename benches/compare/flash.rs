@@ -197,7 +197,7 @@ fn fill_and_save(ours: &Target<'_>, out: &mut String) -> Result<()> {
     Ok(())
 }
 
-/// Kills the member, and reports how long it takes to serve again.
+/// Kills the member, and reports how long it takes to serve again, and its memory without writes.
 fn restart(cluster: &mut Cluster, ours: &Target<'_>, out: &mut String) -> Result<()> {
     cluster.members[0].kill();
     drop_pages(cluster.root());
@@ -207,14 +207,11 @@ fn restart(cluster: &mut Cluster, ours: &Target<'_>, out: &mut String) -> Result
     ensure!(wait_for(LONG, size) == Some(ours.keys as i64), "the member has not loaded its keys");
     let ours = Target { pid: cluster.members[0].process().pid(), ..*ours };
     ours.report_time(out, "for a restart", begun, 0.0)?;
-    let ram = ((ours.options.flash_mb / 5) as f64, "`--ram`");
-    row(
-        out,
-        &format!("values of {} bytes: peak MB of a restart", ours.value_bytes),
-        ours.megabytes("VmHWM:")?,
-        ram,
-        "",
-    );
+    let (name, ram) =
+        (format!("values of {} bytes", ours.value_bytes), ((ours.options.flash_mb / 5) as f64, "`--ram`"));
+    row(out, &format!("{name}: peak MB of a restart"), ours.megabytes("VmHWM:")?, ram, "");
+    checked(load::fill(ours.addr, GET.first, ours.keys / 5)?)?;
+    row(out, &format!("{name}: resident MB after reading a fifth"), ours.megabytes("VmRSS:")?, ram, "");
     Ok(())
 }
 
