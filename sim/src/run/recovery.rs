@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use madsim::runtime::Handle;
-use quorate_keyspace::View;
 use quorate_shard::catalog::TenantRecord;
 use tokio::time::sleep;
 
@@ -14,23 +13,26 @@ use crate::invariants::convergence;
 use crate::record::coverage;
 use crate::run::verdict;
 use crate::workloads::client::Client;
-use crate::world::machine::Machine;
 use crate::world::run::Run;
 
-/// When the members must have recovered. Scripts run on the simulator's slow threads, so a replay of their log can take as long as
-/// the run that wrote it. The time in which some member gets on with that does not count.
-fn deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
+/// With flash, a member can apply entries this many times more slowly than a leader without it has written them.
+const FLASH_SLOWDOWN: u32 = 5;
+
+/// When the members must have recovered. Scripts, and all entries with flash, run on the simulator's slow threads. So a replay can
+/// take as long as the run that wrote the log, or longer. The time in which some member gets on with that does not count.
+fn recovery_deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
     const SAMPLE: Duration = Duration::from_millis(100);
     let (end, samples) = (run.trace.now() + convergence::BACK, Arc::new(AtomicU32::new(0)));
     let (run, replayed) = (run.clone(), samples.clone());
-    if run.plan.scripts {
+    let has_flash = !run.plan.flash_budgets.is_empty();
+    if run.plan.scripts || has_flash {
         tokio::spawn(async move {
-            let revision = |machine: &Arc<Machine>| Some(machine.engine.lock().upgrade()?.with(View::revision));
-            let revisions = || run.machines().iter().filter_map(revision).sum::<u64>();
-            while SAMPLE * replayed.load(Relaxed) < run.plan.duration {
-                let before = revisions();
+            let longest = run.plan.duration * if has_flash { FLASH_SLOWDOWN } else { 1 };
+            let applied = || run.machines().iter().map(|machine| machine.entries_applied.load(Relaxed)).sum::<u64>();
+            while SAMPLE * replayed.load(Relaxed) < longest {
+                let before = applied();
                 sleep(SAMPLE).await;
-                replayed.fetch_add(u32::from(revisions() > before), Relaxed);
+                replayed.fetch_add(u32::from(applied() > before), Relaxed);
             }
         });
     }
@@ -39,7 +41,7 @@ fn deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
 
 /// After healing, the group must recover.
 pub async fn check(run: &Arc<Run>) {
-    let deadline = deadline(run);
+    let deadline = recovery_deadline(run);
     let mut looks = Vec::new();
     for machine in run.machines() {
         let (number, deadline) = (machine.number, deadline.clone());
@@ -72,11 +74,11 @@ pub async fn check(run: &Arc<Run>) {
     let catalog = run.leader().and_then(|leader| leader.group()).map(|main| TenantRecord::all(&main.catalog()));
     let moves: u64 = catalog.iter().flat_map(|all| all.values()).map(|tenant| tenant.sharding.moves).sum();
     (0..moves).for_each(|_| run.cover(coverage::MOVES));
-    let deadline = run.trace.now() + convergence::BACK;
+    let deadline = recovery_deadline(run);
     let applied =
         || run.machines().iter().filter_map(|one| one.tenant_group()?.applied_index()).collect::<BTreeSet<_>>();
     while applied().len() > 1 {
-        if run.trace.now() > deadline {
+        if run.trace.now() > deadline() {
             return run.trace.violation(convergence::NAME, format!("the tenant's replicas are at {:?}", applied()));
         }
         sleep(Duration::from_millis(50)).await;

@@ -37,6 +37,7 @@ impl CheckedEngine {
     }
 
     fn applied(&self, entry: &Bytes) {
+        self.machine.entries_applied.fetch_add(1, Relaxed);
         self.machine.flash.without_faults(|| self.show_to_oracles(entry));
     }
 

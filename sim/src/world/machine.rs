@@ -86,6 +86,8 @@ pub struct Machine {
     pub disk_hangs: AtomicBool,
     /// The time that it takes to apply the next entry, in milliseconds.
     pub next_entry_ms: AtomicU64,
+    /// The number of entries that its replicas have applied, in all its processes.
+    pub entries_applied: AtomicU64,
     /// Multiplies the election timeout of the plan; takes effect at the next start.
     pub timeout_factor: AtomicU64,
     /// The number of times that its log has written and synced.
@@ -133,6 +135,7 @@ impl Machine {
             sync_us: AtomicU64::new(sync_us),
             disk_hangs: AtomicBool::new(false),
             next_entry_ms: AtomicU64::new(0),
+            entries_applied: AtomicU64::new(0),
             timeout_factor: AtomicU64::new(1),
             syncs: AtomicU64::new(0),
             begins: AtomicBool::new(begins),
