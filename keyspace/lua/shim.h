@@ -8,6 +8,7 @@
 #include <math.h>
 #include <setjmp.h>
 #include <stdarg.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -64,13 +65,15 @@ static inline int quorate_print(char *text, const char *format, ...) {
 #define sprintf quorate_print
 
 /* Each arena starts with what is left of the budget, in nanoseconds, the place after the last key that `next` returned, whether
- * a native function runs, and whether the script runs under `Rules::Measured`. */
+ * a native function runs, whether the script runs under `Rules::Measured`, and whether a block of `quorate_constants` may have
+ * changed. */
 
 #define quorate_arena(inside) ((uintptr_t)(inside) & ~(uintptr_t)0xffffffff)
 #define quorate_left(inside) (*(int64_t *)quorate_arena(inside))
 #define quorate_last(inside) (*(int32_t *)(quorate_arena(inside) + 8))
 #define quorate_native(inside) (*(uint8_t *)(quorate_arena(inside) + 12))
 #define quorate_measured(inside) (*(uint8_t *)(quorate_arena(inside) + 14))
+#define quorate_disturbed(inside) (*(uint8_t *)(quorate_arena(inside) + 15))
 
 /* Charges work that `Rules::Estimated` does not count. */
 static inline void quorate_measure(const void *inside, int64_t nanoseconds) {
@@ -112,6 +115,13 @@ static inline int quorate_compare(const char *a, const char *b) {
 #include "lundump.h"
 #include "lvm.h"
 #include "lzio.h"
+
+/* `src/stack.rs` relies on these. */
+_Static_assert(sizeof(TValue) == 16 && offsetof(TValue, tt) == 8 && offsetof(CallInfo, top) == 16, "layout of values");
+_Static_assert(offsetof(lua_State, top) == 16 && offsetof(lua_State, base) == 24 && offsetof(lua_State, ci) == 40 &&
+                   offsetof(lua_State, stack_last) == 56,
+               "layout of states");
+_Static_assert(2 * LUAI_MAXCSTACK == 16000, "values of a call");
 
 /* Texts that are taken for numbers lie in an arena, too, and may be long. Without a budget left, none is a number. */
 static inline int quorate_can_read(const char *text, char **end) {
@@ -321,7 +331,11 @@ static inline TString *quorate_newlstr(lua_State *L, const char *text, size_t le
   string->tsv.next = strings->hash[lmod(hash, strings->size)];
   strings->hash[lmod(hash, strings->size)] = obj2gco(string);
   strings->nuse++;
-  if (strings->nuse > (lu_int32)strings->size && strings->size <= MAX_INT / 2) luaS_resize(L, strings->size * 2);
+  if (strings->nuse > (lu_int32)strings->size && strings->size <= MAX_INT / 2) {
+    /* All strings get new links. */
+    quorate_disturbed(L) = 1;
+    luaS_resize(L, strings->size * 2);
+  }
   return string;
 }
 
@@ -401,6 +415,16 @@ static inline int quorate_resume(lua_State *L, int arguments) {
   status = lua_resume(L, arguments);
   quorate_measure(L, 100 + 8 * (L->basehookcount - L->hookcount));
   return status;
+}
+
+/* The collector may change or free any object. */
+static inline void quorate_step(lua_State *L) {
+  quorate_disturbed(L) = 1;
+  luaC_step(L);
+}
+static inline void quorate_fullgc(lua_State *L) {
+  quorate_disturbed(L) = 1;
+  luaC_fullgc(L);
 }
 
 /* The collector pays for each object that it marks, and for each that it keeps or that is new. */
@@ -500,6 +524,12 @@ static inline const char *quorate_weakness(const char *mode, int letter) {
 #define QUORATE_RESUME_ lua_resume
 #define QUORATE_RESUME_ldo_c quorate_resume
 #define lua_resume QUORATE_JOIN(QUORATE_RESUME, ldo_c)
+#define QUORATE_STEP_ luaC_step
+#define QUORATE_STEP_lgc_c quorate_step
+#define luaC_step QUORATE_JOIN(QUORATE_STEP, lgc_c)
+#define QUORATE_FULLGC_ luaC_fullgc
+#define QUORATE_FULLGC_lgc_c quorate_fullgc
+#define luaC_fullgc QUORATE_JOIN(QUORATE_FULLGC, lgc_c)
 #define QUORATE_STRCHR_ quorate_weakness
 #define QUORATE_STRCHR_lgc_c strchr
 #undef strchr
@@ -526,6 +556,7 @@ static inline const char *quorate_weakness(const char *mode, int letter) {
 /* Makes the table at an index read-only, or writable again. */
 __attribute__((weak)) void quorate_protect(lua_State *L, int index, int readonly) {
   Table *table = (Table *)lua_topointer(L, index);
+  if (!readonly && table != hvalue(gt(L))) quorate_disturbed(L) = 1;
   table->marked = (lu_byte)(readonly ? table->marked | QUORATE_READONLY : table->marked & ~QUORATE_READONLY);
 }
 
@@ -592,6 +623,35 @@ __attribute__((weak)) int quorate_pcall(lua_State *L, int arguments, int results
 __attribute__((weak)) void quorate_mark_finalized(lua_State *L, int index) {
   void *data = lua_touserdata(L, index);
   if (data) l_setbit(((Udata *)data - 1)->uv.marked, FINALIZEDBIT);
+}
+
+/* Reports the blocks that no run changes or frees unless it sets `quorate_disturbed`. Call it right after a full collection:
+ * then all objects are white, so no barrier changes a mark. Empty blocks are reported, too. */
+__attribute__((weak)) void quorate_constants(lua_State *L, void (*report)(void *, const void *, size_t), void *data) {
+  GCObject *object;
+  int bucket;
+  for (bucket = 0; bucket < G(L)->strt.size; bucket++) {
+    /* New strings come first in their bucket, so the links of the others stay. */
+    for (object = G(L)->strt.hash[bucket]; object; object = object->gch.next) report(data, object, sizestring(&object->ts.tsv));
+  }
+  for (object = G(L)->rootgc; object; object = object->gch.next) {
+    if (object->gch.tt == LUA_TPROTO) {
+      const Proto *function = &object->p;
+      report(data, function, sizeof *function);
+      report(data, function->k, function->sizek * sizeof *function->k);
+      report(data, function->code, function->sizecode * sizeof *function->code);
+      report(data, function->p, function->sizep * sizeof *function->p);
+      report(data, function->lineinfo, function->sizelineinfo * sizeof *function->lineinfo);
+      report(data, function->locvars, function->sizelocvars * sizeof *function->locvars);
+      report(data, function->upvalues, function->sizeupvalues * sizeof *function->upvalues);
+    } else if (object->gch.tt == LUA_TFUNCTION && object->cl.c.isC && object->cl.c.nupvalues <= 1) {
+      /* `setfenv` rejects C functions, and none of them replaces its first upvalue. */
+      report(data, object, sizeCclosure(object->cl.c.nupvalues));
+    } else if (object->gch.tt == LUA_TTABLE && (object->h.marked & QUORATE_READONLY) && &object->h != hvalue(gt(L))) {
+      /* The table itself caches which metamethods it lacks. Tables without fields share a node outside the arena. */
+      if (quorate_arena(object->h.node) == quorate_arena(L)) report(data, object->h.node, sizenode(&object->h) * sizeof(Node));
+    }
+  }
 }
 
 __attribute__((weak)) size_t quorate_memory(lua_State *L) { return G(L)->totalbytes; }

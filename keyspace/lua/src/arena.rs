@@ -5,6 +5,9 @@
 //! multiple of 4 GiB: Lua hashes and prints only the lower half of addresses, which then is the place in the region. So
 //! scripts observe the same memory on every machine.
 //!
+//! Most of an image is strings, compiled code and read-only tables, which only the collector changes. If the same image is
+//! restored twice in a row and the collector has not run, only the rest is copied.
+//!
 //! Only the used part of a region is mapped, because limits of the process count even inaccessible address space. The rest
 //! stays free: regions lie at low addresses, and Linux places other mappings from the top down.
 
@@ -13,6 +16,7 @@
 use std::ffi::c_void;
 use std::ops::Range;
 use std::ptr::{self, NonNull};
+use std::sync::Arc;
 
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
@@ -41,6 +45,8 @@ const IDLE: usize = 1 << 20;
 const UNIT: usize = 16;
 /// Blocks up to this size have a free list for each size. Beyond it, there are four sizes for each power of two.
 const SMALL: usize = 1024;
+/// Copying this many bytes costs about as much as starting another copy.
+const SKIPPED: usize = 256;
 const LISTS: usize = SMALL / UNIT + 4 * 21 + 1;
 
 /// Why a script must end. The script cannot catch this with `pcall`.
@@ -56,7 +62,8 @@ pub enum Ending {
 /// Invariant: it takes 656 bytes. Its size decides the addresses that scripts observe.
 #[repr(C)]
 pub struct Header {
-    /// What is left of the budget, in nanoseconds. `shim.h` knows this field, `_last`, `native` and `measured`.
+    /// What is left of the budget, in nanoseconds. `shim.h` knows this field, `_last`, `native`, `measured` and
+    /// `disturbed`.
     pub left: i64,
     /// The place after the last key that `next` returned.
     _last: i32,
@@ -65,6 +72,8 @@ pub struct Header {
     pub ending: Option<Ending>,
     /// Whether the script runs under [`Rules::Measured`](crate::Rules::Measured).
     pub measured: bool,
+    /// Whether the constant blocks of the last image may have changed.
+    disturbed: bool,
     /// Where the run's [`Context`](crate::frame::Context) is.
     pub context: *mut c_void,
     /// Bytes in use.
@@ -82,8 +91,8 @@ pub struct Header {
     pub trace: u64,
 }
 
-const _: () =
-    assert!(size_of::<Header>().next_multiple_of(UNIT) == 656 && std::mem::offset_of!(Header, measured) == 14);
+const _: () = assert!(size_of::<Header>().next_multiple_of(UNIT) == 656);
+const _: () = assert!(std::mem::offset_of!(Header, measured) == 14 && std::mem::offset_of!(Header, disturbed) == 15);
 
 impl Header {
     /// Whether the script must end.
@@ -237,17 +246,56 @@ pub unsafe extern "C-unwind" fn allocate(data: *mut c_void, block: *mut c_void, 
 }
 
 /// The used part of a region, to restore it.
-pub struct Image(Box<[u8]>, Poisoned);
+pub struct Image {
+    bytes: Box<[u8]>,
+    /// Covers all bytes outside the constant blocks. Its address identifies the image.
+    changing: Arc<[Range<usize>]>,
+    poisoned: Poisoned,
+}
 
 impl Image {
-    /// Bytes that it takes.
+    /// Bytes of the region that it holds.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.bytes.len()
+    }
+
+    /// Bytes that it has allocated.
+    pub fn memory(&self) -> usize {
+        self.len() + size_of_val(&*self.changing)
+    }
+}
+
+/// The blocks of a region that change only if the header says `disturbed` afterwards: a flag for each unit.
+pub struct Constants(Vec<bool>);
+
+impl Constants {
+    /// Adds a block that [`allocate`] has returned for this many bytes.
+    pub fn add(&mut self, block: *const c_void, bytes: usize) {
+        if bytes > 0 {
+            let first = (block.addr() & (ALIGN - 1)) / UNIT;
+            self.0[first..first + list(bytes + GAP).1 / UNIT].fill(true);
+        }
+    }
+
+    /// The ranges of all other bytes. They include short runs of constant ones.
+    fn others(&self) -> Arc<[Range<usize>]> {
+        let mut ranges: Vec<Range<usize>> = Vec::new();
+        for start in (0..self.0.len()).filter(|unit| !self.0[*unit]).map(|unit| unit * UNIT) {
+            match ranges.last_mut() {
+                Some(last) if start - last.end < SKIPPED => last.end = start + UNIT,
+                _ => ranges.push(start..start + UNIT),
+            }
+        }
+        ranges.into()
     }
 }
 
 /// A region with the memory of one interpreter.
-pub struct Arena(NonNull<Header>);
+pub struct Arena {
+    region: NonNull<Header>,
+    /// [`Image::changing`] of the image that the region was equal to last.
+    changing: Option<Arc<[Range<usize>]>>,
+}
 
 impl Arena {
     /// Maps the start of the first free region.
@@ -263,6 +311,7 @@ impl Arena {
             ending: None,
             native: false,
             measured: false,
+            disturbed: false,
             context: ptr::null_mut(),
             used: 0,
             collect: MEMORY / 2,
@@ -274,7 +323,7 @@ impl Arena {
         };
         // Safety: the region is large enough, aligned and writable.
         unsafe { region.write(header) };
-        Ok(Arena(NonNull::new(region).expect("no region starts at 0")))
+        Ok(Arena { region: NonNull::new(region).expect("no region starts at 0"), changing: None })
     }
 
     /// Maps the region up to a place.
@@ -286,7 +335,7 @@ impl Arena {
 
     /// The region's start, which is also the `data` of [`allocate`].
     pub fn header(&self) -> *mut Header {
-        self.0.as_ptr()
+        self.region.as_ptr()
     }
 
     /// Bytes that an image takes.
@@ -295,29 +344,50 @@ impl Arena {
         unsafe { (*self.header()).top }
     }
 
-    /// Copies what is in use.
-    pub fn image(&self) -> Image {
+    /// Copies what is in use. `find` adds the constant blocks.
+    pub fn image(&mut self, find: impl FnOnce(&mut Constants)) -> Image {
+        let mut constants = Constants(vec![false; self.len() / UNIT]);
+        find(&mut constants);
+        let changing = constants.others();
+        self.changing = Some(changing.clone());
+        // Safety: the interpreter does not run.
+        unsafe { (*self.header()).disturbed = false };
         let start = self.header().cast::<u8>();
         let poisoned = Poisoned::take(start, self.len());
         // Safety: everything before `top` was written, or is zero.
-        let used = unsafe { std::slice::from_raw_parts(start, self.len()) }.into();
+        let bytes = unsafe { std::slice::from_raw_parts(start, self.len()) }.into();
         poisoned.apply(start);
-        Image(used, poisoned)
+        Image { bytes, changing, poisoned }
     }
 
     /// Restores the memory to its state when this arena, or an earlier one at its address, created the image.
     pub fn restore(&mut self, image: &Image) {
         self.reserve(image.len()).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         let start = self.header().cast::<u8>();
-        // Safety: the interpreter does not run. The image has the same addresses, because it is of this region.
+        let is_same = self.changing.as_ref().is_some_and(|last| Arc::ptr_eq(last, &image.changing));
+        if !is_same {
+            self.changing = Some(image.changing.clone());
+        }
+        // Safety: the interpreter does not run. The image has the same addresses, because it is of this region, and its ranges
+        // lie within it.
         unsafe {
-            let mapped = (*self.header()).mapped;
+            let Header { mapped, disturbed, .. } = *self.header();
             sanitizer::poison(start, mapped as usize);
             sanitizer::unpoison(start, image.len());
-            start.copy_from_nonoverlapping(image.0.as_ptr(), image.len());
+            let whole = 0..image.len();
+            for range in if is_same && !disturbed { &image.changing } else { std::slice::from_ref(&whole) } {
+                let from = image.bytes.as_ptr().add(range.start);
+                start.add(range.start).copy_from_nonoverlapping(from, range.end - range.start);
+            }
+            if cfg!(any(debug_assertions, fuzzing)) {
+                assert!(
+                    std::slice::from_raw_parts(start, image.len()) == &*image.bytes,
+                    "a constant block has changed"
+                );
+            }
             (*self.header()).mapped = mapped;
         }
-        image.1.apply(start);
+        image.poisoned.apply(start);
     }
 
     /// Unmaps the memory that an idle interpreter should not keep, but not the first `keep` bytes. Only
@@ -330,6 +400,7 @@ impl Arena {
             // If this fails, the memory only stays with the interpreter.
             if extra > 0 && munmap(self.header().byte_add(keep).cast(), extra).is_ok() {
                 (*self.header()).mapped = keep as u32;
+                self.changing = None;
             }
         }
     }
@@ -382,6 +453,15 @@ mod tests {
     }
 
     #[test]
+    fn only_long_runs_of_constant_blocks_are_skipped() {
+        let mut constants = Constants(vec![false; 4096 / UNIT]);
+        for (place, bytes) in [(1024, 500), (1536, 512), (2064, 48), (3000, 0), (3584, 512)] {
+            constants.add(ptr::without_provenance(9 * ALIGN + place), bytes);
+        }
+        assert_eq!(*constants.others(), [0..1024, 2048..3584]);
+    }
+
+    #[test]
     fn a_restored_arena_gives_out_the_same_places() {
         let mut arena = Arena::new().unwrap();
         let data = arena.header().cast();
@@ -403,7 +483,7 @@ mod tests {
         // Safety: the header is not in use elsewhere.
         unsafe { (*arena.header()).native = true };
         run(7);
-        let image = arena.image();
+        let image = arena.image(|_| {});
         let first = run(13);
         arena.restore(&image);
         run(101);

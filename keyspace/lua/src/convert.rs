@@ -37,8 +37,15 @@ fn line<'r>(reply: &mut &'r [u8]) -> &'r [u8] {
     line
 }
 
+/// Parses the number in a line.
+fn integer(line: &[u8]) -> Option<i64> {
+    let (sign, digits) = line.strip_prefix(b"-").map_or((1, line), |digits| (-1, digits));
+    let add = |sum: i64, byte: &u8| sum.checked_mul(10)?.checked_add(sign * i64::from(char::from(*byte).to_digit(10)?));
+    digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
+}
+
 fn length(line: &[u8]) -> Option<usize> {
-    std::str::from_utf8(line).ok()?.parse().ok()
+    usize::try_from(integer(line)?).ok()
 }
 
 /// Reads a text of a known length.
@@ -63,9 +70,7 @@ pub fn push_reply(frame: &mut Frame, reply: &mut &[u8]) -> Result<(), Error> {
             frame.push_boolean(true)?;
             frame.set_field(-2, "ignore_error_stats_update")
         }
-        b':' => {
-            frame.push_number(std::str::from_utf8(head).ok().and_then(|n| n.parse::<i64>().ok()).unwrap_or(0) as f64)
-        }
+        b':' => frame.push_number(integer(head).unwrap_or(0) as f64),
         b'$' => match length(head) {
             Some(length) => frame.push_string(text(reply, length)),
             None => frame.push_boolean(false),
@@ -135,8 +140,27 @@ fn write_line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// Appends a line with a number.
+fn write_number(out: &mut Vec<u8>, kind: u8, number: i64) {
+    // The kind, a sign, 19 digits and the end of the line.
+    let mut line = [b'-'; 23];
+    let (mut at, mut left) = (line.len() - 2, number.unsigned_abs());
+    line[at..].copy_from_slice(b"\r\n");
+    loop {
+        at -= 1;
+        line[at] = b'0' + (left % 10) as u8;
+        left /= 10;
+        if left == 0 {
+            break;
+        }
+    }
+    at -= 1 + usize::from(number < 0);
+    line[at] = kind;
+    out.extend_from_slice(&line[at..]);
+}
+
 fn write_bulk(out: &mut Vec<u8>, text: &[u8]) {
-    write_line(out, b'$', text.len().to_string().as_bytes());
+    write_number(out, b'$', text.len() as i64);
     out.extend_from_slice(text);
     out.extend_from_slice(b"\r\n");
 }
@@ -164,10 +188,7 @@ pub fn write_value(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usi
     frame.check_memory(before)?;
     match frame.kind(-1) {
         Kind::String => write_bulk(out, frame.text(-1)?.unwrap_or_default()),
-        Kind::Number => {
-            let number = numbers::to_i64(frame.to_number(-1).unwrap_or(0.0));
-            write_line(out, b':', number.to_string().as_bytes());
-        }
+        Kind::Number => write_number(out, b':', numbers::to_i64(frame.to_number(-1).unwrap_or(0.0))),
         Kind::Boolean => {
             let value = frame.truth(-1);
             let script3 = frame.context().resp3;
@@ -209,7 +230,7 @@ fn write_table(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usize) 
         length += 1;
     }
     frame.charge(5 * length as usize)?;
-    write_line(out, b'*', length.to_string().as_bytes());
+    write_number(out, b'*', length.into());
     for element in 1..=length {
         frame.get(-1, element)?;
         write_value(frame, out, resp3, depth + 1)?;
@@ -235,7 +256,7 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
                 format.resize(3, b' ');
                 let text = frame.text(-1)?.unwrap_or_default();
                 if resp3 {
-                    write_line(out, b'=', (text.len() + 4).to_string().as_bytes());
+                    write_number(out, b'=', text.len() as i64 + 4);
                     out.extend_from_slice(&[&format, &b":"[..], text, b"\r\n"].concat());
                 } else {
                     write_bulk(out, text);
@@ -257,7 +278,7 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
                 (_, true) => (b'~', length),
                 (_, false) => (b'*', length),
             };
-            write_line(out, kind, values.to_string().as_bytes());
+            write_number(out, kind, values as i64);
             place = 0;
             while let Some(next) = frame.pair(-1, place)? {
                 place = next;

@@ -16,6 +16,7 @@ use mlua_sys::*;
 use crate::api::{Function, Host};
 use crate::arena::{self, Ending, Header};
 use crate::numbers;
+use crate::stack::Stack;
 
 unsafe extern "C-unwind" {
     fn quorate_protect(state: *mut lua_State, index: c_int, readonly: c_int);
@@ -27,6 +28,9 @@ unsafe extern "C-unwind" {
     fn quorate_rawset(state: *mut lua_State, table: c_int) -> c_int;
     fn quorate_pcall(state: *mut lua_State, arguments: c_int, results: c_int) -> c_int;
 }
+
+/// The nanoseconds that an operation of a [`Frame`] takes, roughly.
+const OPERATION: usize = 5;
 
 /// A function that scripts can call. Returns how many of the topmost values are its results.
 pub type Native = for<'a> fn(&mut Frame<'a>) -> Result<usize, Error>;
@@ -109,12 +113,18 @@ impl<'a> Frame<'a> {
     /// The state must be a live one in an arena whose header says that native code runs.
     pub unsafe fn new(state: *mut lua_State) -> Frame<'a> {
         // Safety: the state is live.
-        Frame { state, arguments: unsafe { lua_gettop(state) }, call: PhantomData }
+        Frame { state, arguments: unsafe { Stack::of(state) }.len(), call: PhantomData }
     }
 
     fn header(&self) -> *mut Header {
         // Safety: states live in an arena.
         unsafe { arena::header(self.state) }
+    }
+
+    #[inline]
+    fn stack(&self) -> Stack {
+        // Safety: the state is live, and waits for this frame.
+        unsafe { Stack::of(self.state) }
     }
 
     /// The state that the run shares with its native functions.
@@ -125,6 +135,7 @@ impl<'a> Frame<'a> {
 
     /// Takes nanoseconds of a typical machine from the script's budget. Library functions charge what depends on their
     /// arguments: about 1 for a few bytes. New strings and tables are charged already.
+    #[inline]
     pub fn charge(&mut self, nanoseconds: usize) -> Result<(), Error> {
         // Safety: nothing else refers to the header now.
         let header = unsafe { &mut *self.header() };
@@ -159,6 +170,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Checks that a string of this length may be pushed.
+    #[inline]
     pub fn check_memory(&mut self, bytes: usize) -> Result<(), Error> {
         self.room(bytes, 0)
     }
@@ -176,9 +188,24 @@ impl<'a> Frame<'a> {
     }
 
     /// Makes sure that a string of this length and some values can be added.
+    #[inline]
     fn room(&mut self, bytes: usize, values: c_int) -> Result<(), Error> {
-        // About what one of these functions takes.
-        self.charge(5)?;
+        // Safety: as in `charge`.
+        let header = unsafe { &mut *self.header() };
+        // Invariant: this is the charge of `make_room`, where `quorate_checkstack` takes 2 for each value.
+        let price = OPERATION as i64 + 2 * i64::from(values);
+        let may_continue = header.left >= price && header.ending.is_none() && arena::has_room(header, bytes);
+        if may_continue && self.stack().reserve(values) {
+            header.left -= price;
+            return Ok(());
+        }
+        self.make_room(bytes, values)
+    }
+
+    /// Like [`room`](Frame::room), if the stack must grow or the script reaches a limit.
+    #[cold]
+    fn make_room(&mut self, bytes: usize, values: c_int) -> Result<(), Error> {
+        self.charge(OPERATION)?;
         // Safety: as in `charge`.
         if !arena::has_room(unsafe { &*self.header() }, bytes) {
             return Err(self.end(Ending::Memory));
@@ -191,6 +218,7 @@ impl<'a> Frame<'a> {
     ///
     /// # Panics
     /// If there is no such value.
+    #[inline]
     fn at(&self, index: i32) -> c_int {
         let top = self.top();
         assert!(index != 0 && index >= -top, "index {index} of {top} values");
@@ -203,15 +231,15 @@ impl<'a> Frame<'a> {
     }
 
     /// Number of values: the arguments, and what was pushed since.
+    #[inline]
     pub fn top(&self) -> i32 {
-        // Safety: the state is live.
-        unsafe { lua_gettop(self.state) }
+        self.stack().len()
     }
 
     /// The type of a value.
+    #[inline]
     pub fn kind(&self, index: i32) -> Kind {
-        // Safety: the state is live, and `at` checks the index.
-        match unsafe { lua_type(self.state, self.at(index)) } {
+        match self.stack().kind(self.at(index)) {
             LUA_TNIL => Kind::Nil,
             LUA_TBOOLEAN => Kind::Boolean,
             LUA_TLIGHTUSERDATA => Kind::Pointer,
@@ -242,15 +270,16 @@ impl<'a> Frame<'a> {
 
     /// Whether a value is neither `nil` nor `false`.
     pub fn truth(&self, index: i32) -> bool {
-        // Safety: as in `kind`.
+        // Safety: the state is live, and `at` checks the index.
         unsafe { lua_toboolean(self.state, self.at(index)) != 0 }
     }
 
     /// The number that a value is, or that its text shows.
     pub fn to_number(&self, index: i32) -> Option<f64> {
         let index = self.at(index);
-        // Safety: as in `kind`.
-        unsafe { (lua_isnumber(self.state, index) != 0).then(|| lua_tonumber(self.state, index)) }
+        // Safety: as in `truth`.
+        let converted = || unsafe { (lua_isnumber(self.state, index) != 0).then(|| lua_tonumber(self.state, index)) };
+        self.stack().number(index).or_else(converted)
     }
 
     /// The number that an argument is, or that its text shows.
@@ -282,7 +311,7 @@ impl<'a> Frame<'a> {
     pub fn text(&mut self, index: i32) -> Result<Option<&[u8]>, Error> {
         self.room(32, 1)?;
         let mut length = 0;
-        // Safety: as in `kind`. The string lives at least until the next use of the frame.
+        // Safety: as in `truth`. The string lives at least until the next use of the frame.
         unsafe {
             let start = lua_tolstring(self.state, self.at(index), &mut length);
             Ok((!start.is_null()).then(|| std::slice::from_raw_parts(start.cast(), length)))
@@ -299,7 +328,7 @@ impl<'a> Frame<'a> {
         if !matches!(self.kind(index), Kind::Table | Kind::String) {
             return 0;
         }
-        // Safety: as in `kind`. Neither type is converted.
+        // Safety: as in `truth`. Neither type is converted.
         unsafe { lua_objlen(self.state, self.at(index)) }
     }
 
@@ -336,6 +365,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Pushes a string.
+    #[inline]
     pub fn push_string(&mut self, text: &[u8]) -> Result<(), Error> {
         self.room(text.len(), 1)?;
         // Safety: there is room. The text may lie in the arena: strings do not move.
@@ -414,15 +444,17 @@ impl<'a> Frame<'a> {
         }
     }
 
+    #[inline]
     fn check_pop(&self, count: i32) {
         assert!((0..=self.top() - self.arguments).contains(&count), "arguments stay until the call ends");
     }
 
     /// Removes the topmost values, but no arguments.
+    #[inline]
     pub fn pop(&mut self, count: i32) {
         self.check_pop(count);
         // Safety: there are as many values.
-        unsafe { lua_pop(self.state, count) };
+        unsafe { self.stack().pop(count) };
     }
 
     /// Moves the topmost value below others, down to an index that is not an argument's.
@@ -433,8 +465,9 @@ impl<'a> Frame<'a> {
         unsafe { lua_insert(self.state, place) };
     }
 
+    #[inline]
     fn check_table(&self, index: i32) -> c_int {
-        assert!(self.kind(index) == Kind::Table, "not a table, but {}", self.type_name(index));
+        assert!(self.stack().kind(index) == LUA_TTABLE, "not a table, but {}", self.type_name(index));
         index
     }
 
@@ -583,6 +616,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The index from the bottom of a value that has one from the top.
+    #[inline]
     pub fn absolute(&self, index: i32) -> i32 {
         if index < 0 && index >= -self.top() { self.top() + 1 + index } else { index }
     }

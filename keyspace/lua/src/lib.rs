@@ -22,6 +22,7 @@ mod program;
 mod redis;
 mod sanitizer;
 mod shebang;
+mod stack;
 mod state;
 #[cfg(test)]
 mod stock;

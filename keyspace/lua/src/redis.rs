@@ -10,6 +10,9 @@ use crate::frame::{Error, Frame, Kind, Native};
 pub const VERSION: &str = "7.2.5";
 const VERSION_NUMBER: i32 = 0x0007_0205;
 
+/// A command with up to this many arguments needs no allocation for them.
+const FEW_ARGUMENTS: usize = 8;
+
 /// The functions in `redis` for scripts and for libraries of functions.
 pub const FUNCTIONS: &[(&str, Native)] = &[
     ("call", |frame| command(frame, true)),
@@ -90,15 +93,19 @@ fn with_command<'a, T>(
     // The host copies the arguments.
     frame.check_memory(length)?;
     frame.charge(length / 8)?;
-    let mut command = Vec::with_capacity(count as usize);
+    let (mut few, mut many) = ([&[][..]; FEW_ARGUMENTS], Vec::new());
+    let command = few.get_mut(..count as usize).unwrap_or_else(|| {
+        many.resize(count as usize, &[][..]);
+        &mut many
+    });
     let mut formatted = numbers.iter();
-    for index in 1..=count {
-        command.push(match frame.kind(index) {
+    for (argument, index) in command.iter_mut().zip(1..) {
+        *argument = match frame.kind(index) {
             Kind::Number => formatted.next().map_or(&b""[..], |number| number.as_bytes()),
             _ => frame.string(index)?,
-        });
+        };
     }
-    use_it(frame, &command).map(Some)
+    use_it(frame, command).map(Some)
 }
 
 /// `redis.call` and `redis.pcall`.

@@ -6,13 +6,14 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::ffi::c_void;
 use std::ptr;
 use std::sync::Arc;
 
 use mlua_sys::*;
 
 use crate::api::{Call, Function, Halt, Host, LocalFailure, Rules, Stop};
-use crate::arena::{self, Arena, Ending, Header, Image};
+use crate::arena::{self, Arena, Constants, Ending, Header, Image};
 use crate::base::{self, STEP, STEP_TIME};
 use crate::cache;
 use crate::convert::{write_error, write_value};
@@ -25,6 +26,15 @@ use crate::redis;
 unsafe extern "C-unwind" {
     fn quorate_stop(state: *mut lua_State) -> !;
     fn quorate_memory(state: *mut lua_State) -> usize;
+    fn quorate_constants(state: *mut lua_State, report: Report, constants: *mut c_void);
+}
+
+type Report = unsafe extern "C-unwind" fn(constants: *mut c_void, block: *const c_void, bytes: usize);
+
+/// Adds a block to the [`Constants`] at an address.
+unsafe extern "C-unwind" fn add_constant(constants: *mut c_void, block: *const c_void, bytes: usize) {
+    // Safety: `quorate_constants` passes on the address that it got.
+    unsafe { (*constants.cast::<Constants>()).add(block, bytes) };
 }
 
 /// Maximum memory of a library that has loaded, in bytes. Each call of its functions copies it.
@@ -131,7 +141,7 @@ pub fn with_interpreter<T>(run: impl FnOnce(&mut Interpreter) -> T) -> T {
 impl Interpreter {
     fn new() -> Interpreter {
         let mut arena = Arena::new().unwrap_or_else(|failure| LocalFailure::raise(failure.0));
-        let empty = arena.image();
+        let empty = arena.image(|_| {});
         let mut state = ptr::null_mut();
         let fresh = [false, true].map(|for_libraries| {
             arena.restore(&empty);
@@ -149,7 +159,7 @@ impl Interpreter {
             };
             set_up(&mut frame, for_libraries).expect("an empty interpreter has room for the libraries");
             frame.collect();
-            arena.image()
+            arena.image(|_| {})
         });
         Interpreter { arena, state, fresh, last_image: 0 }
     }
@@ -227,10 +237,14 @@ impl Interpreter {
         if is_library && self.arena.len() > LIBRARY {
             return Err(b"Error registering functions: ERR the library needs too much memory".into());
         }
-        let image = self.arena.image();
+        // Safety: the state is live, and has just been collected.
+        let find =
+            |found: &mut Constants| unsafe { quorate_constants(self.state, add_constant, ptr::from_mut(found).cast()) };
+        let image = self.arena.image(find);
         self.last_image = image.len();
+        let bytes = source.len() + image.memory();
         let compiled = Compiled { address: self.address(), source: source.into(), rules, image };
-        cache::add(self.key(source), Arc::new(compiled), source.len() + self.last_image);
+        cache::add(self.key(source), Arc::new(compiled), bytes);
         Ok(context.functions.unwrap_or_default())
     }
 
@@ -740,6 +754,59 @@ pub mod tests {
         }
         let elsewhere = std::thread::spawn(move || scripts.map(|source| run(source, &[], 1_000_000)));
         assert_eq!(elsewhere.join().unwrap(), *first);
+    }
+
+    /// A restore compares all bytes with the image in builds with debug assertions.
+    #[test]
+    fn a_second_run_starts_from_the_same_bytes_whatever_the_first_did() {
+        for work in [
+            "",
+            "collectgarbage()",
+            "collectgarbage('step')",
+            "local t = {} for i = 1, 5000 do t[i] = {} end",
+            "collectgarbage('stop') local t = {} for i = 1, 2000 do t[i] = 'k' .. i end",
+            "local t = setmetatable({}, string) local _ = t.x, pcall(function() return t + 1 end)",
+            "setfenv(1, setmetatable({}, {__index = _G})) setfenv(0, {}) pcall(setfenv, type, {})",
+            "pcall(rawset, string, 'len', 1) pcall(table.insert, math, 1) pcall(function() redis.call = nil end)",
+            "cjson.encode_max_depth(3) cjson.encode_number_precision(2) math.randomseed(2) newproxy(true)",
+            "loadstring('local len = ... return len')() for _ in ('ab'):gfind('.') do end",
+            "local function f(n) return n > 0 and 1 + f(n - 1) or 0 end f(150)",
+            "local s = ('x'):rep(3e6)",
+        ] {
+            let source = format!("{work} return {{tostring({{}}), tostring(os.clock()), cjson.encode(1.2345)}}");
+            for rules in [Rules::Estimated, Rules::Measured] {
+                let [first, second, third] = [(); 3].map(|()| run_under(rules, &source, &[], 1_000_000));
+                assert!(first.0.starts_with("*3 ") && first == second && first == third, "{work}: {first:?}");
+            }
+        }
+    }
+
+    /// A run reports its work in microseconds, which would hide a small change of a charge.
+    #[test]
+    fn commands_and_replies_keep_their_charges_to_the_nanosecond() {
+        let scripts = [
+            "local n = redis.call('raw', ':1\\r\\n') if n == 1 then redis.call('echo', KEYS[1], 600000) end return {n, ARGV[1]}",
+            "return redis.call('echo', 1, -2.5, 1e15, -0, 'a', 'b', 'c', 'd', 'e', 'f', 'g', -999999999999999, 0/0, unpack(ARGV))",
+            "return {redis.call('raw', '+OK\\r\\n'), redis.call('raw', '$-1\\r\\n'), redis.pcall('none'), true, 1e30, {}}",
+            "redis.setresp(3) return {redis.call('raw', '%1\\r\\n+a\\r\\n~1\\r\\n,1.5\\r\\n'), {big_number = '1'}, false}",
+            "return {{verbatim_string = {format = 'txt', string = 'x'}}, {ok = 1, 2}, redis.error_reply('x'), {set = {a = 1}}}",
+            "return {redis.call('raw', ':-9223372036854775808\\r\\n'), redis.call('raw', '*2\\r\\n:7\\r\\n*-1\\r\\n')}",
+            "redis.call('echo', 1, {})",
+            "redis.call('none')",
+            "local t = {} for i = 1, 300 do t[i] = i end return redis.call('echo', unpack(t))",
+            "return cjson.decode(cjson.encode({a = {1, 2}, b = string.format('%d%s', 1, ARGV[2])})).b",
+        ];
+        let mut outcomes = String::new();
+        for (source, rules) in scripts.iter().flat_map(|source| [(source, Rules::Estimated), (source, Rules::Measured)])
+        {
+            // Small budgets end a script in the middle of anything.
+            for budget in (0..40).chain([1_000_000]) {
+                let outcome = run_under(rules, source, &[b"1", b"text"], budget);
+                let left = with_interpreter(|interpreter| interpreter.header().left);
+                outcomes += &format!("{outcome:?} {left}\n");
+            }
+        }
+        assert_eq!(redis::sha1(outcomes.as_bytes()), "e55d98ef955a5f01b134258c40569c132b1f1b6d");
     }
 
     /// A script that does random things with tables, strings, functions and the collector, and returns what it sees of them.
