@@ -77,18 +77,26 @@ pub struct WriteCx<'a> {
     db: u16,
     /// The revision of this command: every key that it changes gets it.
     revision: u64,
+    /// The place of the command's first key, which most handlers need several times.
+    known: Option<Place<'a>>,
 }
 
 impl<'a> WriteCx<'a> {
     pub(crate) fn new(state: &'a mut KeyspaceState, now_ms: u64, db: u16) -> Self {
         state.revision += 1;
         let (revision, cutoff_ms) = (state.revision, if state.in_link { 0 } else { now_ms });
-        Self { state, now_ms, cutoff_ms, db, revision }
+        Self { state, now_ms, cutoff_ms, db, revision, known: None }
+    }
+
+    /// Like [`WriteCx::new`], with the place of a key that the command uses.
+    pub(crate) fn knowing(self, known: Option<Place<'a>>) -> Self {
+        Self { known, ..self }
     }
 
     /// Returns a context for another database.
     pub fn in_db(&mut self, db: u16) -> WriteCx<'_> {
-        WriteCx { now_ms: self.now_ms, cutoff_ms: self.cutoff_ms, db, revision: self.revision, state: self.state }
+        let Self { now_ms, cutoff_ms, revision, known, .. } = *self;
+        WriteCx { state: self.state, now_ms, cutoff_ms, db, revision, known }
     }
 
     /// The group's time, in milliseconds since 1970.
@@ -177,8 +185,9 @@ impl<'a> WriteCx<'a> {
         self.state.database(self.db)
     }
 
+    #[inline]
     fn place<'k>(&self, key: &'k [u8]) -> Place<'k> {
-        self.state.place(key)
+        self.state.place_unless(self.known, key)
     }
 
     /// Like [`Database::upsert`], and frees the replaced item.

@@ -238,7 +238,7 @@ pub enum Effect {
     /// From now on, the group accepts blocking calls and numbered units of this epoch of this member only. `None`: it has
     /// removed the member's waiting calls, and accepts nothing before the member opens a new epoch.
     Epoch(Option<u64>),
-    /// A script has run for a client that gets its reply from this member.
+    /// A script has run for a client that gets its reply from this member. The counts may include those of the next scripts.
     Script(Box<ScriptCalls>),
     /// With [`Interests::ALL_OWNERS`]: in the following effects, "this member" is the one with this incarnation.
     Owner(u128),
@@ -362,7 +362,12 @@ impl Effects {
         self.wanted.and(others) != others
     }
 
-    pub(crate) fn into_found(self) -> Vec<Effect> {
+    pub(crate) fn into_found(mut self) -> Vec<Effect> {
+        for effect in &mut self.found {
+            if let Effect::Script(calls) = effect {
+                calls.finish();
+            }
+        }
         self.found
     }
 
@@ -454,10 +459,15 @@ impl Effects {
         ScriptCalls::new(is_wanted || is_own, self.wanted.meets(Interests::SCRIPT_CALLS))
     }
 
-    pub(crate) fn script(&mut self, calls: ScriptCalls) {
-        if !calls.is_empty() {
-            self.name(self.unit_owner);
-            self.found.push(Effect::Script(Box::new(calls)));
+    /// Reports what a script has called. `is_final`: no earlier mark is still in use, so counts may join the last effect.
+    pub(crate) fn script(&mut self, calls: ScriptCalls, is_final: bool) {
+        if calls.is_empty() {
+            return;
+        }
+        self.name(self.unit_owner);
+        match self.found.last_mut() {
+            Some(Effect::Script(last)) if is_final && calls.has_only_counts() => last.add_counts(&calls),
+            _ => self.found.push(Effect::Script(Box::new(calls))),
         }
     }
 

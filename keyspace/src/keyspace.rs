@@ -50,7 +50,7 @@ use crate::flash::misses;
 use crate::item::Item;
 use crate::panics;
 use crate::spec::{Command, Handler, flag, keys_of};
-use crate::state::db::{Expiries, Slots};
+use crate::state::db::{Expiries, Place, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::hidden::{SHADOWS, is_shadow};
 use crate::state::keyspace_state::KeyspaceState;
@@ -474,16 +474,18 @@ impl KeyspaceState {
         true
     }
 
-    /// Runs a command and writes its reply, or writes and returns its error. `may_wait`: see [`KeyspaceState::run_command`].
+    /// Runs a command and writes its reply, or writes and returns its error. See [`KeyspaceState::run_command`].
+    #[inline]
     fn answer(
         &mut self,
         db: u16,
         args: &[&[u8]],
+        known: Option<Place<'_>>,
         out: &mut ReplyBuf,
         may_wait: bool,
     ) -> Result<Option<CmdError>, Corrupt> {
         let (mark, start) = (out.mark(), self.effects.recorder.begin_atomic());
-        let done = self.run_command(db, args, out, may_wait);
+        let done = self.run_command(db, args, known, out, may_wait);
         self.effects.recorder.end_atomic(start);
         if done.is_err() && self.level >= level::BOUNDED && !commands::is_known(args) {
             // Members that know the command have executed it, so this one must stop.
@@ -493,6 +495,7 @@ impl KeyspaceState {
     }
 
     /// The result of a command, or an error if its reply did not fit.
+    #[inline]
     fn with_overflow(&self, done: Result<(), CmdError>, out: &mut ReplyBuf, may_wait: bool) -> Result<(), CmdError> {
         match out.take_overflow() {
             Some(_) => done.and(Err(CmdError::reply_too_large(self.longest_reply(may_wait)))),
@@ -501,13 +504,21 @@ impl KeyspaceState {
     }
 
     /// Runs a command. `may_wait`: its caller needs [`KeyspaceState::wait`], so a read runs even if its reply is not
-    /// needed.
-    fn run_command(&mut self, db: u16, args: &[&[u8]], out: &mut ReplyBuf, may_wait: bool) -> Result<(), CmdError> {
+    /// needed. `known`: the place of an argument, if a prefetch has computed it.
+    #[inline]
+    fn run_command(
+        &mut self,
+        db: u16,
+        args: &[&[u8]],
+        known: Option<Place<'_>>,
+        out: &mut ReplyBuf,
+        may_wait: bool,
+    ) -> Result<(), CmdError> {
         if usize::from(db) >= self.dbs.len() {
             return Err(CmdError::DB_RANGE);
         }
         let (command, at) = commands::lookup_full(args)?;
-        self.run_handler(db, command, &mut Args::new(args, at), out, may_wait)
+        self.run_handler(db, command, &mut Args::new(args, at), known, out, may_wait)
     }
 
     fn run_handler(
@@ -515,6 +526,7 @@ impl KeyspaceState {
         db: u16,
         command: &Command<Handler>,
         args: &mut Args<'_>,
+        known: Option<Place<'_>>,
         out: &mut ReplyBuf,
         may_wait: bool,
     ) -> Result<(), CmdError> {
@@ -532,7 +544,8 @@ impl KeyspaceState {
                 let done = if self.records_cells() {
                     self.write_with_sites(db, &command.meta, run, args, out)
                 } else {
-                    let cx = &mut WriteCx::new(self, self.now_ms, db);
+                    let known = known.or_else(|| Some(self.place(commands::only_key(command, args.all())?)));
+                    let cx = &mut WriteCx::new(self, self.now_ms, db).knowing(known);
                     match cx.is_recording() {
                         true => commands::record::run(cx, &command.meta, run, args, out),
                         false => run(cx, args, out),
@@ -553,7 +566,7 @@ impl KeyspaceState {
                 let wait = RefCell::new(None);
                 let touches = !self.account.no_touch && command.meta.flags & flag::NO_TOUCH == 0;
                 let cx = ReadCx::new(self, self.now_ms, seed, db).of_client(self.account.user.as_deref(), touches);
-                let cx = cx.waiting(&wait).called_by_script(self.account.in_script);
+                let cx = cx.waiting(&wait).called_by_script(self.account.in_script).knowing(known);
                 // Without replies, a read only draws its seed and counts as a use of its keys.
                 if out.is_muted() && !may_wait {
                     if touches && self.settings.ranks_by_use() {
@@ -569,7 +582,7 @@ impl KeyspaceState {
                 }
                 done
             }
-            Handler::Script(script) => self.run_script(script, db, args, out),
+            Handler::Script(script) => self.run_script(script, db, args, known, out),
             Handler::Container => Err(CmdError::SYNTAX),
         }
     }

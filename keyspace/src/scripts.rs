@@ -13,6 +13,7 @@ mod server_commands;
 use std::mem::replace;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use quorate_lua::{Call, Flags, Function, Halt, Host, Library, Program, Stop, declared_flags};
 
 use self::scope::Scope;
@@ -35,6 +36,8 @@ use crate::state::view::View;
 /// A unit of the interpreter's budget is about a microsecond: this many steps of [`crate::work`].
 pub(crate) const STEPS_PER_UNIT: u64 = 10;
 const NANOSECONDS_PER_UNIT: u64 = 1000;
+/// Most replies of scripts and of their commands fit in this many bytes.
+const SHORT_REPLY: usize = 128;
 
 /// EVALSHA of a script that is not cached.
 pub(crate) const NO_SCRIPT: CmdError = CmdError::fixed("NOSCRIPT No matching script. Please use EVAL.");
@@ -125,6 +128,8 @@ pub(crate) struct Invocation<'a> {
     /// What the script declares; `None` if it declares nothing.
     flags: Option<Flags>,
     read_only: bool,
+    /// The cache keeps the script until SCRIPT FLUSH.
+    is_permanent: bool,
 }
 
 impl<'a> Invocation<'a> {
@@ -145,24 +150,25 @@ impl<'a> Invocation<'a> {
         }
         let count = usize::try_from(count).map_err(|_| CmdError::fixed("ERR Number of keys can't be negative"))?;
         let (keys, argv) = args.rest().split_at(count);
-        let (code, flags) = match (function, script.code) {
-            (Some((library, function)), _) => (Code::Function(library, function.name), Some(function.flags)),
+        let (flags, code, is_permanent) = match (function, script.code) {
+            (Some((library, function)), _) => (Some(function.flags), Code::Function(library, function.name), false),
             (None, ScriptCode::Digest) => {
-                let program = loads.program(&view.script(named).ok_or(NO_SCRIPT)?)?;
-                (Code::Script(program.clone()), program.flags())
+                let (source, is_permanent) = view.script_and_permanence(named).ok_or(NO_SCRIPT)?;
+                let program = loads.program(&source)?;
+                (program.flags(), Code::Script(program), is_permanent)
             }
             (None, _) => {
                 let program = loads.program(named)?;
-                (Code::Script(program.clone()), program.flags())
+                (program.flags(), Code::Script(program), false)
             }
         };
-        Ok(Self { code, keys, argv, flags, read_only: script.read_only })
+        Ok(Self { code, keys, argv, flags, read_only: script.read_only, is_permanent })
     }
 
-    /// The script, unless it is a function.
-    pub(crate) fn program(&self) -> Option<&Program> {
+    /// The script, unless it is a function or is known to stay in the cache.
+    pub(crate) fn program_to_cache(&self) -> Option<&Program> {
         match &self.code {
-            Code::Script(program) => Some(program),
+            Code::Script(program) => Some(program).filter(|_| !self.is_permanent),
             Code::Function(..) => None,
         }
     }
@@ -175,7 +181,7 @@ impl<'a> Invocation<'a> {
     /// Runs the script and appends its reply. Returns its work.
     pub(crate) fn run(
         &self,
-        runner: &mut dyn Runner,
+        runner: &mut impl Runner,
         db: u16,
         seed: u64,
         budget: u64,
@@ -189,7 +195,8 @@ impl<'a> Invocation<'a> {
         let resp3 = proto == Proto::Resp3;
         let rules = programs::rules(runner.view().level());
         let call = Call { keys: self.keys, argv: self.argv, seed, budget, resp3, rules };
-        let reply = ReplyBuf::new(Proto::Resp2);
+        let reply = ReplyBuf::over(BytesMut::with_capacity(SHORT_REPLY), Proto::Resp2);
+        out.reserve(SHORT_REPLY);
         let no_memory = runner.has_no_memory() && !self.flags.is_some_and(|flags| flags.allow_oom);
         let (user, read_only) = (runner.user(), self.is_read_only());
         let scope = Scope::new(self.keys, self.argv, runner.gathers());
@@ -247,8 +254,8 @@ pub(crate) trait Runner {
     ) -> Result<(), End>;
 }
 
-struct ScriptHost<'h> {
-    runner: &'h mut dyn Runner,
+struct ScriptHost<'h, R> {
+    runner: &'h mut R,
     user: Option<Arc<StoredUser>>,
     scope: Scope<'h>,
     /// SELECT changes it for the rest of the script.
@@ -284,7 +291,7 @@ fn request<'a>(args: &'a [&'a [u8]], level: level::Level) -> Request<'a> {
     }
 }
 
-impl ScriptHost<'_> {
+impl<R: Runner> ScriptHost<'_, R> {
     /// Checks a call against the rules of the script's user. `names` are those of the command and the subcommand.
     fn check_permission(&mut self, names: [&str; 2], args: &[&[u8]]) -> Result<(), CmdError> {
         let Some(user) = &self.user else { return Ok(()) };
@@ -466,7 +473,7 @@ fn may_block(command: &Command<Handler>, args: &[&[u8]]) -> bool {
     args.iter().skip(options).take_while(|arg| !is(arg, "streams")).any(|arg| is(arg, "block"))
 }
 
-impl Host for ScriptHost<'_> {
+impl<R: Runner> Host for ScriptHost<'_, R> {
     fn call(&mut self, args: &[&[u8]], resp3: bool, reply: &mut Vec<u8>) -> Result<u64, Stop> {
         if self.runner.is_killed() {
             self.end = Some(End::Killed);

@@ -21,7 +21,7 @@ use crate::item::Item;
 use crate::sites::page::PageKey;
 use crate::sites::{self, Kind};
 use crate::spec::{self, Command, Group, Handler, Record, Wakes, Work, flag, key};
-use crate::state::db::Slots;
+use crate::state::db::{Place, Slots};
 use crate::state::hidden::{SHADOWS, is_shadow};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
@@ -100,17 +100,20 @@ impl EntryWork {
 }
 
 impl View {
-    /// Prefetches the keys of the next batch of commands. Overwrites `args`.
-    pub(crate) fn prefetch<'e>(&self, mut commands: Commands<'e>, args: &mut Vec<&'e [u8]>) {
-        let mut ahead = Prefetch::for_writes(self);
-        for _ in 0..prefetch::BATCH {
+    /// Prefetches the keys of the next batch of commands. Returns the place of each command's first key. Overwrites `args`.
+    pub(crate) fn prefetch<'e>(
+        &self,
+        mut commands: Commands<'e>,
+        args: &mut Vec<&'e [u8]>,
+    ) -> [Option<Place<'e>>; prefetch::BATCH] {
+        let (mut ahead, mut places) = (Prefetch::for_writes(self), [None; prefetch::BATCH]);
+        for place in &mut places {
             // Damaged bytes are reported when they are applied.
             let Ok(Some(db)) = commands.next_command(args) else { break };
-            if let Some(key) = first_key(args) {
-                ahead.add(db, key);
-            }
+            *place = first_key(args).map(|key| ahead.add_placed(db, key));
         }
         ahead.fetch();
+        places
     }
 
     /// The steps of a call. `args` starts with the name.

@@ -300,6 +300,26 @@ fn no_two_scripts_get_the_same_time() {
 }
 
 #[test]
+fn consecutive_scripts_share_a_report_unless_their_transaction_is_rolled_back() {
+    let mut member = newest();
+    member.set("script-work-limit", 20);
+    let (count, endless) =
+        ("EVAL \"redis.call('incr', 'n') redis.call('GET', 'n')\" 0", "EVAL \"while true do end\" 0");
+    let units = [
+        member.unit(UnitKind::Batch, &[], &[count, count]),
+        member.unit(UnitKind::Transaction, &[], &[count, endless]),
+        member.unit(UnitKind::Batch, &[], &[count]),
+    ];
+    let entry = member.entry(&units);
+    let options = ApplyOptions { replies: true, ..ApplyOptions::default() };
+    let effects = member.keyspace.apply_with(&entry, options).unwrap().effects;
+    let [Effect::Script(calls)] = &effects[..] else { panic!("{effects:?}") };
+    let counts: Vec<_> = calls.counts.iter().map(|([name, _], counts)| (*name, counts.calls)).collect();
+    assert_eq!(counts, [("get", 3), ("incr", 3)]);
+    member.expect("GET n", "$1\r\n3\r\n");
+}
+
+#[test]
 fn the_member_that_replies_reports_what_a_script_has_called() {
     let mut member = newest();
     let script = "EVAL \"redis.call('set', 'k', 1) redis.pcall('incr', 'k', 2) redis.pcall('lpush', 'k', 1) \

@@ -13,26 +13,31 @@ pub struct Args<'a> {
 
 impl<'a> Args<'a> {
     /// `at` is the index of the first argument for the handler: 1, or 2 for a subcommand.
+    #[inline]
     pub fn new(all: &'a [&'a [u8]], at: usize) -> Self {
         Self { all, at }
     }
 
     /// All arguments, including the name.
+    #[inline]
     pub fn all(&self) -> &'a [&'a [u8]] {
         self.all
     }
 
     /// The remaining arguments.
+    #[inline]
     pub fn rest(&self) -> &'a [&'a [u8]] {
         self.all.get(self.at..).unwrap_or_default()
     }
 
     /// Number of remaining arguments.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.all.len().saturating_sub(self.at)
     }
 
     /// Whether no argument remains.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.remaining() == 0
     }
@@ -40,6 +45,7 @@ impl<'a> Args<'a> {
     /// Takes the next argument. The arity check guarantees the first ones; a later one that is missing is a syntax
     /// error.
     #[expect(clippy::should_implement_trait, reason = "it is no iterator: the end is an error")]
+    #[inline]
     pub fn next(&mut self) -> Result<&'a [u8], CmdError> {
         let arg = self.all.get(self.at).copied().ok_or(CmdError::SYNTAX)?;
         self.at += 1;
@@ -47,6 +53,7 @@ impl<'a> Args<'a> {
     }
 
     /// Takes the next argument, if there is one.
+    #[inline]
     pub fn optional(&mut self) -> Option<&'a [u8]> {
         let arg = self.all.get(self.at).copied()?;
         self.at += 1;
@@ -61,6 +68,7 @@ impl<'a> Args<'a> {
     }
 
     /// Returns the next argument without taking it.
+    #[inline]
     pub fn peek(&self) -> Option<&'a [u8]> {
         self.all.get(self.at).copied()
     }
@@ -77,6 +85,7 @@ impl<'a> Args<'a> {
     }
 
     /// Takes the next argument if it is this keyword, ignoring case.
+    #[inline]
     pub fn keyword(&mut self, word: &str) -> bool {
         let hit = self.peek().is_some_and(|arg| is(arg, word));
         self.at += usize::from(hit);
@@ -90,6 +99,7 @@ impl<'a> Args<'a> {
 }
 
 /// Whether an argument equals this keyword, ignoring case.
+#[inline]
 pub fn is(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }

@@ -55,6 +55,7 @@ const fn crc_tables() -> [[u16; 256]; 4] {
 static CRC16: [[u16; 256]; 4] = crc_tables();
 
 /// Takes four bytes at a time, because their look-ups don't wait for each other.
+#[inline]
 fn crc16(bytes: &[u8]) -> u16 {
     let of = |byte: u8, zeros: usize| CRC16[zeros][usize::from(byte)];
     let (words, rest) = bytes.as_chunks();
@@ -65,14 +66,30 @@ fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, byte| (crc << 8) ^ of((crc >> 8) as u8 ^ byte, 0))
 }
 
+/// Whether a key contains `{`. Looks at eight bytes at a time.
+#[inline]
+fn has_brace(key: &[u8]) -> bool {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let in_word = |word: &[u8; 8]| {
+        let zero_at_braces = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'{'));
+        zero_at_braces.wrapping_sub(ONES) & !zero_at_braces & (ONES << 7) != 0
+    };
+    match key.last_chunk() {
+        Some(last) => in_word(last) || key.as_chunks().0.iter().any(in_word),
+        None => key.contains(&b'{'),
+    }
+}
+
+/// The non-empty `{tag}` of a key.
+fn tag_of(key: &[u8]) -> Option<&[u8]> {
+    let rest = &key[key.iter().position(|byte| *byte == b'{')? + 1..];
+    let close = rest.iter().position(|byte| *byte == b'}')?;
+    (close > 0).then(|| &rest[..close])
+}
+
 /// The slot of a key. If the key contains a non-empty `{tag}`, only the tag counts.
 pub fn slot_of(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        let close = rest.iter().position(|byte| *byte == b'}')?;
-        (close > 0).then(|| &rest[..close])
-    });
-    crc16(tag.unwrap_or(key)) & (SLOTS as u16 - 1)
+    crc16(if has_brace(key) { tag_of(key).unwrap_or(key) } else { key }) & (SLOTS as u16 - 1)
 }
 
 /// Random numbers that all members share: SplitMix64, seeded by an entry (for a write) or by the engine (for a read).
@@ -120,6 +137,17 @@ mod tests {
             ("foo{bar}{zap}", 5061),
         ] {
             assert_eq!(slot_of(key.as_bytes()), slot, "slot of {key:?}");
+        }
+    }
+
+    #[test]
+    fn a_brace_is_found_at_any_position() {
+        for (length, filler) in (0..30).flat_map(|length| [0, b'z', b'|', 0xfb, 0xff].map(|filler| (length, filler))) {
+            let key = vec![filler; length];
+            assert!(!has_brace(&key), "{key:?}");
+            for at in 0..length {
+                assert!(has_brace(&[&key[..at], b"{", &key[at + 1..]].concat()), "{key:?} at {at}");
+            }
         }
     }
 

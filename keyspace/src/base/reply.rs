@@ -111,21 +111,25 @@ impl ReplyBuf {
     }
 
     /// The protocol version.
+    #[inline]
     pub fn proto(&self) -> Proto {
         self.proto
     }
 
     /// Changes the protocol version for the following replies.
+    #[inline]
     pub fn set_proto(&mut self, proto: Proto) {
         self.proto = proto;
     }
 
     /// Whether output is discarded, so that costly replies need not be computed.
+    #[inline]
     pub fn is_muted(&self) -> bool {
         self.muted || self.overflow.is_some()
     }
 
     /// Limits the total size of the buffer, including its current content.
+    #[inline]
     pub fn bound(&mut self, bytes: usize) {
         self.bound = bytes;
     }
@@ -141,6 +145,7 @@ impl ReplyBuf {
     }
 
     /// Returns and clears the overflow. The caller must then remove the incomplete reply.
+    #[inline]
     pub fn take_overflow(&mut self) -> Option<Overflow> {
         self.overflow.take()
     }
@@ -182,6 +187,7 @@ impl ReplyBuf {
     }
 
     /// The content of the buffer. (With a grant, only the last piece.)
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         &self.buf
     }
@@ -193,11 +199,13 @@ impl ReplyBuf {
     }
 
     /// Number of bytes written.
+    #[inline]
     pub fn written(&self) -> usize {
         self.full_bytes + self.buf.len()
     }
 
     /// The current position.
+    #[inline]
     pub fn mark(&self) -> Mark {
         Mark(self.written())
     }
@@ -246,6 +254,7 @@ impl ReplyBuf {
         self.buf
     }
 
+    #[inline]
     fn line(&mut self, kind: u8, n: i64) {
         if self.room(number::INT_LEN + 3) {
             self.put_line(kind, n);
@@ -285,6 +294,7 @@ impl ReplyBuf {
     }
 
     /// `+OK`.
+    #[inline]
     pub fn ok(&mut self) {
         self.raw(b"+OK\r\n");
     }
@@ -315,11 +325,13 @@ impl ReplyBuf {
     }
 
     /// An integer.
+    #[inline]
     pub fn int(&mut self, n: i64) {
         self.line(b':', n);
     }
 
     /// A length or count as an integer.
+    #[inline]
     pub fn len(&mut self, n: usize) {
         self.line(b':', n as i64);
     }
@@ -471,6 +483,7 @@ impl ReplyBuf {
     }
 
     /// A complete reply as raw bytes.
+    #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         if self.room(bytes.len()) {
             self.buf.extend_from_slice(bytes);

@@ -161,7 +161,7 @@ impl Settings {
 
     #[inline]
     pub(crate) fn disables(&self, command: &[u8]) -> bool {
-        self.disabled_commands().any(|name| command.eq_ignore_ascii_case(name.as_bytes()))
+        !self.disabled.is_empty() && self.disabled_commands().any(|name| command.eq_ignore_ascii_case(name.as_bytes()))
     }
 
     /// Changes a setting. Fails for an unknown one, because the member must not continue without it.

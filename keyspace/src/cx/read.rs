@@ -19,7 +19,7 @@ use crate::base::reply::{Mark, ReplyBuf};
 use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
 use crate::item::Item;
-use crate::state::db::Slots;
+use crate::state::db::{Place, Slots};
 use crate::state::scan::scan;
 use crate::state::users::StoredUser;
 use crate::state::uses::KeyUse;
@@ -139,8 +139,9 @@ impl Moment {
         ScriptCalls::new(true, self.is_monitored)
     }
 
-    pub(crate) fn end_script(&self, calls: ScriptCalls) {
+    pub(crate) fn end_script(&self, mut calls: ScriptCalls) {
         if !calls.is_empty() {
+            calls.finish();
             self.scripts.borrow_mut().push(calls);
         }
     }
@@ -238,11 +239,24 @@ pub struct ReadCx<'a> {
     user: Option<&'a StoredUser>,
     /// Whether a look-up counts as a use of the key.
     touches: bool,
+    /// The place of the command's first key, if the caller has it.
+    known: Option<Place<'a>>,
 }
 
 impl<'a> ReadCx<'a> {
     pub(crate) fn new(view: &'a View, now_ms: u64, seed: u64, db: u16) -> Self {
-        Self { view, moment: None, waits: None, now_ms, seed, db, in_script: false, user: None, touches: false }
+        Self {
+            view,
+            moment: None,
+            waits: None,
+            now_ms,
+            seed,
+            db,
+            in_script: false,
+            user: None,
+            touches: false,
+            known: None,
+        }
     }
 
     pub(crate) fn at(view: &'a View, moment: &'a Moment, seed: u64, db: u16) -> Self {
@@ -262,6 +276,11 @@ impl<'a> ReadCx<'a> {
     /// Whether the reply may depend on this member. That of a read in an entry can become part of the state.
     pub(crate) fn is_local(&self) -> bool {
         self.moment.is_some()
+    }
+
+    /// Like [`ReadCx::new`], with the place of a key that the command uses.
+    pub(crate) fn knowing(self, known: Option<Place<'a>>) -> Self {
+        Self { known, ..self }
     }
 
     /// Like [`ReadCx::new`], for a command that may wait.
@@ -399,7 +418,7 @@ impl<'a> ReadCx<'a> {
 
     /// The item of a key. An expired key always counts as hidden: as in Redis, an access removes it.
     pub fn get(&self, key: &[u8]) -> Option<&'a Item> {
-        let place = self.view.place(key);
+        let place = self.view.place_unless(self.known, key);
         let item = self.slots().get(place);
         self.enter(place.slot, item);
         let expired = item.is_some_and(|item| item.is_expired(self.now_ms));

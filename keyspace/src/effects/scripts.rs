@@ -22,6 +22,15 @@ pub struct CallCounts {
     pub micros: u64,
 }
 
+impl CallCounts {
+    fn add(&mut self, other: Self) {
+        self.calls += other.calls;
+        self.failed += other.failed;
+        self.rejected += other.rejected;
+        self.micros += other.micros;
+    }
+}
+
 /// A call that the user of a script may not make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeniedCall {
@@ -47,6 +56,8 @@ pub struct ScriptCalls {
     /// The calls that were denied.
     pub denied: Vec<DeniedCall>,
     undeclared_prefix: Option<Vec<u8>>,
+    /// The counts until [`ScriptCalls::finish`]. Names come from the command tables, so their addresses identify them.
+    tally: Vec<([&'static str; 2], CallCounts)>,
     is_wanted: bool,
     is_monitored: bool,
     room: usize,
@@ -88,25 +99,46 @@ impl ScriptCalls {
         self.undeclared_prefix.as_deref()
     }
 
+    /// Whether there is nothing to report. Call it before [`ScriptCalls::finish`].
     pub(crate) fn is_empty(&self) -> bool {
-        self.counts.is_empty() && self.errors.is_empty() && self.shown.is_empty() && self.messages.is_empty()
+        self.tally.is_empty() && self.errors.is_empty() && self.shown.is_empty() && self.messages.is_empty()
     }
 
-    fn counts(&mut self, name: [&'static str; 2]) -> Option<&mut CallCounts> {
-        self.is_wanted.then(|| self.counts.entry(name).or_default())
+    pub(super) fn has_only_counts(&self) -> bool {
+        let has_texts = !self.shown.is_empty() || !self.messages.is_empty() || !self.denied.is_empty();
+        !has_texts && self.errors.is_empty() && self.undeclared_prefix.is_none()
     }
 
+    /// Adds the counts of another run. Neither is finished.
+    pub(super) fn add_counts(&mut self, other: &Self) {
+        other.tally.iter().for_each(|(name, counts)| self.count(*name, *counts));
+    }
+
+    /// Fills in [`ScriptCalls::counts`].
+    pub(crate) fn finish(&mut self) {
+        for (name, counts) in std::mem::take(&mut self.tally) {
+            self.counts.entry(name).or_default().add(counts);
+        }
+    }
+
+    fn count(&mut self, name: [&'static str; 2], counts: CallCounts) {
+        let is_same = |known: &[&str; 2]| std::ptr::eq(known[0], name[0]) && std::ptr::eq(known[1], name[1]);
+        match self.tally.iter_mut().find(|(known, _)| is_same(known)) {
+            Some((_, sum)) => sum.add(counts),
+            None => self.tally.push((name, counts)),
+        }
+    }
+
+    #[inline]
     pub(crate) fn called(&mut self, name: [&'static str; 2], micros: u64, failed: bool) {
-        if let Some(counts) = self.counts(name) {
-            counts.calls += 1;
-            counts.failed += u64::from(failed);
-            counts.micros += micros;
+        if self.is_wanted {
+            self.count(name, CallCounts { calls: 1, failed: failed.into(), rejected: 0, micros });
         }
     }
 
     pub(crate) fn rejected(&mut self, name: [&'static str; 2]) {
-        if let Some(counts) = self.counts(name) {
-            counts.rejected += 1;
+        if self.is_wanted {
+            self.count(name, CallCounts { rejected: 1, ..CallCounts::default() });
         }
     }
 
@@ -130,6 +162,7 @@ impl ScriptCalls {
         left.is_some()
     }
 
+    #[inline]
     pub(crate) fn show(&mut self, db: u16, args: &[&[u8]]) {
         if self.is_monitored && self.has_room(args.iter().map(|arg| arg.len() + SHOWN_HEAD).sum()) {
             self.shown.push((db, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));

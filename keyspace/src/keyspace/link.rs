@@ -383,7 +383,7 @@ impl KeyspaceState {
         if args.is_empty() {
             return Ok(());
         }
-        let done = self.run_handler(db, command, &mut Args::new(args, at), &mut ReplyBuf::muted(), false);
+        let done = self.run_handler(db, command, &mut Args::new(args, at), None, &mut ReplyBuf::muted(), false);
         self.wait = None;
         done
     }

@@ -58,7 +58,7 @@ impl KeyspaceState {
             self.begin_locked_unit(&commands, &mut out);
             self.account.is_atomic = true;
             while !is_over && let Some(db) = commands.next_command(&mut args)? {
-                is_over = self.answer(db, &args, &mut out, false)? == Some(CmdError::OVER_QUOTA);
+                is_over = self.answer(db, &args, None, &mut out, false)? == Some(CmdError::OVER_QUOTA);
                 peak = self.size().saturating_sub(size).max(peak);
             }
         }

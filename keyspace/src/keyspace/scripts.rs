@@ -15,6 +15,7 @@ use crate::base::settings::Setting;
 use crate::effects::ScriptCalls;
 use crate::scripts::{End, Invocation, Runner};
 use crate::spec::{Command, Handler, Script};
+use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::programs;
 use crate::state::scripts::Kept;
@@ -41,18 +42,19 @@ impl KeyspaceState {
         }
     }
 
-    /// Runs a script and writes its reply.
+    /// Runs a script and writes its reply. `known`: the place of its first key, if a prefetch has computed it.
     pub(super) fn run_script(
         &mut self,
         script: Script,
         db: u16,
         args: &mut Args<'_>,
+        known: Option<Place<'_>>,
         out: &mut ReplyBuf,
     ) -> Result<(), CmdError> {
         // Loading the code counts towards the unit's work, but not towards the script's.
         let limit = self.work_left().min(self.script_work_limit());
         let invocation = Invocation::new(&self.view, script, args, &mut self.account.loads)?;
-        if let Some(program) = invocation.program().filter(|_| !self.stages_scripts()) {
+        if let Some(program) = invocation.program_to_cache().filter(|_| !self.stages_scripts()) {
             self.cache_script(program.sha1(), program.source(), Kept::ForNow)?;
         }
         // Invariant: no two scripts get the same time, even after a restart, because some use it as an id.
@@ -68,14 +70,16 @@ impl KeyspaceState {
         }
         let (rng, mut reply) = (self.rng.clone(), Vec::new());
         let budget = if self.show.is_some() { limit.min(LONG) } else { limit };
-        let (mut ended, mut calls) = self.attempt_script(&invocation, db, seed, [budget, limit], out, &mut reply);
+        let (mut ended, mut calls) =
+            self.attempt_script(&invocation, (db, known), seed, [budget, limit], out, &mut reply);
         if ended == Err(End::Budget) && budget < limit {
             // Invariant: the state is that after a single run, whether anybody wants to see an earlier one or not.
             self.rng = rng;
             self.show_before_script()?;
-            (ended, calls) = self.attempt_script(&invocation, db, seed, [limit, limit], out, &mut reply);
+            (ended, calls) = self.attempt_script(&invocation, (db, known), seed, [limit, limit], out, &mut reply);
         }
-        self.effects.script(calls);
+        let may_be_undone = self.rollback.is_some() || self.guard || self.in_link;
+        self.effects.script(calls, !may_be_undone);
         if has_own_memory {
             self.account.bytes += own - replace(&mut self.memory_left, of_unit) + reply.len() as u64;
         }
@@ -94,7 +98,7 @@ impl KeyspaceState {
     fn attempt_script(
         &mut self,
         invocation: &Invocation<'_>,
-        db: u16,
+        (db, known): (u16, Option<Place<'_>>),
         seed: u64,
         [budget, limit]: [u64; 2],
         out: &ReplyBuf,
@@ -106,7 +110,7 @@ impl KeyspaceState {
             self.keep_changes();
         }
         self.account.in_script = true;
-        let mut writing = Writing { state: self, calls, is_trial: budget < limit };
+        let mut writing = Writing { state: self, calls, known, is_trial: budget < limit };
         let mut ended = invocation.run(&mut writing, db, seed, budget, out.proto(), reply);
         let calls = writing.calls;
         self.account.in_script = false;
@@ -139,6 +143,8 @@ impl KeyspaceState {
 struct Writing<'s> {
     state: &'s mut KeyspaceState,
     calls: ScriptCalls,
+    /// The place of a key that the script is likely to use.
+    known: Option<Place<'s>>,
     is_trial: bool,
 }
 
@@ -183,7 +189,10 @@ impl Runner for Writing<'_> {
         mut args: Args<'_>,
         out: &mut ReplyBuf,
     ) -> Result<(), End> {
-        let done = self.state.run_handler(db, command, &mut args, out, false);
+        // The interpreter has its own copy of the key.
+        let known = self.known.zip(args.peek()).filter(|(known, key)| known.key == *key);
+        let known = known.map(|(known, key)| Place { key, ..known });
+        let done = self.state.run_handler(db, command, &mut args, known, out, false);
         match self.state.with_overflow(done, out, false) {
             Ok(()) => Ok(()),
             Err(error) if error == CmdError::TOO_MUCH_MEMORY => Err(End::Memory),

@@ -141,14 +141,20 @@ impl KeyspaceState {
         if commands.transaction {
             out.array(commands.len());
         }
+        // Invariant: no command changes the colocation rules or the seed, so the places stay valid.
+        let mut places = None;
         for nth in 0usize.. {
-            if nth.is_multiple_of(prefetch::BATCH) && commands.len() > SHORT_UNIT {
-                self.prefetch(commands.clone(), args);
+            if nth.is_multiple_of(prefetch::BATCH) {
+                places = None;
+                if commands.len() > SHORT_UNIT {
+                    places = Some(self.prefetch(commands.clone(), args));
+                }
             }
             let Some(db) = commands.next_command(args)? else { break };
             // Waiting calls that this command serves are not its client's.
             self.effects.set_sender(sender);
-            let failed = self.answer(db, args, out, false);
+            let known = places.as_ref().and_then(|places| places[nth % prefetch::BATCH]);
+            let failed = self.answer(db, args, known, out, false);
             self.effects.set_sender(None);
             let failed = failed?;
             if self.account.is_atomic {

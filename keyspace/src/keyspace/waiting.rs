@@ -131,7 +131,7 @@ impl KeyspaceState {
     ) -> Result<Option<Wait>, Corrupt> {
         let (ready, memory_left) = (self.waiters.ready(), self.memory_left);
         self.wait = None;
-        self.answer(db, args, reply, true)?;
+        self.answer(db, args, None, reply, true)?;
         let wait = self.wait.take().filter(|_| may_wait);
         if wait.is_some() {
             reply.clear();
@@ -155,7 +155,12 @@ impl KeyspaceState {
 
     /// Runs the calls that wait for keys that have become ready. They share an account, so that the commands of the unit
     /// neither pay for them nor gain from them.
+    #[inline]
     pub(super) fn serve_ready(&mut self) -> Result<(), Corrupt> {
+        if self.waiters.ready() == 0 { Ok(()) } else { self.serve_ready_keys() }
+    }
+
+    fn serve_ready_keys(&mut self) -> Result<(), Corrupt> {
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
         while let Some((db, key)) = self.waiters.next_ready() {
             if !self.locks.is_empty() && self.locks.cover(self.slot_of(&key)) {
@@ -308,7 +313,7 @@ impl KeyspaceState {
             let Some(KeptOutcome { call, reply }) = self.take_outcome(key)? else { continue };
             for (db, command) in commands::undo_pop(&call, &reply) {
                 self.open_account();
-                self.answer(db, &command, &mut ReplyBuf::muted(), false)?;
+                self.answer(db, &command, None, &mut ReplyBuf::muted(), false)?;
             }
         }
         self.puts_back = false;

@@ -176,6 +176,7 @@ impl Meta {
     };
 
     /// Whether this number of arguments, including the name, is valid.
+    #[inline]
     pub fn arity_fits(&self, count: usize) -> bool {
         let wanted = self.arity.unsigned_abs() as usize;
         if self.arity >= 0 { count == wanted } else { count >= wanted }
@@ -303,14 +304,23 @@ impl HasAccess for Handler {
 }
 
 /// Completes [`lookup_full`](crate::commands::lookup_full) for the commands of any table.
+#[inline]
 pub fn resolve<H>(command: &'static Command<H>, args: &[&[u8]]) -> Result<(&'static Command<H>, usize), CmdError>
 where
     H: HasAccess,
 {
+    if command.subcommands.is_empty() && command.meta.arity_fits(args.len()) {
+        return Ok((command, 1));
+    }
+    resolve_subcommand(command, args)
+}
+
+#[inline(never)]
+fn resolve_subcommand<H: HasAccess>(
+    command: &'static Command<H>,
+    args: &[&[u8]],
+) -> Result<(&'static Command<H>, usize), CmdError> {
     if command.subcommands.is_empty() || args.len() < 2 {
-        if command.meta.arity_fits(args.len()) && (command.subcommands.is_empty() || args.len() > 1) {
-            return Ok((command, 1));
-        }
         return Err(CmdError::arity(command.meta.name));
     }
     let Some(sub) = command.subcommand(args[1]) else {

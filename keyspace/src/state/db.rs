@@ -33,6 +33,14 @@ pub(crate) struct Place<'a> {
     pub(crate) hash: u32,
 }
 
+impl Place<'_> {
+    /// This place, if `key` is the very slice that it was computed for.
+    #[inline]
+    pub(crate) fn of_same<'k>(self, key: &'k [u8]) -> Option<Place<'k>> {
+        std::ptr::eq(self.key, key).then_some(Place { key, slot: self.slot, hash: self.hash })
+    }
+}
+
 /// The items of a system slot, which never move to flash. The trie knows the revision of its last change.
 pub(crate) type Slot = Trie<Vec<Item>>;
 

@@ -4,10 +4,9 @@
 //! take one step before any takes the next, so the waits overlap. Only the CPU caches change.
 
 use std::hint::black_box;
-use std::mem::take;
 
 use crate::chunking::Element;
-use crate::state::db::Slots;
+use crate::state::db::{Place, Slots};
 use crate::state::view::View;
 
 /// Approximate number of parallel cache misses of a processor.
@@ -20,49 +19,74 @@ pub struct Prefetch<'v, 'k> {
     shadows: &'v [Slots],
     db: u16,
     keys: [&'k [u8]; BATCH],
+    /// The slots and hashes of the first `placed` keys.
+    places: [(u16, u32); BATCH],
+    placed: usize,
     count: usize,
 }
 
 impl<'v, 'k> Prefetch<'v, 'k> {
     /// Creates a prefetch for lookups in that view, or in the live keyspace.
+    #[inline]
     pub fn new(view: &'v View) -> Self {
-        Self { view, shadows: &[], db: 0, keys: [&[]; BATCH], count: 0 }
+        Self { view, shadows: &[], db: 0, keys: [&[]; BATCH], places: [(0, 0); BATCH], placed: 0, count: 0 }
     }
 
     /// The same for writes, which at a site also look up shadows.
+    #[inline]
     pub(crate) fn for_writes(view: &'v View) -> Self {
         Self { shadows: if view.sites.is_some() { &view.shadows } else { &[] }, ..Self::new(view) }
     }
 
     /// Adds a key. A full batch is prefetched.
+    #[inline]
     pub fn add(&mut self, db: u16, key: &'k [u8]) {
-        if self.count == BATCH || db != self.db {
+        if self.count >= BATCH || db != self.db {
             self.fetch();
             self.db = db;
         }
-        // Many calls in a row can name one queue or stream.
-        if self.keys[..self.count].last() == Some(&key) {
+        // Many calls in a row can name one queue or stream. Most other keys differ in their last byte.
+        if self.keys[..self.count].last().is_some_and(|last| last.last() == key.last() && *last == key) {
             return;
         }
         self.keys[self.count] = key;
         self.count += 1;
     }
 
-    /// Prefetches the last batch. Call it after the last key.
-    pub fn fetch(&mut self) {
-        let (count, db) = (take(&mut self.count), usize::from(self.db));
-        if count > 1 {
-            for slots in self.view.dbs.get(db).into_iter().chain(self.shadows.get(db)) {
-                self.fetch_from(slots, &self.keys[..count]);
-            }
+    /// Like [`Prefetch::add`]. Returns the key's place, so that its lookup need not compute it again.
+    #[inline]
+    pub(crate) fn add_placed(&mut self, db: u16, key: &'k [u8]) -> Place<'k> {
+        self.add(db, key);
+        self.place_all();
+        let (slot, hash) = self.places[self.count - 1];
+        Place { key, slot, hash }
+    }
+
+    #[inline]
+    fn place_all(&mut self) {
+        while self.placed < self.count {
+            let Place { slot, hash, .. } = self.view.place(self.keys[self.placed]);
+            self.places[self.placed] = (slot, hash);
+            self.placed += 1;
         }
     }
 
-    fn fetch_from(&self, slots: &Slots, keys: &[&[u8]]) {
+    /// Prefetches the last batch. Call it after the last key.
+    pub fn fetch(&mut self) {
+        if self.count > 1 {
+            self.place_all();
+            let db = usize::from(self.db);
+            for slots in self.view.dbs.get(db).into_iter().chain(self.shadows.get(db)) {
+                Self::fetch_from(slots, &self.places[..self.count]);
+            }
+        }
+        (self.count, self.placed) = (0, 0);
+    }
+
+    fn fetch_from(slots: &Slots, places: &[(u16, u32)]) {
         let mut tries = [None; BATCH];
-        for (trie, key) in tries.iter_mut().zip(keys) {
-            let place = self.view.place(key);
-            *trie = slots.slot(place.slot).map(|trie| (trie, place.hash));
+        for (trie, (slot, hash)) in tries.iter_mut().zip(places) {
+            *trie = slots.slot(*slot).map(|trie| (trie, *hash));
         }
         let leaves = tries.map(|trie| trie.and_then(|(trie, hash)| Some((trie.leaf(hash)?, hash))));
         // A search of the tags mispredicts branches, which would discard the loads for later keys.
@@ -96,7 +120,10 @@ mod tests {
         for (nth, key) in keys.iter().enumerate() {
             // Every seventh in a database without keys, or in one that does not exist.
             ahead.add(if nth % 7 == 0 { nth as u16 } else { 0 }, key.as_bytes());
-            ahead.add(0, b"missing");
+            for key in [key.as_bytes(), key.as_bytes(), b"missing"] {
+                let (place, expected) = (ahead.add_placed(0, key), keyspace.place(key));
+                assert_eq!((place.slot, place.hash), (expected.slot, expected.hash));
+            }
         }
         ahead.fetch();
         ahead.fetch();

@@ -31,7 +31,7 @@ impl KeyspaceState {
 
     /// Adds a script to the cache, or keeps it there longer.
     pub(crate) fn cache_script(&mut self, sha1: &str, source: &[u8], keep: Kept) -> Result<(), CmdError> {
-        let known = self.view.system_item(SCRIPT, sha1.as_bytes());
+        let known = self.view.script_item(sha1.as_bytes());
         match known.and_then(kept) {
             Some(Kept::UntilFlush) => return Ok(()),
             Some(Kept::ForNow) if keep == Kept::ForNow && !known.is_some_and(|item| self.script_use.is_old(item)) => {

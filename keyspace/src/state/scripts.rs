@@ -42,6 +42,14 @@ pub(super) fn key_of(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
 }
 
+/// The key of the script with this SHA-1, in hexadecimal digits of any case.
+fn script_key(sha1: &[u8]) -> Option<[u8; 41]> {
+    let mut key = [SCRIPT; 41];
+    key[1..].copy_from_slice(sha1.as_array::<40>()?);
+    key.make_ascii_lowercase();
+    Some(key)
+}
+
 /// The memory that all items take, and the scripts that can be evicted by order of arrival.
 #[derive(Default)]
 pub(crate) struct ScriptUse {
@@ -133,9 +141,21 @@ impl View {
         self.scripts.iter().map(|(_, item)| item).filter(move |item| item.key().first() == Some(&kind))
     }
 
-    /// The source of a cached script by its SHA-1, in hexadecimal digits of any case.
+    /// The item of a cached script by its SHA-1, in hexadecimal digits of any case.
+    pub(super) fn script_item(&self, sha1: &[u8]) -> Option<&Item> {
+        let key = script_key(sha1)?;
+        self.scripts.get(self.hasher.hash(&key), &key)
+    }
+
+    /// The source of that script.
     pub(crate) fn script(&self, sha1: &[u8]) -> Option<Cow<'_, [u8]>> {
-        source(self.system_item(SCRIPT, &sha1.to_ascii_lowercase())?)
+        source(self.script_item(sha1)?)
+    }
+
+    /// The same, and whether it stays until SCRIPT FLUSH.
+    pub(crate) fn script_and_permanence(&self, sha1: &[u8]) -> Option<(Cow<'_, [u8]>, bool)> {
+        let item = self.script_item(sha1)?;
+        Some((source(item)?, kept(item) == Some(Kept::UntilFlush)))
     }
 
     /// Whether a script is cached.

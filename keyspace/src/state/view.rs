@@ -121,9 +121,15 @@ impl View {
         self.colocation.slot_of(key)
     }
 
-    #[inline]
+    #[inline(never)]
     pub(crate) fn place<'k>(&self, key: &'k [u8]) -> Place<'k> {
         Place { key, slot: self.slot_of(key), hash: self.hasher.hash(key) }
+    }
+
+    /// Like [`View::place`], but reuses a place that this view has computed, if it is that of the key.
+    #[inline]
+    pub(crate) fn place_unless<'k>(&self, known: Option<Place<'_>>, key: &'k [u8]) -> Place<'k> {
+        known.and_then(|known| known.of_same(key)).unwrap_or_else(|| self.place(key))
     }
 
     /// What this shard owns.
