@@ -11,6 +11,7 @@ use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::tenant::{Router, Tenant};
 
 use crate::connection::memory::CONNECTION_BYTES;
+use crate::connection::pool::Pools;
 use crate::connection::registry::{Client, Clients};
 use crate::masters::Masters;
 use crate::pubsub::PubSub;
@@ -42,6 +43,7 @@ pub struct Shared {
     pub masters: Arc<Masters>,
     /// Scripts that need the log.
     pub writing_scripts: WritingScripts,
+    pub(crate) pools: Pools,
     pub(crate) port: Port,
     /// The commands that `rename-command` disables. It does not apply to the Sentinel port.
     disabled: Vec<String>,
@@ -76,6 +78,7 @@ impl Shared {
             pubsub: PubSub::of_process(tenant.clone()),
             masters: Masters::new(tenant.clone()),
             writing_scripts: WritingScripts::default(),
+            pools: Pools::default(),
             watched: if let Port::Sentinel(default) = &port { Some(default.clone()) } else { None },
             other_tenants: quorate_shard::tenants::Registry::beside(Some(&tenant)),
             tenant,

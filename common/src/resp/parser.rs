@@ -63,12 +63,22 @@ impl Command {
         Command { args, wire_bytes }
     }
 
+    /// Parses the request that begins at `start`, if it is a complete array in the usual form. All other input needs a [`Parser`].
+    #[inline]
+    pub fn parse_whole(input: &Bytes, start: usize, limits: &Limits) -> Option<Self> {
+        let mut args = SmallVec::new();
+        let end = scan(input, start, limits, |start, end| args.push(input.slice(start..end)))?;
+        Some(Command { args, wire_bytes: end - start })
+    }
+
     /// Size of the request on the wire, which its arguments keep in memory.
+    #[inline]
     pub fn wire_bytes(&self) -> usize {
         self.wire_bytes
     }
 
     /// The arguments, the command's name first.
+    #[inline]
     pub fn args(&self) -> &[Bytes] {
         &self.args
     }
@@ -82,6 +92,7 @@ impl Command {
 impl Deref for Command {
     type Target = [Bytes];
 
+    #[inline]
     fn deref(&self) -> &[Bytes] {
         &self.args
     }
@@ -199,7 +210,14 @@ impl Parser {
             if self.args_left == 0 {
                 let complete = match buf.first() {
                     None => return Ok(None),
-                    Some(b'*') => self.array_header(buf, limits)?,
+                    Some(b'*') => {
+                        if let Some(end) = scan(buf, 0, limits, |start, end| self.found.push((start, end))) {
+                            self.at = end;
+                            return Ok(Some(self.finish(buf)));
+                        }
+                        self.found.clear();
+                        self.array_header(buf, limits)?
+                    }
                     Some(_) => match self.inline(buf)? {
                         Step::Done(command) => return Ok(Some(command)),
                         Step::Again => true,
@@ -341,6 +359,41 @@ impl Parser {
             self.found = SmallVec::new();
         } else {
             self.found.clear();
+        }
+    }
+}
+
+/// Finds the arguments of a complete array, and returns its end. Returns `None` for anything that is incomplete, unusual or wrong.
+#[inline]
+fn scan(buf: &[u8], start: usize, limits: &Limits, mut found: impl FnMut(usize, usize)) -> Option<usize> {
+    let (count, mut at) = length_at(buf, start, b'*')?;
+    if count == 0 || count > limits.max_args || !limits.authenticated {
+        return None;
+    }
+    for _ in 0..count {
+        let (len, start) = length_at(buf, at, b'$')?;
+        at = start + len + 2;
+        if len > limits.max_bulk_bytes || at > buf.len() {
+            return None;
+        }
+        found(start, start + len);
+    }
+    Some(at)
+}
+
+/// Parses a line with a length below a million. Returns the length and the end of the line.
+#[inline(always)]
+fn length_at(buf: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
+    let (mut len, mut end) = match *buf.get(at..at + 4)? {
+        [first, digit @ b'0'..=b'9', b'\r', _] if first == kind => return Some((usize::from(digit - b'0'), at + 4)),
+        [first, digit @ b'1'..=b'9', ..] if first == kind => (usize::from(digit - b'0'), at + 2),
+        _ => return None,
+    };
+    loop {
+        match *buf.get(end)? {
+            digit @ b'0'..=b'9' if len < 100_000 => (len, end) = (len * 10 + usize::from(digit - b'0'), end + 1),
+            b'\r' if end + 1 < buf.len() => return Some((len, end + 2)),
+            _ => return None,
         }
     }
 }

@@ -2,5 +2,6 @@
 //! [`registry`].
 
 pub(crate) mod memory;
+pub(crate) mod pool;
 pub mod registry;
 pub mod state;

@@ -38,10 +38,14 @@ impl Catalog {
     /// Finds the command that a request calls, and checks the number of arguments. A command that needs a higher
     /// feature level is unknown, because some members could not run it.
     pub fn call<'a>(&'static self, request: &'a Command, level: Level) -> Resolved<'a> {
-        let args = slices(request);
-        let (entry, first_arg) = self.resolve(&args)?;
+        let entry = request.first().and_then(|name| self.lookup(name));
+        let is_simple = |entry: &&Entry| entry.subcommands.is_empty() && entry.meta.arity_fits(request.len());
+        let (entry, first_arg) = match entry.filter(is_simple) {
+            Some(entry) => (entry, 1),
+            None => self.resolve(&slices(request))?,
+        };
         if entry.meta.level > level {
-            return Err(CmdError::unknown_command(&args));
+            return Err(CmdError::unknown_command(&slices(request)));
         }
         if entry.class == Class::Container {
             return Err(CmdError::arity(&entry.full_name));
@@ -51,8 +55,14 @@ impl Catalog {
 }
 
 /// Converts the arguments of a request for a handler.
+#[inline]
 pub fn slices(request: &Command) -> SmallVec<[&[u8]; 8]> {
-    request.iter().map(|arg| &arg[..]).collect()
+    let (args, mut few) = (request.args(), [&[][..]; 8]);
+    if args.len() > few.len() {
+        return args.iter().map(|arg| &arg[..]).collect();
+    }
+    few.iter_mut().zip(args).for_each(|(slice, arg)| *slice = arg);
+    SmallVec::from_buf_and_len(few, args.len())
 }
 
 /// Calls that may run now, at least one.

@@ -206,7 +206,10 @@ impl Catalog {
         let mut at = hash(name) & self.mask;
         while self.places[at] != EMPTY {
             let entry = &self.entries[usize::from(self.places[at])];
-            if name.eq_ignore_ascii_case(entry.full_name.as_bytes()) {
+            let known = entry.full_name.as_bytes();
+            if name.len() == known.len()
+                && name.iter().zip(known).all(|(byte, known)| byte.to_ascii_lowercase() == *known)
+            {
                 return Some(entry);
             }
             at = (at + 1) & self.mask;
@@ -284,8 +287,7 @@ fn add<H: HasAccess>(
 }
 
 fn hash(name: &[u8]) -> usize {
-    // FNV-1a over the lower-case name. The names are fixed, so collisions cannot be provoked.
-    name.iter().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
-        (hash ^ u64::from(byte.to_ascii_lowercase())).wrapping_mul(0x0100_0000_01b3)
-    }) as usize
+    // FNV-1a, with the bit that makes letters lower-case. The names are fixed, so collisions cannot be provoked.
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(byte | 0x20)).wrapping_mul(0x0100_0000_01b3);
+    name.iter().fold(0xcbf2_9ce4_8422_2325, step) as usize
 }

@@ -3,44 +3,65 @@
 //! Invariants: this never changes a reply, and no secret reaches the slow log.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use memchr::memmem::Finder;
 use quorate_keyspace::spec::flag;
-use smallvec::SmallVec;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::routing::may_block;
 use super::{Session, split_replies};
+use crate::connection::registry::Client;
+use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Permit};
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+/// Finds an error that follows another reply, or bytes of a value that look like one.
+static LATER_ERROR: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"\r\n-"));
+
+/// The client whose commands have run.
+pub(super) struct Caller<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) client: &'a Client,
+}
+
+impl Session {
+    pub(super) fn caller(&self) -> Caller<'_> {
+        Caller { shared: &self.shared, client: &self.client }
+    }
+
+    /// Records a run whose replies begin at `start`. A large run has already sent some of them.
+    pub(super) fn account(&self, run: Admitted<'_>, began: Instant, start: usize) {
+        self.caller().account(self.state.db, run, began.elapsed(), self.out.bytes().get(start..).unwrap_or_default());
+    }
+}
+
+impl Caller<'_> {
     /// Records a run of commands: calls, time, errors and slow commands.
-    pub(super) fn account(&mut self, run: Admitted<'_>, began: Instant, start: usize) {
+    pub(super) fn account(&self, db: u16, run: Admitted<'_>, took: Duration, replies: &[u8]) {
         let metrics = &self.shared.metrics;
-        let took = began.elapsed();
         let nanos = took.as_nanos() as u64 / run.len() as u64;
         if took >= Duration::from_millis(1) {
             metrics.latency.record("command", took.as_millis() as u64, self.shared.env.wall_ms() / 1000);
         }
         self.note_slow(run.iter(), took);
         let others = run.iter().filter(|permit| !permit.entry.runs_script && !may_block(permit));
-        self.show_to_monitors(others.map(|permit| (self.state.db, permit)));
-        let mut at = 0;
-        let indexes: SmallVec<[usize; 16]> = run.iter().map(|permit| permit.entry.index).collect();
-        while at < indexes.len() {
-            let same = indexes[at..].iter().take_while(|index| **index == indexes[at]).count();
-            metrics.commands.called(indexes[at], same as u64, nanos * same as u64);
-            at += same;
+        self.show_to_monitors(others.map(|permit| (db, permit)));
+        let (mut index, mut same) = (run.first().entry.index, 0);
+        for permit in run.iter() {
+            if permit.entry.index != index {
+                metrics.commands.called(index, same, nanos * same);
+                (index, same) = (permit.entry.index, 0);
+            }
+            same += 1;
         }
-        // A large run has already sent some of its replies; check the rest for errors.
-        let replies = self.out.bytes().get(start..).unwrap_or_default();
+        metrics.commands.called(index, same, nanos * same);
         // Split the replies only if there may be an error.
-        if replies.first() == Some(&b'-') || run.len() > 1 && memchr::memmem::find(replies, b"\r\n-").is_some() {
-            for (reply, index) in split_replies(replies).zip(&indexes) {
+        if replies.first() == Some(&b'-') || run.len() > 1 && LATER_ERROR.find(replies).is_some() {
+            for (reply, permit) in split_replies(replies).zip(run.iter()) {
                 if let Some(line) = reply.strip_prefix(b"-") {
-                    metrics.commands.failed(*index);
+                    metrics.commands.failed(permit.entry.index);
                     metrics.error_reply(line);
                 }
             }

@@ -18,7 +18,6 @@ use quorate_raft::Pieces;
 use quorate_shard::shard::calls::{CallOutcome, CallStart, Ticket};
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
 use quorate_shard::tenant::Retries;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
 use super::routing::reach_of;
@@ -44,7 +43,7 @@ pub(super) enum End {
     Failed(ExecError),
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Runs a blocking command.
     pub(super) async fn blocking_call(&mut self, call: Admitted<'_>) {
         let permit = call.first();

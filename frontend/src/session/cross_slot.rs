@@ -11,14 +11,13 @@ use quorate_keyspace::level::CROSS_SLOT_CALLS;
 use quorate_keyspace::spec::flag;
 use quorate_shard::shard::executor::ExecError;
 use quorate_shard::tenant::{Caller, CrossSlotCall};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
 use super::Session;
 use super::blocking::{End, LONGEST, UNBLOCKED};
 use crate::dispatch::{Admitted, Permit, admit_in};
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Whether the tenant's feature level allows these commands.
     pub(super) fn has_cross_slot_calls(&self) -> bool {
         self.shared.level() >= CROSS_SLOT_CALLS

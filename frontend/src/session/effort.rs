@@ -8,7 +8,6 @@ use quorate_common::resp::{Command, Parser};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
 use quorate_raft::Limits;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use super::socket::READ_BYTES;
@@ -38,14 +37,21 @@ pub(super) struct Size {
 
 impl Size {
     #[inline]
+    pub(super) fn add(&mut self, command: &Command) {
+        self.commands += 1;
+        self.arguments += command.len();
+        self.bytes += command.wire_bytes();
+    }
+
+    #[inline]
     pub(super) fn steps(self) -> u64 {
         self.commands as u64 * COMMAND_STEPS + self.arguments as u64 * ARGUMENT_STEPS + self.bytes as u64 / STEP_BYTES
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Continues on a worker of the tenant, until the session waits for the next request.
-    pub(super) fn offload(&self) -> impl Future<Output = ()> + use<'_, S> {
+    pub(super) fn offload(&self) -> impl Future<Output = ()> + use<'_> {
         self.socket.stream.placement.move_to(self.shared.long_reads.workers())
     }
 

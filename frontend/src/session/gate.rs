@@ -7,7 +7,6 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, flag};
 use quorate_keyspace::{Colocation, LEVEL, View};
 use smallvec::SmallVec;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use super::idempotency::sets_key;
@@ -26,7 +25,7 @@ const MONITOR_IN_MULTI: CmdError = CmdError::fixed("ERR MONITOR isn't allowed fo
 /// Redis' error: it treats monitors like replicas.
 pub(super) const MONITORS: CmdError = CmdError::fixed("ERR Replica can't interact with the keyspace");
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Why a command is not allowed between MULTI and EXEC. Nothing may be queued while memory is exhausted, because
     /// the queue itself needs memory.
     pub(super) fn refusal_for_multi(&self, entry: &Entry, request: &Command) -> Option<CmdError> {

@@ -6,7 +6,6 @@ use quorate_common::resp::Command;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
 use quorate_keyspace::{Admission, level};
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use super::routing::may_block;
@@ -23,7 +22,7 @@ pub(super) fn sets_key(request: &Command) -> bool {
     matches!(request.args(), [name, sub, ..] if name.eq_ignore_ascii_case(b"client") && sub.eq_ignore_ascii_case(b"idempotency-key"))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Why a command cannot run with the present key.
     pub(super) fn refusal_for_key(&self, call: &Call<'_>) -> Option<CmdError> {
         let (key, op) = (self.state.idempotency_key.as_ref()?, call.entry.session_op());

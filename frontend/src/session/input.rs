@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_common::hub::Take;
 use quorate_common::offload::LARGE_BYTES;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep};
 
@@ -31,7 +30,7 @@ impl Pause<'_> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed, and true without new
     /// input if a [`Pause::Until`] has ended.
     pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
@@ -85,11 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 }
 
 /// Reads available data. A client that is idle for too long ends like one that has closed.
-async fn read_in_time<S: AsyncRead + AsyncWrite + Unpin + Send>(
-    socket: &mut Socket<S>,
-    room: usize,
-    idle: Option<Duration>,
-) -> std::io::Result<bool> {
+async fn read_in_time(socket: &mut Socket, room: usize, idle: Option<Duration>) -> std::io::Result<bool> {
     match idle {
         None => socket.read(room).await,
         Some(idle) => tokio::time::timeout(idle, socket.read(room)).await.unwrap_or(Ok(false)),

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_common::hub::Take;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::Session;
@@ -24,7 +23,7 @@ async fn merge(cx: &ServerCx<'_>, permit: Permit<'_>) -> Bytes {
     out.take()
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Runs adjacent calls of SITE MERGE.
     pub(super) async fn merges(&mut self, run: Admitted<'_>) {
         if self.shared.clients.has_pause() && !self.may_begin(run).await {

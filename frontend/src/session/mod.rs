@@ -8,6 +8,8 @@
 //! inside that executor. It looks at this member's state directly only for hints, such as the flags of a script. It
 //! holds the output of at most one batch: the client must take the replies before the next batch runs.
 //!
+//! While a client sends only plain reads and writes, its session lends the connection to a pool (`plain.rs`).
+//!
 //! What the server sends without a request waits in the client's mailbox ([`quorate_common::hub`]). The session sends it between two
 //! replies: after each batch, while the client is idle, and while a command waits.
 
@@ -18,6 +20,7 @@ mod effort;
 mod gate;
 mod idempotency;
 mod input;
+mod lending;
 mod listener;
 mod memory;
 mod merges;
@@ -26,6 +29,7 @@ mod notice_tests;
 mod ops;
 mod output;
 mod pipelines;
+mod plain;
 mod replica;
 mod routing;
 mod runs;
@@ -46,16 +50,13 @@ use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::offload::LONG_STEPS;
 use quorate_common::resp::{Command, Limits, Parser, skip_reply};
-use quorate_keyspace::args::Args;
 use quorate_keyspace::base::deferred;
-use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::error::{CmdError, ErrorCode};
-use quorate_keyspace::reply::{LARGEST, Proto, ReplyBuf};
+use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::spec::flag;
-use quorate_keyspace::{Admission, Prefetch, ReadRun};
-use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError, Unit};
+use quorate_raft::Stream;
+use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError};
 use smallvec::SmallVec;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use crate::connection::memory::Part;
@@ -72,11 +73,13 @@ use crate::tenants;
 use effort::Size;
 use gate::is_of_http;
 use input::{IDLE_AFTER, Pause};
+use lending::Lending;
 use listener::Open;
 use memory::{QueueMemory, running_bytes};
 use merges::is_merge;
 use routing::may_block;
 use routing::{Route, Target};
+use runs::{read_all, unit_of};
 use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
 use subscribe::{ends_subscriptions, is_confirmed};
 
@@ -105,13 +108,13 @@ const READ_COMMANDS: usize = 128;
 /// A larger output buffer is freed after use.
 const KEEP_OUTPUT_BYTES: usize = 64 << 10;
 
-struct Session<S> {
+struct Session {
     /// The tenant of the port to which the client has connected.
     port: Arc<Shared>,
     /// Its present tenant.
     shared: Arc<Shared>,
     _registered: Option<Open>,
-    socket: Socket<S>,
+    socket: Socket,
     client: Arc<Client>,
     state: State,
     route: Route,
@@ -126,13 +129,11 @@ struct Session<S> {
     unanswered: usize,
     /// That of the open transaction, if there is one.
     queue_memory: QueueMemory,
+    lending: Lending,
 }
 
 /// Serves a connection until either side closes it.
-fn serve<S>(port: Arc<Shared>, stream: S, open: Open) -> impl Future<Output = ()>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+fn serve(port: Arc<Shared>, stream: Stream, open: Open) -> impl Future<Output = ()> {
     let mut session = Session::new(open.shared.clone(), stream, open.client.clone());
     (session.port, session._registered) = (port, Some(open));
     let placement = session.socket.stream.placement.clone();
@@ -145,8 +146,8 @@ where
     async move { placement.run(task).await }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
-    fn new(shared: Arc<Shared>, stream: S, client: Arc<Client>) -> Self {
+impl Session {
+    fn new(shared: Arc<Shared>, stream: Stream, client: Arc<Client>) -> Self {
         let (state, login) = (State::new(None), client.login().or_else(|| shared.default_login()));
         let out = ReplyBuf::new(state.proto);
         let socket = Socket::new(stream, shared.clone(), client.clone());
@@ -164,6 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             queued_steps: 0,
             unanswered: 0,
             queue_memory: QueueMemory::default(),
+            lending: Lending::default(),
         };
         session.log_in(login);
         session
@@ -187,16 +189,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         // Boxed, so that an idle connection does not hold the state of any command.
         while self.read(Pause::Idle).await? && Box::pin(self.run_until_idle()).await? {
             self.socket.stream.free_input();
-            self.out = ReplyBuf::new(self.state.proto);
-            self.client.charge(Part::Output, 0);
+            self.free_output();
             self.client.charge(Part::Batch, 0);
             // An idle connection must not keep a deleted shard.
             self.route = Route::default();
+            if self.lending.is_due() && !Box::pin(self.lend()).await? {
+                break;
+            }
         }
         Ok(())
     }
 
-    /// Runs requests until the client pauses between two of them. Returns false if the connection has to be closed.
+    /// Runs requests until the client pauses between two of them, or a pool can take over. Returns false if the connection has to be closed.
     async fn run_until_idle(&mut self) -> std::io::Result<bool> {
         let (mut parser, mut batch) = (Parser::default(), Vec::new());
         if self.socket.stream.input.len() >= IDLE_READ_BYTES {
@@ -241,6 +245,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 }
             }
             let is_between_requests = self.socket.stream.input.is_empty() && parser.is_idle();
+            if is_between_requests && self.lending.is_due() {
+                return Ok(true);
+            }
             let pause = if is_between_requests { Pause::Until(tick.as_mut()) } else { Pause::WithinRequest };
             if !self.read(pause).await? {
                 return Ok(false);
@@ -273,18 +280,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
 
     /// Parses complete commands up to the size of a batch. Returns a protocol error as its reply.
     fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
-        let (mut bytes, mut arguments, mut broken) = (0, 0, None);
+        let (mut size, mut broken) = (Size::default(), None);
         let commands = if self.shared.is_on_sentinel_port() { SENTINEL_ITEMS } else { BATCH_COMMANDS };
-        while batch.len() < commands && bytes < BATCH_BYTES {
-            let (max_bulk_bytes, max_args) = match self.shared.port {
-                Port::Sentinel(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
-                Port::Member | Port::Tenant => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
-            };
-            let limits = Limits { max_bulk_bytes, max_args, authenticated: self.state.user.is_some() };
+        let (max_bulk_bytes, max_args) = match self.shared.port {
+            Port::Sentinel(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
+            Port::Member | Port::Tenant => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
+        };
+        let limits = Limits { max_bulk_bytes, max_args, authenticated: self.state.user.is_some() };
+        while batch.len() < commands && size.bytes < BATCH_BYTES {
             match parser.next(&mut self.socket.stream.input, &limits) {
                 Ok(Some(command)) => {
-                    bytes += command.wire_bytes();
-                    arguments += command.len();
+                    size.add(&command);
                     // AUTH changes the limits for the following commands.
                     let last = self.state.user.is_none();
                     batch.push(command);
@@ -299,7 +305,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 }
             }
         }
-        self.batch_size = Size { commands: batch.len(), arguments, bytes };
+        self.batch_size = size;
         broken
     }
 
@@ -405,6 +411,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         let queued = self.state.multi.as_mut().map_or(0, |multi| self.queue_memory.update(multi, buffer_bytes));
         let names = self.show_state(last, self.unread[1]);
         self.client.charge(Part::State, queued + self.state.watches.bytes() + names);
+        self.consider_lending(&calls);
         if calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read)
             || self.socket.stream.placement.has_moved()
         {
@@ -559,7 +566,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         }
         if run.first().entry.runs_script || may_block(&run.first()) {
             // Monitors must see a script before the commands that it calls, and a blocking command before it waits.
-            self.show_to_monitors(run.iter().map(|permit| (self.state.db, permit)));
+            self.caller().show_to_monitors(run.iter().map(|permit| (self.state.db, permit)));
         }
         let mut began = Instant::now();
         let start = self.out.bytes().len();
@@ -610,7 +617,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
             self.report_own_subscriptions().await;
         }
         let group = self.route.group(&self.shared);
-        let unit = batch(self.state.proto, self.state.db, &self.write_admission(run.iter()), run)
+        let unit = unit_of(self.state.proto, self.state.db, &self.write_admission(run.iter()), run)
             .sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
@@ -683,23 +690,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
                 if !keyspace.admit(moment, &admission, out) {
                     return 1;
                 }
-                let mut reads = ReadRun::begin(budget, out);
-                let mut ahead = Prefetch::new(keyspace);
-                run.iter().filter_map(|permit| permit.request.get(1)).for_each(|key| ahead.add(db, key));
-                ahead.fetch();
-                for permit in run.iter() {
-                    if !reads.allows(permit.request.len()) {
-                        break;
-                    }
-                    let args = slices(permit.request);
-                    let args = Args::new(&args, permit.first_arg);
-                    if !reads.read(keyspace, moment, db, permit.keyspace(), args, out) {
-                        break;
-                    }
-                }
-                reads.end(out)
+                read_all(keyspace, moment, budget, db, run, out, |_| ())
             },
-            || batch(proto, db, &admission, run),
+            || unit_of(proto, db, &admission, run),
         );
         let answered = self.socket.meanwhile(notices, reading).await;
         let seen = answered.as_ref().ok().map(|answered| answered.revision);
@@ -838,12 +831,6 @@ async fn let_others_run() {
         std::task::Poll::Pending
     })
     .await;
-}
-
-/// Encodes a run as one unit.
-fn batch(proto: Proto, db: u16, admission: &Admission<'_>, run: Admitted<'_>) -> Unit {
-    let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
-    Unit::admitted(head, admission, run.iter().map(|permit| (db, permit)))
 }
 
 /// Splits a sequence of replies.

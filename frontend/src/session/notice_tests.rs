@@ -45,11 +45,11 @@ impl Server {
     }
 
     /// Returns a connection with room for this many bytes in each direction, and its session. It subscribes to `news`.
-    fn session(&self, bytes: usize) -> (DuplexStream, Session<DuplexStream>) {
+    fn session(&self, bytes: usize) -> (DuplexStream, Session) {
         let (remote, stream) = duplex(bytes);
         let client = self.shared.clients.open(self.listener.addr, self.listener.addr);
         self.shared.hub.subscribe(client.id, &client.mailbox, Topic::Channel("news".into())).unwrap();
-        (remote, Session::new(self.shared.clone(), stream, client))
+        (remote, Session::new(self.shared.clone(), quorate_raft::Stream::Tls(Box::new(stream)), client))
     }
 
     fn publish(&self, payload: &[u8]) {

@@ -9,7 +9,6 @@ use quorate_keyspace::Admission;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::Session;
@@ -30,7 +29,7 @@ pub(super) fn parse_db(arg: &[u8], databases: u16) -> Result<u16, CmdError> {
     u16::try_from(db).ok().filter(|db| *db < databases).ok_or(CmdError::DB_RANGE)
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Runs one of the session's own commands. On an error, the caller discards the output and writes the error.
     pub(super) async fn session_op(&mut self, op: SessionOp, permit: Permit<'_>) -> Result<(), CmdError> {
         let args = &permit.request[permit.first_arg..];

@@ -6,17 +6,22 @@ use bytes::Bytes;
 use quorate_common::hub::Take;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Pieces;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{FLUSH_BYTES, KEEP_OUTPUT_BYTES, Session};
 use crate::connection::memory::Part;
 use crate::connection::state::ReplyMode;
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Sends the pending replies and returns when the client's socket has taken all of them. Clears the buffer after an
     /// error, so that closing the connection does not send again.
     pub(super) async fn flush(&mut self) -> Result<()> {
         self.flush_with(Take::All).await
+    }
+
+    /// Frees the buffer, which must be empty.
+    pub(super) fn free_output(&mut self) {
+        self.out = ReplyBuf::new(self.state.proto);
+        self.client.charge(Part::Output, 0);
     }
 
     /// Like [`Session::flush`], but sends only the notices that `take` selects.

@@ -24,7 +24,6 @@ use quorate_raft::GroupId;
 use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError, Executor, Unit};
 use quorate_shard::tenant::{CrossShardRequest, Routes};
 use smallvec::SmallVec;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::routing::{AHEAD, Order, reach_of};
 use super::runs::{returns_value, value_bytes};
@@ -52,7 +51,7 @@ fn error_reply(error: &CmdError) -> Bytes {
     format!("-{}\r\n", error.text()).into()
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Like [`Session::run_end`] in a tenant with several shards. Notes in the route whether the run spans shards.
     pub(super) fn sharded_run_end(&mut self, calls: &[Resolved<'_>], class: Class) -> usize {
         let alike = self.within_shard(calls);

@@ -13,7 +13,6 @@ use quorate_keyspace::number::parse_int;
 use quorate_shard::shard::changes::Cursor;
 use quorate_shard::shard::executor::{Executor, Unit};
 use quorate_shard::tenant::export::{Export, Target, series_id};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::Session;
@@ -29,7 +28,7 @@ const STALLED: Duration = Duration::from_secs(60);
 /// The size of a piece.
 const PIECE_BYTES: usize = 256 << 10;
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// `args` are those of PSYNC, or none for SYNC.
     pub(super) async fn serve_replica(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
         self.state.replica.user_revision = self.user_revision();

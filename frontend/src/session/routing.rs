@@ -20,7 +20,6 @@ use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, View};
 use quorate_raft::GroupId;
 use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
 use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use crate::context::Shared;
@@ -145,7 +144,7 @@ fn target_of(routes: &Routes, mut slots: impl Iterator<Item = u16>) -> Target {
     if slots.all(|slot| routes.owner(slot) == first) { Target::Shard(first) } else { Target::CrossShard }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Finds the route of the next command.
     #[inline]
     pub(super) fn find_route(&mut self, call: &Resolved<'_>) {

@@ -3,17 +3,19 @@
 //! Larger runs need fewer locks and log round trips, but a client must not make the member hold a pipeline of large
 //! replies.
 
-use quorate_keyspace::View;
+use quorate_keyspace::args::Args;
+use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::flash::without_io;
 use quorate_keyspace::level::MEASURED_WORK;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{self, flag};
+use quorate_keyspace::{Admission, Budget, Moment, Prefetch, ReadRun, View};
 use quorate_shard::shard::engine::Engine;
-use quorate_shard::shard::executor::ANSWER_BYTES;
-use tokio::io::{AsyncRead, AsyncWrite};
+use quorate_shard::shard::executor::{ANSWER_BYTES, Unit};
 
 use super::routing::may_block;
 use super::{READ_COMMANDS, Session};
-use crate::dispatch::{Call, Class, Resolved, slices};
+use crate::dispatch::{Admitted, Call, Class, Resolved, slices};
 
 /// Maximum number of commands in a unit of writes that return values.
 const UNIT_VALUES: usize = 64;
@@ -44,7 +46,42 @@ pub(super) fn value_bytes(engine: &Engine, view: &View, db: u16, call: &Call<'_>
     if misses.is_empty() { bytes } else { bytes + UNLOADED_BYTES }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+/// Encodes a run as one unit.
+pub(super) fn unit_of(proto: Proto, db: u16, admission: &Admission<'_>, run: Admitted<'_>) -> Unit {
+    let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
+    Unit::admitted(head, admission, run.iter().map(|permit| (db, permit)))
+}
+
+/// Runs the reads that fit into the budget, and returns their number. `on_reply` gets the end of each reply.
+pub(super) fn read_all(
+    view: &View,
+    moment: &Moment,
+    budget: Budget,
+    db: u16,
+    run: Admitted<'_>,
+    out: &mut ReplyBuf,
+    mut on_reply: impl FnMut(usize),
+) -> u32 {
+    let mut reads = ReadRun::begin(budget, out);
+    if run.len() > 1 {
+        let mut ahead = Prefetch::new(view);
+        run.iter().filter_map(|permit| permit.request.get(1)).for_each(|key| ahead.add(db, key));
+        ahead.fetch();
+    }
+    for permit in run.iter() {
+        if !reads.allows(permit.request.len()) {
+            break;
+        }
+        let args = slices(permit.request);
+        if !reads.read(view, moment, db, permit.keyspace(), Args::new(&args, permit.first_arg), out) {
+            break;
+        }
+        on_reply(out.written());
+    }
+    reads.end(out)
+}
+
+impl Session {
     /// Returns the end of the run that starts with the first call: the next command of another class. A few quick reads
     /// between writes run together with the writes, because each switch between reads and writes costs a log round
     /// trip.

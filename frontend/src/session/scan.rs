@@ -13,7 +13,6 @@ use quorate_keyspace::{ALL_BUCKETS, Buckets, ReplyBuf};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
 use quorate_shard::tenant::Routes;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 
@@ -49,7 +48,7 @@ fn split_page(reply: &[u8]) -> Option<(u64, usize, &[u8])> {
     Some((next, usize::try_from(keys).ok()?, lines.next()?))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Runs a SCAN whose cursor is valid. A Cluster client gets the keys of one master.
     pub(super) async fn scan(&mut self, routes: &Routes, args: &[Bytes]) {
         let (from, masters) = (cursor(&args[1]).unwrap_or(0), self.shared.masters.clone());

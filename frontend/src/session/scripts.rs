@@ -10,7 +10,6 @@ use quorate_common::hub::Take;
 use quorate_keyspace::spec::Group;
 use quorate_keyspace::{NEEDS_LOG, View, WRITES, encode_script_unit};
 use quorate_shard::shard::executor::{Executor, Unit};
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use crate::dispatch::{Admitted, Call, Class, Permit, slices};
@@ -29,7 +28,7 @@ fn uncached_script<'a>(shard: &Executor, call: Permit<'_>, args: &[&'a [u8]]) ->
     if args[1].len() > LONG_SOURCE { look(&shard.engine().known(View::clone)) } else { shard.engine().known(look) }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Whether a call runs a script that is to be tried as a read. Such a call runs alone. When memory is exhausted,
     /// this also applies to known writers, because a read rejects the commands that need memory.
     pub(super) fn may_only_read(&self, call: &Call<'_>) -> bool {

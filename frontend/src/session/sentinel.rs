@@ -5,7 +5,6 @@ use quorate_keyspace::acl::Passwords;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_shard::tenant::Tenant;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::Session;
@@ -36,7 +35,7 @@ async fn login_to(default: &Tenant, name: &[u8], proof: Proof) -> Result<Login, 
     Ok(login)
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Checks a password against `sentinel-requirepass`, and then against the users of `default`.
     pub(super) async fn sentinel_login(&mut self, name: &[u8], password: &[u8]) -> Result<Login, CmdError> {
         let (shared, client) = (self.shared.clone(), self.client.clone());

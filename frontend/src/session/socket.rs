@@ -12,7 +12,8 @@ use futures_util::FutureExt;
 use quorate_common::hub::Take;
 use quorate_common::offload::{LARGE_BYTES, Placement};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use quorate_raft::Stream;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::KEEP_OUTPUT_BYTES;
@@ -31,8 +32,8 @@ pub(super) const IDLE_READ_BYTES: usize = 512;
 const KEEP_INPUT_BYTES: usize = 64 << 10;
 
 /// A connection with its read buffer.
-pub(super) struct BufferedStream<S> {
-    pub(super) inner: S,
+pub(super) struct BufferedStream {
+    pub(super) inner: Stream,
     /// Where the session runs.
     pub(super) placement: Arc<Placement>,
     /// What the client has sent, and what is not parsed yet.
@@ -43,7 +44,7 @@ pub(super) struct BufferedStream<S> {
     pub(super) input_memory: usize,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
+impl BufferedStream {
     fn poll_read(&mut self, shared: &Shared, client: &Client, room: usize, cx: &mut Context<'_>) -> Poll<Result<bool>> {
         if self.input.len() >= LARGE_BYTES {
             ready!(self.placement.poll_move(shared.long_reads.workers(), cx));
@@ -103,16 +104,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BufferedStream<S> {
     }
 }
 
-pub(super) struct Socket<S> {
-    pub(super) stream: BufferedStream<S>,
+pub(super) struct Socket {
+    pub(super) stream: BufferedStream,
     shared: Arc<Shared>,
     client: Arc<Client>,
     /// The mailbox's arrivals when it was last emptied.
     pub(super) seen: u64,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket<S> {
-    pub(super) fn new(stream: S, shared: Arc<Shared>, client: Arc<Client>) -> Self {
+impl Socket {
+    pub(super) fn new(stream: Stream, shared: Arc<Shared>, client: Arc<Client>) -> Self {
         let input = BytesMut::new();
         Self {
             stream: BufferedStream {

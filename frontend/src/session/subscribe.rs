@@ -8,7 +8,6 @@ use quorate_common::hub::{EventShare, Hub, Kind, Message, TooManyTopics};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::reply::Proto;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::{SENTINEL_ITEMS, SENTINEL_NAME_BYTES, Session};
@@ -33,7 +32,7 @@ pub(super) fn is_confirmed(call: &Call<'_>) -> bool {
     matches!(call.entry.session_op(), Some(SessionOp::Subscribe(_) | SessionOp::Unsubscribe(_)))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Whether the client may run only a few commands. In RESP2, it could not distinguish other replies from messages.
     pub(super) fn is_restricted(&self) -> bool {
         self.state.proto == Proto::Resp2 && self.state.subscriptions != [0; 3]
@@ -149,7 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
     }
 
     /// Await it before an entry that may publish, so that the reply counts the client's own subscriptions.
-    pub(super) fn report_own_subscriptions(&self) -> impl Future<Output = ()> + use<S> {
+    pub(super) fn report_own_subscriptions(&self) -> impl Future<Output = ()> + use<> {
         let is_counted = self.state.subscriptions != [0; 3] && self.shared.groups().level() >= level::COUNTED_RECEIVERS;
         let wait = is_counted.then(|| (self.shared.hub.clone(), self.shared.settings.write_timeout()));
         async move {

@@ -11,12 +11,11 @@ use quorate_keyspace::spec::keys_of;
 use quorate_raft::GroupId;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{CrossShardReply, Routes};
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Session;
 use crate::dispatch::{Class, Permit, slices};
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// If the client caches values, waits until this member has applied the writes that it has acknowledged to any client. As in
     /// Redis, their invalidations then precede the client's next reply. Only followers have to wait.
     pub(super) async fn await_invalidations(&mut self) {

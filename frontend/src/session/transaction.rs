@@ -19,7 +19,6 @@ use quorate_keyspace::spec::flag;
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Unit};
 use quorate_shard::tenant::Router;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::effort::steps_of_handler;
@@ -65,7 +64,7 @@ async fn revisions(router: &Router, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, E
     Ok(found)
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Queues a command for EXEC.
     pub(super) fn queue(&mut self, call: Admitted<'_>) {
         if self.sends_away(call) {
@@ -219,8 +218,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
         for (_, permit) in plan.keyspace() {
             self.shared.metrics.commands.called(permit.entry.index, 1, share as u64);
         }
-        self.note_slow(plan.keyspace().map(|(_, permit)| permit), took);
-        self.show_to_monitors(plan.keyspace());
+        self.caller().note_slow(plan.keyspace().map(|(_, permit)| permit), took);
+        self.caller().show_to_monitors(plan.keyspace());
     }
 
     /// Runs the keyspace part of a transaction. The reply is one array, or null if a watched key has changed; it is in

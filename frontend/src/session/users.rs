@@ -11,7 +11,6 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::spec::flag;
 use quorate_shard::shard::executor::ExecError;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Session;
@@ -45,7 +44,7 @@ async fn catch_up(shared: &Shared) -> Result<(), CmdError> {
     Ok(shared.catch_up_with_users(shared.router().ok_or(LOADING)?.primary()).await?)
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Session<S> {
+impl Session {
     /// Continues as the user of a login. `None`: the client has to authenticate.
     pub(super) fn log_in(&mut self, login: Option<Login>) {
         self.state.user = login.as_ref().map(|login| login.user.clone());

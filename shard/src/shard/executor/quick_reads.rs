@@ -1,0 +1,53 @@
+//! Reads that neither wait nor retry, for a caller that serves many clients and leaves all other reads to [`Executor::read`].
+
+use quorate_common::config::ReadMode;
+use quorate_keyspace::reply::ReplyBuf;
+use quorate_keyspace::{Budget, Moment, Obstacle, View};
+
+use super::Executor;
+use super::reads::Reads;
+
+/// Runs linearizable reads on this member. Invariant: they have arrived before this was created.
+pub struct QuickReads<'a> {
+    executor: &'a Executor,
+    /// This member follows, and has applied all that the leader had committed.
+    has_caught_up: bool,
+}
+
+impl Executor {
+    /// Returns `None` unless this member leads.
+    pub fn leased_reads(&self) -> Option<QuickReads<'_>> {
+        self.group.is_leader().then_some(QuickReads { executor: self, has_caught_up: false })
+    }
+
+    /// Catches up with the leader for the reads of this many clients. Returns `None` if they should be forwarded.
+    pub async fn follower_reads(&self, clients: usize) -> Option<QuickReads<'_>> {
+        let (leader, reading) = (self.leader_elsewhere()?, self.follower_reads.enter());
+        let may_share = (clients > 1 || !reading.is_alone) && !self.engine.is_fed();
+        (may_share && self.catch_up_for_read(leader).await)
+            .then_some(QuickReads { executor: self, has_caught_up: true })
+    }
+}
+
+impl QuickReads<'_> {
+    /// Calls `run` once, as [`Executor::read`] does. Returns the number of replies, which is 0 if any read needs that function.
+    pub fn run(&self, out: &mut ReplyBuf, run: impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32) -> u32 {
+        let (executor, engine) = (self.executor, &self.executor.engine);
+        if executor.check_membership().is_err() {
+            return 0;
+        }
+        let (may_need_memory, mark, start) = (engine.has_memory(), out.mark(), out.bytes().len());
+        let mut reads =
+            Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit: (), deadline: None, misses: None };
+        let is_current = |moment: &Moment| match self.has_caught_up {
+            true => moment.hidden() == 0 && !engine.is_fed(),
+            false => executor.is_leased(moment),
+        };
+        let Ok(answer) = executor.read_quickly(&mut reads, is_current) else { return 0 };
+        if Obstacle::of(&out.bytes()[start..]).is_some() {
+            out.truncate(mark);
+            return 0;
+        }
+        answer.commands
+    }
+}
