@@ -49,6 +49,7 @@ mod panics;
 mod permissions;
 mod pipelines;
 mod placement;
+mod pools;
 mod proxy;
 mod pubsub;
 mod quota;

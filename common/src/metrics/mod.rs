@@ -92,6 +92,8 @@ pub struct Metrics {
     pub socket_reads: Counter,
     /// Writes to the sockets of clients.
     pub socket_writes: Counter,
+    /// Commands that ran in a pool of connections.
+    pub pooled: Counter,
     /// Commands forwarded to the leader.
     pub proxied: Counter,
     /// Error replies sent.
@@ -191,6 +193,7 @@ impl Metrics {
             net_out: Counter::new(),
             socket_reads: Counter::new(),
             socket_writes: Counter::new(),
+            pooled: Counter::new(),
             proxied: Counter::new(),
             errors: Counter::new(),
             hits: Counter::new(),
@@ -314,6 +317,7 @@ impl Metrics {
             &self.net_out,
             &self.socket_reads,
             &self.socket_writes,
+            &self.pooled,
             &self.proxied,
             &self.errors,
             &self.hits,

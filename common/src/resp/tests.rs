@@ -304,6 +304,16 @@ proptest! {
     }
 
     #[test]
+    fn a_whole_request_is_the_first_one_of_the_parser(head in 1..3u8, rest in hostile_bytes()) {
+        let input = Bytes::from([format!("*{head}\r\n").as_bytes(), &rest].concat());
+        if let Some(whole) = Command::parse_whole(&input, 0, &LIMITS) {
+            // Byte by byte, the parser never sees a complete request at once.
+            let single: Vec<&[u8]> = input[..whole.wire_bytes()].chunks(1).collect();
+            prop_assert_eq!(parse_pieces(&single, &LIMITS), (vec![whole.to_vec()], None));
+        }
+    }
+
+    #[test]
     fn the_encoding_round_trips(
         commands in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..6), 0..8),
     ) {

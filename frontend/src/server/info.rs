@@ -435,6 +435,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
         "idempotency_keys" => facts.cx.keyspace().idempotency_keys(),
         "client_query_buffer_limit_disconnections" => metrics.query_limit_closed.get(),
         "client_output_buffer_limit_disconnections" => metrics.output_limit_closed.get(),
+        "pooled_commands" => metrics.pooled.get(),
         "proxied_commands" => metrics.proxied.get(),
     );
 }

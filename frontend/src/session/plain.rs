@@ -394,5 +394,6 @@ impl Server {
         let last = run.range(run.len() - 1..run.len()).first().entry;
         connection.client.update(|view| (view.active, view.last_command) = (now, &last.full_name));
         connection.history.has_run = true;
+        self.shared.metrics.pooled.add(run.len() as u64);
     }
 }

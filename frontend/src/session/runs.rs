@@ -17,7 +17,7 @@ use super::routing::may_block;
 use super::{READ_COMMANDS, Session};
 use crate::dispatch::{Admitted, Call, Class, Resolved, slices};
 
-/// Maximum number of commands in a unit of writes that return values.
+/// Maximum number of commands in a unit of writes that return values of unknown size.
 const UNIT_VALUES: usize = 64;
 /// The assumed size of the values of a call, if some are on flash.
 const UNLOADED_BYTES: usize = 16 << 10;
@@ -119,7 +119,7 @@ impl Session {
         loop {
             let reads = skip(end, Class::Read, flag::FAST);
             let writes = skip(reads, Class::Write, 0);
-            if self.state.read_only || writes == reads || reads > READ_COMMANDS {
+            if self.state.read_only || writes == reads || reads - end > READ_COMMANDS {
                 break;
             }
             end = writes;
@@ -132,23 +132,31 @@ impl Session {
     }
 
     /// Limits a run of writes that return values. The replies of a unit are built and held together, so such commands
-    /// share a unit only while the values are small. The sizes may change until the unit is applied, so their number is
-    /// limited, too.
+    /// share a unit only while the values are small. Only the sizes of existing strings are known, so the number of other
+    /// values is limited.
     fn bounded(&self, run: &[Resolved<'_>]) -> usize {
-        let value_calls = || run.iter().flatten().enumerate().filter(|(_, call)| returns_value(call));
-        if value_calls().nth(1).is_none() {
+        if run.iter().flatten().filter(|call| returns_value(call)).nth(1).is_none() {
             return run.len();
         }
         let engine = self.route.group(&self.shared).engine();
         let db = self.state.db;
         engine.with(|keyspace| {
-            let mut bytes = 0;
-            for (count, (nth, call)) in value_calls().enumerate() {
-                bytes += value_bytes(engine, keyspace, db, call);
-                // A member without a replica knows no sizes.
-                if count > 0 && (bytes > ANSWER_BYTES || count >= UNIT_VALUES || engine.is_fed()) {
-                    return nth;
+            let (mut values, mut unknown, mut bytes, mut written) = (0, 0, 0, 0);
+            for (nth, call) in run.iter().flatten().enumerate() {
+                if returns_value(call) {
+                    let size = value_bytes(engine, keyspace, db, call);
+                    (values, unknown, bytes) = (values + 1, unknown + usize::from(size == 0), bytes + size);
+                    // Earlier commands of the unit may have replaced any of the values.
+                    let may_be_large = values > UNIT_VALUES && values * written > ANSWER_BYTES;
+                    // A member without a replica knows no sizes.
+                    if values > 1 && (bytes > ANSWER_BYTES || unknown > UNIT_VALUES || may_be_large || engine.is_fed())
+                    {
+                        return nth;
+                    }
                 }
+                // Other commands, such as COPY and SETRANGE, can create far more than their arguments.
+                let is_bounded = call.entry.has(flag::FAST) || call.entry.full_name == "set";
+                written = written.max(if is_bounded { call.request.wire_bytes() } else { ANSWER_BYTES });
             }
             run.len()
         })

@@ -64,6 +64,10 @@ fn report(differences: &[String]) {
 }
 
 fn check(pair: &Pair) {
+    check_sending(pair, false);
+}
+
+fn check_sending(pair: &Pair, is_one_by_one: bool) {
     let (seed, commands) = extent();
     // Commands across shards take several entries.
     let commands = if pair.is_sharded { commands / 3 } else { commands };
@@ -73,7 +77,8 @@ fn check(pair: &Pair) {
     let mut differences = Vec::new();
     for protocol in [2, 3] {
         let Pair { is_sharded, is_site, .. } = *pair;
-        let plan = Plan { addrs: pair.addrs(), is_sharded, is_site, protocol, seed, commands: commands / 2 };
+        let plan =
+            Plan { addrs: pair.addrs(), is_sharded, is_site, is_one_by_one, protocol, seed, commands: commands / 2 };
         differences.extend(run(&plan).expect("both servers answer"));
         // The second protocol meets the other encodings.
         for mut conn in pair.conns() {
@@ -89,6 +94,14 @@ fn check(pair: &Pair) {
 #[test]
 fn random_commands_reply_as_redis_does() {
     check(&Pair::with_ours());
+}
+
+#[test]
+fn random_commands_reply_as_redis_does_in_a_pool() {
+    let pair = Pair::with_ours();
+    check_sending(&pair, true);
+    let [_, mut ours] = pair.conns();
+    assert_ne!(ours.info("stats", "pooled_commands"), "0");
 }
 
 #[test]

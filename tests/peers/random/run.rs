@@ -20,6 +20,8 @@ pub struct Plan {
     pub is_sharded: bool,
     /// The other server is a site.
     pub is_site: bool,
+    /// Each command waits for the reply to the one before, so that a pool serves the connection much of the time.
+    pub is_one_by_one: bool,
     /// The protocol version.
     pub protocol: u8,
     /// The seed of the first sequence. Each further one has the next seed.
@@ -30,12 +32,21 @@ pub struct Plan {
 
 /// Runs random sequences. Returns the differences.
 pub fn run(plan: &Plan) -> io::Result<Vec<String>> {
-    let Plan { addrs, protocol, is_sharded, is_site, .. } = *plan;
+    let Plan { addrs, protocol, is_sharded, is_site, is_one_by_one, .. } = *plan;
     let mut conns = open(addrs)?;
     let version = version(&conns[0].info("server", "redis_version"));
     let wrong = CORRECTED.iter().filter(|(_, since)| version < *since).map(|(field, _)| *field).collect();
-    let mut sides =
-        Sides { conns, addrs, protocol, is_sharded, is_site, is_old: version < [7, 2], wrong, known: BTreeSet::new() };
+    let mut sides = Sides {
+        conns,
+        addrs,
+        protocol,
+        is_sharded,
+        is_site,
+        is_one_by_one,
+        is_old: version < [7, 2],
+        wrong,
+        known: BTreeSet::new(),
+    };
     // Each protocol has other sequences.
     let seeds = (plan.seed..).map(|seed| (seed, seed ^ u64::from(protocol) << 60));
     let found = search(Generator::new(version), seeds, plan.commands, |steps, known| {
@@ -58,6 +69,7 @@ struct Sides {
     is_old: bool,
     is_sharded: bool,
     is_site: bool,
+    is_one_by_one: bool,
     /// Fields that this version of Redis computes wrongly.
     wrong: Vec<&'static str>,
     /// What differed before. Further differences there are ignored.
@@ -70,6 +82,14 @@ type Replies = Vec<Vec<u8>>;
 impl Sides {
     /// Sends the calls to both servers at once. Each side has requests of its own only for exchanged payloads.
     fn exchange(&mut self, calls: [&[Call]; 2]) -> io::Result<[Replies; 2]> {
+        if self.is_one_by_one && calls[0].len() > 1 && calls[0].len() == calls[1].len() {
+            let mut replies = [Vec::new(), Vec::new()];
+            for at in 0..calls[0].len() {
+                let next = self.exchange(calls.map(|calls| &calls[at..=at]))?;
+                replies.iter_mut().zip(next).for_each(|(replies, next)| replies.extend(next));
+            }
+            return Ok(replies);
+        }
         for (conn, calls) in self.conns.iter_mut().zip(calls) {
             let mut request = Vec::new();
             calls.iter().for_each(|call| encode_into(&call.words, &mut request));

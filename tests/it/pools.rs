@@ -1,0 +1,153 @@
+//! Plain connections that one task serves together: each keeps its own replies, order, limits and statistics.
+
+use crate::{BINARY, fails, ok, three_members};
+use quorate_testkit::resp::encode;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+
+fn one_member(args: &str) -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).members(1).args(args))
+}
+
+fn pooled_commands(observer: &mut Conn) -> u64 {
+    observer.info("stats", "pooled_commands").parse().unwrap()
+}
+
+/// Writes until a pool serves the connection.
+fn pool(conn: &mut Conn, observer: &mut Conn) {
+    wait_until("a pool serves the connection", || {
+        let before = pooled_commands(observer);
+        assert_eq!(conn.cmd("DEL nothing").unwrap(), Value::Int(0));
+        (pooled_commands(observer) > before).then_some(())
+    });
+}
+
+/// Sends a line on each connection while the member stands still, so that one round gets all. Returns the replies.
+fn at_once(cluster: &mut Cluster, member: usize, conns: &mut [Conn], line: impl Fn(usize) -> String) -> Vec<Value> {
+    let mut observer = cluster.members[member].conn();
+    conns.iter_mut().for_each(|conn| pool(conn, &mut observer));
+    cluster.members[member].pause();
+    for (at, conn) in conns.iter_mut().enumerate() {
+        conn.send(&line(at).split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    cluster.members[member].resume();
+    conns.iter_mut().map(|conn| conn.read().unwrap()).collect()
+}
+
+fn is_closed(conn: &mut Conn) -> bool {
+    conn.read_to_end().is_ok_and(|rest| rest.is_empty())
+}
+
+#[test]
+fn clients_that_share_a_round_get_their_own_replies() {
+    let mut cluster = three_members();
+    for (prefix, member) in [("a", cluster.leader()), ("b", cluster.follower())] {
+        let mut conns: Vec<Conn> = (0..20).map(|_| cluster.members[member].conn()).collect();
+        ok(&mut conns[7], &format!("SET {prefix}7 text"));
+        ok(&mut conns[8], "SELECT 1");
+        conns[9].cmd("HELLO 3").unwrap();
+        let written = at_once(&mut cluster, member, &mut conns, |at| format!("INCRBY {prefix}{at} {at}"));
+        let read = at_once(&mut cluster, member, &mut conns, |at| format!("GET {prefix}{at}"));
+        for at in (0..20).filter(|at| *at != 7) {
+            assert_eq!((&written[at], &read[at]), (&Value::Int(at as i64), &Value::bulk(at.to_string())));
+        }
+        assert!(written[7].error().is_some_and(|error| error.contains("not an integer")), "{:?}", written[7]);
+        assert_eq!(read[7], Value::bulk("text"));
+        assert_eq!(conns[0].cmd(&format!("EXISTS {prefix}8")).unwrap(), Value::Int(0));
+        assert_eq!(conns[9].cmd_raw("GET missing").unwrap(), b"_\r\n");
+        let stats = conns[0].info("commandstats", "cmdstat_incrby");
+        assert!(stats.starts_with("calls=20,") && stats.contains("failed_calls=1"), "{stats}");
+    }
+}
+
+#[test]
+fn no_client_uses_up_the_write_memory_limit_of_another() {
+    let mut cluster = one_member("");
+    let mut conns: Vec<Conn> = (0..8).map(|_| cluster.members[0].conn()).collect();
+    ok(&mut conns[0], "CONFIG SET write-memory-limit 10mb");
+    assert_eq!(conns[0].cmd("SETRANGE k 3999999 x").unwrap(), Value::Int(4_000_000));
+    let replies = at_once(&mut cluster, 0, &mut conns, |at| format!("BITOP NOT d{at} k"));
+    assert_eq!(replies, vec![Value::Int(4_000_000); 8]);
+}
+
+#[test]
+fn long_replies_and_unread_ones_concern_only_their_client() {
+    let mut cluster = one_member("");
+    let mut conns: Vec<Conn> = (0..6).map(|_| cluster.members[0].conn()).collect();
+    let values = [10, 3 << 20, 20, 200 << 10, 200 << 10, 30].map(|bytes| "v".repeat(bytes));
+    for (at, value) in values.iter().enumerate() {
+        assert_eq!(conns[0].call(&["SET", &format!("k{at}"), value]).unwrap(), Value::ok());
+    }
+    let expected: Vec<Value> = values.iter().map(Value::bulk).collect();
+    assert!(at_once(&mut cluster, 0, &mut conns, |at| format!("GET k{at}")) == expected);
+
+    let [slow, other, observer, ..] = &mut conns[..] else { unreachable!() };
+    pool(slow, observer);
+    slow.send_bytes(&[encode(&["GET", "k3"]), encode(&["GET", "k0"])].concat().repeat(100)).unwrap();
+    assert_eq!(other.cmd("GET k2").unwrap(), expected[2]);
+    for _ in 0..100 {
+        assert!(slow.read().unwrap() == expected[3] && slow.read().unwrap() == expected[0]);
+    }
+    assert!(at_once(&mut cluster, 0, &mut conns, |at| format!("GETDEL k{at}")) == expected);
+}
+
+#[test]
+fn requests_may_be_cut_and_mixed_anywhere() {
+    let cluster = one_member("");
+    let (mut conn, mut observer) = (cluster.members[0].conn(), cluster.members[0].conn());
+    let requests = [encode(&["INCR", "n"]), encode(&["GET", "n"]), b"PING\r\n".to_vec()].concat();
+    for cut in 1..requests.len() {
+        pool(&mut conn, &mut observer);
+        conn.send_bytes(&requests[..cut]).unwrap();
+        observer.cmd("PING").unwrap();
+        conn.send_bytes(&requests[cut..]).unwrap();
+        assert_eq!(
+            [conn.read().unwrap(), conn.read().unwrap()],
+            [Value::Int(cut as i64), Value::bulk(cut.to_string())]
+        );
+        assert_eq!(conn.read_raw().unwrap(), b"+PONG\r\n");
+    }
+}
+
+#[test]
+fn changes_by_other_clients_reach_a_pooled_connection() {
+    let cluster = one_member("");
+    let (mut conn, mut admin) = (cluster.members[0].conn(), cluster.members[0].conn());
+    wait_until("the group supports users", || {
+        (admin.cmd("ACL SETUSER u on >p +@all ~*").unwrap() == Value::ok()).then_some(())
+    });
+    ok(&mut conn, "AUTH u p");
+    pool(&mut conn, &mut admin);
+    assert!(admin.cmd("CLIENT LIST").unwrap().as_text().unwrap().contains("cmd=del user=u"));
+
+    ok(&mut admin, "ACL SETUSER u -get");
+    fails(&mut conn, "GET k", "NOPERM");
+    pool(&mut conn, &mut admin);
+    fails(&mut conn, "GET k", "NOPERM");
+
+    pool(&mut conn, &mut admin);
+    ok(&mut admin, "CLIENT PAUSE 600000 WRITE");
+    conn.send(&["SET", "k", "v"]).unwrap();
+    wait_until("the write waits", || (admin.info("clients", "blocked_clients") == "1").then_some(()));
+    assert_eq!(admin.cmd("EXISTS k").unwrap(), Value::Int(0));
+    ok(&mut admin, "CLIENT UNPAUSE");
+    assert_eq!(conn.read().unwrap(), Value::ok());
+
+    pool(&mut conn, &mut admin);
+    let mut monitor = cluster.members[0].conn();
+    ok(&mut monitor, "MONITOR");
+    assert_eq!(conn.cmd("STRLEN k").unwrap(), Value::Int(1));
+    assert!(monitor.read().unwrap().as_text().unwrap().ends_with(r#""STRLEN" "k""#));
+    drop(monitor);
+
+    pool(&mut conn, &mut admin);
+    assert_eq!(admin.cmd("CLIENT KILL USER u").unwrap(), Value::Int(1));
+    assert!(is_closed(&mut conn));
+}
+
+#[test]
+fn a_pooled_connection_times_out() {
+    let cluster = one_member("--timeout 2");
+    let mut conn = cluster.members[0].conn();
+    pool(&mut conn, &mut cluster.members[0].conn());
+    assert!(is_closed(&mut conn));
+}
