@@ -6,7 +6,7 @@
 //!
 //! Requests are templates such as `SET key:# @`, encoded once. In a template, `#` is the number of one of the workload's
 //! keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits; `@` pads its word
-//! to [`VALUE_BYTES`].
+//! to [`VALUE_BYTES`], or to the number of bytes that follows it.
 
 use hdrhistogram::Histogram;
 use mio::net::TcpStream;
@@ -116,7 +116,6 @@ struct Request {
 
 impl Request {
     fn new(template: &str) -> Request {
-        let value: String = (0..VALUE_BYTES).map(|at| char::from(b'a' + (at * 7 % 26) as u8)).collect();
         let zeros = "0".repeat(DIGITS);
         let words: Vec<&str> = template.split(' ').collect();
         let mut request = Request {
@@ -125,8 +124,10 @@ impl Request {
             writes: !READS.contains(&words[0]),
         };
         for word in words {
-            let text = word.replace(NUMBERS, &zeros);
-            let text = text.replace('@', &value[..VALUE_BYTES.saturating_sub(text.len() - 1)]);
+            let (start, bytes) =
+                word.split_once('@').map_or((word, 0), |(start, size)| (start, size.parse().unwrap_or(VALUE_BYTES)));
+            let mut text = start.replace(NUMBERS, &zeros);
+            text.extend((0..bytes.saturating_sub(text.len())).map(|at| char::from(b'a' + (at * 7 % 26) as u8)));
             request.bytes.extend(format!("${}\r\n", text.len()).into_bytes());
             if let Some(at) = word.find(NUMBERS) {
                 request.numbers.push((request.bytes.len() + at, word.as_bytes()[at]));
@@ -284,7 +285,7 @@ impl Client {
             stream: TcpStream::from_std(stream),
             out: Vec::with_capacity(64 * (VALUE_BYTES + 64)),
             written: 0,
-            input: vec![0; 64 * 1024].into_boxed_slice(),
+            input: vec![0; 128 * 1024].into_boxed_slice(),
             filled: 0,
             missing: 0,
             requests: 0,

@@ -102,9 +102,9 @@ impl Report {
         let names: Vec<_> = names.map(|column| &column.name[..]).collect();
         let _ = writeln!(
             out,
-            "\n| thousands a second | {} | through a follower | ratio (quartiles) | goal | p99 ms: peer, Quorate | CPU µs: peer, Quorate |\n|---|{}",
+            "\n| thousands a second | {} | through a follower | ratio (quartiles) | goal | p99 ms: peer, Quorate | CPU µs: peer, Quorate | of these, the leader |\n|---|{}",
             names.join(" | "),
-            "---:|".repeat(names.len() + 5)
+            "---:|".repeat(names.len() + 6)
         );
         for row in &self.load {
             let direct = row.columns.iter().filter(|column| column.role != Role::Follower);
@@ -112,16 +112,11 @@ impl Report {
             let _ = write!(out, "| {} | {} |", row.workload.name, rates.join(" | "));
             if let Some((peer, ours)) = row.best(Role::Peer).zip(row.best(Role::Ours)) {
                 let ([low, ratio, high], goal) = (ours.ratio_to(peer), row.workload.goal);
-                let bold = if ratio >= goal { "**" } else { "" };
-                let _ = write!(out, " {ratio:.2} ({low:.2} to {high:.2}) | {bold}{goal:.1}{bold} |");
-                let _ = write!(
-                    out,
-                    " {:.1}, {:.1} | {:.1}, {:.1} |",
-                    peer.p99_ms(),
-                    ours.p99_ms(),
-                    peer.cpu_us(),
-                    ours.cpu_us()
-                );
+                let bold = if ratio < goal { "**" } else { "" };
+                let _ = write!(out, " {ratio:.2} ({low:.2} to {high:.2}) | {bold}{goal:?}{bold} |");
+                for figure in [Column::p99_ms, Column::cpu_us, Column::leader_cpu_us] {
+                    let _ = write!(out, " {:.1}, {:.1} |", figure(peer), figure(ours));
+                }
             }
             out.push('\n');
         }

@@ -20,6 +20,10 @@ pub struct Workload {
     mix: Mix,
     /// A template to send for each key before.
     fill: &'static str,
+    /// Limits `--keys`, for large values.
+    max_keys: u64,
+    /// Whether all sides run with `appendfsync everysec`. Clients of a peer then wait with `WAIT 1`.
+    syncs_later: bool,
     /// Number of clients that subscribe to `news`.
     subscribers: usize,
     /// Whether it also runs through a follower.
@@ -29,12 +33,25 @@ pub struct Workload {
 }
 
 const fn row(name: &'static str, pipeline: usize, mix: Mix, goal: f64) -> Workload {
-    Workload { name, clients: 50, pipeline, mix, fill: SET.first, subscribers: 0, through_follower: false, goal }
+    Workload {
+        name,
+        clients: 50,
+        pipeline,
+        mix,
+        fill: SET.first,
+        max_keys: u64::MAX,
+        syncs_later: false,
+        subscribers: 0,
+        through_follower: false,
+        goal,
+    }
 }
 
 const MOSTLY_READS: Mix = Mix { first: SET.first, second: GET.first, first_percent: 10 };
 /// The elements differ from their first byte on, so that the list cannot compress them.
 const QUEUE: Mix = Mix { first: "LPUSH queue ?@", second: "RPOP queue", first_percent: 50 };
+const SET_4_KB: Mix = Mix::only("SET key:# @4096");
+const SET_64_KB: Mix = Mix::only("SET key:# @65536");
 const ZADD: Mix = Mix::only("ZADD scores + member:#");
 const ZRANGE: Mix = Mix::only("ZRANGE scores 1000 1099");
 const XADD: Mix = Mix::only("XADD events MAXLEN ~ 1000000 * field @");
@@ -47,14 +64,23 @@ const EVAL_LIMITER: &str = "EVAL \
 const LIMITER: Mix = Mix::only("EVALSHA cba28a5e38fdecf78c7246aab41abdd8d02498dd 1 limit:#");
 const PUBLISH: Mix = Mix::only("PUBLISH news @");
 
-const WORKLOADS: [Workload; 15] = [
+const WORKLOADS: [Workload; 24] = [
     Workload { through_follower: true, ..row("SET", 1, SET, 2.2) },
     row("SET, pipeline 16", 16, SET, 2.5),
     Workload { clients: 200, ..row("SET, 200 clients", 1, SET, 1.8) },
-    Workload { clients: 1, ..row("SET, 1 client", 1, SET, 1.5) },
-    Workload { through_follower: true, ..row("GET", 1, GET, 1.0) },
+    Workload { clients: 1, ..row("SET, 1 client", 1, SET, 1.4) },
+    Workload { max_keys: 10_000, ..row("SET, 4 KB", 1, SET_4_KB, 1.0) },
+    Workload { max_keys: 1000, ..row("SET, 64 KB", 1, SET_64_KB, 1.0) },
+    Workload { syncs_later: true, ..row("SET, everysec", 1, SET, 1.0) },
+    Workload { syncs_later: true, ..row("SET, everysec, pipeline 16", 16, SET, 1.0) },
+    Workload { syncs_later: true, clients: 1, ..row("SET, everysec, 1 client", 1, SET, 1.0) },
+    Workload { through_follower: true, ..row("GET", 1, GET, 1.05) },
     Workload { through_follower: true, ..row("GET, pipeline 16", 16, GET, 1.3) },
-    Workload { through_follower: true, ..row("90 % GET, 10 % SET", 1, MOSTLY_READS, 1.4) },
+    Workload { fill: SET_4_KB.first, max_keys: 10_000, ..row("GET, 4 KB", 1, GET, 1.0) },
+    Workload { fill: SET_64_KB.first, max_keys: 1000, ..row("GET, 64 KB", 1, GET, 1.0) },
+    Workload { through_follower: true, ..row("90 % GET, 10 % SET", 1, MOSTLY_READS, 1.6) },
+    row("90 % GET, pipeline 16", 16, MOSTLY_READS, 1.0),
+    Workload { clients: 1, ..row("90 % GET, 1 pipeline of 100", 100, MOSTLY_READS, 1.0) },
     row("LPUSH and RPOP", 1, QUEUE, 2.0),
     Workload { fill: HSET.first, ..row("HSET", 1, HSET, 1.8) },
     Workload { fill: ZADD.first, ..row("ZADD, pipeline 16", 16, ZADD, 1.8) },
@@ -119,6 +145,11 @@ impl Column {
         self.median(|run| run.cpu_us.iter().sum())
     }
 
+    /// CPU time of the leader per request. On separate machines, it limits the throughput.
+    pub fn leader_cpu_us(&self) -> f64 {
+        self.median(|run| run.cpu_us[0])
+    }
+
     /// The quartiles of the ratio of this throughput to another.
     pub fn ratio_to(&self, other: &Column) -> [f64; 3] {
         quartiles(
@@ -148,31 +179,36 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     WORKLOADS.iter().filter(|workload| is_wanted(workload.name)).map(|workload| compare(workload, options)).collect()
 }
 
-fn start_sides(options: &Options) -> Vec<(Role, String, Side)> {
+fn start_sides(workload: &Workload, options: &Options) -> Vec<(Role, String, Side)> {
+    let appendfsync = if workload.syncs_later { "everysec" } else { "always" };
+    let start_ours = |binary: &PathBuf| Side::start_ours_with(binary, &format!("--appendfsync {appendfsync}"));
     let named = |role: Role, side: Side, suffix: &str| (role, side.name() + suffix, side);
-    let build = |path: &PathBuf| named(Role::Peer, Side::start_ours(path), &format!(" {}", path.display()));
+    let build = |path: &PathBuf| named(Role::Peer, start_ours(path), &format!(" {}", path.display()));
     let mut sides: Vec<_> = options.baseline.iter().map(build).collect();
     if sides.is_empty() && options.wants_side("redis") {
-        sides.extend(options.peers.iter().map(|peer| named(Role::Peer, Side::start_peer(peer, "always"), "")));
-        let relaxed = |peer: &PathBuf| named(Role::Relaxed, Side::start_peer(peer, "everysec"), ", everysec");
+        sides.extend(options.peers.iter().map(|peer| named(Role::Peer, Side::start_peer(peer, appendfsync), "")));
+        let relaxed = |peer: &PathBuf| named(Role::Relaxed, Side::start_peer(peer, "everysec"), ", no wait");
         sides.extend(options.peers.last().map(relaxed));
     }
     if options.wants_side("ours") {
-        sides.push(named(Role::Ours, Side::start_ours(&options.binary), ""));
+        sides.push(named(Role::Ours, start_ours(&options.binary), ""));
     }
     sides
 }
 
 fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row> {
     println!("{}", workload.name);
-    let (mut sides, mut turns) = (start_sides(options), Vec::new());
+    let (mut sides, mut turns) = (start_sides(workload, options), Vec::new());
+    let keys = options.keys.min(workload.max_keys);
     for (number, (role, name, side)) in sides.iter().enumerate() {
-        side.fill(workload.fill, options.keys)?;
+        side.fill(workload.fill, keys)?;
         side.await_replicas()?;
-        let mut plan = side.plan(workload.clients, workload.pipeline, workload.mix, options.keys);
+        let mut plan = side.plan(workload.clients, workload.pipeline, workload.mix, keys);
         let column = |role: Role| Column { name: name.clone(), role, runs: Vec::new() };
         if *role == Role::Relaxed {
             plan.wait = Wait::No;
+        } else if workload.syncs_later && plan.wait == Wait::Synced {
+            plan.wait = Wait::Received;
         }
         turns.push((number, side.leader(), plan, column(*role)));
         if let Some(follower) = side.follower().filter(|_| *role == Role::Ours && workload.through_follower) {
@@ -202,7 +238,7 @@ fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row
             column.per_second(),
             column.p99_ms(),
             column.cpu_us(),
-            column.median(|run| run.cpu_us[0]),
+            column.leader_cpu_us(),
         );
     }
     Ok(row)
