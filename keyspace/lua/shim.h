@@ -572,6 +572,12 @@ __attribute__((weak)) int quorate_pair(lua_State *L, int index, int place) {
   return place;
 }
 
+/* False if the table at an index has only its array part. */
+__attribute__((weak)) int quorate_has_nodes(lua_State *L, int index) {
+  const Table *table = (const Table *)lua_topointer(L, index);
+  return table->lsizenode > 0 || !ttisnil(&table->node->i_val);
+}
+
 /* Makes the C function at an index run other code. Needs no memory. */
 __attribute__((weak)) void quorate_redirect(lua_State *L, int index, lua_CFunction code) {
   ((Closure *)lua_topointer(L, index))->c.f = code;

@@ -319,7 +319,7 @@ impl<'a> WriteCx<'a> {
         self.upsert(place, event, |found| {
             let old = found.as_ref().filter(|item| !item.is_expired(cutoff_ms));
             expired = u64::from(found.is_some() && old.is_none());
-            let expire_at = ttl.end(old.map_or(NEVER, |item| item.head().expire_at));
+            let expire_at = ttl.end(old.and_then(|item| item.expire_at()).unwrap_or(NEVER));
             let head = Head::new(key, revision, expire_at, flags, now_ms);
             let in_place = found.is_some_and(|item| item.set_in_place(head, value));
             (!in_place).then(|| Item::string(head, key, value))

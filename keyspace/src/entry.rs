@@ -132,7 +132,7 @@ pub fn encode_admitted_unit<'a, A: AsRef<[u8]> + 'a>(
 ) -> Bytes {
     let mut out = begin_commands(head.kind);
     put_commands(&mut out, head, admission, commands, |out, arg| out.put_slice(arg.as_ref()));
-    out.freeze()
+    out.into()
 }
 
 /// The same without a copy of large arguments. Returns the first piece of the unit, and the others.
@@ -147,7 +147,7 @@ pub fn encode_unit_in_pieces<'a>(
     put_commands(&mut out, head, admission, commands, |out, arg| {
         if arg.len() < PIECE_BYTES { out.put_slice(arg) } else { large.push((out.len(), arg.clone())) }
     });
-    let (mut first, mut rest) = (out.freeze(), Vec::new());
+    let (mut first, mut rest) = (Bytes::from(out), Vec::new());
     for (at, arg) in large.into_iter().rev() {
         rest.extend([first.split_off(at), arg]);
     }
@@ -155,8 +155,8 @@ pub fn encode_unit_in_pieces<'a>(
     (first, rest)
 }
 
-fn begin_commands(kind: UnitKind) -> BytesMut {
-    let mut out = BytesMut::with_capacity(256);
+fn begin_commands(kind: UnitKind) -> Vec<u8> {
+    let mut out = Vec::with_capacity(256);
     out.put_u8(match kind {
         UnitKind::Batch => BATCH,
         UnitKind::Transaction => TRANSACTION,
@@ -165,11 +165,11 @@ fn begin_commands(kind: UnitKind) -> BytesMut {
 }
 
 fn put_commands<'a, A: AsRef<[u8]> + 'a>(
-    out: &mut BytesMut,
+    out: &mut Vec<u8>,
     head: UnitHead<'_>,
     admission: &Admission<'_>,
     commands: impl Iterator<Item = (u16, &'a [A])>,
-    mut put_argument: impl FnMut(&mut BytesMut, &A),
+    mut put_argument: impl FnMut(&mut Vec<u8>, &A),
 ) {
     admission.put(head.proto, out);
     wire::put_len(out, head.watches.len());
@@ -180,6 +180,8 @@ fn put_commands<'a, A: AsRef<[u8]> + 'a>(
     }
     let count_at = out.len();
     out.put_u32_le(0);
+    // Most commands are this short.
+    out.reserve(commands.size_hint().0.min(512) * 128);
     let mut count: u32 = 0;
     for (db, args) in commands {
         count += 1;
@@ -216,7 +218,7 @@ impl Origin {
         let mut out = begin(ORIGIN, self.owner);
         let (epoch, number) = self.once.unwrap_or_default();
         [epoch, number, self.client.unwrap_or(0)].into_iter().for_each(|field| wire::put_u64(&mut out, field));
-        out.freeze()
+        out.into()
     }
 }
 
@@ -241,7 +243,7 @@ pub fn encode_attempt_unit(id: CallId, proto: Proto, admission: &Admission<'_>, 
     with_command(begin_call(ATTEMPT, id), proto, admission, db, args)
 }
 
-fn begin_call(kind: u8, id: CallId) -> BytesMut {
+fn begin_call(kind: u8, id: CallId) -> Vec<u8> {
     let mut out = begin(kind, id.owner);
     wire::put_u64(&mut out, id.epoch);
     wire::put_u64(&mut out, id.number);
@@ -249,7 +251,7 @@ fn begin_call(kind: u8, id: CallId) -> BytesMut {
 }
 
 fn with_command<A: AsRef<[u8]>>(
-    mut out: BytesMut,
+    mut out: Vec<u8>,
     proto: Proto,
     admission: &Admission<'_>,
     db: u16,
@@ -257,7 +259,7 @@ fn with_command<A: AsRef<[u8]>>(
 ) -> Bytes {
     let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
     put_commands(&mut out, head, admission, std::iter::once((db, args)), |out, arg| out.put_slice(arg.as_ref()));
-    out.freeze()
+    out.into()
 }
 
 /// A unit with a call that has waited before ([`Outcome::Waiting`]), or that only notifies. `$` of XREAD keeps the meaning that it had
@@ -270,7 +272,7 @@ pub fn encode_waiting_call_unit(id: CallId, call: &[u8]) -> Result<Bytes, Corrup
     if call.notifies {
         let mut out = begin_call(NOTIFY, id);
         wire::put_bytes(&mut out, bytes);
-        return Ok(out.freeze());
+        return Ok(out.into());
     }
     Ok(encode_admitted_call_unit(id, call.proto, &call.admission, call.db, &call.args))
 }
@@ -281,7 +283,7 @@ pub fn encode_open_unit(owner: u128, epoch: u64, keep: bool) -> Bytes {
     let mut out = begin(OPEN, owner);
     wire::put_u64(&mut out, epoch);
     out.put_u8(u8::from(keep));
-    out.freeze()
+    out.into()
 }
 
 /// A unit that cancels calls of a member, if they still wait.
@@ -289,14 +291,14 @@ pub fn encode_cancel_unit(owner: u128, numbers: &[u64]) -> Bytes {
     let mut out = begin(CANCEL, owner);
     wire::put_len(&mut out, numbers.len());
     numbers.iter().for_each(|number| wire::put_u64(&mut out, *number));
-    out.freeze()
+    out.into()
 }
 
 /// A unit that removes all calls of a member that has left, if this is still its epoch.
 pub fn encode_close_unit(owner: u128, epoch: u64) -> Bytes {
     let mut out = begin(CLOSE, owner);
     wire::put_u64(&mut out, epoch);
-    out.freeze()
+    out.into()
 }
 
 /// A unit that suspends the blocking calls of a member, or resumes them, if this is still its epoch.
@@ -304,7 +306,7 @@ pub fn encode_suspend_unit(owner: u128, epoch: u64, suspended: bool) -> Bytes {
     let mut out = begin(SUSPEND, owner);
     wire::put_u64(&mut out, epoch);
     out.put_u8(u8::from(suspended));
-    out.freeze()
+    out.into()
 }
 
 /// A unit that acknowledges the outcomes of a member's blocking calls up to a revision, at feature level
@@ -312,20 +314,20 @@ pub fn encode_suspend_unit(owner: u128, epoch: u64, suspended: bool) -> Bytes {
 pub fn encode_acknowledge_unit(owner: u128, revision: u64) -> Bytes {
     let mut out = begin(ACKNOWLEDGE, owner);
     wire::put_u64(&mut out, revision);
-    out.freeze()
+    out.into()
 }
 
 /// A unit that adds a script to the cache, as EVAL does, but does not run it.
 pub fn encode_script_unit(source: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(source.len() + 8);
+    let mut out = Vec::with_capacity(source.len() + 8);
     out.put_u8(SCRIPT);
     wire::put_bytes(&mut out, source);
-    out.freeze()
+    out.into()
 }
 
 /// A unit with a member's report of its subscribers. Its reply is the revision after it, or -1 if it had no effect.
 pub fn encode_subscribers_unit(report: &SubscriberReport<'_>) -> Bytes {
-    let mut out = BytesMut::with_capacity(256);
+    let mut out = Vec::with_capacity(256);
     out.put_u8(SUBSCRIBERS);
     [report.member, report.follows, report.id].into_iter().for_each(|field| wire::put_u64(&mut out, field));
     wire::put_len(&mut out, report.counts.len());
@@ -334,19 +336,19 @@ pub fn encode_subscribers_unit(report: &SubscriberReport<'_>) -> Bytes {
         wire::put_bytes(&mut out, name);
         wire::put_u64(&mut out, *count);
     }
-    out.freeze()
+    out.into()
 }
 
 /// A unit that changes users. Its reply is [`USERS_CHANGED`](crate::USERS_CHANGED) if it had no effect.
 pub fn encode_users_unit(admission: &Admission<'_>, change: &UserChange<'_>) -> Bytes {
-    let mut out = BytesMut::with_capacity(256);
+    let mut out = Vec::with_capacity(256);
     out.put_u8(USERS);
     admission.put(Proto::Resp2, &mut out);
     wire::put_u64(&mut out, change.follows.map_or(0, |version| version + 1));
     out.put_u8(u8::from(change.replaces));
     wire::put_len(&mut out, change.users.len());
     change.users.iter().flat_map(|user| <[&[u8]; 2]>::from(*user)).for_each(|bytes| wire::put_bytes(&mut out, bytes));
-    out.freeze()
+    out.into()
 }
 
 /// A unit that takes a step of the link with this id, if that has this version. Its reply is the link's next version, or an
@@ -363,8 +365,8 @@ pub fn encode_ping_unit() -> Bytes {
     Bytes::from_static(&[PING])
 }
 
-fn begin(kind: u8, owner: u128) -> BytesMut {
-    let mut out = BytesMut::with_capacity(64);
+fn begin(kind: u8, owner: u128) -> Vec<u8> {
+    let mut out = Vec::with_capacity(64);
     out.put_u8(kind);
     out.put_u128_le(owner);
     out

@@ -327,12 +327,11 @@ impl Item {
                 (self.memory_bytes(), inline() + string.as_str().len().min(u32::MAX as usize))
             }
             Some(own) => {
-                let (value, elements) = (own.as_ref(), own.elements());
+                let (weight, elements) = (own.weight(), own.elements());
                 let parts = elements.filter(|elements| elements.is_split()).map_or(0, Elements::full_weight);
-                let weight = value.weight();
                 let stored = self.key().len() + weight + parts;
-                if matches!(value, ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_)) {
-                    let table = value.len() * ELEMENT;
+                if matches!(own, Value::Hash(_) | Value::Set(_) | Value::ZSet(_)) {
+                    let table = own.as_ref().len() * ELEMENT;
                     let footprint = size_of::<Value>() + self.0.slice.len() + weight + table;
                     (footprint, if elements.is_some() { stored + table } else { stored })
                 } else {
@@ -519,15 +518,15 @@ impl Keyed for Item {
         self.parts().0
     }
 
+    #[inline]
     fn weight(&self) -> usize {
-        let value = match self.unloaded() {
-            Some(value) => value.stored().weight,
-            None => match self.value() {
-                ValueRef::String(Str::Flat(bytes)) => bytes.len(),
-                value => value.weight(),
-            },
+        let (key, bytes) = self.parts();
+        let value = match self.fixed().value.as_deref() {
+            Some(value) => value.weight(),
+            None if self.fixed().is_packed() => self.value().weight(),
+            None => bytes.len(),
         };
-        ITEM_HEAD + self.key().len() + value
+        ITEM_HEAD + key.len() + value
     }
 
     fn is_split(&self) -> bool {

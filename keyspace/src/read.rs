@@ -21,7 +21,8 @@ use crate::panics;
 use crate::portable::Portable;
 use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script, flag};
-use crate::state::prefetch;
+use crate::state::db::Place;
+use crate::state::prefetch::{self, Prefetch};
 use crate::state::programs::LONG_SOURCE;
 use crate::state::script_account::{Loads, SLOW_CODE};
 use crate::state::users::StoredUser;
@@ -323,6 +324,52 @@ impl ReadRun {
         args: Args<'_>,
         out: &mut ReplyBuf,
     ) -> bool {
+        self.read_knowing(view, moment, (db, None), command, args, out)
+    }
+
+    /// Runs the reads that fit into the budget, and prefetches their keys. Each has its command, its request, and the position
+    /// of its handler's first argument. `on_reply` gets the end of each reply.
+    pub fn read_all<'r>(
+        &mut self,
+        view: &View,
+        moment: &Moment,
+        db: u16,
+        mut reads: impl ExactSizeIterator<Item = (&'r Command<Handler>, &'r [Bytes], usize)> + Clone,
+        out: &mut ReplyBuf,
+        mut on_reply: impl FnMut(usize),
+    ) {
+        let mut args = Vec::with_capacity(8);
+        while reads.len() > 0 {
+            let (mut ahead, mut places) = (Prefetch::new(view), [None; prefetch::BATCH]);
+            if reads.len() > 1 {
+                for (place, (_, request, _)) in places.iter_mut().zip(reads.clone()) {
+                    *place = request.get(1).map(|key| ahead.add_placed(db, key));
+                }
+                ahead.fetch();
+            }
+            for (known, (command, request, first)) in places.iter().zip(&mut reads) {
+                if !self.allows(request.len()) {
+                    return;
+                }
+                args.clear();
+                args.extend(request.iter().map(|arg| &arg[..]));
+                if !self.read_knowing(view, moment, (db, *known), command, Args::new(&args, first), out) {
+                    return;
+                }
+                on_reply(out.written());
+            }
+        }
+    }
+
+    fn read_knowing(
+        &mut self,
+        view: &View,
+        moment: &Moment,
+        (db, known): (u16, Option<Place<'_>>),
+        command: &Command<Handler>,
+        args: Args<'_>,
+        out: &mut ReplyBuf,
+    ) -> bool {
         if let Handler::Script(script) = command.handler {
             return self.read_script(view, moment, db, script, args, out);
         }
@@ -342,7 +389,7 @@ impl ReadRun {
         let (mark, before) = (out.mark(), moment.counts());
         out.bound(self.begin.saturating_add(bytes));
         let seed = moment.seed.wrapping_add(self.answered.into());
-        view.read_at(moment, seed, db, command, args, out);
+        view.read_cx(moment, seed, db, command).knowing(known).run(command, args, out);
         self.end_read(must, bytes, steps, mark, before, moment, out)
     }
 

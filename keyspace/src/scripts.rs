@@ -503,6 +503,10 @@ impl<R: Runner> Host for ScriptHost<'_, R> {
         self.runner.is_killed()
     }
 
+    fn searches_arrays(&self) -> bool {
+        self.runner.view().level() < level::PLAIN_ARRAYS
+    }
+
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool> {
         let name = args.first().filter(|name| !self.runner.disables(name))?.to_ascii_lowercase();
         let is_known = commands::is_known(args) || self.server_command_named(&name).is_some();

@@ -32,6 +32,7 @@ pub(crate) use items::insert;
 pub use iter::Iter;
 pub(crate) use leaves::SharedLeaf;
 pub use map::Trie;
+pub(crate) use node::make_mut;
 pub use packed::{Lone, Packed, Packing};
 pub use search::{Found, Start};
 pub use totals::{FreeInSteps, Keyed, Summary};

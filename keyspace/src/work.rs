@@ -6,6 +6,8 @@
 //!
 //! Below [`level::MEASURED_WORK`], scripts pay these estimates. So those of the commands of that level must not change.
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 
 use crate::base::args::is;
@@ -99,21 +101,31 @@ impl EntryWork {
     }
 }
 
+/// A command that [`View::prefetch`] has decoded.
+pub(crate) struct Prefetched<'e> {
+    pub(crate) db: u16,
+    /// The position of its arguments.
+    pub(crate) args: Range<usize>,
+    /// The place of its first key.
+    pub(crate) place: Option<Place<'e>>,
+    /// See [`Commands::pass_command`].
+    pub(crate) bytes_left: usize,
+}
+
 impl View {
-    /// Prefetches the keys of the next batch of commands. Returns the place of each command's first key. Overwrites `args`.
-    pub(crate) fn prefetch<'e>(
-        &self,
-        mut commands: Commands<'e>,
-        args: &mut Vec<&'e [u8]>,
-    ) -> [Option<Place<'e>>; prefetch::BATCH] {
-        let (mut ahead, mut places) = (Prefetch::for_writes(self), [None; prefetch::BATCH]);
-        for place in &mut places {
+    /// Decodes the next batch of commands, and prefetches their keys. Overwrites `args` with all their arguments.
+    pub(crate) fn prefetch<'e>(&self, mut commands: Commands<'e>, args: &mut Vec<&'e [u8]>) -> Vec<Prefetched<'e>> {
+        let (mut ahead, mut batch) = (Prefetch::for_writes(self), Vec::with_capacity(prefetch::BATCH));
+        args.clear();
+        while batch.len() < prefetch::BATCH && args.len() < MANY_ARGUMENTS {
+            let start = args.len();
             // Damaged bytes are reported when they are applied.
-            let Ok(Some(db)) = commands.next_command(args) else { break };
-            *place = first_key(args).map(|key| ahead.add_placed(db, key));
+            let Ok(Some(db)) = commands.append_command(args) else { break };
+            let place = first_key(&args[start..]).map(|key| ahead.add_placed(db, key));
+            batch.push(Prefetched { db, args: start..args.len(), place, bytes_left: commands.bytes_left() });
         }
         ahead.fetch();
-        places
+        batch
     }
 
     /// The steps of a call. `args` starts with the name.

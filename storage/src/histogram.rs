@@ -50,7 +50,14 @@ impl Histogram {
 
     /// Counts `n` events of `value` each, at the cost of one.
     pub fn record_many(&self, value: u64, n: u64) {
-        self.counts[self.bounds.partition_point(|bound| *bound < value)].fetch_add(n, Relaxed);
+        let bucket = if std::ptr::eq(self.bounds, &QUARTERS[..]) {
+            let shift = (value | 4).ilog2() - 2;
+            (4 * shift as usize + (value >> shift) as usize).min(QUARTERS.len())
+        } else {
+            self.bounds.partition_point(|bound| *bound < value)
+        };
+        debug_assert_eq!(bucket, self.bounds.partition_point(|bound| *bound < value));
+        self.counts[bucket].fetch_add(n, Relaxed);
         self.sum.fetch_add(value.saturating_mul(n), Relaxed);
     }
 

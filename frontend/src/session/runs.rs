@@ -3,13 +3,12 @@
 //! Larger runs need fewer locks and log round trips, but a client must not make the member hold a pipeline of large
 //! replies.
 
-use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::flash::without_io;
 use quorate_keyspace::level::MEASURED_WORK;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{self, flag};
-use quorate_keyspace::{Admission, Budget, Moment, Prefetch, ReadRun, View};
+use quorate_keyspace::{Admission, Budget, Moment, ReadRun, View};
 use quorate_shard::shard::engine::Engine;
 use quorate_shard::shard::executor::{ANSWER_BYTES, Unit};
 
@@ -60,24 +59,11 @@ pub(super) fn read_all(
     db: u16,
     run: Admitted<'_>,
     out: &mut ReplyBuf,
-    mut on_reply: impl FnMut(usize),
+    on_reply: impl FnMut(usize),
 ) -> u32 {
     let mut reads = ReadRun::begin(budget, out);
-    if run.len() > 1 {
-        let mut ahead = Prefetch::new(view);
-        run.iter().filter_map(|permit| permit.request.get(1)).for_each(|key| ahead.add(db, key));
-        ahead.fetch();
-    }
-    for permit in run.iter() {
-        if !reads.allows(permit.request.len()) {
-            break;
-        }
-        let args = slices(permit.request);
-        if !reads.read(view, moment, db, permit.keyspace(), Args::new(&args, permit.first_arg), out) {
-            break;
-        }
-        on_reply(out.written());
-    }
+    let calls = run.iter().map(|permit| (permit.keyspace(), permit.request.args(), permit.first_arg));
+    reads.read_all(view, moment, db, calls, out, on_reply);
     reads.end(out)
 }
 

@@ -19,6 +19,11 @@ pub trait Host {
         false
     }
 
+    /// Whether the arrays that a script returns are searched for fields such as `err`. That finds nothing, but is charged.
+    fn searches_arrays(&self) -> bool {
+        true
+    }
+
     /// Returns whether the user may run a command (`redis.acl_check_cmd`), or `None` if there is no such command.
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool>;
 

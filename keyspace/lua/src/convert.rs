@@ -211,7 +211,8 @@ pub fn write_value(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usi
 
 /// Appends the table on top.
 fn write_table(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usize) -> Result<(), Error> {
-    for (name, kind) in FIELDS {
+    let is_searched = frame.may_have_fields(-1) || frame.context().host.searches_arrays();
+    for (name, kind) in FIELDS.into_iter().take_while(|_| is_searched) {
         frame.get_field(-1, name)?;
         if frame.kind(-1) == kind && write_field(frame, out, name, resp3, depth)? {
             frame.pop(1);

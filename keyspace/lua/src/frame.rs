@@ -21,6 +21,7 @@ use crate::stack::Stack;
 unsafe extern "C-unwind" {
     fn quorate_protect(state: *mut lua_State, index: c_int, readonly: c_int);
     fn quorate_readonly(state: *mut lua_State, index: c_int) -> c_int;
+    fn quorate_has_nodes(state: *mut lua_State, index: c_int) -> c_int;
     fn quorate_pair(state: *mut lua_State, index: c_int, place: c_int) -> c_int;
     fn quorate_rethrow(state: *mut lua_State) -> !;
     fn quorate_stop(state: *mut lua_State) -> !;
@@ -585,6 +586,12 @@ impl<'a> Frame<'a> {
         // Safety: it is a table, and there is room for two values.
         let next = unsafe { quorate_pair(self.state, table, place.max(0)) };
         Ok((next != 0).then_some(next))
+    }
+
+    /// Returns false if a table certainly has no field.
+    pub fn may_have_fields(&self, table: i32) -> bool {
+        // Safety: it is a table.
+        unsafe { quorate_has_nodes(self.state, self.check_table(table)) != 0 }
     }
 
     /// Pushes the metatable of a value, if it has one.

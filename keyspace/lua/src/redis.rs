@@ -114,6 +114,7 @@ fn command(frame: &mut Frame, raises: bool) -> Result<usize, Error> {
         let context = frame.context();
         let mut reply = std::mem::take(&mut context.reply);
         reply.clear();
+        reply.reserve(64);
         let resp3 = context.resp3;
         let work = match context.host.call(command, resp3, &mut reply) {
             Ok(work) => work,

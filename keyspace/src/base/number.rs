@@ -49,6 +49,10 @@ pub fn write_int(n: i64, into: &mut [u8; INT_LEN]) -> &[u8] {
 /// Parses a double argument as strictly as Redis: a text that [`strtod`] accepts, unless the number is too large or too
 /// small for a double.
 pub fn parse_double(text: &[u8]) -> Option<f64> {
+    // Most scores are integers, which are exact up to this length.
+    if (1..=15).contains(&text.len()) && text.iter().all(u8::is_ascii_digit) {
+        return Some(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')) as f64);
+    }
     let value = strtod(text)?;
     let bare = text.strip_prefix(b"-").or_else(|| text.strip_prefix(b"+")).unwrap_or(text);
     let is_hex = bare.get(1).is_some_and(|mark| mark.eq_ignore_ascii_case(&b'x'));

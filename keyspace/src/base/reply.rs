@@ -277,6 +277,7 @@ impl ReplyBuf {
         match n {
             0..10 => self.buf.extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
             10..100 => self.buf.extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
+            100..1000 => self.buf.extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n']),
             _ => self.put_text(kind, number::write_int(n, &mut [0; number::INT_LEN])),
         }
     }

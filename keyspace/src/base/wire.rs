@@ -6,6 +6,7 @@ use crate::base::error::Corrupt;
 use crate::base::level::Level;
 
 /// A variable-length integer: 7 bits per byte, the lowest first.
+#[inline]
 pub(crate) fn put_u64(out: &mut impl BufMut, mut n: u64) {
     while n >= 0x80 {
         out.put_u8(n as u8 | 0x80);
@@ -24,7 +25,11 @@ pub(crate) fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
 }
 
 /// The integer that [`put_u64`] wrote at this position, and the position after it. For buffers in memory, which are sound.
+#[inline]
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> (u64, usize) {
+    if bytes[at] < 0x80 {
+        return (bytes[at].into(), at + 1);
+    }
     let (mut number, mut shift, mut at) = (0, 0, at);
     loop {
         let byte = bytes[at];
@@ -159,6 +164,27 @@ impl<'a> Reader<'a> {
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], Corrupt> {
         let len = self.u64()?;
         self.take(usize::try_from(len).unwrap_or(usize::MAX))
+    }
+
+    /// Appends a counted list of strings.
+    #[inline]
+    pub(crate) fn strings(&mut self, strings: &mut Vec<&'a [u8]>) -> Result<(), Corrupt> {
+        // A local position stays in registers.
+        let (count, mut rest) = (self.count(1)?, self.rest);
+        for _ in 0..count {
+            if let [len @ ..0x80, after @ ..] = rest
+                && let Some((string, after)) = after.split_at_checked(usize::from(*len))
+            {
+                strings.push(string);
+                rest = after;
+            } else {
+                self.rest = rest;
+                strings.push(self.bytes()?);
+                rest = self.rest;
+            }
+        }
+        self.rest = rest;
+        Ok(())
     }
 
     /// Reads elements up to the end.

@@ -385,12 +385,28 @@ impl<'a> Commands<'a> {
         Ok(Some(watch))
     }
 
+    #[inline]
     pub(crate) fn skip_watches(&mut self) -> Result<(), Corrupt> {
-        while self.next_watch()?.is_some() {}
+        while self.watches > 0 {
+            self.next_watch()?;
+        }
         Ok(())
     }
 
+    /// The number of bytes that were not read yet.
+    pub(crate) fn bytes_left(&self) -> usize {
+        self.reader.left()
+    }
+
+    /// Passes a command that a clone has read, after which that had `bytes_left`.
+    #[inline]
+    pub(crate) fn pass_command(&mut self, bytes_left: usize) -> Result<(), Corrupt> {
+        self.left -= 1;
+        self.reader.take(self.reader.left() - bytes_left).map(drop)
+    }
+
     /// The number of arguments of the next command, without reading them; 0 at the end.
+    #[inline]
     pub(crate) fn next_arguments(&mut self) -> Result<usize, Corrupt> {
         self.skip_watches()?;
         if self.left == 0 {
@@ -402,8 +418,15 @@ impl<'a> Commands<'a> {
     }
 
     /// Reads the arguments of the next command into `args`. Returns its database, or `None` at the end.
+    #[inline]
     pub(crate) fn next_command(&mut self, args: &mut Vec<&'a [u8]>) -> Result<Option<u16>, Corrupt> {
         args.clear();
+        self.append_command(args)
+    }
+
+    /// The same, but keeps what `args` has.
+    #[inline(always)]
+    pub(crate) fn append_command(&mut self, args: &mut Vec<&'a [u8]>) -> Result<Option<u16>, Corrupt> {
         self.skip_watches()?;
         if self.left == 0 {
             self.reader.end()?;
@@ -411,10 +434,7 @@ impl<'a> Commands<'a> {
         }
         self.left -= 1;
         let db = self.reader.u16()?;
-        let count = self.reader.count(1)?;
-        for _ in 0..count {
-            args.push(self.reader.bytes()?);
-        }
+        self.reader.strings(args)?;
         Ok(Some(db))
     }
 }

@@ -17,7 +17,6 @@ use crate::keyspace::scripts::NEEDS_VIEW;
 use crate::scripts::End;
 use crate::spec::Handler;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::prefetch;
 use crate::state::script_account::NO_WORK_LEFT;
 use crate::state::scripts::ScriptUse;
 use crate::steps::TOO_MUCH_TO_GATHER;
@@ -142,18 +141,20 @@ impl KeyspaceState {
             out.array(commands.len());
         }
         // Invariant: no command changes the colocation rules or the seed, so the places stay valid.
-        let mut places = None;
-        for nth in 0usize.. {
-            if nth.is_multiple_of(prefetch::BATCH) {
-                places = None;
-                if commands.len() > SHORT_UNIT {
-                    places = Some(self.prefetch(commands.clone(), args));
-                }
+        let mut batch = Vec::new().into_iter();
+        loop {
+            if batch.len() == 0 && commands.len() > SHORT_UNIT {
+                batch = self.prefetch(commands.clone(), args).into_iter();
             }
-            let Some(db) = commands.next_command(args)? else { break };
+            let (db, args, known) = if let Some(next) = batch.next() {
+                commands.pass_command(next.bytes_left)?;
+                (next.db, &args[next.args], next.place)
+            } else {
+                let Some(db) = commands.next_command(args)? else { break };
+                (db, &args[..], None)
+            };
             // Waiting calls that this command serves are not its client's.
             self.effects.set_sender(sender);
-            let known = places.as_ref().and_then(|places| places[nth % prefetch::BATCH]);
             let failed = self.answer(db, args, known, out, false);
             self.effects.set_sender(None);
             let failed = failed?;

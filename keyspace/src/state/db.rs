@@ -21,7 +21,7 @@ use crate::item::{Item, NEVER};
 pub(crate) use crate::state::expiries::Expiries;
 use crate::state::former_keys::FormerKeys;
 use crate::state::keys::{Key, Keys};
-use crate::trie::{FreeInSteps, Keyed, Trie};
+use crate::trie::{FreeInSteps, Keyed, Trie, make_mut};
 
 const WIDTH: usize = 128;
 
@@ -112,6 +112,7 @@ struct Row {
 impl Row {
     const BYTES: u64 = (size_of::<Self>() + size_of::<usize>()).next_multiple_of(1024) as u64;
 
+    #[cold]
     fn empty() -> Arc<Self> {
         Arc::new(Self {
             slots: [const { Keys::EMPTY }; WIDTH],
@@ -192,12 +193,13 @@ impl Slots {
         self.root.rows[slot / WIDTH].as_ref().map(|row| &row.slots[slot % WIDTH])
     }
 
+    #[inline]
     fn row_mut(&mut self, slot: u16) -> &mut Row {
-        let row = Arc::make_mut(&mut self.root).rows[usize::from(slot) % SLOTS / WIDTH].get_or_insert_with(|| {
+        let row = make_mut(&mut self.root).rows[usize::from(slot) % SLOTS / WIDTH].get_or_insert_with(|| {
             self.row_bytes += Row::BYTES;
             Row::empty()
         });
-        Arc::make_mut(row)
+        make_mut(row)
     }
 
     fn slot_mut(&mut self, slot: u16) -> &mut Keys {
@@ -394,7 +396,7 @@ impl Counted {
         due: NEVER,
     };
 
-    #[inline]
+    #[inline(always)]
     fn of(item: &Item) -> Self {
         Self { totals: Totals::of(item), due: item.due_at() }
     }

@@ -213,6 +213,7 @@ impl KeyspaceState {
     }
 
     /// Write access to a database, which must exist.
+    #[inline]
     pub(crate) fn database(&mut self, db: u16) -> Database<'_> {
         let frequency = Frequency::of(&self.view.settings, self.view.now_ms);
         let slots = &mut self.view.dbs[usize::from(db)];

@@ -37,6 +37,17 @@ pub(super) struct Branch<I: Items> {
 /// A node and what its parent knows about it.
 pub(super) type WithTotals<I> = (Node<I>, Totals<<I as Items>::Summary>);
 
+/// `Arc::make_mut`, whose copy is out of line. Each write calls it for every level, and hardly ever copies.
+#[inline(always)]
+pub(crate) fn make_mut<T: Clone>(shared: &mut Arc<T>) -> &mut T {
+    #[cold]
+    #[inline(never)]
+    fn copy<T: Clone>(shared: &mut Arc<T>) -> &mut T {
+        Arc::make_mut(shared)
+    }
+    if shared.is_unique() { Arc::get_mut(shared).expect("no other reference exists") } else { copy(shared) }
+}
+
 /// Whether `(tag, key)` ascends strictly.
 pub(super) fn ascends<I: Items>(tags: &[u32], items: &I) -> bool {
     let ascends = |at: usize| (tags[at - 1], items.at(at - 1).key()) < (tags[at], items.at(at).key());
@@ -97,6 +108,7 @@ impl<I: Items> Branch<I> {
 
 impl<S: Summary> Totals<S> {
     /// Updates what does not follow from the changed items alone, after a change below the node.
+    #[inline]
     pub(super) fn update_start<I: Items<Summary = S>>(&mut self, node: &Node<I>) {
         match node {
             Node::Empty => self.summary.settle(std::iter::empty()),
@@ -160,7 +172,7 @@ pub(super) fn branch_of<I: Items>(at: u64, mut child: impl FnMut(usize) -> WithT
 /// Replaces a leaf by a branch.
 fn split_leaf<I: Items>(node: &mut Node<I>, shift: u32, at: u64) {
     if let Node::Leaf(shared) = node {
-        let leaf = Arc::make_mut(shared);
+        let leaf = make_mut(shared);
         let tags = std::mem::take(&mut leaf.tags);
         let mut items = std::mem::take(&mut leaf.items);
         *node = build_branch(&tags, &mut items, shift, at).0;
@@ -210,7 +222,7 @@ pub(super) fn change<I: Items, F: FnOnce(&mut I, Result<usize, usize>) -> bool>(
             *node = Node::Leaf(Arc::new(Leaf { tags: vec![tag], items }));
         }
         Node::Branch(branch) => {
-            let branch = Arc::make_mut(branch);
+            let branch = make_mut(branch);
             let shift = shift - BITS;
             let child = child_of(tag, shift);
             let was_one_part = totals.fits_in_part();
@@ -223,7 +235,7 @@ pub(super) fn change<I: Items, F: FnOnce(&mut I, Result<usize, usize>) -> bool>(
             }
         }
         Node::Leaf(shared) => {
-            let leaf = Arc::make_mut(shared);
+            let leaf = make_mut(shared);
             match leaf.locate(tag, key, shift) {
                 Ok(place) => {
                     totals.remove_item(leaf.items.at(place));
@@ -263,7 +275,7 @@ pub(super) fn remove<I: Items>(
         Node::Empty => return None,
         Node::Leaf(shared) => {
             let place = shared.locate(tag, key, shift).ok()?;
-            let leaf = Arc::make_mut(shared);
+            let leaf = make_mut(shared);
             totals.remove_item(leaf.items.at(place));
             leaf.tags.remove(place);
             let item = leaf.items.remove(place);
@@ -275,7 +287,7 @@ pub(super) fn remove<I: Items>(
             item
         }
         Node::Branch(shared) => {
-            let branch = Arc::make_mut(shared);
+            let branch = make_mut(shared);
             let below = shift - BITS;
             let child = child_of(tag, below);
             let before = branch.totals[child];

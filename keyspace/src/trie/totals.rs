@@ -103,6 +103,7 @@ impl<S: Summary> Totals<S> {
         Self { weight: 0, changed_at, len: 0, split: 0, summary: S::EMPTY }
     }
 
+    #[inline]
     pub(super) fn add_item(&mut self, item: impl Keyed<Summary = S>) {
         self.len += 1;
         self.weight += item.weight() as u64;
@@ -110,6 +111,7 @@ impl<S: Summary> Totals<S> {
         self.summary.add(item.summary());
     }
 
+    #[inline]
     pub(super) fn remove_item(&mut self, item: impl Keyed<Summary = S>) {
         self.len -= 1;
         self.weight -= item.weight() as u64;

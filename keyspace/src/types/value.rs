@@ -88,6 +88,15 @@ macro_rules! define_value {
                 }
             }
 
+            /// See [`ValueType::weight`]. Each write needs it four times, so it makes no dynamic call.
+            pub(crate) fn weight(&self) -> usize {
+                match self {
+                    Self::String(string) => string.as_str().weight(),
+                    $(Self::$Type(value) => ValueType::weight(&value.get_ref()),)*
+                    Self::Unloaded(unloaded) => unloaded.stored().weight,
+                }
+            }
+
             /// See [`ValueType::next_expiry`].
             pub(crate) fn next_expiry(&self) -> u64 {
                 match self {

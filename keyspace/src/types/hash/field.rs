@@ -58,6 +58,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes the field at a position of valid bytes, and returns the position of the next one.
+    #[inline(always)]
     pub(super) fn at(bytes: &'a [u8], at: usize) -> (Self, usize) {
         let (len, name_at) = wire::u64_at(bytes, at);
         // The lower half is the length.

@@ -86,7 +86,9 @@ fn parse_and_add(
     mut options: Options,
 ) -> Result<(), CmdError> {
     let key = args.next()?;
-    options.parse(args, &["NX", "XX", "GT", "LT", "CH", "INCR"]);
+    if !matches!(args.all(), [_, _, [b'0'..=b'9', ..], ..]) {
+        options.parse(args, &["NX", "XX", "GT", "LT", "CH", "INCR"]);
+    }
     let (pairs, odd) = args.rest().as_chunks::<2>();
     if pairs.is_empty() || !odd.is_empty() {
         return Err(CmdError::SYNTAX);
