@@ -70,6 +70,27 @@ fn no_client_uses_up_the_write_memory_limit_of_another() {
 }
 
 #[test]
+fn scripts_that_share_a_unit_run_once_and_keep_their_own_limits() {
+    // One call uses up the work limit, so its unit defers the later ones.
+    const SCRIPT: &str = "for\ti=1,ARGV[1]\tdo\tend\treturn{redis.call('INCR',KEYS[1]),KEYS[1]:rep(ARGV[2])}";
+    let mut cluster = one_member("");
+    let mut conns: Vec<Conn> = (0..12).map(|_| cluster.members[0].conn()).collect();
+    ok(&mut conns[0], "CONFIG SET script-work-limit 20000");
+    assert!(conns[0].call(&["EVAL", SCRIPT, "1", "known", "1", "1"]).unwrap().error().is_none());
+    let (loops, length) = (|at| if at == 5 { 1_000_000_000 } else { 300_000 }, |at| if at == 1 { 200_000 } else { 1 });
+    let replies =
+        at_once(&mut cluster, 0, &mut conns, |at| format!("EVAL {SCRIPT} 1 k{at} {} {}", loops(at), length(at)));
+    assert!(replies[5].error().is_some_and(|error| error.contains("script-work-limit")), "{:?}", replies[5]);
+    for at in (0..12).filter(|at| *at != 5) {
+        assert!(
+            replies[at] == Value::Array(vec![Value::Int(1), Value::bulk(format!("k{at}").repeat(length(at)))]),
+            "{at}"
+        );
+        assert_eq!(conns[at].cmd(&format!("GET k{at}")).unwrap(), Value::bulk("1"));
+    }
+}
+
+#[test]
 fn long_replies_and_unread_ones_concern_only_their_client() {
     let mut cluster = one_member("");
     let mut conns: Vec<Conn> = (0..6).map(|_| cluster.members[0].conn()).collect();

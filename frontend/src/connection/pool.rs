@@ -198,6 +198,7 @@ impl Drop for Loan {
 pub(crate) struct History {
     pub(crate) has_run: bool,
     pub(crate) has_written: bool,
+    pub(crate) has_published: bool,
     pub(crate) has_ended: bool,
 }
 

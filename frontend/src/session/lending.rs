@@ -12,7 +12,7 @@ use super::{Session, plain};
 use crate::connection::memory::Part;
 use crate::connection::pool::{Pool, Returned, Terms};
 use crate::connection::state::{ReplyMode, State};
-use crate::dispatch::{Class, Resolved};
+use crate::dispatch::Resolved;
 
 /// After a pool has returned a connection without running a command, the session runs this many plain batches itself.
 const BACKOFF_BATCHES: u8 = 8;
@@ -72,7 +72,7 @@ impl Session {
         if !is_plain(&self.state)
             || self.batch_size.bytes >= READ_BYTES
             || self.client.mailbox.in_use()
-            || !calls.iter().all(|call| call.as_ref().is_ok_and(|call| pipeline.add(call)))
+            || !calls.iter().all(|call| call.as_ref().is_ok_and(|call| pipeline.add(&self.shared, call)))
         {
             return;
         }
@@ -85,7 +85,7 @@ impl Session {
         let follows_redirects = self.state.follows_redirects || shared.is_on_cluster_port(&self.client);
         let terms = Terms::new(&self.state, follows_redirects, settings.timeout(), lane);
         let can_serve = plain::usual_shard(shared, &terms, &self.state)
-            .is_some_and(|shard| pipeline.class == Some(Class::Write) || !shard.engine().is_fed());
+            .is_some_and(|shard| pipeline.kind != Some(plain::Kind::Reads) || !shard.engine().is_fed());
         self.lending.terms = can_serve.then_some(terms);
     }
 
@@ -137,6 +137,7 @@ impl Session {
         if !history.has_run {
             self.lending.backoff = BACKOFF_BATCHES;
         }
+        self.state.has_published |= history.has_published;
         if history.has_written {
             self.state.written = self.shared.groups().primary().acknowledged();
         }

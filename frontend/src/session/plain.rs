@@ -1,7 +1,7 @@
 //! Serves the ready connections of a pool in one task, so that they share the fixed costs of a request.
 //!
 //! A *round* reads each ready connection once. All reads then run under one lock and one check of the lease, and all single writes
-//! form one unit. The connections have no buffers and no timers of their own.
+//! form one unit, as do all single scripts. The connections have no buffers and no timers of their own.
 //!
 //! This is only a shorter way to the same handlers, permits and executor. Whenever something is unusual, the connection goes back to
 //! its session with the requests that have not run: another kind of command, a long read, an incomplete request, a slow reader.
@@ -16,7 +16,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_common::config::ReadMode;
 use quorate_common::offload::LARGE_BYTES;
 use quorate_common::resp::{Command, Limits};
+use quorate_keyspace::base::deferred;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level::MEASURED_WORK;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Group, Sharding, flag};
 use quorate_raft::Pieces;
@@ -47,27 +49,40 @@ thread_local! {
     static OUTPUT: Cell<BytesMut> = Cell::default();
 }
 
-/// Checks whether a pool can run a client's pipeline: only reads, or only writes with at most one long reply.
+/// What a pool runs together.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Reads,
+    Writes,
+    /// Scripts that are known to write. Others must be tried as reads first (`scripts.rs`).
+    Scripts,
+}
+
+/// Checks whether a pool can run a client's pipeline: commands of one kind, and at most one write with a long reply.
 #[derive(Default)]
 pub(super) struct Pipeline {
-    pub(super) class: Option<Class>,
+    pub(super) kind: Option<Kind>,
     returns_value: bool,
 }
 
 impl Pipeline {
     /// Returns false if the pipeline needs a session with this call.
     #[inline]
-    pub(super) fn add(&mut self, call: &Call<'_>) -> bool {
+    pub(super) fn add(&mut self, shared: &Shared, call: &Call<'_>) -> bool {
         let entry = call.entry;
-        let is_plain = *self.class.get_or_insert(entry.class) == entry.class
-            && !entry.has(flag::BLOCKING | flag::MAY_REPLICATE | flag::ADMIN)
+        let is_plain = !entry.has(flag::BLOCKING | flag::MAY_REPLICATE | flag::ADMIN)
             && entry.meta.group != Group::Scripting
             && entry.meta.sharding != Sharding::Patterns;
-        match entry.class {
-            Class::Read => is_plain,
-            Class::Write => is_plain && !(returns_value(call) && std::mem::replace(&mut self.returns_value, true)),
-            _ => false,
-        }
+        // Below that level, the scripts of a unit share their limits.
+        let is_known_writer = || shared.level() >= MEASURED_WORK && shared.writing_scripts.contains(&call.request[1]);
+        let kind = match entry.class {
+            Class::Read if is_plain => Kind::Reads,
+            Class::Write if returns_value(call) && std::mem::replace(&mut self.returns_value, true) => return false,
+            Class::Write if is_plain => Kind::Writes,
+            Class::Write if entry.runs_script && is_known_writer() => Kind::Scripts,
+            _ => return false,
+        };
+        *self.kind.get_or_insert(kind) == kind
     }
 }
 
@@ -112,6 +127,11 @@ impl Request {
     fn give_back(self) {
         self.connection.give_back(self.input, None);
     }
+}
+
+/// The requests that follow those of `run`.
+fn input_after(input: &Bytes, run: Admitted<'_>) -> Bytes {
+    input.slice(run.iter().map(|permit| permit.request.wire_bytes()).sum::<usize>()..)
 }
 
 /// A [`Call`] that owns its request.
@@ -163,7 +183,7 @@ impl Server {
     /// Serves some of the ready connections. Returns the steps, without those that the executor charges.
     fn round(self: &Arc<Self>, slots: &mut VecDeque<Arc<Slot>>) -> u64 {
         let (mut buffer, mut steps) = (INPUT.take(), 0);
-        let (mut reads, mut writes, mut units) = (Batch::default(), Batch::default(), Vec::new());
+        let ([mut reads, mut writes, mut scripts], mut units) = (<[Batch; 3]>::default(), Vec::new());
         while steps < ROUND_STEPS
             && let Some(slot) = slots.pop_front()
         {
@@ -176,24 +196,30 @@ impl Server {
             self.shared.metrics.socket_reads.inc();
             steps += CONNECTION_STEPS;
             let first = reads.commands.len();
+            if reads.commands.capacity() == 0 {
+                reads.commands.reserve(slots.len().min(READ_COMMANDS) + 1);
+            }
             let Some((pipeline, cost)) = self.parse(&request.input, &mut reads.commands) else {
                 reads.commands.truncate(first);
                 request.give_back();
                 continue;
             };
             (steps, request.commands) = (steps + cost, reads.commands.len() - first);
-            if pipeline.class == Some(Class::Read) {
+            request.connection.history.has_published |= pipeline.kind == Some(Kind::Scripts);
+            if pipeline.kind == Some(Kind::Reads) {
                 reads.requests.push(request);
             } else if request.commands == 1 && !pipeline.returns_value {
-                writes.commands.extend(reads.commands.pop());
-                writes.requests.push(request);
+                // An operator may have to skip the unit of a script, which should not include other writes.
+                let unit = if pipeline.kind == Some(Kind::Scripts) { &mut scripts } else { &mut writes };
+                unit.commands.extend(reads.commands.pop());
+                unit.requests.push(request);
             } else {
                 // The commands of a unit share its `write-memory-limit`, and these could not be repeated in their order.
                 units.push(Batch { requests: vec![request], commands: reads.commands.split_off(first) });
             }
         }
         INPUT.set(buffer);
-        units.extend(Some(writes).filter(|writes| !writes.requests.is_empty()));
+        units.extend([writes, scripts].into_iter().filter(|unit| !unit.requests.is_empty()));
         // Checked after the sockets: a client may have sent its request because it knows of a change.
         if steps == 0 || usual_shard(&self.shared, &self.terms, &self.state).is_none() {
             units.into_iter().chain([reads]).flat_map(|batch| batch.requests).for_each(Request::give_back);
@@ -222,7 +248,7 @@ impl Server {
         while size.bytes < input.len() {
             let request = Command::parse_whole(input, size.bytes, &limits)?;
             let call = catalog.call(&request, level).ok()?;
-            if !pipeline.add(&call) || self.shared.disables(&request[0]) {
+            if !pipeline.add(&self.shared, &call) || self.shared.disables(&request[0]) {
                 return None;
             }
             size.add(&request);
@@ -319,13 +345,16 @@ impl Server {
         let unit = unit_of(self.state.proto, self.state.db, &self.state.admission(), run);
         let replies = self.shard().commit(unit).await.map_err(CmdError::from);
         requests.iter().for_each(|request| request.connection.client.charge(Part::Batch, 0));
-        let replies = match replies {
+        let mut replies = match replies {
             Ok(replies) => replies,
             Err(error) if error == CmdError::KEYS_MOVING || error == ExecError::USERS_CHANGED.into() => {
                 return requests.into_iter().for_each(Request::give_back);
             }
             Err(error) => vec![format!("-{}\r\n", error.text()).repeat(run.len()).into()],
         };
+        // After long scripts, the last commands have not run. Their sessions send them again.
+        let run = run.range(0..run.len() - deferred::take(&mut replies));
+        requests.drain(run.len().min(requests.len())..).for_each(Request::give_back);
         let now = Instant::now();
         match <[Request; 1]>::try_from(requests) {
             Ok([request]) => self.reply_in_pieces(request, run, replies, now, now - began),
@@ -346,9 +375,16 @@ impl Server {
         let mut replies = split_replies(&joined);
         for (at, request) in requests.into_iter().enumerate() {
             match replies.next() {
-                // It has changed nothing, and other clients may have used up the limit.
-                Some(reply) if reply[0] == b'-' && CmdError::of_reply(reply) == Some(CmdError::TOO_MUCH_MEMORY) => {
+                // It has changed nothing, and other clients may have used up the limit. A script has its own, and may have written.
+                Some(reply)
+                    if reply[0] == b'-'
+                        && !run.first().entry.runs_script
+                        && CmdError::of_reply(reply) == Some(CmdError::TOO_MUCH_MEMORY) =>
+                {
                     request.give_back();
+                }
+                Some(reply) if reply.len() >= FLUSH_BYTES => {
+                    self.reply_in_pieces(request, run.range(at..at + 1), vec![joined.slice_ref(reply)], now, took);
                 }
                 Some(reply) => self.reply(request, run.range(at..at + 1), reply, now, took),
                 None => request.connection.close(),
@@ -365,7 +401,7 @@ impl Server {
             }
             _ => {
                 self.account(&mut request.connection, run, &[], now, took);
-                request.connection.give_back(Bytes::new(), Some(replies));
+                request.connection.give_back(input_after(&request.input, run), Some(replies));
             }
         }
     }
@@ -384,9 +420,8 @@ impl Server {
         if sent.is_ok() && run.len() == commands {
             return connection.resume();
         }
-        let has_run: usize = run.iter().map(|permit| permit.request.wire_bytes()).sum();
         let unsent = sent.err().map(|sent| vec![Bytes::copy_from_slice(&replies[sent..])]);
-        connection.give_back(input.slice(has_run..), unsent);
+        connection.give_back(input_after(&input, run), unsent);
     }
 
     fn account(&self, connection: &mut Connection, run: Admitted<'_>, replies: &[u8], now: Instant, took: Duration) {
