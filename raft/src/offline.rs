@@ -195,7 +195,8 @@ impl Surveyor {
         let LeaderId { term, node_id } = *last.committed_leader_id();
         let membership = applied.membership.membership();
         let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
-        let members = membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect();
+        let members =
+            membership.nodes().map(|(id, member)| (*id, Member::clone(member), voters.contains(id))).collect();
         Ok(Some(Survey {
             last: (term, node_id, last.index()),
             committed: committed.map(|place| place.index).max(durable.index()),
@@ -295,8 +296,9 @@ pub(crate) fn write_group(
 ) -> Result<(), NodeError> {
     let (me, last) = (new.identity.member, log_id(new.at));
     let member = Member { incarnation: new.identity.incarnation, wants_vote: true, ..new.member.clone() };
-    let membership = Membership::new(vec![BTreeSet::from([me])], std::collections::BTreeMap::from([(me, member)]))
-        .map_err(storage)?;
+    let membership =
+        Membership::new(vec![BTreeSet::from([me])], std::collections::BTreeMap::from([(me, Arc::new(member))]))
+            .map_err(storage)?;
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership) };
     let system = SystemState {
         cluster: new.identity.cluster,

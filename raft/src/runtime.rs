@@ -4,7 +4,8 @@
 //! and a leader that wakes up would trust a lease that expired long ago. So this clock is CLOCK_BOOTTIME, which goes
 //! on. Nothing else in this crate reads a clock to decide about leadership.
 
-#[cfg(madsim)]
+pub(crate) mod branch;
+pub(crate) mod mpsc;
 mod watch;
 
 use std::fmt;
@@ -458,11 +459,8 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    type Mpsc = openraft_rt_tokio::TokioMpsc;
-    #[cfg(not(madsim))]
-    type Watch = openraft_rt_tokio::TokioWatch;
-    #[cfg(madsim)]
-    type Watch = watch::OrderedWatch;
+    type Mpsc = mpsc::Mpsc;
+    type Watch = watch::Watch;
     type Oneshot = openraft_rt_tokio::TokioOneshot;
     type Mutex<T: OptionalSend + 'static> = openraft_rt_tokio::TokioMutex<T>;
 

@@ -56,7 +56,7 @@ pub(crate) const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
 /// A request to append these entries. The first one holds the members.
 pub(crate) fn entries(range: std::ops::Range<u64>) -> AppendEntriesRequest<TypeConfig> {
     let id = |index| LogId::new(LEADER, index);
-    let nodes: BTreeMap<u64, Member> = [1, 2, 3].map(|id| (id, Member::default())).into();
+    let nodes: BTreeMap<u64, Arc<Member>> = [1, 2, 3].map(|id| (id, Arc::default())).into();
     let members = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
     let payload = |index| if index == 0 { Payload::Membership(members.clone()) } else { Payload::Blank };
     AppendEntriesRequest {

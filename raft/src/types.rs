@@ -1,6 +1,7 @@
 //! Ids, members, and openraft's type configuration.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -41,8 +42,18 @@ impl fmt::Display for Member {
     }
 }
 
+/// Copies a member out of a [`Membership`].
+pub(crate) fn owned((id, member): (&MemberId, &Arc<Member>)) -> (MemberId, Member) {
+    (*id, Member::clone(member))
+}
+
+/// The leader that openraft names in a refusal.
+pub(crate) fn leader_of(refusal: &openraft::errors::ForwardToLeader<TypeConfig>) -> Option<(MemberId, Member)> {
+    refusal.leader_id.as_ref().zip(refusal.leader_node.as_ref()).map(owned)
+}
+
 /// The payload of an entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Data {
     /// An entry of the upper layer.
     App(Bytes),
@@ -76,7 +87,8 @@ openraft::declare_raft_types!(
         D = Data,
         R = Replies,
         NodeId = MemberId,
-        Node = Member,
+        // openraft clones the leader several times for each entry that a follower gets.
+        Node = Arc<Member>,
         AsyncRuntime = crate::runtime::Runtime,
 );
 
@@ -84,7 +96,7 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(crate) type Payload = openraft::EntryPayload<Data, Membership>;
-pub(crate) type Membership = openraft::Membership<MemberId, Member>;
+pub(crate) type Membership = openraft::Membership<MemberId, Arc<Member>>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;

@@ -36,7 +36,7 @@ fn membership() -> Membership {
         wants_vote: n == 1,
         incarnation: Uuid::from_u128(0x1111 * u128::from(n)),
     };
-    Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, member(1)), (2, member(2))])).unwrap()
+    Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([1, 2].map(|id| (id, member(id as _).into())))).unwrap()
 }
 
 fn stored() -> StoredMembership {

@@ -4,6 +4,7 @@
 //! and nothing panics.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::vote::RaftVote;
@@ -95,7 +96,7 @@ impl Reader {
     }
 
     pub(crate) fn rest(&mut self) -> Bytes {
-        self.0.split_to(self.0.len())
+        std::mem::take(&mut self.0)
     }
 
     pub(crate) fn end(&self) -> Result<()> {
@@ -146,7 +147,7 @@ impl Reader {
         let mut nodes = BTreeMap::new();
         for _ in 0..n {
             let id = self.u64()?;
-            nodes.insert(id, self.member()?);
+            nodes.insert(id, Arc::new(self.member()?));
         }
         Membership::new(configs, nodes).map_err(|_| Malformed::Bytes("membership"))
     }
@@ -163,14 +164,12 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 pub(crate) fn put_bool(out: &mut BytesMut, flag: bool) {
-    out.put_u8(u8::from(flag));
+    out.extend_from_slice(&[flag.into()]);
 }
 
 pub(crate) fn put_log_id(out: &mut BytesMut, id: &LogId) {
     let leader = id.committed_leader_id();
-    out.put_u64(leader.term);
-    out.put_u64(leader.node_id);
-    out.put_u64(id.index());
+    out.extend_from_slice([leader.term, leader.node_id, id.index()].map(u64::to_be_bytes).as_flattened());
 }
 
 pub(crate) fn put_maybe_log_id(out: &mut BytesMut, id: Option<&LogId>) {
@@ -182,8 +181,7 @@ pub(crate) fn put_maybe_log_id(out: &mut BytesMut, id: Option<&LogId>) {
 
 pub(crate) fn put_vote(out: &mut BytesMut, vote: &Vote) {
     let leader = vote.leader_id();
-    out.put_u64(leader.term);
-    out.put_u64(leader.node_id);
+    out.extend_from_slice([leader.term, leader.node_id].map(u64::to_be_bytes).as_flattened());
     put_bool(out, RaftVote::is_committed(vote));
 }
 
@@ -231,7 +229,7 @@ mod tests {
         };
         Membership::new(
             vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2])],
-            BTreeMap::from([(1, member(1)), (2, member(2)), (3, member(3)), (9, member(9))]),
+            BTreeMap::from([1, 2, 3, 9].map(|id| (id, Arc::new(member(id))))),
         )
         .unwrap()
     }

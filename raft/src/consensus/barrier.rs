@@ -18,7 +18,7 @@ use crate::consensus::lease::LastContact;
 use crate::consensus::state_machine::RaftHandle;
 use crate::error::ReadError;
 use crate::runtime::{self, Instant, spawn};
-use crate::types::{MemberId, Vote};
+use crate::types::{MemberId, Vote, leader_of};
 
 /// Maximum number of concurrent rounds.
 const ROUNDS: usize = 4;
@@ -84,7 +84,7 @@ impl Confirmer {
             Err(_) => Err(ReadError::NoQuorum),
             Ok(Ok(_)) => self.confirmed(vote, began).await,
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                Err(ReadError::NotLeader { leader: forward.leader_id.zip(forward.leader_node) })
+                Err(ReadError::NotLeader { leader: leader_of(&forward) })
             }
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => Err(ReadError::NoQuorum),
             Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),

@@ -182,10 +182,9 @@ impl LeaseFacts {
     pub(crate) fn of(me: MemberId, metrics: &Metrics, last_contact: &LastContact, election_max: Duration) -> Self {
         let leader = metrics.vote.leader_id();
         let membership = metrics.membership_config.membership();
-        let mut voters = membership.voter_ids();
-        let votes = membership.voter_ids().any(|id| id == me);
         let configs = membership.get_joint_config();
-        let alone = voters.next() == Some(me) && voters.next().is_none() && configs.len() == 1;
+        let votes = configs.iter().any(|voters| voters.contains(&me));
+        let alone = votes && matches!(&configs[..], [voters] if voters.len() == 1);
         let counted = last_contact.by_majorities(configs, me, &metrics.vote);
         let acked = metrics.last_quorum_acked.zip(counted).map(|(openraft, here)| here.min(*openraft));
         // A single voter is its own majority.

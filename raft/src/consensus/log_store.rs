@@ -26,7 +26,8 @@ use crate::api::StateMachine;
 use crate::chain::SHARED_BYTES;
 use crate::codec::entry::{HEADER_BYTES, decode_entry, decode_log_id, encode_entry, payload_bytes, split_entry};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
-use crate::runtime::{blocking, copying};
+use crate::consensus::own_flush::OwnFlush;
+use crate::runtime::blocking;
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
@@ -72,6 +73,7 @@ pub(crate) struct LogStore {
     waiting_bytes: Arc<AtomicU64>,
     /// The last large entry, until it is applied. It exceeds the log's cache, so each reader would get a copy from the disk.
     large: Arc<Mutex<Option<Entry>>>,
+    pub(super) own_flush: Arc<OwnFlush>,
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -99,6 +101,7 @@ impl LogStore {
             replays: true,
             waiting_bytes: Arc::default(),
             large: Arc::default(),
+            own_flush: Arc::default(),
         }
     }
 
@@ -159,7 +162,11 @@ impl LogStore {
         if found.is_empty() && self.is_deleted() {
             return Err(io::Error::other("the group was deleted"));
         }
-        found.into_iter().map(|(index, bytes)| read_entry(index, bytes).map(|entry| self.amend(entry))).collect()
+        let mut entries = Vec::with_capacity(found.len());
+        for (index, bytes) in found {
+            entries.push(self.amend(read_entry(index, bytes)?));
+        }
+        Ok(entries)
     }
 
     fn amend(&self, entry: Entry) -> Entry {
@@ -183,8 +190,12 @@ impl LogStore {
                 return Ok(vec![self.amend(entry)]);
             }
         }
+        if bytes < SHARED_BYTES {
+            return self.entries(from, to, READ_BYTES);
+        }
         let log = self.clone();
-        copying(bytes, move || log.entries(from, to, READ_BYTES)).await?
+        // Boxed, because openraft moves this future for each entry.
+        Box::pin(blocking(move || log.entries(from, to, READ_BYTES))).await?
     }
 
     /// Counts an entry that waits to be applied, or drops its data if the others hold [`WAITING_BYTES`].
@@ -376,7 +387,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let mut out = BytesMut::new();
+        let mut out = BytesMut::with_capacity(1 + size_of::<LogId>());
         put_maybe_log_id(&mut out, committed.as_ref());
         self.log.save_committed(out.freeze())
     }
@@ -392,14 +403,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let (is_lazy, mut must_sync) = (self.log.sync_policy() != SyncPolicy::Always, false);
         let entries = entries.into_iter().inspect(|entry| must_sync |= is_lazy && self.must_sync(entry));
+        let (own_flush, mut last) = (self.own_flush.clone(), None);
         let encode = |entry: Entry| {
+            last = Some(entry.log_id);
             let index = entry.log_id().index();
             let Some((header, data)) = split_entry(&entry) else { return (index, encode_entry(&entry), None) };
             *self.large.lock() = Some(entry);
             (index, header, Some(data))
         };
         let entries = entries.map(encode).collect::<Vec<_>>().into_iter();
-        let done = Box::new(move |result| callback.io_completed(result));
+        let done = Box::new(move |result| own_flush.completed(last, callback, result));
         if must_sync {
             // A failed append also fails the sync.
             self.log.append_pieces(entries, Box::new(drop));

@@ -5,6 +5,7 @@
 //! whether a read is current. `requests` answers the other members.
 
 pub(crate) mod activity;
+mod backlog;
 pub(crate) mod barrier;
 pub(crate) mod catch_up;
 pub(crate) mod checkpoint;
@@ -17,7 +18,9 @@ pub(crate) mod lease;
 pub(crate) mod log_store;
 pub(crate) mod marker;
 pub(crate) mod network;
+mod own_flush;
 pub(crate) mod pace;
+mod paced_input;
 pub(crate) mod panics;
 pub(crate) mod promise;
 pub(crate) mod proposer;
@@ -53,6 +56,7 @@ use crate::consensus::lease::{LastContact, Lease};
 use crate::consensus::log_store::{Durable, LogStore};
 use crate::consensus::marker::Marker;
 use crate::consensus::network::Network;
+use crate::consensus::own_flush::OwnFlush;
 use crate::consensus::panics::Panics;
 use crate::consensus::promise::{Promise, Promises};
 use crate::consensus::proposer::Proposer;
@@ -82,6 +86,7 @@ pub(crate) struct Consensus {
     pub(crate) lease: Arc<Lease>,
     pub(crate) last_contact: LastContact,
     pub(crate) followers: Arc<Followers>,
+    pub(crate) own_flush: Arc<OwnFlush>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
     pub(crate) health: Arc<Health>,
@@ -128,7 +133,7 @@ impl Consensus {
         let guard = if is_new { Duration::ZERO } else { timings.election_max };
 
         let (followers, last_contact) = (Arc::new(Followers::default()), LastContact::default());
-        let promise = Arc::new(Promise::new(promises));
+        let (promise, own_flush) = (Arc::new(Promise::new(promises)), log_store.own_flush.clone());
         let network = Network {
             group,
             is_dependent,
@@ -136,6 +141,7 @@ impl Consensus {
             log: log.clone(),
             machine: adapter.clone(),
             followers: followers.clone(),
+            own_flush: own_flush.clone(),
             last_contact: last_contact.clone(),
             stand_back,
             promise: promise.clone(),
@@ -189,6 +195,7 @@ impl Consensus {
             lease,
             last_contact,
             followers,
+            own_flush,
             catch_up,
             successor,
             health,

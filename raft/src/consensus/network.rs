@@ -5,7 +5,6 @@
 //! heartbeat waits for that. If the connection breaks it ends with an error, because it is unknown what has arrived.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::Poll;
@@ -30,12 +29,15 @@ use crate::codec::rpc::{
 use crate::codec::wire::Malformed;
 use crate::consensus::followers::{Followers, Sending};
 use crate::consensus::lease::LastContact;
+use crate::consensus::own_flush::OwnFlush;
+use crate::consensus::paced_input::PacedInput;
 use crate::consensus::promise::{BOUND, Promise};
 use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapter};
 use crate::counters::Counters;
 use crate::events::Event;
 use crate::placement::{ReplicaId, number_of};
+use crate::runtime::branch::rare;
 use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
 use crate::types::{GroupId, Member, MemberId, TypeConfig, Vote};
@@ -46,16 +48,6 @@ type RpcError = RPCError<TypeConfig>;
 const WINDOW: usize = 32;
 /// Maximum number of bytes in them.
 const WINDOW_BYTES: usize = 16 << 20;
-/// How long a new commit index waits for the next entry, to be sent in the same message. Followers do not reply to
-/// writes, so they may learn of a commit slightly later. A separate message for each commit would double the traffic of
-/// a busy group.
-const COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// Time between two requests to a member that the majority does not need. It then writes and syncs several entries at once. If a
-/// needed member stalls, commits wait at most this long, and the two change roles.
-const SPARE_INTERVAL: Duration = Duration::from_millis(3);
-/// A request of this size, or with this many entries, shows that the member lags, so the next one follows at once.
-const SPARE_BYTES: usize = 512 << 10;
-const SPARE_ENTRIES: usize = 64;
 /// The pauses after failed requests.
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
@@ -74,6 +66,7 @@ pub(crate) struct Network {
     /// This member's own state.
     pub(crate) machine: StateMachineAdapter,
     pub(crate) followers: Arc<Followers>,
+    pub(crate) own_flush: Arc<OwnFlush>,
     pub(crate) last_contact: LastContact,
     pub(crate) stand_back: Arc<StandBack>,
     pub(crate) promise: Arc<Promise>,
@@ -94,18 +87,18 @@ impl Network {
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
-    async fn new_client(&mut self, target: MemberId, node: &Member) -> Client {
+    async fn new_client(&mut self, target: MemberId, node: &Arc<Member>) -> Client {
         let number = if self.is_dependent { number_of(node) } else { 0 };
         let group = ReplicaId { number, ..ReplicaId::of_key(self.group) }.key();
         Client {
-            network: Network { group, ..self.clone() },
+            network: Arc::new(Network { group, ..self.clone() }),
             target,
             peer: self.transport.hold(target, node),
             lane: Lane::Log,
         }
     }
 
-    async fn new_heartbeat_client(&mut self, target: MemberId, node: &Member) -> Client {
+    async fn new_heartbeat_client(&mut self, target: MemberId, node: &Arc<Member>) -> Client {
         // Heartbeats overtake queued entries, because they only show that the leader is alive.
         Client { lane: Lane::Urgent, ..self.new_client(target, node).await }
     }
@@ -113,7 +106,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 /// openraft's client for one member.
 pub(crate) struct Client {
-    pub(crate) network: Network,
+    pub(crate) network: Arc<Network>,
     pub(crate) target: MemberId,
     /// Held, because openraft knows a member earlier and longer than the directory does.
     pub(crate) peer: HeldPeer,
@@ -131,93 +124,56 @@ fn malformed(error: &Malformed) -> RpcError {
 
 /// An append stream that is open.
 struct AppendStream<S> {
-    network: Network,
+    network: Arc<Network>,
     target: MemberId,
     vote: Option<Vote>,
     exchange: Exchange,
-    input: S,
+    input: PacedInput<S>,
     lane: Lane,
     /// The requests without an answer: when each was sent, and its size.
     open: std::collections::VecDeque<(Instant, usize)>,
     open_bytes: usize,
-    /// A request without entries that waits for one with entries, which then replaces it. The answer to the later
-    /// request answers both, because it is given after both were made.
-    held: Option<(AppendEntriesRequest<TypeConfig>, Pin<Box<tokio::time::Sleep>>)>,
-    /// Whether the last answer was not needed; see [`Followers::is_spare`].
-    is_spare: bool,
-    /// When a spare member gets its next request.
-    spare_until: Instant,
     input_ended: bool,
     ended: bool,
-}
-
-async fn elapsed(held: &mut Option<(AppendEntriesRequest<TypeConfig>, Pin<Box<tokio::time::Sleep>>)>) {
-    match held {
-        Some((_, until)) => until.await,
-        None => std::future::pending().await,
-    }
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S> {
     async fn next(&mut self) -> Option<Result<AppendAnswer, RpcError>> {
         loop {
-            if self.ended || (self.input_ended && self.open.is_empty() && self.held.is_none()) {
+            if self.ended || (self.input_ended && self.open.is_empty()) {
                 return None;
             }
-            let pause = if self.is_spare { self.spare_until - Instant::now() } else { Duration::ZERO };
-            let room = self.open.len() < WINDOW && self.open_bytes < WINDOW_BYTES && pause.is_zero();
-            tokio::select! {
+            let room = self.open.len() < WINDOW && self.open_bytes < WINDOW_BYTES;
+            let request = tokio::select! {
                 biased;
-                answer = self.exchange.answer(), if !self.open.is_empty() => {
-                    let (sent, bytes) = self.open.pop_front().unwrap_or((Instant::now(), 0));
-                    self.open_bytes -= bytes;
-                    let result = match answer {
-                        Ok(body) => {
-                            read_append_answer(body).map_err(|e| malformed(&e)).and_then(|a| self.check(a, sent))
-                        }
-                        Err(error) => {
-                            self.network.followers.request_failed(self.target, &error);
-                            Err(unreachable(&error))
-                        }
-                    };
-                    // An error ends the stream on the other side, too.
-                    self.ended = !matches!(result, Ok(Ok(_)));
-                    return Some(result);
-                }
-                request = self.input.next(), if room && !self.input_ended => {
-                    let Some(request) = request else {
-                        self.input_ended = true;
-                        if let Some((request, _)) = self.held.take() && let Err(error) = self.send(request).await {
-                            return Some(Err(error));
-                        }
-                        continue;
-                    };
-                    // The first request of a stream is not held: it may be a probe, for which openraft waits.
-                    if request.entries.is_empty() && self.lane == Lane::Log && self.vote.is_some() {
-                        let until = match self.held.take() {
-                            Some((_, until)) => until,
-                            None => Box::pin(tokio::time::sleep(COMMIT_DELAY)),
-                        };
-                        self.held = Some((request, until));
-                        continue;
-                    }
-                    self.held = None;
-                    if let Err(error) = self.send(request).await {
-                        return Some(Err(error));
-                    }
-                }
-                () = async { sleep(pause).await }, if !pause.is_zero() => {}
-                () = elapsed(&mut self.held) => {
-                    if let Some((request, _)) = self.held.take() && let Err(error) = self.send(request).await {
-                        return Some(Err(error));
-                    }
-                }
+                answer = self.exchange.answer(), if !self.open.is_empty() => return Some(self.read(answer)),
+                request = self.input.next(&self.network.log), if room && !self.input_ended => request,
+            };
+            self.input_ended = request.is_none();
+            if let Some(request) = request
+                && let Err(error) = self.send(request).await
+            {
+                return Some(Err(error));
             }
         }
     }
-}
 
-impl<S> AppendStream<S> {
+    /// Takes the answer to the oldest open request.
+    fn read(&mut self, answer: Result<Bytes, RequestError>) -> Result<AppendAnswer, RpcError> {
+        let (sent, bytes) = self.open.pop_front().unwrap_or_else(|| (Instant::now(), 0));
+        self.open_bytes -= bytes;
+        let result = match answer {
+            Ok(body) => read_append_answer(body).map_err(|e| malformed(&e)).and_then(|a| self.check(a, sent)),
+            Err(error) => {
+                self.network.followers.request_failed(self.target, &error);
+                Err(unreachable(&error))
+            }
+        };
+        // An error ends the stream on the other side, too.
+        self.ended = !matches!(result, Ok(Ok(_)));
+        result
+    }
+
     async fn send(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> Result<(), RpcError> {
         self.vote = Some(request.vote);
         // Invariant: a follower never applies an entry before the leader. Otherwise a client that has seen its effect on
@@ -225,9 +181,6 @@ impl<S> AppendStream<S> {
         request.leader_commit = request.leader_commit.min(self.network.machine.last_applied());
         let bytes = request.entries.iter().map(payload_bytes).sum();
         let began = Instant::now();
-        if bytes < SPARE_BYTES && (1..SPARE_ENTRIES).contains(&request.entries.len()) {
-            self.spare_until = began + SPARE_INTERVAL;
-        }
         let sent = self.exchange.send_pieces(self.lane, Kind::Append, move |out| put_append(out, &request)).await;
         if let Err(error) = sent {
             self.ended = true;
@@ -260,8 +213,9 @@ impl<S> AppendStream<S> {
         }
         match &answer {
             Ok(Some(id)) => {
+                self.network.own_flush.acknowledged(*id);
                 self.network.followers.matches(self.target, self.network.replica(), vote, id.index());
-                self.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
+                self.input.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
             }
             Err(AppendError::Conflict { log_id: at, .. }) => {
                 if let Some(is_news) =
@@ -316,24 +270,21 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 target: self.target,
                 vote: None,
                 exchange,
-                input,
+                input: PacedInput::new(input),
                 lane: self.lane,
                 open: std::collections::VecDeque::new(),
                 open_bytes: 0,
-                held: None,
-                is_spare: false,
-                spare_until: Instant::now(),
                 input_ended: false,
                 ended: false,
             };
-            let output = futures_util::stream::unfold(stream, |mut stream| async move {
+            let output = futures_util::stream::unfold(Box::new(stream), |mut stream| async move {
                 stream.next().await.map(|item| (item, stream))
             });
             // openraft sends no further heartbeat before this one has ended.
             if self.lane == Lane::Urgent {
                 return Ok(output.take_until(sleep(option.hard_ttl())).boxed());
             }
-            let (mut output, mut cut) = (output.boxed(), self.network.followers.stream_cut(self.target).boxed().fuse());
+            let (mut output, mut cut) = (output.boxed(), rare(self.network.followers.stream_cut(self.target)).fuse());
             let until_cut = futures_util::stream::poll_fn(move |cx| match output.poll_next_unpin(cx) {
                 Poll::Pending => {
                     cut.poll_unpin(cx).map(|()| Some(Err(unreachable(&RequestError::Unknown(CUT.into())))))
@@ -357,7 +308,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let Network { log, machine, stand_back, promise, .. } = &self.network;
+        let Network { log, machine, stand_back, promise, .. } = &*self.network;
         if promise.binds() {
             return Err(RPCError::Network(NetworkError::from_string(BOUND)));
         }

@@ -23,6 +23,7 @@ use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
 use crate::runtime::Instant;
+use crate::runtime::branch::rare;
 use crate::transport::{Answers, Election, Frame, RequestHandler, code};
 use crate::types::{Data, Payload};
 
@@ -116,7 +117,7 @@ impl Requests {
         tokio::select! {
             biased;
             () = work => {}
-            () = self.disk.until_it_hangs(grace) => {
+            () = rare(self.disk.until_it_hangs(grace)) => {
                 answers.fail(code::DISK_HANGS, HANGS);
             }
         }

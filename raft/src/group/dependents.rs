@@ -175,7 +175,7 @@ impl Replica {
         let (main, own) = (main.consensus.machine.applied(), metrics.membership_config.membership());
         let placement = self.placement.lock().clone();
         // This member may lag in the main group.
-        let is_unknown = |(id, listed): (&MemberId, &Member)| {
+        let is_unknown = |(id, listed): (&MemberId, &Arc<Member>)| {
             *id >= main.system.next_member || u64::from(number_of(listed)) > placement.version
         };
         if placement.replicas.is_empty() || own.nodes().any(is_unknown) {
@@ -220,7 +220,7 @@ impl Replica {
             tokio::time::sleep(ASK_EVERY).await;
         }
         if is_needed() {
-            let members: BTreeMap<MemberId, Member> = founders.iter().map(|id| (*id, listing(0))).collect();
+            let members: BTreeMap<MemberId, Arc<Member>> = founders.iter().map(|id| (*id, listing(0).into())).collect();
             // openraft refuses this if the member has an entry or a vote by now.
             let _ = self.consensus.raft.initialize(members).await;
         }

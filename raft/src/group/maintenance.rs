@@ -418,7 +418,7 @@ impl Replica {
         self.wake();
         let outcome = match &task {
             MaintenanceTask::Add(id, number) => {
-                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, listing(*number))])), true).await
+                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, Arc::new(listing(*number)))])), true).await
             }
             MaintenanceTask::Remove(id)
                 if self.consensus.metrics().membership_config.voter_ids().any(|voter| voter == *id) =>

@@ -25,7 +25,7 @@ use crate::codec::system::SystemCommand;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::{Instant, random_u128};
 use crate::services::GROUPS;
-use crate::types::{Data, Member, MemberId, Metrics, TypeConfig};
+use crate::types::{Data, Member, MemberId, Metrics, TypeConfig, leader_of, owned};
 
 /// A change takes two entries. If it takes longer than this, the majority is gone.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ pub struct Joined {
     pub members: Vec<(MemberId, Member)>,
 }
 
-type Changes = ChangeMembers<MemberId, Member>;
+type Changes = ChangeMembers<MemberId, Arc<Member>>;
 
 impl Group {
     /// Adds a member: allocates its id, makes it a learner and, if `voter`, a voter as soon as it has caught up. Sets
@@ -75,7 +75,7 @@ impl Group {
         let incarnation = Uuid::from_u128(random_u128());
         let member = Member { wants_vote: voter, incarnation, ..member };
         tracing::debug!(group = replica.id, member = id, peer = %member.peer, voter, "a member joins");
-        replica.change(ChangeMembers::AddNodes(BTreeMap::from([(id, member)])), true).await?;
+        replica.change(ChangeMembers::AddNodes(BTreeMap::from([(id, Arc::new(member))])), true).await?;
         Ok(replica.joined(id, incarnation))
     }
 
@@ -100,8 +100,8 @@ impl Group {
         if matched.is_some_and(|m| m + CAUGHT_UP >= metrics.last_log_index.unwrap_or(0)) {
             return replica.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await;
         }
-        let member = Member { wants_vote: true, ..member.clone() };
-        replica.change(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+        let member = Member { wants_vote: true, ..Member::clone(member) };
+        replica.change(ChangeMembers::SetNodes(BTreeMap::from([(id, Arc::new(member))])), true).await
     }
 
     /// Removes a member. Rejected if the remaining members that answer are no majority. A leader that removes itself
@@ -138,7 +138,7 @@ impl GroupState {
 impl Replica {
     fn joined(&self, id: MemberId, incarnation: Uuid) -> Joined {
         let metrics = self.consensus.metrics();
-        let mut members: Vec<_> = metrics.membership_config.nodes().map(|(id, member)| (*id, member.clone())).collect();
+        let mut members: Vec<_> = metrics.membership_config.nodes().map(owned).collect();
         members.sort_by_key(|(id, _)| *id);
         Joined { id, cluster: self.me.cluster, incarnation, members }
     }
@@ -167,7 +167,7 @@ impl Replica {
                     new.peer
                 )));
             }
-            return Ok(Some((*id, member.clone())));
+            return Ok(Some(owned((id, member))));
         }
         Ok(None)
     }
@@ -236,9 +236,7 @@ impl Replica {
                 ClientWriteError::ForwardToLeader(_) if begun => ChangeError::Unknown(
                     "this member lost leadership during the change; the next leader completes it".into(),
                 ),
-                ClientWriteError::ForwardToLeader(forward) => {
-                    ChangeError::NotLeader { leader: forward.leader_id.zip(forward.leader_node) }
-                }
+                ClientWriteError::ForwardToLeader(forward) => ChangeError::NotLeader { leader: leader_of(&forward) },
                 ClientWriteError::LogEntryDiscarded(_) => {
                     ChangeError::Unknown("this member lost leadership before the change was committed".into())
                 }
@@ -327,10 +325,14 @@ impl Replica {
     pub(crate) async fn set_addresses(&self, id: MemberId, own: &Member) -> Result<(), ChangeError> {
         let metrics = self.leading()?;
         let known = metrics.membership_config.get_node(&id).ok_or(ChangeError::NoSuchMember(id))?;
-        let member =
-            Member { peer: own.peer.clone(), client: own.client.clone(), admin: own.admin.clone(), ..known.clone() };
+        let member = Member {
+            peer: own.peer.clone(),
+            client: own.client.clone(),
+            admin: own.admin.clone(),
+            ..Member::clone(known)
+        };
         tracing::info!(group = self.id, member = id, peer = %member.peer, "a member's addresses have changed");
-        self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+        self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, Arc::new(member))])), true).await
     }
 
     /// Whether this member leads and knows these addresses of a member.

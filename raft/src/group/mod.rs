@@ -49,7 +49,7 @@ use crate::error::{ChangeError, ProposeError, ReadError};
 use crate::events::{Event, Events};
 use crate::runtime::Instant;
 use crate::signal::Signal;
-use crate::types::{GroupId, LeaderId, Member, MemberId, Metrics};
+use crate::types::{GroupId, LeaderId, Member, MemberId, Metrics, owned};
 
 /// How long a caller waits for a checkpoint.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -307,7 +307,7 @@ impl Group {
             None => self.placement().replicas.into_keys().collect(),
         };
         let members: BTreeMap<MemberId, Member> = match own.filter(|_| !self.is_dependent()) {
-            Some(membership) => membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+            Some(membership) => membership.nodes().map(owned).collect(),
             None => {
                 let ids = handle.transport.directory().others().into_keys().chain([self.member_id()]);
                 ids.map(|id| (id, handle.member(id))).collect()

@@ -9,7 +9,7 @@ use crate::codec::manifest::decode_manifest;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::consensus::log_store::LogStore;
 use crate::transport::GroupView;
-use crate::types::{Data, Membership, Payload};
+use crate::types::{Data, Membership, Payload, owned};
 
 /// Maximum bytes of entries in one step.
 const STEP_BYTES: u64 = 1 << 20;
@@ -46,7 +46,7 @@ impl Handle {
         }
         self.placement.lock().replicas = members.voter_ids().map(|id| (id, 0)).collect();
         *self.early_catalog.lock() = system.catalog;
-        let members = members.nodes().map(|(id, member)| (*id, member.clone())).collect();
+        let members = members.nodes().map(owned).collect();
         self.transport.directory().update(self.id, GroupView { members, removed: system.removed });
         Ok(())
     }

@@ -19,7 +19,7 @@ use crate::error::ChangeError;
 use crate::placement::{ReplicaId, number_of};
 use crate::signal::Signal;
 use crate::transport::GroupView;
-use crate::types::{Member, MemberId, Membership, Metrics};
+use crate::types::{Member, MemberId, Membership, Metrics, owned};
 
 /// A learner that lacks no more entries than this has caught up.
 pub(crate) const CAUGHT_UP: u64 = 64;
@@ -182,7 +182,7 @@ impl Replica {
         }
         // Both memberships count: an uncommitted change may be undone, and the members that it concerns take part in
         // that.
-        let members = committed.nodes().chain(effective.nodes()).map(|(id, m)| (*id, m.clone())).collect();
+        let members = committed.nodes().chain(effective.nodes()).map(owned).collect();
         let system = self.consensus.machine.applied().system;
         let view = GroupView { members, removed: system.removed };
         if self.transport.directory().update(self.id, view) {

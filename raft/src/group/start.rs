@@ -96,7 +96,7 @@ impl Replica {
         }
         // This returns when the entry is on disk. The caller records that the group exists, and a member with that record and an
         // empty log could never continue.
-        let initialized = raft.initialize(BTreeMap::from([(me.member, own)])).await;
+        let initialized = raft.initialize(BTreeMap::from([(me.member, Arc::new(own))])).await;
         initialized.map_err(|e| NodeError::Raft(format!("the group can't be bootstrapped: {e}")))
     }
 

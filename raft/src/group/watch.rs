@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
+use parking_lot::Mutex;
 
 use super::maintenance::Maintenance;
 use super::replica::{LeaderInfo, Replica};
@@ -17,7 +18,8 @@ use crate::consensus::lease::LeaseFacts;
 use crate::error::plain;
 use crate::events::Event;
 use crate::runtime::{Instant, spawn};
-use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote};
+use crate::signal::Signal;
+use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
@@ -37,6 +39,8 @@ struct Watch {
     state: ServerState,
     /// The state machine's version when the members were last published.
     version: u64,
+    /// The entry that had those members.
+    membership: Option<LogId>,
     members: BTreeMap<MemberId, Member>,
     voters: BTreeSet<MemberId>,
     was_member: bool,
@@ -55,6 +59,30 @@ impl Roles {
     }
 }
 
+/// Notices new [`Roles`], without waking a task for the other changes.
+struct RoleWatch {
+    /// With the time of their change.
+    last: Mutex<(Roles, Instant)>,
+    changed: Signal,
+}
+
+impl RoleWatch {
+    fn start(replica: &Replica) -> Arc<Self> {
+        let server = replica.consensus.raft.server_metrics();
+        let last = Mutex::new((Roles::of(&server.borrow_watched()), Instant::now()));
+        let watch = Arc::new(Self { last, changed: Signal::default() });
+        let observer = watch.clone();
+        server.observe(move |metrics| {
+            let (roles, mut last) = (Roles::of(metrics), observer.last.lock());
+            if last.0 != roles {
+                *last = (roles, Instant::now());
+                observer.changed.notify();
+            }
+        });
+        watch
+    }
+}
+
 /// Runs until the group stops.
 pub(super) async fn watch(replica: Arc<Replica>) {
     let mut metrics = replica.consensus.raft.metrics();
@@ -65,20 +93,17 @@ pub(super) async fn watch(replica: Arc<Replica>) {
         maintenance: Maintenance::new(replica.clone()),
         state: ServerState::default(),
         version: 0,
+        membership: None,
         members: BTreeMap::new(),
         voters: BTreeSet::new(),
         was_member: false,
         troubles: [false; 3],
         replica: replica.clone(),
     };
-    let mut server = replica.consensus.raft.server_metrics();
-    let (mut roles, mut changed_at) = (Roles::of(&server.borrow_watched()), Instant::now());
+    let roles = RoleWatch::start(&replica);
     let steady = STEADY_POLL_INTERVAL.min(replica.timings.heartbeat / 3);
     loop {
-        let now = Roles::of(&server.borrow_watched());
-        if now != roles {
-            (roles, changed_at) = (now, Instant::now());
-        }
+        let new_roles = roles.changed.next();
         let seen = metrics.borrow_watched().clone();
         let next_look = watch.look(&seen);
         if replica.is_stopping() || seen.running_state.is_err() {
@@ -100,12 +125,12 @@ pub(super) async fn watch(replica: Arc<Replica>) {
             return;
         }
         // The metrics of an idle member change less often, so that it saves this timer.
-        let interval = if changed_at.elapsed() < MAX_POLL_INTERVAL { MIN_POLL_INTERVAL } else { steady };
+        let interval = if roles.last.lock().1.elapsed() < MAX_POLL_INTERVAL { MIN_POLL_INTERVAL } else { steady };
         let rest = interval.saturating_sub(looked.elapsed());
         if !rest.is_zero() {
             tokio::select! {
                 biased;
-                _ = server.wait_until(|now| Roles::of(now) != roles) => {}
+                () = new_roles => {}
                 () = replica.consensus.activity.look.notified(), if replica.is_dependent() => watch.maintenance.run_soon(),
                 () = tokio::time::sleep(rest) => {}
             }
@@ -127,6 +152,7 @@ impl Watch {
             main.clocks.agree_at_first(metrics.membership_config.voter_ids());
         }
         replica.consensus.lease.update(&facts);
+        replica.consensus.own_flush.set_leadership((facts.leads && !facts.alone).then(|| *metrics.vote.leader_id()));
         // openraft may be waiting for a disk that hangs. The followers then must not take this claim for heartbeats.
         let claims = facts.leads && !replica.is_stopping() && !replica.consensus.disk.hangs();
         replica.siblings.set_leading(replica.id, claims.then_some(facts.term));
@@ -162,7 +188,7 @@ impl Watch {
             self.state = metrics.state;
         }
         let membership = &metrics.membership_config;
-        let describe = |id| replica.describe(id, membership.get_node(&id).unwrap_or(&Member::default()));
+        let describe = |id| replica.describe(id, membership.get_node(&id).map_or(&Member::default(), |member| member));
         let leader = metrics.current_leader.map(|id| (id, describe(id)));
         let is_self = metrics.state == ServerState::Leader && metrics.current_leader == Some(me);
         let now = LeaderInfo { leader, is_self, term: metrics.current_term };
@@ -215,14 +241,14 @@ impl Watch {
         if !replica.is_dependent() {
             replica.clocks.note_membership(id.index);
         }
-        let effective = metrics.membership_config.membership();
-        let members: BTreeMap<MemberId, Member> = effective.nodes().map(|(id, member)| (*id, member.clone())).collect();
-        let voters: BTreeSet<MemberId> = effective.voter_ids().collect();
         let version = replica.consensus.machine.version();
-        if version == self.version && members == self.members && voters == self.voters {
+        if (self.version, self.membership) == (version, Some(*id)) {
             return;
         }
-        self.version = version;
+        (self.version, self.membership) = (version, Some(*id));
+        let effective = metrics.membership_config.membership();
+        let members: BTreeMap<MemberId, Member> = effective.nodes().map(owned).collect();
+        let voters: BTreeSet<MemberId> = effective.voter_ids().collect();
         self.emit_changes(&members, &voters);
         let me = replica.me.member;
         // A dependent group takes a member back whose removal from the main group has failed.

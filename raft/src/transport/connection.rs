@@ -9,14 +9,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqC
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use openraft_rt::MpscReceiver;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::frame::{self, Frame, Kind, read_failure};
 use super::handshake::{FRAGMENTS, Refusal, Remote};
 use super::lanes::{Lane, Lanes, Outgoing, Queues};
 use crate::api::Pieces;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, mpsc};
 use crate::types::GroupId;
 
 /// After this silence, this side sends a ping.
@@ -59,8 +60,8 @@ type Part = Result<(Bytes, bool), RequestError>;
 
 enum Waiting {
     Once(oneshot::Sender<Answer>, Arc<AtomicBool>),
-    Parts(mpsc::UnboundedSender<Part>, Arc<AtomicBool>),
-    Many(mpsc::UnboundedSender<Answer>),
+    Parts(mpsc::Sender<Part>, Arc<AtomicBool>),
+    Many(mpsc::Sender<Answer>),
 }
 
 /// A connection.
@@ -124,8 +125,8 @@ impl Connection {
         for (_, one) in waiting.into_iter().flatten() {
             match one {
                 Waiting::Once(tx, taken) => drop(tx.send(Err(error(&taken)))),
-                Waiting::Parts(tx, taken) => drop(tx.send(Err(error(&taken)))),
-                Waiting::Many(tx) => drop(tx.send(Err(RequestError::Unknown(why.to_owned())))),
+                Waiting::Parts(tx, taken) => _ = tx.push(Err(error(&taken))),
+                Waiting::Many(tx) => _ = tx.push(Err(RequestError::Unknown(why.to_owned()))),
             }
         }
     }
@@ -246,7 +247,7 @@ impl Connection {
             }
             why = &mut over => return Err(RequestError::NotSent(why)),
         };
-        let (tx, mut parts) = mpsc::unbounded_channel();
+        let (tx, mut parts) = mpsc::unbounded();
         let taken = Arc::new(AtomicBool::new(false));
         self.wait_for(request, Waiting::Parts(tx, taken.clone()))?;
         let _guard = Forget { connection: self, request };
@@ -278,7 +279,7 @@ impl Connection {
     /// Opens an exchange of several frames.
     pub(super) fn open(self: Arc<Self>, group: u64) -> Result<Exchange, RequestError> {
         let request = self.next_request.fetch_add(1, Relaxed);
-        let (tx, answers) = mpsc::unbounded_channel();
+        let (tx, answers) = mpsc::unbounded();
         self.wait_for(request, Waiting::Many(tx))?;
         Ok(Exchange { connection: self, group, request, answers, end: None })
     }
@@ -296,10 +297,10 @@ impl Connection {
         let Some(waiting) = waiting.as_mut() else { return };
         match waiting.get(&frame.request) {
             Some(Waiting::Many(tx)) => {
-                let _ = tx.send(answer);
+                tx.push(answer);
             }
             Some(Waiting::Parts(tx, _)) => {
-                let _ = tx.send(answer.map(|piece| (piece, last)));
+                tx.push(answer.map(|piece| (piece, last)));
                 if last {
                     waiting.remove(&frame.request);
                 }
@@ -367,7 +368,7 @@ pub(crate) struct Exchange {
     connection: Arc<Connection>,
     pub(crate) group: u64,
     pub(crate) request: u64,
-    answers: mpsc::UnboundedReceiver<Answer>,
+    answers: mpsc::Receiver<Answer>,
     end: Option<Kind>,
 }
 

@@ -13,6 +13,7 @@ use super::lanes::Queues;
 use super::peer::Peer;
 use super::requests::Requests;
 use super::shared::Shared;
+use crate::runtime::branch::rare;
 use crate::stream::Stream;
 
 /// Number of frames to read before the writer gets its turn.
@@ -42,12 +43,12 @@ impl NewConnection {
         let (reader, writer) = tokio::io::split(stream);
         let ended = tokio::select! {
             biased;
-            () = connection.closed() => Err(io::Error::other("this member closed it")),
+            () = rare(connection.closed()) => Err(io::Error::other("this member closed it")),
             read = read(&connection, reader, &peer, &shared) => read,
             // The writer ends without an error only after a goodbye.
             written = queues.write_to(writer) => written.and(Err(io::Error::other(PARTED))),
-            () = connection.parted(|| shared.is_stopped()) => Err(io::Error::other(PARTED)),
-            () = connection.watch() => Err(io::Error::other(format!("no data received for {SILENCE:?}"))),
+            () = rare(connection.parted(|| shared.is_stopped())) => Err(io::Error::other(PARTED)),
+            () = rare(connection.watch()) => Err(io::Error::other(format!("no data received for {SILENCE:?}"))),
         };
         drop(running);
         let bad = matches!(&ended, Err(error) if error.kind() == io::ErrorKind::InvalidData);

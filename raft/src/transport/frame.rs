@@ -113,11 +113,9 @@ pub(super) fn encode_pieces(
     request: u64,
     body: impl FnOnce(&mut BytesMut) -> Pieces,
 ) -> (Bytes, Pieces) {
-    let mut out = BytesMut::with_capacity(128);
-    out.put_u32(0);
-    out.put_u8(kind as u8);
-    out.put_u64(group);
-    out.put_u64(request);
+    let mut out = BytesMut::with_capacity(if kind == Kind::Append { 512 } else { 128 });
+    out.extend_from_slice(&[0, 0, 0, 0, kind as u8]);
+    out.extend_from_slice([group, request].map(u64::to_be_bytes).as_flattened());
     let rest = body(&mut out);
     let length = out.len() - 4 + rest.iter().map(Bytes::len).sum::<usize>();
     out[..4].copy_from_slice(&u32::try_from(length).expect("limits keep frames below 4 GiB").to_be_bytes());

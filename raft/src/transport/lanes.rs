@@ -13,11 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use bytes::{Bytes, BytesMut};
+use openraft_rt::MpscReceiver;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::frame::{self, FRAGMENT_BYTES, FRAGMENTED_QUEUES, Kind, WHOLE_BODY_BYTES};
 use crate::api::Pieces;
+use crate::runtime::mpsc;
 
 /// Maximum bytes of frames that are copied into one write. A frame of this size is written without a copy.
 const WRITE_BYTES: usize = FRAGMENT_BYTES;
@@ -65,40 +67,28 @@ impl Outgoing {
     }
 }
 
-/// The sending ends of the queues.
+/// The sending end of the queues. A frame without a lane answers a call.
 #[derive(Clone)]
-pub(crate) struct Lanes {
-    urgent: mpsc::UnboundedSender<Outgoing>,
-    log: mpsc::UnboundedSender<Outgoing>,
-    answers: mpsc::UnboundedSender<Outgoing>,
-    bulk: mpsc::UnboundedSender<Outgoing>,
-}
+pub(crate) struct Lanes(mpsc::Sender<(Option<Lane>, Outgoing)>);
 
 /// The receiving end of a queue.
+#[derive(Default)]
 struct Queue {
-    waiting: mpsc::UnboundedReceiver<Outgoing>,
     /// The first frame, or what is left of it.
     first: Option<Outgoing>,
     /// The group of the first frame, once fragments of it have left.
     begun: Option<u64>,
     /// The frames that leave before the next fragment.
     ahead: VecDeque<Outgoing>,
-    /// The frames between `first` and `waiting`.
+    /// The frames after `first`.
     behind: VecDeque<Outgoing>,
     /// The number of this queue in fragments. `None`: all frames leave whole.
     number: Option<u64>,
 }
 
 impl Queue {
-    fn new() -> (mpsc::UnboundedSender<Outgoing>, Self) {
-        let (tx, waiting) = mpsc::unbounded_channel();
-        (tx, Self { waiting, first: None, begun: None, ahead: VecDeque::new(), behind: VecDeque::new(), number: None })
-    }
-
-    /// Waits for a frame. Returns false if there will be none.
-    async fn has_next(&mut self) -> bool {
-        self.first = self.waiting.recv().await;
-        self.first.is_some()
+    fn is_empty(&self) -> bool {
+        self.first.is_none() && self.ahead.is_empty() && self.behind.is_empty()
     }
 
     /// Returns the next frame, or the next fragment of a long one.
@@ -108,9 +98,9 @@ impl Queue {
                 return Some(one);
             }
         }
-        let mut one = self.first.take().or_else(|| self.pop())?;
+        let mut one = self.first.take().or_else(|| self.behind.pop_front())?;
         while self.begun.is_none() && !one.claim() {
-            one = self.pop()?;
+            one = self.behind.pop_front()?;
         }
         let Some(number) = self.number.filter(|_| self.begun.is_some() || one.is_long()) else {
             return Some(one);
@@ -127,15 +117,10 @@ impl Queue {
         Some(Outgoing::plain(fragment))
     }
 
-    fn pop(&mut self) -> Option<Outgoing> {
-        self.behind.pop_front().or_else(|| self.waiting.try_recv().ok())
-    }
-
     /// Moves the short frames of other groups ahead of the long frame of `group`. Those of the whole node (group 0) keep their place.
     fn let_others_pass(&mut self, group: u64) {
-        let queued: Vec<Outgoing> = std::iter::from_fn(|| self.pop()).collect();
         let (mut blocked, mut has_ended) = (BTreeSet::from([0, group]), false);
-        for one in queued {
+        for one in std::mem::take(&mut self.behind) {
             let group = frame::group_of(&one.frame).unwrap_or(0);
             has_ended |= one.frame.is_empty();
             if has_ended || one.is_long() || blocked.contains(&group) {
@@ -150,6 +135,7 @@ impl Queue {
 
 /// The receiving ends of the queues.
 pub(crate) struct Queues {
+    arriving: mpsc::Receiver<(Option<Lane>, Outgoing)>,
     urgent: Queue,
     log: Queue,
     answers: Queue,
@@ -160,21 +146,13 @@ pub(crate) struct Queues {
 
 impl Lanes {
     pub(crate) fn new() -> (Lanes, Queues) {
-        let [(urgent, urgent_queue), (log, log_queue), (answers, answers_queue), (bulk, bulk_queue)] =
-            [(); 4].map(|()| Queue::new());
-        let queues =
-            Queues { urgent: urgent_queue, log: log_queue, answers: answers_queue, bulk: bulk_queue, log_first: true };
-        (Lanes { urgent, log, answers, bulk }, queues)
+        let ((lanes, arriving), [urgent, log, answers, bulk]) = (mpsc::unbounded(), Default::default());
+        (Lanes(lanes), Queues { arriving, urgent, log, answers, bulk, log_first: true })
     }
 
     /// Queues a request. Returns false if the connection has ended.
     pub(super) fn push(&self, lane: Lane, outgoing: Outgoing) -> bool {
-        let queue = match lane {
-            Lane::Urgent => &self.urgent,
-            Lane::Log => &self.log,
-            Lane::Bulk => &self.bulk,
-        };
-        queue.send(outgoing).is_ok()
+        self.0.push((Some(lane), outgoing))
     }
 
     /// Queues an answer of consensus. Returns false if the connection has ended.
@@ -184,7 +162,7 @@ impl Lanes {
 
     /// Queues the answer to a call. The call's permit is released when the answer has left.
     pub(super) fn answer_call(&self, frame: Bytes, permit: OwnedSemaphorePermit) {
-        let _ = self.answers.send(Outgoing { permit: Some(permit), ..Outgoing::plain(frame) });
+        self.0.push((None, Outgoing { permit: Some(permit), ..Outgoing::plain(frame) }));
     }
 
     /// Ends the connection after the frames that are queued now.
@@ -202,7 +180,23 @@ impl Queues {
         }
     }
 
+    fn enqueue(&mut self, (lane, outgoing): (Option<Lane>, Outgoing)) {
+        let queue = match lane {
+            Some(Lane::Urgent) => &mut self.urgent,
+            Some(Lane::Log) => &mut self.log,
+            Some(Lane::Bulk) => &mut self.bulk,
+            None => &mut self.answers,
+        };
+        queue.behind.push_back(outgoing);
+    }
+
     pub(super) fn try_next(&mut self) -> Option<Outgoing> {
+        while let Ok(arrived) = self.arriving.try_recv() {
+            self.enqueue(arrived);
+        }
+        if [&self.urgent, &self.log, &self.answers, &self.bulk].into_iter().all(Queue::is_empty) {
+            return None;
+        }
         if let Some(one) = self.urgent.try_next() {
             return Some(one);
         }
@@ -222,23 +216,16 @@ impl Queues {
             if let Some(one) = self.try_next() {
                 return Some(one);
             }
-            tokio::select! {
-                biased;
-                true = self.urgent.has_next() => {}
-                true = self.log.has_next() => {}
-                true = self.answers.has_next() => {}
-                true = self.bulk.has_next() => {}
-                else => return None,
-            }
+            let arrived = self.arriving.recv().await?;
+            self.enqueue(arrived);
         }
     }
 
     /// Writes frames until the connection ends.
     pub(super) async fn write_to<W: AsyncWrite + Unpin>(mut self, mut writer: W) -> io::Result<()> {
-        let mut batch = BytesMut::new();
+        let (mut batch, mut held) = (BytesMut::new(), Vec::new());
         while let Some(first) = self.next().await {
             let mut next = Some(first);
-            let mut held = Vec::new();
             let (mut large, mut last) = (None, false);
             while let Some(one) = next.take() {
                 if one.frame.is_empty() {
@@ -275,6 +262,7 @@ impl Queues {
                 return Ok(());
             }
             batch.clear();
+            held.clear();
         }
         Ok(())
     }
