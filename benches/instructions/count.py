@@ -164,8 +164,8 @@ def load(clients: list[Client], workload: Workload, sha: str, rng: random.Random
         key, score = f"{rng.randrange(KEYS):012}", rng.randrange(10**6)
         return encode(*workload.command.format(key=key, value="x" * 100, score=score, sha=sha).split())
 
-    for _ in range(workload.rounds):
-        pipelines = [b"".join(request() for _ in range(workload.pipeline)) for _ in clients]
+    rounds = [[b"".join(request() for _ in range(workload.pipeline)) for _ in clients] for _ in range(workload.rounds)]
+    for pipelines in rounds:
         for client, pipeline in zip(clients, pipelines, strict=True):
             client.socket.sendall(pipeline)
         for client in clients:
@@ -197,9 +197,11 @@ def count(members: list[Member], names: list[str], runs: int, out: Path) -> dict
         workload = WORKLOADS[name]
         clients = [Client(port) for _ in range(workload.clients)]
         requests = workload.clients * workload.pipeline * workload.rounds
-        load(clients, workload._replace(rounds=workload.rounds // 3), sha, rng)
         totals: dict[str, list[float]] = {"leader": []} if name.startswith("GET") else {"leader": [], "follower": []}
         for _ in range(runs):
+            # Each run begins with collections of the same size.
+            Client(port).call("DEL", "list", "hash", "zset")
+            load(clients, workload._replace(rounds=workload.rounds // 3), sha, rng)
             results: list[tuple[float, str, Costs]] = []
             profiles = profiled(members, load, clients, workload, sha, rng)
             for (profile, seconds), (rest, rested) in zip(profiles, idle, strict=True):

@@ -475,7 +475,7 @@ impl KeyspaceState {
     }
 
     /// Runs a command and writes its reply, or writes and returns its error. See [`KeyspaceState::run_command`].
-    #[inline]
+    #[inline(always)]
     fn answer(
         &mut self,
         db: u16,

@@ -378,9 +378,19 @@ impl KeyspaceState {
                     return Ok(work);
                 }
                 let Some(db) = commands.next_command(&mut args)? else { break };
-                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+                let Ok((command, first_arg)) = commands::lookup_full(&args) else { continue };
                 if is_short && let Some(key) = first_key(&args) {
                     ahead.add(db, key);
+                }
+                // Most pipelines repeat one command. These add nothing to the estimate but their arguments.
+                let is_constant = match (command.handler, command.meta.work) {
+                    (Handler::Write(_), Work::Constant | Work::Arguments) => {
+                        self.waiters.is_empty() && self.sites.is_none()
+                    }
+                    (handler, _) => matches!(handler, Handler::Script(_)),
+                };
+                if is_constant && !is_short && first_arg == 1 {
+                    work.arguments += (commands.pass_alike(&args)? * args.len()) as u64;
                 }
                 if let Handler::Script(_) = command.handler {
                     (grows, work.runs_script) = (true, true);
@@ -450,6 +460,33 @@ mod tests {
         };
         assert_eq!(read(false).unwrap().0, 0);
         assert!(read(true).is_err());
+    }
+
+    #[test]
+    fn a_pipeline_has_the_work_of_its_commands() {
+        let long = format!("SET k {}", "v".repeat(200));
+        let lines = [
+            "SET a 1",
+            "SET b 2",
+            &long,
+            "SET c 3",
+            "SET d 4 NX",
+            "SET e 5",
+            "SETRANGE f 9999999 x",
+            "SET g 6",
+            "SET h 7",
+        ];
+        let commands = lines.map(|line| line.split(' ').collect::<Vec<_>>());
+        let work_in_units_of = |size| {
+            let head = || UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+            let units =
+                commands.chunks(size).map(|unit| entry::encode_unit(head(), unit.iter().map(|args| (0, &args[..]))));
+            let mut bytes = BytesMut::new();
+            entry::encode_entry(Stamp { time_ms: 1, seed: 1 }, &units.collect::<Vec<_>>(), &mut bytes);
+            Keyspace::new(16, [0, 0]).work_of_entry(&bytes, Default::default()).unwrap()
+        };
+        assert_eq!(work_in_units_of(1).arguments, 29);
+        assert_eq!(work_in_units_of(lines.len()), work_in_units_of(1));
     }
 
     #[test]

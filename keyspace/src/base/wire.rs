@@ -127,22 +127,21 @@ impl<'a> Reader<'a> {
     #[inline(never)]
     fn long_u64(&mut self) -> Result<u64, Corrupt> {
         let mut n: u64 = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.u8()?;
-            let bits = u64::from(byte & 0x7f);
-            if shift == 63 && bits > 1 {
-                break;
+        for (at, byte) in self.rest.iter().take(10).enumerate() {
+            if at == 9 && *byte > 1 {
+                return Err(self.corrupt("integer past 64 bits"));
             }
-            n |= bits << shift;
-            if byte & 0x80 == 0 {
+            n |= u64::from(byte & 0x7f) << (7 * at);
+            if *byte < 0x80 {
                 // Accept only the shortest form, which is the one written: equal contents must have equal bytes.
-                if byte == 0 && shift > 0 {
+                if *byte == 0 && at > 0 {
                     return Err(self.corrupt("integer not in its shortest form"));
                 }
+                self.rest = &self.rest[at + 1..];
                 return Ok(n);
             }
         }
-        Err(self.corrupt("integer past 64 bits"))
+        Err(self.corrupt("ends too early"))
     }
 
     #[inline]
@@ -167,7 +166,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Appends a counted list of strings.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn strings(&mut self, strings: &mut Vec<&'a [u8]>) -> Result<(), Corrupt> {
         // A local position stays in registers.
         let (count, mut rest) = (self.count(1)?, self.rest);
@@ -190,6 +189,11 @@ impl<'a> Reader<'a> {
     /// Reads elements up to the end.
     pub(crate) fn rest<T>(&mut self, mut read: impl FnMut(&mut Self) -> Result<T, Corrupt>) -> Result<Vec<T>, Corrupt> {
         std::iter::from_fn(|| (!self.rest.is_empty()).then(|| read(self))).collect()
+    }
+
+    /// The bytes that were not read yet.
+    pub(crate) fn unread(&self) -> &'a [u8] {
+        self.rest
     }
 
     /// The number of bytes that were not read yet.

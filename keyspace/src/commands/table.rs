@@ -104,7 +104,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static Command<Handler>> {
 ///
 /// # Errors
 /// The error reply for the client.
-#[inline]
+#[inline(always)]
 pub fn lookup_full(args: &[&[u8]]) -> Result<(&'static Command<Handler>, usize), CmdError> {
     let name = args.first().copied().unwrap_or_default();
     let Some(command) = lookup(name) else {

@@ -393,6 +393,27 @@ impl<'a> Commands<'a> {
         Ok(())
     }
 
+    /// Passes the next commands while they have the name and number of these arguments, and each argument is short. Returns how many
+    /// it has passed.
+    pub(crate) fn pass_alike(&mut self, args: &[&[u8]]) -> Result<usize, Corrupt> {
+        let short = |bytes: &'a [u8]| match bytes {
+            [len @ ..0x80, rest @ ..] => rest.split_at_checked(usize::from(*len)),
+            _ => None,
+        };
+        let after_command = |bytes: &'a [u8]| {
+            let [_db @ ..0x80, count @ ..0x80, rest @ ..] = bytes else { return None };
+            let (_, rest) =
+                short(rest).filter(|(name, _)| usize::from(*count) == args.len() && args.first() == Some(name))?;
+            (1..*count).try_fold(rest, |rest, _| Some(short(rest)?.1))
+        };
+        let (mut rest, before) = (self.reader.unread(), self.left);
+        while let Some(after) = after_command(rest).filter(|_| self.left > 0) {
+            (rest, self.left) = (after, self.left - 1);
+        }
+        self.reader.take(self.reader.left() - rest.len())?;
+        Ok(before - self.left)
+    }
+
     /// The number of bytes that were not read yet.
     pub(crate) fn bytes_left(&self) -> usize {
         self.reader.left()

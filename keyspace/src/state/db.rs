@@ -345,7 +345,7 @@ impl Slots {
     }
 
     /// Records that an item has changed.
-    #[inline]
+    #[inline(always)]
     fn recount(&mut self, slot: u16, before: Totals, after: Totals) {
         if before != after {
             let change = |totals: &mut Totals| {
@@ -419,7 +419,7 @@ fn written(frequency: Frequency, item: &Item, revision: u64) -> Access {
 
 impl Database<'_> {
     /// Updates the index and the totals after a key has changed.
-    #[inline]
+    #[inline(always)]
     fn recount(&mut self, place: Place<'_>, before: Counted, after: Counted) {
         self.slots.recount(place.slot, before.totals, after.totals);
         if before.due != after.due {

@@ -80,6 +80,7 @@ impl<I: Items> Leaf<I> {
     }
 
     /// Returns the index of a key, or the index at which to insert it.
+    #[inline(always)]
     pub(super) fn locate(&self, tag: u32, key: &[u8], shift: u32) -> Result<usize, usize> {
         let mut at = self.lower_bound(tag, shift);
         while at < self.tags.len() && self.tags[at] == tag {
@@ -108,7 +109,7 @@ impl<I: Items> Branch<I> {
 
 impl<S: Summary> Totals<S> {
     /// Updates what does not follow from the changed items alone, after a change below the node.
-    #[inline]
+    #[inline(always)]
     pub(super) fn update_start<I: Items<Summary = S>>(&mut self, node: &Node<I>) {
         match node {
             Node::Empty => self.summary.settle(std::iter::empty()),

@@ -79,6 +79,7 @@ impl<P> Packed<P> {
         (0..at).filter(|at| self.range(*at).is_empty()).count()
     }
 
+    #[inline(always)]
     fn bytes_of(&self, at: usize) -> &[u8] {
         let range = self.range(at);
         match &self.long {

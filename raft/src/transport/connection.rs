@@ -172,6 +172,9 @@ impl Connection {
             return Ok(None);
         }
         let kib = (bytes / 1024 + 1).min(BUDGET_KIB) as u32;
+        if let Ok(permit) = self.budget.clone().try_acquire_many_owned(kib) {
+            return Ok(Some(permit));
+        }
         let permit = self.budget.clone().acquire_many_owned(kib).await;
         permit.map(Some).map_err(|_| RequestError::closed())
     }

@@ -102,6 +102,7 @@ impl Packing for Encoded {
         out.into()
     }
 
+    #[inline(always)]
     fn item(bytes: &[u8]) -> Entry<'_> {
         Entry::at(bytes, 0).0
     }
