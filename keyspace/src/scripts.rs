@@ -503,8 +503,8 @@ impl<R: Runner> Host for ScriptHost<'_, R> {
         self.runner.is_killed()
     }
 
-    fn searches_arrays(&self) -> bool {
-        self.runner.view().level() < level::PLAIN_ARRAYS
+    fn has_legacy_replies(&self) -> bool {
+        self.runner.view().level() < level::EXACT_SCRIPT_REPLIES
     }
 
     fn may_run(&mut self, args: &[&[u8]]) -> Option<bool> {

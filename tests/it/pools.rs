@@ -75,7 +75,7 @@ fn scripts_that_share_a_unit_run_once_and_keep_their_own_limits() {
     const SCRIPT: &str = "for\ti=1,ARGV[1]\tdo\tend\treturn{redis.call('INCR',KEYS[1]),KEYS[1]:rep(ARGV[2])}";
     let mut cluster = one_member("");
     let mut conns: Vec<Conn> = (0..12).map(|_| cluster.members[0].conn()).collect();
-    ok(&mut conns[0], "CONFIG SET script-work-limit 20000");
+    ok(&mut conns[0], "CONFIG SET script-work-limit 50");
     assert!(conns[0].call(&["EVAL", SCRIPT, "1", "known", "1", "1"]).unwrap().error().is_none());
     let (loops, length) = (|at| if at == 5 { 1_000_000_000 } else { 300_000 }, |at| if at == 1 { 200_000 } else { 1 });
     let replies =
@@ -87,6 +87,21 @@ fn scripts_that_share_a_unit_run_once_and_keep_their_own_limits() {
             "{at}"
         );
         assert_eq!(conns[at].cmd(&format!("GET k{at}")).unwrap(), Value::bulk("1"));
+    }
+}
+
+/// Otherwise the reply would take in those of the next clients. The argument varies the moment of the collection.
+#[test]
+fn the_reply_of_a_script_is_complete_if_its_weak_table_is_collected() {
+    const SCRIPT: &str = "local d={x=1} for i=1,60 do d={d,x=1} end local t=setmetatable({d,{},{}},{__mode='v'}) \
+        local r={map=t} local k for i=1,tonumber(ARGV[1]) do k={k} end return r";
+    let cluster = one_member("");
+    let mut conn = cluster.members[0].conn();
+    for garbage in (0..2000).step_by(10) {
+        let requests = [encode(&["EVAL", SCRIPT, "0", &garbage.to_string()]), encode(&["PING"])];
+        conn.send_bytes(&requests.concat()).unwrap();
+        assert!(conn.read_raw().unwrap().starts_with(b"*"));
+        assert_eq!(conn.read_raw().unwrap(), b"+PONG\r\n");
     }
 }
 

@@ -18,7 +18,7 @@ use quorate_common::offload::LARGE_BYTES;
 use quorate_common::resp::{Command, Limits};
 use quorate_keyspace::base::deferred;
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::level::MEASURED_WORK;
+use quorate_keyspace::level::EXACT_SCRIPT_REPLIES;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Group, Sharding, flag};
 use quorate_raft::Pieces;
@@ -73,8 +73,9 @@ impl Pipeline {
         let is_plain = !entry.has(flag::BLOCKING | flag::MAY_REPLICATE | flag::ADMIN)
             && entry.meta.group != Group::Scripting
             && entry.meta.sharding != Sharding::Patterns;
-        // Below that level, the scripts of a unit share their limits.
-        let is_known_writer = || shared.level() >= MEASURED_WORK && shared.writing_scripts.contains(&call.request[1]);
+        // Below that level, a script's reply can be incomplete, and would take in those of other clients.
+        let is_known_writer =
+            || shared.level() >= EXACT_SCRIPT_REPLIES && shared.writing_scripts.contains(&call.request[1]);
         let kind = match entry.class {
             Class::Read if is_plain => Kind::Reads,
             Class::Write if returns_value(call) && std::mem::replace(&mut self.returns_value, true) => return false,
@@ -132,6 +133,14 @@ impl Request {
 /// The requests that follow those of `run`.
 fn input_after(input: &Bytes, run: Admitted<'_>) -> Bytes {
     input.slice(run.iter().map(|permit| permit.request.wire_bytes()).sum::<usize>()..)
+}
+
+/// Splits the replies of a unit. Long ones become copies, because a slow reader must not keep all others in memory.
+fn separate(mut pieces: Pieces) -> Vec<Bytes> {
+    let joined = if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() };
+    drop(pieces);
+    let own = |reply: &[u8]| if reply.len() < FLUSH_BYTES { joined.slice_ref(reply) } else { reply.to_vec().into() };
+    split_replies(&joined).map(own).collect()
 }
 
 /// A [`Call`] that owns its request.
@@ -355,53 +364,55 @@ impl Server {
         // After long scripts, the last commands have not run. Their sessions send them again.
         let run = run.range(0..run.len() - deferred::take(&mut replies));
         requests.drain(run.len().min(requests.len())..).for_each(Request::give_back);
-        let now = Instant::now();
-        match <[Request; 1]>::try_from(requests) {
-            Ok([request]) => self.reply_in_pieces(request, run, replies, now, now - began),
-            Err(requests) => self.reply_to_each(requests, run, &replies, now, now - began),
+        if requests.len() > 1 {
+            return self.reply_to_each(requests, run, replies, began).await;
+        }
+        if let Some(request) = requests.pop() {
+            let now = Instant::now();
+            self.reply_in_pieces(request, run, &replies, now, now - began);
         }
     }
 
     /// Answers the requests of a shared unit, which have one command each.
-    fn reply_to_each(
-        &self,
-        requests: Vec<Request>,
-        run: Admitted<'_>,
-        replies: &[Bytes],
-        now: Instant,
-        took: Duration,
-    ) {
-        let joined = if let [whole] = replies { whole.clone() } else { replies.concat().into() };
-        let mut replies = split_replies(&joined);
-        for (at, request) in requests.into_iter().enumerate() {
-            match replies.next() {
-                // It has changed nothing, and other clients may have used up the limit. A script has its own, and may have written.
-                Some(reply)
-                    if reply[0] == b'-'
-                        && !run.first().entry.runs_script
-                        && CmdError::of_reply(reply) == Some(CmdError::TOO_MUCH_MEMORY) =>
-                {
-                    request.give_back();
-                }
-                Some(reply) if reply.len() >= FLUSH_BYTES => {
-                    self.reply_in_pieces(request, run.range(at..at + 1), vec![joined.slice_ref(reply)], now, took);
-                }
-                Some(reply) => self.reply(request, run.range(at..at + 1), reply, now, took),
-                None => request.connection.close(),
+    async fn reply_to_each(&self, requests: Vec<Request>, run: Admitted<'_>, replies: Pieces, began: Instant) {
+        let replies = if replies.iter().map(Bytes::len).sum::<usize>() < LARGE_BYTES {
+            separate(replies)
+        } else {
+            quorate_raft::blocking(|| separate(replies)).await.unwrap_or_default()
+        };
+        if replies.len() != requests.len() {
+            // No client may get the reply of another.
+            return requests.into_iter().for_each(|request| request.connection.close());
+        }
+        let now = Instant::now();
+        for (at, (request, reply)) in requests.into_iter().zip(replies).enumerate() {
+            let is_over_limit = reply[0] == b'-' && CmdError::of_reply(&reply) == Some(CmdError::TOO_MUCH_MEMORY);
+            // It has changed nothing, and other clients may have used up the limit. A script has its own, and may have written.
+            if is_over_limit && !run.first().entry.runs_script {
+                request.give_back();
+            } else {
+                self.reply_in_pieces(request, run.range(at..at + 1), &[reply], now, now - began);
             }
         }
     }
 
     /// Leaves long replies to the session, without a copy.
-    fn reply_in_pieces(&self, mut request: Request, run: Admitted<'_>, replies: Pieces, now: Instant, took: Duration) {
-        match &replies[..] {
+    fn reply_in_pieces(
+        &self,
+        mut request: Request,
+        run: Admitted<'_>,
+        replies: &[Bytes],
+        now: Instant,
+        took: Duration,
+    ) {
+        match replies {
             [whole] if whole.len() < FLUSH_BYTES => self.reply(request, run, whole, now, took),
             pieces if pieces.iter().map(Bytes::len).sum::<usize>() < FLUSH_BYTES => {
                 self.reply(request, run, &pieces.concat(), now, took);
             }
             _ => {
                 self.account(&mut request.connection, run, &[], now, took);
-                request.connection.give_back(input_after(&request.input, run), Some(replies));
+                request.connection.give_back(input_after(&request.input, run), Some(replies.to_vec()));
             }
         }
     }

@@ -19,8 +19,9 @@ pub trait Host {
         false
     }
 
-    /// Whether the arrays that a script returns are searched for fields such as `err`. That finds nothing, but is charged.
-    fn searches_arrays(&self) -> bool {
+    /// Whether results become replies as before version 0.4.0: arrays are searched for fields such as `err`, which is charged, and
+    /// the reply for a weak table can have fewer elements than it announces.
+    fn has_legacy_replies(&self) -> bool {
         true
     }
 

@@ -211,7 +211,7 @@ pub fn write_value(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usi
 
 /// Appends the table on top.
 fn write_table(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usize) -> Result<(), Error> {
-    let is_searched = frame.may_have_fields(-1) || frame.context().host.searches_arrays();
+    let is_searched = frame.may_have_fields(-1) || frame.context().host.has_legacy_replies();
     for (name, kind) in FIELDS.into_iter().take_while(|_| is_searched) {
         frame.get_field(-1, name)?;
         if frame.kind(-1) == kind && write_field(frame, out, name, resp3, depth)? {
@@ -273,16 +273,17 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
                 (length, place) = (length + 1, next);
             }
             frame.charge(10 * length)?;
-            let (kind, values) = match (name, resp3) {
-                ("map", true) => (b'%', length),
-                ("map", false) => (b'*', 2 * length),
-                (_, true) => (b'~', length),
-                (_, false) => (b'*', length),
+            let write_header = |out: &mut Vec<u8>, pairs: usize| match (name, resp3) {
+                ("map", true) => write_number(out, b'%', pairs as i64),
+                ("map", false) => write_number(out, b'*', 2 * pairs as i64),
+                (_, true) => write_number(out, b'~', pairs as i64),
+                (_, false) => write_number(out, b'*', pairs as i64),
             };
-            write_number(out, kind, values as i64);
-            place = 0;
+            let start = out.len();
+            write_header(out, length);
+            let (header, mut written, mut place) = (start..out.len(), 0, 0);
             while let Some(next) = frame.pair(-1, place)? {
-                place = next;
+                (written, place) = (written + 1, next);
                 frame.push_value(-2)?;
                 write_value(frame, out, resp3, depth + 1)?;
                 if name == "map" {
@@ -291,6 +292,12 @@ fn write_field(frame: &mut Frame, out: &mut Vec<u8>, name: &str, resp3: bool, de
                     frame.pop(1);
                 }
                 frame.pop(1);
+            }
+            // The collector may have removed pairs of a weak table meanwhile.
+            if written != length && !frame.context().host.has_legacy_replies() {
+                let mut exact = Vec::new();
+                write_header(&mut exact, written);
+                out.splice(header, exact);
             }
         }
         _ => {

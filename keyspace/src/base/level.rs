@@ -121,8 +121,8 @@ pub const CEILING: Level = 5;
 /// From this level on, RESTORE omits the pages of a long string that hold only zeros.
 pub(crate) const SPARSE_RESTORE: Level = 5;
 
-/// A script that returns an array does not pay for a search of fields in it.
-pub(crate) const PLAIN_ARRAYS: Level = 5;
+/// A script that returns an array does not pay for a search of fields in it, and every reply of a script is complete.
+pub const EXACT_SCRIPT_REPLIES: Level = 5;
 
 /// From this level on, a tenant can have [sites](crate::sites).
 pub const SITES: Level = 5;

@@ -19,6 +19,7 @@ use crate::chain::Chain;
 use crate::config::Limits;
 use crate::error::ProposeError;
 use crate::gather;
+use crate::runtime::mpsc::KEPT_MESSAGES;
 use crate::runtime::{Instant, Spawner};
 
 /// This many bytes leave as an entry whatever is in flight.
@@ -202,7 +203,7 @@ impl Backlog {
             }
         }
         if state.units.is_empty() {
-            state.units.shrink_to(64);
+            state.units.shrink_to(KEPT_MESSAGES);
         }
         state.entries_in_flight += 1;
         state.bytes_in_flight += bytes;

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use openraft_rt::{MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError};
 use parking_lot::{Mutex, MutexGuard};
 
-/// An empty channel keeps room for at most this many messages.
-const KEPT_MESSAGES: usize = 64;
+/// An empty queue keeps room for at most this many messages.
+pub(crate) const KEPT_MESSAGES: usize = 64;
 
 pub struct Mpsc;
 

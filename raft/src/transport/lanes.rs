@@ -187,6 +187,9 @@ impl Queues {
             Some(Lane::Bulk) => &mut self.bulk,
             None => &mut self.answers,
         };
+        if queue.behind.is_empty() {
+            queue.behind.shrink_to(mpsc::KEPT_MESSAGES);
+        }
         queue.behind.push_back(outgoing);
     }
 
