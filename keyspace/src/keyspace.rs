@@ -159,6 +159,7 @@ impl Keyspace {
     /// If a command panics without a guard. The state may then be half changed and must not be used: load it again, and
     /// apply the entry with [`ApplyOptions::guard`].
     pub fn apply_with(&mut self, entry: &[u8], options: ApplyOptions<'_>) -> Result<Applied, Corrupt> {
+        const KEPT_REPLY_BYTES: usize = 1 << 20;
         misses::assert_may_wait();
         let want_replies = options.replies;
         let mut panicked = 0;
@@ -202,7 +203,12 @@ impl Keyspace {
                 run(state, sender, &mut args, &mut out)?;
             }
             if want_replies || awaited.is_some() {
+                let is_large = out.capacity() > KEPT_REPLY_BYTES;
                 let reply = out.take();
+                if is_large {
+                    // The rest of the buffer would keep all of it in memory.
+                    out = ReplyBuf::new(out.proto());
+                }
                 if let Some(number) = awaited {
                     state.effects.reply(number, reply.clone());
                 }

@@ -127,6 +127,24 @@ fn long_replies_and_unread_ones_concern_only_their_client() {
 }
 
 #[test]
+fn a_slow_reader_keeps_only_its_own_reply_in_memory() {
+    const GET: &str = "EVAL redis.call('INCR','n')return(redis.call('GET','k')) 0";
+    let mut cluster = one_member("");
+    let (mut conns, mut observer): (Vec<Conn>, _) =
+        ((0..12).map(|_| cluster.members[0].conn()).collect(), cluster.members[0].conn());
+    observer.call(&GET.split(' ').collect::<Vec<_>>()).unwrap();
+    observer.cmd("SETRANGE k 12000000 x").unwrap();
+    conns.iter_mut().for_each(|conn| pool(conn, &mut observer));
+    cluster.members[0].pause();
+    conns.iter_mut().for_each(|conn| conn.send(&GET.split(' ').collect::<Vec<_>>()).unwrap());
+    cluster.members[0].resume();
+    conns[1..].iter_mut().for_each(|conn| assert!(conn.read_raw().unwrap().len() > 12_000_000));
+    wait_until("the other replies are freed", || {
+        (observer.info("memory", "used_memory").parse::<u64>().unwrap() < 80 << 20).then_some(())
+    });
+}
+
+#[test]
 fn requests_may_be_cut_and_mixed_anywhere() {
     let cluster = one_member("");
     let (mut conn, mut observer) = (cluster.members[0].conn(), cluster.members[0].conn());
