@@ -231,12 +231,8 @@ impl Cluster {
         name: &str,
         options: &TenantOptions,
     ) -> Result<(), ApiError> {
-        let read = |view: &View| (view.settings().clone(), view.colocation().clone(), view.sites().is_some());
-        let (settings, colocation, is_site) = self.executor_of(primary)?.engine().known(read);
-        if is_site {
-            let message = format!("{name} is a site, and a site can have only one shard");
-            return Err(ApiError::new(409, "refused", message, "nothing was changed: run 'quorate site leave' first"));
-        }
+        let read = |view: &View| (view.settings().clone(), view.colocation().clone());
+        let (settings, colocation) = self.executor_of(primary)?.engine().known(read);
         if settings.get(quorate_keyspace::Setting::ChangeLog) != 0 {
             let message = format!(
                 "{name} has a change log, which several shards cannot continue: its replicas, its readers and its archive would stop"

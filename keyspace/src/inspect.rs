@@ -86,6 +86,21 @@ pub fn read_entry(bytes: &[u8]) -> Result<EntryFacts, Corrupt> {
     Ok(EntryFacts { stamp: entry.stamp, units })
 }
 
+/// If the nth unit of an entry commits a lock of this view: the transaction, its time, and the commands of the lock.
+#[cfg(madsim)]
+pub fn read_commit(entry: &[u8], nth: usize, view: &crate::View) -> Option<(u128, u64, Vec<CommandFacts>)> {
+    let mut entry = Entry::open(entry, level::LEVEL).ok()?;
+    let (_, Unit::Step(step)) = std::iter::from_fn(|| entry.next_unit().ok()?).nth(nth)? else { return None };
+    let (Step::Decide(id, decision, _) | Step::Commit(id, decision)) = *step else { return None };
+    let (lock, mut all) = (view.lock_of(id)?, Vec::new());
+    for (_, unit) in ShardLock::read(&mut crate::base::wire::Reader::new("lock", &lock)).ok()?.units().ok()? {
+        if let Ok(UnitFacts::Commands { commands, .. }) = Unit::read(unit).and_then(read_unit) {
+            all.extend(commands);
+        }
+    }
+    Some((id, decision.now_ms, all))
+}
+
 fn read_commands(mut open: Commands<'_>) -> Result<Vec<CommandFacts>, Corrupt> {
     let (mut commands, mut args) = (Vec::new(), Vec::new());
     while let Some(db) = open.next_command(&mut args)? {

@@ -16,6 +16,7 @@ mod moves;
 mod obstacles;
 mod promises;
 mod scripts;
+mod shadow_copies;
 mod show;
 mod sites;
 mod sweep;
@@ -87,6 +88,9 @@ pub struct ApplyOptions<'a> {
     pub show: Option<&'a ShowView>,
     /// Called with the position of each unit in the entry, before it runs.
     pub before_unit: Option<&'a dyn Fn(usize)>,
+    /// Shows the simulator's oracles the state after each unit.
+    #[cfg(madsim)]
+    pub after_unit: Option<&'a dyn Fn(&View)>,
     /// The entry's index in the log. Unlike the other options, it is part of the state while the change log is on.
     pub index: u64,
 }
@@ -202,6 +206,8 @@ impl Keyspace {
             } else {
                 run(state, sender, &mut args, &mut out)?;
             }
+            #[cfg(madsim)]
+            options.after_unit.inspect(|after_unit| after_unit(&state.view));
             if want_replies || awaited.is_some() {
                 let is_large = out.capacity() > KEPT_REPLY_BYTES;
                 let reply = out.take();

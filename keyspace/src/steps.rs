@@ -62,7 +62,7 @@ pub struct Adoption<'a> {
     pub buckets: Buckets,
     /// The source's revision, time, and time of the last script. The target raises its own, so WATCH and TTLs stay valid.
     pub clocks: [u64; 3],
-    /// The source's outline if the target has no bucket yet; otherwise empty.
+    /// The source's outline if the target has no bucket yet, or if the tenant is a site; otherwise empty.
     pub definitions: &'a [u8],
 }
 

@@ -227,20 +227,30 @@ impl KeyspaceState {
     /// The steps of a step of a shard, without those of the part that it runs.
     fn steps_of_step(&self, step: &Step<'_>) -> u64 {
         let records = |slots: Option<&Slots>| 10 * slots.map_or(0, Slots::len);
-        let of_key = |key: &&[u8]| (0..self.databases()).map(|db| self.steps_of_value(db, key)).sum::<u64>();
+        let cells =
+            |db, key| self.sites().and_then(|_| self.shadow(db, self.place(key))).map_or(0, Item::elements) as u64;
+        let of_key = |key| {
+            (0..self.databases()).map(|db| self.steps_of_value(db, key) + CELL_STEPS * cells(db, key)).sum::<u64>()
+        };
         match step {
+            // It may record whole keys.
+            Step::TakeLock(_, lock, _) if lock.gathers && self.shadow_state.unrecorded.is_some() => u64::MAX,
             Step::TakeLock(_, ShardLock { list_ends: Some(ends), .. }, keys) => {
                 20 * u64::from(*ends) * keys.len() as u64
             }
-            Step::TakeLock(_, lock, keys) => keys.iter().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16,
+            Step::TakeLock(_, lock, keys) => {
+                keys.iter().copied().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16
+            }
             // Commands can do much more with a value than to decode it.
             Step::Decide(.., values) => values.iter().map(|values| values.len() as u64).sum(),
+            Step::Commit(_, decision) if self.sites.is_some() => decision.changes.len() as u64,
             Step::Commit(_, decision) => decision.changes.len() as u64 / 8,
             Step::Colocate(_) => u64::MAX,
             Step::ClearRecords => records(Some(&self.records)),
             Step::Release(_) => records(Some(&self.records)) + 10 * self.waiting.len() as u64,
             Step::Adopt(adoption) => {
-                let incoming = self.parcel.iter().flat_map(|(_, parts)| parts).last().map(|(records, _)| records);
+                let incoming =
+                    self.parcel.iter().flat_map(|(_, parts)| parts).nth(self.dbs.len()).map(|(records, _)| records);
                 records(incoming) + adoption.definitions.len() as u64
             }
             Step::Found(..) | Step::Drop(_) | Step::Lock(..) | Step::Abort(_) | Step::Forget(_) => 0,

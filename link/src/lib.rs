@@ -11,7 +11,7 @@
 //! | [`state`], [`links`] | the link's replicated state, and what operators do with it |
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
-//! | [`sites`] | what operators do with a site |
+//! | [`sites`], `site_status` | what operators do with a site, and what they see of it |
 //! | [`sender`], `peer` | the leader's task that sends a site's changes, and its connections |
 
 pub mod address;
@@ -27,6 +27,7 @@ mod peer;
 pub mod promote;
 pub mod rdb;
 pub mod sender;
+mod site_status;
 pub mod sites;
 mod source;
 mod spool;

@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_keyspace::sites::Sites;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
+use quorate_raft::GroupId;
 use quorate_raft::services::CREDENTIALS;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{Router, Tenant};
@@ -19,7 +20,7 @@ use crate::address::{Credentials, host_of};
 use crate::connection::greet;
 use crate::credentials::CredentialStore;
 use crate::error::{Error, Result};
-use crate::peer::SenderStatus;
+use crate::peer::{SenderStatus, Traffic};
 use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
 use crate::state::{Description, Writer};
@@ -113,8 +114,10 @@ pub struct Links {
     pub(crate) executor: Arc<Executor>,
     pub(crate) credentials: Arc<CredentialStore>,
     pub(crate) progress: Mutex<Progress>,
-    /// By the id of the peer, if the tenant is a site.
-    pub(crate) senders: Mutex<BTreeMap<u16, SenderStatus>>,
+    /// By shard and peer, if the tenant is a site.
+    pub(crate) senders: Mutex<BTreeMap<(GroupId, u16), SenderStatus>>,
+    /// By peer.
+    pub(crate) traffic: Mutex<BTreeMap<u16, Traffic>>,
     /// Held while the first site records its keys, so that `create` sees a failure itself. Take it before `changing`.
     pub(crate) recording: tokio::sync::Mutex<()>,
     /// Held while an operator changes the link or the site, or this member its credentials.
@@ -135,6 +138,7 @@ impl Links {
             credentials,
             progress: Mutex::default(),
             senders: Mutex::default(),
+            traffic: Mutex::default(),
             recording: Default::default(),
             changing: Default::default(),
         })

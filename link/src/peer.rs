@@ -1,11 +1,13 @@
 //! A connection to a member of another site. Invariant: no error of this module contains the token.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_keyspace::CmdError;
 use quorate_keyspace::base::resp::put_command;
 use quorate_keyspace::sites::{Cursor, Reply, Site};
+use quorate_raft::{GroupId, MemberId};
 use tokio::time::{Instant, timeout};
 
 use crate::address::{Credentials, host_of};
@@ -34,6 +36,20 @@ impl SenderStatus {
         if self.cursor.replace(cursor).is_some_and(|before| before != cursor) {
             self.advanced_at = Some(Instant::now());
         }
+    }
+}
+
+/// The bytes that all shards have sent to one peer. The total never falls, although leaders change and restart.
+#[derive(Default)]
+pub(crate) struct Traffic {
+    pub(crate) total: u64,
+    reported: BTreeMap<(GroupId, MemberId), u64>,
+}
+
+impl Traffic {
+    /// Records the count of a shard's leader.
+    pub(crate) fn observe(&mut self, sender: (GroupId, MemberId), bytes: u64) {
+        self.total += bytes.saturating_sub(self.reported.insert(sender, bytes).unwrap_or(0));
     }
 }
 

@@ -1,4 +1,4 @@
-//! The leader's task that sends a site's changes to its peers.
+//! The task of a shard's leader that sends the shard's changes to the other sites.
 //!
 //! It stores nothing: after any error, and on a new leader, it asks the peer where to continue. Invariant: it sends only what a
 //! majority has synced, because the revisions of a site must never go back.
@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use quorate_keyspace::sites::{PAGE_BYTES, Page, Progress, Reply, Round, Site, Sites, Step};
-use quorate_keyspace::{View, steps};
+use quorate_keyspace::{Layout, View, steps};
 use quorate_raft::blocking;
+use quorate_shard::shard::executor::Executor;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, Result};
@@ -41,44 +42,64 @@ const SLOWEST_BYTES_PER_MS: usize = 64;
 const PAUSES: [Duration; 3] = [Duration::from_millis(50), Duration::from_secs(1), Duration::from_secs(5)];
 /// Minimum time between two checks of the list of sites.
 const LIST_PACE: Duration = Duration::from_millis(50);
+/// How long the leader records keys before a repeated `create` may continue with that.
+const RECORD_FOR: Duration = Duration::from_millis(200);
 /// Interval of the requests that keep the group awake.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
 
-/// Runs on every member, as long as the tenant is open. It wakes only on the leader of a site.
-pub async fn run(links: Arc<Links>) {
-    let (engine, group) = (links.executor.engine(), links.executor.group());
+/// Runs on every member, as long as the shard is open. It wakes only on the leader of a site's shard.
+pub async fn run(links: Arc<Links>, shard: Arc<Executor>) {
+    let (engine, group) = (shard.engine(), shard.group());
     loop {
-        engine.reconfigured().until(|| engine.known(|view| view.sites().is_some())).await;
+        // Either the feed or the replica can learn of the site first.
+        let is_site = |view: &View| view.sites().is_some();
+        engine.reconfigured().until(|| engine.known(is_site) || engine.with(is_site)).await;
         group.leadership().until(|| group.is_leader()).await;
         tokio::select! {
             biased;
             () = group.leadership().until(|| !group.is_leader()) => {}
-            () = lead(&links) => {}
+            () = lead(&links, &shard) => {}
         }
-        for status in links.senders.lock().values_mut() {
+        for (_, status) in links.senders.lock().range_mut((group.id(), 0)..=(group.id(), u16::MAX)) {
             *status = SenderStatus { sent_bytes: status.sent_bytes, ..SenderStatus::default() };
         }
     }
 }
 
-/// Runs a sender for each peer. Returns when the list of sites or the credentials have changed.
-async fn lead(links: &Links) {
-    let (engine, group) = (links.executor.engine(), links.executor.group());
-    while engine.known(|view| view.site_counts().is_recording) {
+/// Records the keys that all shards of the first site had before.
+async fn record(links: &Links) {
+    // A second site can join only afterwards.
+    while links.sites().is_some_and(|sites| sites.list().len() == 1) {
         let recording = links.recording.lock().await;
-        if let Err(error) = links.record(Duration::ZERO).await {
-            drop(recording);
-            tracing::warn!(%error, "the site cannot record its keys");
-            sleep(PAUSES[1]).await;
+        let done = links.record(RECORD_FOR).await;
+        drop(recording);
+        match done {
+            Ok(true) => return,
+            Ok(false) => sleep(PACE).await,
+            Err(error) => {
+                tracing::warn!(%error, "the site cannot record its keys");
+                sleep(PAUSES[1]).await;
+            }
         }
     }
-    let Some(sites) = links.sites() else { return links.senders.lock().clear() };
-    links.senders.lock().retain(|id, _| sites.cursor(*id).is_some());
+}
+
+/// Runs a sender for each peer. Returns when the list of sites or the credentials have changed, or when the shard has got its
+/// first bucket or lost its last.
+async fn lead(links: &Links, shard: &Executor) {
+    let (engine, group) = (shard.engine(), shard.group());
+    if engine.is_primary() {
+        record(links).await;
+    }
+    let (sites, has_buckets) = engine.with(|view| (view.sites().cloned(), view.layout().buckets != 0));
+    let is_peer = |id: u16| sites.as_ref().is_some_and(|sites| sites.cursor(id).is_some());
+    links.senders.lock().retain(|(shard, peer), _| *shard != group.id() || is_peer(*peer));
+    let Some(sites) = sites else { return sleep(LIST_PACE).await };
     let is_same = |now: &Sites| now.list() == sites.list() && now.credentials() == sites.credentials();
     let changed = async {
         loop {
             let applied = engine.progress().next();
-            if !engine.known(|view| view.sites().is_some_and(is_same)) {
+            if !engine.with(|view| view.sites().is_some_and(is_same) && has_buckets == (view.layout().buckets != 0)) {
                 return;
             }
             sleep(LIST_PACE).await;
@@ -87,14 +108,14 @@ async fn lead(links: &Links) {
     };
     // A group that sleeps would delay the next write and the next page by a round trip.
     let stay_awake = async {
-        while sites.peers().next().is_some() {
+        while has_buckets && sites.peers().next().is_some() {
             let _ = group.read_index().await;
             sleep(WAKE_EVERY).await;
         }
     };
     let mut senders = Vec::new();
-    for peer in sites.peers() {
-        senders.push(Sender { links, sites: &sites, peer }.run());
+    for peer in sites.peers().filter(|_| has_buckets) {
+        senders.push(Sender { links, shard, sites: &sites, peer }.run());
     }
     let work = async {
         join(join_all(senders), stay_awake).await;
@@ -110,6 +131,7 @@ async fn lead(links: &Links) {
 /// Sends to one peer.
 struct Sender<'a> {
     links: &'a Links,
+    shard: &'a Executor,
     sites: &'a Sites,
     peer: &'a Site,
 }
@@ -147,7 +169,7 @@ impl Sender<'_> {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut SenderStatus) -> T) -> T {
-        change(self.links.senders.lock().entry(self.peer.id).or_default())
+        change(self.links.senders.lock().entry((self.shard.group().id(), self.peer.id)).or_default())
     }
 
     /// Exchanges the lists, asks where to continue, and sends rounds until something fails.
@@ -155,28 +177,60 @@ impl Sender<'_> {
         let (links, id) = (self.links, self.peer.id);
         let mut peer = Peer::open(address, &links.site_credentials().await?, self.sites.token()).await?;
         // A new leader may not have applied all that its predecessor has sent.
-        links.executor.group().read_index().await.map_err(not_leading)?;
+        self.shard.group().read_index().await.map_err(not_leading)?;
         drop(self.synced_view().await?);
         match peer.hello(self.sites.own(), id, self.sites.list()).await? {
             Reply::List(list) if list == self.sites.list() => {}
             Reply::List(list) => drop(links.site_step(Step::Hello { from: id, list }).await?),
             other => return Err(self.rejected(&mut peer, other).await),
         }
-        let probe = links.executor.engine().with(|view| view.probe(id)).ok_or_else(no_peer)?;
-        peer.merge(&probe).await?;
-        match peer.reply().await? {
-            Reply::Resume(progress) => self.send_rounds(&mut peer, *progress, window).await,
-            other => Err(self.rejected(&mut peer, other).await),
+        let mut rejected = None;
+        loop {
+            let (probe, Layout { buckets, moves, .. }) =
+                self.shard.engine().with(|view| (view.probe(id), view.layout()));
+            peer.merge(&probe.ok_or_else(no_peer)?).await?;
+            match peer.reply().await? {
+                Reply::Resume(progress)
+                    if progress.buckets() & buckets == buckets && rejected.as_ref() != Some(&progress) =>
+                {
+                    self.send_rounds(&mut peer, (*progress).clone(), moves, window).await?;
+                    // The same start would fail again.
+                    rejected = window.is_rejected.then_some(progress);
+                }
+                other => return Err(self.rejected(&mut peer, other).await),
+            }
+            while !window.pages.is_empty() {
+                self.await_reply(&mut peer, window).await?;
+            }
+            window.is_rejected = false;
         }
     }
 
-    async fn send_rounds(&self, peer: &mut Peer, mut progress: Progress, window: &mut Window) -> Result<Infallible> {
-        let engine = self.links.executor.engine();
+    /// Returns when the sender has to ask again where to continue, because buckets have moved at either site.
+    async fn send_rounds(
+        &self,
+        peer: &mut Peer,
+        mut progress: Progress,
+        moves: u64,
+        window: &mut Window,
+    ) -> Result<()> {
+        let engine = self.shard.engine();
+        let (mut sent, mut heartbeat_at) = (0, Instant::now());
         loop {
             let (began, mut changed_bytes) = (Instant::now(), 0);
-            let has_changed = engine.with(View::cells_changed_at) > progress.revision();
-            let round =
-                self.synced_view().await?.round(self.peer.id, &progress, window.page_bytes).ok_or_else(no_peer)?;
+            let has_changed = engine.with(View::cells_changed_at) > sent;
+            let view = self.synced_view().await?;
+            if view.layout().moves != moves {
+                return Ok(());
+            }
+            let mut round = view.round(self.peer.id, &progress, window.page_bytes).ok_or_else(no_peer)?;
+            sent = view.revision();
+            drop(view);
+            if has_changed && began < heartbeat_at {
+                round = round.without_idle_shards();
+            } else {
+                heartbeat_at = began + HEARTBEAT;
+            }
             progress = round.progress();
             let cursor = engine.with(|view| view.sites()?.cursor(self.peer.id)).ok_or_else(no_peer)?;
             self.update(|status| status.observe(cursor));
@@ -188,6 +242,9 @@ impl Sender<'_> {
                 while window.is_full() || page.must_wait && !window.pages.is_empty() {
                     self.await_reply(peer, window).await?;
                 }
+                if window.is_rejected {
+                    return Ok(());
+                }
                 changed_bytes += page.changed_bytes;
                 window.sent(page.bytes.len(), Instant::now());
                 let sent = timeout(window.allowance(), peer.merge(&page.bytes)).await;
@@ -195,11 +252,11 @@ impl Sender<'_> {
                 self.update(|status| status.sent_bytes += bytes as u64);
             }
             let is_busy = changed_bytes >= BUSY_BYTES || has_changed && changed_bytes == 0;
-            let (pace, sent) = (window.pace.max(if is_busy { BUSY_PACE } else { PACE }), progress.revision());
+            let pace = window.pace.max(if is_busy { BUSY_PACE } else { PACE });
             let mut due = std::pin::pin!(async {
                 sleep(pace.saturating_sub(began.elapsed())).await;
                 let changed = engine.progress().until(|| engine.with(View::cells_changed_at) > sent);
-                let _ = timeout(HEARTBEAT.saturating_sub(began.elapsed()), changed).await;
+                let _ = timeout(heartbeat_at.saturating_duration_since(Instant::now()), changed).await;
             });
             // The next view is taken only when its first page can leave.
             let mut is_due = false;
@@ -214,6 +271,9 @@ impl Sender<'_> {
                     }
                 }
                 self.take_reply(peer, window).await?;
+                if window.is_rejected {
+                    return Ok(());
+                }
             }
         }
     }
@@ -225,10 +285,12 @@ impl Sender<'_> {
 
     async fn take_reply(&self, peer: &mut Peer, window: &mut Window) -> Result<()> {
         match peer.reply().await? {
-            Reply::Done if window.accepted(Instant::now()) => {}
+            Reply::Done if window.accepted(Instant::now()) => {
+                self.update(|status| (status.is_connected, status.error) = (true, None));
+            }
+            Reply::Resume(_) if window.accepted(Instant::now()) => window.is_rejected = true,
             other => return Err(self.rejected(peer, other).await),
         }
-        self.update(|status| (status.is_connected, status.error) = (true, None));
         Ok(())
     }
 
@@ -244,7 +306,7 @@ impl Sender<'_> {
 
     /// A view with a recent time, whose entries a majority has synced.
     async fn synced_view(&self) -> Result<View> {
-        let (engine, group) = (self.links.executor.engine(), self.links.executor.group());
+        let (engine, group) = (self.shard.engine(), self.shard.group());
         // Members sync an entry with a step, and all before it, whatever their `appendfsync`. This one does nothing else. It
         // must not be forwarded: another leader may lack the entries of the view.
         let commit_step = || group.propose_upkeep(steps::Step::Forget(Vec::new()).encode());
@@ -288,6 +350,8 @@ struct Window {
     pace: Duration,
     /// The size at which rounds end their pages.
     page_bytes: usize,
+    /// The peer has answered a page with its cursors. Invariant: no page follows before a probe, because it could complete a bucket.
+    is_rejected: bool,
 }
 
 impl Window {
@@ -299,6 +363,7 @@ impl Window {
             fastest: Duration::MAX,
             pace: PACE,
             page_bytes: PAGE_BYTES,
+            is_rejected: false,
         }
     }
 

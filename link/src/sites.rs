@@ -1,27 +1,24 @@
-//! What operators do with a site: create, join, inspect, change and leave. All of it runs on the leader.
+//! What operators do with a site: create, join, change and leave. All of it runs on the leader of the primary shard.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use quorate_keyspace::colocation::check_rules;
-use quorate_keyspace::sites::{Cursor, Reply, Site, Sites, Step};
+use quorate_keyspace::sites::{Reply, Site, Sites, Step};
 use quorate_keyspace::steps::{self, StepReply};
-use quorate_keyspace::{CmdError, View, level};
-use quorate_raft::blocking;
-use quorate_shard::shard::executor::Unit;
+use quorate_keyspace::{ALL_BUCKETS, CmdError, View, level};
+use quorate_shard::shard::executor::{Executor, Unit};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::address::{Credentials, host_of};
 use crate::error::{Error, Result, shown};
 use crate::links::Links;
-use crate::peer::{Peer, REPLY_TIMEOUT, SenderStatus};
+use crate::peer::{Peer, REPLY_TIMEOUT};
+pub use crate::site_status::{BACKLOG_KEYS, PeerView, SiteView};
 use crate::state::link_id;
 
-/// The backlog is counted up to this number of keys.
-pub const BACKLOG_KEYS: usize = 10_000;
-/// A peer whose last round is older does not count as connected.
-const SILENCE_MS: u64 = 10_000;
 /// How long a new group may take to reach its feature level.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `create` records keys before it returns. The leader continues with the rest.
@@ -29,8 +26,9 @@ const RECORD_FOR: Duration = Duration::from_secs(2);
 /// How long `join` retries, and its pause between two attempts.
 const JOIN_FOR: Duration = Duration::from_secs(10);
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
-/// How long `leave` waits until a peer has all writes.
+/// How long `leave` waits until a peer has all writes, and its pause between two requests to the shards.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The secret that all sites of a tenant share.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,105 +109,33 @@ pub struct Created {
     pub site: SiteView,
 }
 
-/// The state of a site, for operators.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct SiteView {
-    /// Its name.
-    pub name: String,
-    /// Its id.
-    pub id: u16,
-    /// Where other sites reach it.
-    pub addresses: Vec<String>,
-    /// `recording`, `active`, `leaving` or `removed`.
-    pub state: String,
-    /// The keys that have a shadow, including deleted ones that wait for collection.
-    pub recorded_keys: u64,
-    /// The estimated memory of the shadows.
-    pub shadow_bytes: u64,
-    /// Deleted elements that wait until all peers have acknowledged them.
-    pub tombstones: u64,
-    /// Concurrent writes that merges have found.
-    pub conflicts: u64,
-    /// The age of the time before which all writes have arrived. Unknown until every peer has sent a round.
-    pub horizon_age_ms: Option<u64>,
-    /// The names of removed sites.
-    pub removed: Vec<String>,
-    /// The other sites, ordered by name.
-    pub peers: Vec<PeerView>,
-}
-
-/// Another site, as this one sees it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct PeerView {
-    /// Its name.
-    pub name: String,
-    /// Its id.
-    pub id: u16,
-    /// Where this site reaches it.
-    pub addresses: Vec<String>,
-    /// `connecting`, `copying` or `connected`; `unknown` on a member that does not lead.
-    pub state: String,
-    /// The age of its last complete round here. Unknown before the first.
-    pub lag_ms: Option<u64>,
-    /// The keys with changes that it has not acknowledged, at most [`BACKLOG_KEYS`]. Only the leader counts them.
-    pub backlog_keys: u64,
-    /// The bytes that this process has sent to it.
-    pub sent_bytes: u64,
-    /// Why changes do not flow.
-    pub error: Option<String>,
-}
-
-impl SiteView {
-    /// Whether clients can use the site: it accepts writes, and exchanges changes with all peers.
-    pub fn is_ready(&self) -> bool {
-        self.state == "active" && self.peers.iter().all(PeerView::is_connected)
-    }
-}
-
-impl PeerView {
-    /// Whether both sites have copied each other, and changes flow in both directions.
-    pub fn is_connected(&self) -> bool {
-        self.state == "connected"
-    }
-
-    fn of(site: &Site, cursor: Cursor, sender: SenderStatus, now_ms: u64) -> Self {
-        let lag_ms = age(cursor.time_ms, now_ms);
-        let is_copied = cursor.revision > 0 && cursor.ack > 0;
-        // A long first round is no silence, nor is a peer whose clock is behind.
-        let has_advanced = sender.advanced_at.is_some_and(|at| at.elapsed() < Duration::from_millis(SILENCE_MS));
-        let is_silent = !has_advanced && lag_ms.is_some_and(|lag| lag > SILENCE_MS);
-        let state = match () {
-            () if !sender.is_connected || is_silent => "connecting",
-            () if !is_copied || lag_ms.is_none() => "copying",
-            () => "connected",
-        };
-        let silence = "its changes arrive late or not at all: run 'quorate site status' there";
-        Self {
-            name: site.name.clone(),
-            id: site.id,
-            addresses: addresses_of(site),
-            state: state.to_owned(),
-            lag_ms,
-            backlog_keys: 0,
-            sent_bytes: sender.sent_bytes,
-            error: sender.error.or_else(|| is_silent.then(|| silence.to_owned())),
-        }
-    }
-}
-
-/// The age of a time, unless that is still 0.
-fn age(time_ms: u64, now_ms: u64) -> Option<u64> {
-    (time_ms > 0).then(|| now_ms.saturating_sub(time_ms))
-}
-
-fn addresses_of(site: &Site) -> Vec<String> {
-    site.addresses.iter().map(|address| shown(address.as_bytes())).collect()
-}
-
 fn refused<T>(text: impl Into<String>) -> Result<T> {
     Err(Error::Fatal(text.into()))
+}
+
+fn unless_refused(reply: &[u8]) -> Result<Reply> {
+    match Reply::decode(reply) {
+        Some(Reply::Refused(error)) => refused(error.reason()),
+        Some(reply) => Ok(reply),
+        None => Err(Error::Temporary(shown(reply))),
+    }
+}
+
+/// Whether each bucket is in one of these shards, in a state that passes a test.
+fn holds_everywhere(shards: &[Arc<Executor>], test: fn(&View) -> bool) -> bool {
+    let passed = |view: &View| if test(view) { view.layout().buckets } else { 0 };
+    shards.iter().fold(0, |all, shard| all | shard.engine().known(passed)) == ALL_BUCKETS
+}
+
+async fn record_shard(shard: &Executor, deadline: Instant) -> Result<()> {
+    let mut is_recording = shard.engine().known(|view| view.site_counts().is_recording);
+    while is_recording {
+        let reply = shard.commit(Unit::of_member(Step::Record.encode())).await;
+        let reply = reply.map_err(|error| Error::Temporary(error.to_string()))?;
+        is_recording = unless_refused(&reply.concat())? != Reply::Done && Instant::now() < deadline;
+    }
+    shard.until_applied(shard.acknowledged()).await;
+    Ok(())
 }
 
 fn no_site() -> Error {
@@ -245,75 +171,38 @@ impl NewSite {
 }
 
 impl Links {
-    /// The state of the site, if the tenant is one. Only the leader knows the state of the connections, and counts the backlog.
-    pub async fn site(&self) -> Option<SiteView> {
-        let mut site = self.site_without_backlog()?;
-        if !self.executor.group().is_leader() {
-            return Some(site);
+    /// Records the keys that the first site had before, for about this time. Returns whether all have a shadow now. The caller holds
+    /// [`Links::recording`].
+    pub(crate) async fn record(&self, time: Duration) -> Result<bool> {
+        let deadline = Instant::now() + time;
+        let shards = self.latest_shards().await?;
+        let done = try_join_all(Vec::from_iter(shards.iter().map(|shard| record_shard(shard, deadline)))).await;
+        // No shard of several may end the site alone. Nobody can have joined yet.
+        if matches!(done, Err(Error::Fatal(_))) && self.sites().is_some_and(|sites| sites.list().len() == 1) {
+            self.site_step(Step::Leave).await?;
         }
-        let view = self.executor.engine().current();
-        // After a restart, this can visit all keys.
-        let count = move || {
-            site.peers.iter_mut().for_each(|peer| peer.backlog_keys = view.backlog(peer.id, BACKLOG_KEYS) as u64);
-            site
-        };
-        blocking(count).await.ok()
+        done.map(|_| holds_everywhere(&shards, |view| view.sites().is_some() && !view.site_counts().is_recording))
     }
 
-    /// The part of [`Links::site`] that takes constant time.
-    pub fn site_without_backlog(&self) -> Option<SiteView> {
-        let (engine, sites) = (self.executor.engine(), self.sites()?);
-        let (counts, now_ms, own) = (engine.known(View::site_counts), engine.now_ms(), sites.get(sites.own())?);
-        let mut peers = Vec::new();
-        for peer in sites.peers() {
-            let sender = self.senders.lock().get(&peer.id).cloned().unwrap_or_default();
-            peers.push(PeerView::of(peer, sites.cursor(peer.id).unwrap_or_default(), sender, now_ms));
-        }
-        peers.sort_by(|one, other| one.name.cmp(&other.name));
-        if !self.executor.group().is_leader() {
-            peers.iter_mut().for_each(|peer| (peer.state, peer.error) = ("unknown".to_owned(), None));
-        }
-        let state = match () {
-            () if sites.is_removed() => "removed",
-            () if sites.is_paused() => "leaving",
-            () if counts.is_recording => "recording",
-            () => "active",
-        };
-        Some(SiteView {
-            name: own.name.clone(),
-            id: own.id,
-            addresses: addresses_of(own),
-            state: state.to_owned(),
-            recorded_keys: counts.shadows,
-            shadow_bytes: counts.shadow_bytes,
-            tombstones: counts.tombstones,
-            conflicts: counts.conflicts,
-            horizon_age_ms: age(sites.horizon_ms(now_ms), now_ms),
-            removed: sites.list().iter().filter(|site| site.is_removed).map(|site| site.name.clone()).collect(),
-            peers,
-        })
-    }
-
-    /// Records the keys that the first site had before, for about this time. The caller holds [`Links::recording`].
-    pub(crate) async fn record(&self, time: Duration) -> Result<()> {
-        let began = Instant::now();
-        while self.executor.engine().known(|view| view.site_counts().is_recording) {
-            self.site_step(Step::Record).await?;
-            if began.elapsed() >= time {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Commits a step. A refusal becomes an error.
+    /// Commits a step in all shards. A refusal becomes an error.
     pub(crate) async fn site_step(&self, step: Step<'_>) -> Result<Reply> {
-        let reply = self.executor.commit(Unit::of_member(step.encode())).await?.concat();
-        match Reply::decode(&reply) {
-            Some(Reply::Refused(error)) => refused(error.reason()),
-            Some(reply) => Ok(reply),
-            None => Err(Error::Temporary(shown(&reply))),
+        unless_refused(&self.router.change_site(&step).await?)
+    }
+
+    /// The shards with buckets, once this member knows their committed changes.
+    async fn latest_shards(&self) -> Result<Vec<Arc<Executor>>> {
+        async fn catch_up(shard: Arc<Executor>) -> Result<Arc<Executor>> {
+            let latest = shard.latest_revision().await?;
+            shard.until_applied(latest).await;
+            if shard.engine().known(View::revision) < latest {
+                return Err(Error::Temporary(format!(
+                    "this member lags behind shard {}: try again",
+                    shard.group().id()
+                )));
+            }
+            Ok(shard)
         }
+        try_join_all(self.router.owners(ALL_BUCKETS).into_iter().map(catch_up)).await
     }
 
     /// The sites with all committed changes.
@@ -325,9 +214,11 @@ impl Links {
     /// Checks that the tenant can become this site. Returns its sites if it has become that site already.
     async fn prepare(&self, new: &NewSite) -> Result<Option<Sites>> {
         new.check()?;
-        let engine = self.executor.engine();
-        if timeout(LEVEL_TIMEOUT, engine.progress().until(|| engine.level() >= level::SITES)).await.is_err() {
-            return refused("not all members run a version that supports sites: upgrade them");
+        for shard in self.router.owners(ALL_BUCKETS).iter().chain([&self.executor]) {
+            let engine = shard.engine();
+            if timeout(LEVEL_TIMEOUT, engine.progress().until(|| engine.level() >= level::SITES)).await.is_err() {
+                return refused("not all members run a version that supports sites: upgrade them");
+            }
         }
         match self.latest_sites().await? {
             Some(sites) if new.describes(&sites) => Ok(Some(sites)),
@@ -337,9 +228,6 @@ impl Links {
             None if self.link().is_some_and(|link| link.follows || link.is_loading) => refused(
                 "the tenant imports data or follows a source: finish the import, or run 'quorate follow promote'",
             ),
-            None if self.router.routes().is_some() => {
-                refused("a site can have only one shard: merge them with 'quorate tenant set NAME --shards 1'")
-            }
             None => Ok(None),
         }
     }
@@ -367,7 +255,7 @@ impl Links {
     /// same token, and waits for more keys.
     ///
     /// # Errors
-    /// If the tenant is another site, or has a link, several shards, a stream or an oversized element.
+    /// If the tenant is another site, or has a link, a stream or an oversized element.
     pub async fn create_site(&self, new: NewSite) -> Result<Created> {
         let _recording = self.recording.lock().await;
         let changing = self.changing.lock().await;
@@ -404,10 +292,21 @@ impl Links {
         };
         check_addresses(&new.via, "'via'")?;
         if self.prepare(&new).await?.is_none() {
-            if self.executor.engine().known(View::keys) > 0 {
+            if self.latest_shards().await?.iter().any(|shard| shard.engine().known(View::keys) > 0) {
                 return refused("the tenant is not empty, so it cannot join: delete its keys with FLUSHALL");
             }
             let (own, list, rules) = self.enlist(&new, token.as_bytes()).await?;
+            if self.router.routes().is_some() && self.router.colocation().rules() != rules {
+                let error = Error::Fatal(format!(
+                    "the sites have the colocation rules {rules:?}, and a tenant with several shards cannot change its own: join \
+                     with one shard, or create the tenant with these rules"
+                ));
+                let list = Vec::from_iter(
+                    list.into_iter().map(|site| Site { is_removed: site.is_removed || site.id == own, ..site }),
+                );
+                let is_undone = announce_removal(own, &list, token.as_bytes(), &new.credentials).await;
+                return Err(if is_undone { error } else { half_joined(&error, &new.name) });
+            }
             let begin = async {
                 check_rules(&rules).map_err(Error::Fatal)?;
                 if let StepReply::Refused(reply) = self.executor.step(&steps::Step::Colocate(rules)).await?
@@ -507,14 +406,7 @@ impl Links {
             self.site_step(Step::Remove(sites.own())).await?;
             sites = self.sites().ok_or_else(no_site)?;
         }
-        let mut farewells = Vec::new();
-        for site in sites.list().iter().filter(|site| !site.is_removed) {
-            for address in &site.addresses {
-                farewells.push(timeout(REPLY_TIMEOUT, announce_removal(&sites, site.id, address, &credentials)));
-            }
-        }
-        let answers = join_all(farewells).await;
-        let is_known = answers.is_empty() || answers.iter().any(|answer| matches!(answer, Ok(true)));
+        let is_known = announce_removal(sites.own(), sites.list(), sites.token(), &credentials).await;
         self.site_step(Step::Leave).await?;
         let name = sites.get(sites.own()).map_or("", |own| &own.name);
         tracing::info!(site = name, "the tenant has left its sites");
@@ -523,12 +415,22 @@ impl Links {
         Ok(Vec::from_iter((!is_known).then_some(warning)))
     }
 
-    /// Pauses writes, and waits until a peer has them all.
+    /// Waits until each shard has delivered its writes to a peer.
+    async fn until_delivered(&self) {
+        // Not an older state, which could show an earlier pause.
+        while !self
+            .latest_shards()
+            .await
+            .is_ok_and(|shards| holds_everywhere(&shards, |view| view.sites().is_some_and(Sites::has_delivered)))
+        {
+            sleep(CHECK_PAUSE).await;
+        }
+    }
+
+    /// Pauses writes, and waits until the peers have them all.
     async fn deliver(&self) -> Result<()> {
-        let engine = self.executor.engine();
         self.site_step(Step::Pause(true)).await?;
-        let has_delivered = || engine.known(|view| view.sites().is_none_or(Sites::has_delivered));
-        if timeout(DELIVERY_TIMEOUT, engine.progress().until(has_delivered)).await.is_ok() {
+        if timeout(DELIVERY_TIMEOUT, self.until_delivered()).await.is_ok() {
             return Ok(());
         }
         self.site_step(Step::Pause(false)).await?;
@@ -540,10 +442,17 @@ impl Links {
     }
 }
 
-/// Sends a list in which this site is removed. Returns whether the peer knows of the removal now.
-async fn announce_removal(sites: &Sites, to: u16, address: &str, credentials: &Credentials) -> bool {
-    let Ok(mut peer) = Peer::open(address, credentials, sites.token()).await else { return false };
-    matches!(peer.hello(sites.own(), to, sites.list()).await, Ok(Reply::List(_) | Reply::Removed))
+/// Sends a list in which this site is removed to all others. Returns false if there are some, but none knows of the removal now.
+async fn announce_removal(own: u16, list: &[Site], token: &[u8], credentials: &Credentials) -> bool {
+    let mut farewells = Vec::new();
+    for site in list.iter().filter(|site| !site.is_removed) {
+        for address in &site.addresses {
+            let hello = async move { Peer::open(address, credentials, token).await?.hello(own, site.id, list).await };
+            farewells.push(timeout(REPLY_TIMEOUT, hello));
+        }
+    }
+    let answers = join_all(farewells).await;
+    answers.is_empty() || answers.iter().any(|answer| matches!(answer, Ok(Ok(Reply::List(_) | Reply::Removed))))
 }
 
 /// The error of a join that the other site may have recorded.
@@ -557,34 +466,6 @@ fn half_joined(error: &Error, name: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_peer_is_connected_only_while_changes_flow_both_ways() {
-        let (site, now) = (Site { id: 2, name: "us".into(), ..Site::default() }, 100_000);
-        for (is_connected, revision, ack, time_ms, state, has_error) in [
-            (false, 5, 5, now, "connecting", false),
-            (true, 0, 0, 0, "copying", false),
-            (true, 5, 0, now, "copying", false),
-            (true, 5, 5, now + 30, "connected", false),
-            (true, 5, 5, now - SILENCE_MS - 1, "connecting", true),
-        ] {
-            let sender = SenderStatus { is_connected, ..SenderStatus::default() };
-            let peer = PeerView::of(&site, Cursor { revision, ack, time_ms }, sender, now);
-            assert_eq!((&peer.state[..], peer.error.is_some()), (state, has_error), "{peer:?}");
-            assert_eq!(peer.lag_ms.is_some(), time_ms > 0);
-        }
-    }
-
-    #[test]
-    fn a_peer_with_a_slow_clock_is_connected_while_its_rounds_arrive() {
-        let mut sender = SenderStatus { is_connected: true, ..SenderStatus::default() };
-        let states = [5, 5, 6].map(|revision| {
-            let cursor = Cursor { revision, ack: 1, time_ms: 1 };
-            sender.observe(cursor);
-            PeerView::of(&Site::default(), cursor, sender.clone(), 10 * SILENCE_MS).is_connected()
-        });
-        assert_eq!(states, [false, false, true]);
-    }
 
     #[test]
     fn a_request_is_checked_without_showing_its_secrets() {

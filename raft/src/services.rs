@@ -27,6 +27,8 @@ pub const FEEDS: u8 = 7;
 pub const STATES: u8 = 8;
 /// Exchanges what each master owes to Cluster clients.
 pub const MASTERS: u8 = 9;
+/// Returns the state of a shard's senders to other sites.
+pub const SENDERS: u8 = 10;
 
 /// This crate reserves the numbers from here on.
 pub(crate) const RESERVED: u8 = LEADS;

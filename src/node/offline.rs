@@ -232,7 +232,7 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
 
 /// The state of a recovered group. It has no sites: they may know later writes of it, and its revisions must never go back.
 fn recovered_state(survey: &Survey) -> Arc<dyn quorate_raft::View> {
-    let site = keyspace_of(&*survey.view).filter(|view| view.sites().is_some());
+    let site = keyspace_of(&*survey.view).filter(|view| view.sites().is_some() || view.has_whole_lock());
     site.map_or_else(|| survey.view.clone(), |view| state_of(view.clone().without_sites()))
 }
 

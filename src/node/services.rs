@@ -79,12 +79,14 @@ impl OpeningTenant {
         let shard = tenant.open_primary(node, shard_config(environment, group, &skips, runner));
         sessions.pubsub.serve_peers();
         let links = Links::new(tenant.clone(), shard.executor().clone());
+        tenant.attachments.insert(&links);
+        links.serve_status();
         admin.serve_links(links.clone());
         let served = ServedShard { shard, skips, admin };
         let tasks = vec![
             serve_admin(&served),
             Task::start(follow::run(links.clone())),
-            Task::start(sender::run(links)),
+            Task::start(sender::run(links, served.shard.executor().clone())),
             Task::start(tenant.hub.clone().run()),
             Task::start(sessions.masters.clone().run()),
             Task::start(announce::transfers(sessions.clone())),
@@ -105,13 +107,14 @@ pub(super) fn open_shard(
     (id, name, dir): (GroupId, &str, &Path),
 ) -> anyhow::Result<(ServedShard, Vec<Task<()>>)> {
     let (tenant, runner) = (sessions.tenant(), Arc::new(ForwardedToShard(sessions.clone(), id)));
+    let links = tenant.attachments.get::<Links>().context("its tenant is not open")?;
     let skips = watch_units(environment, tenant, id, name, dir)?;
     let shard = tenant
         .open_shard(node, shard_config(environment, group(), &skips, runner))
         .context("its tenant is not open")?;
     let admin = AdminService::of_shard(tenant.clone(), &shard, skips.clone(), environment.restart());
     let served = ServedShard { shard, skips, admin };
-    let tasks = vec![serve_admin(&served)];
+    let tasks = vec![serve_admin(&served), Task::start(sender::run(links, served.shard.executor().clone()))];
     Ok((served, tasks))
 }
 

@@ -66,6 +66,7 @@ mod shards;
 mod sites;
 mod sites_faults;
 mod sites_features;
+mod sites_shards;
 mod sites_status;
 mod skip;
 mod slow_commands;

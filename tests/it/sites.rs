@@ -8,7 +8,7 @@ use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, htt
 use serde_json::{Value as Json, json};
 
 use crate::relay::Relay;
-use crate::tenants::{create, has, log_in, try_run};
+use crate::tenants::{has, log_in, try_run};
 use crate::{BINARY, fails, ok};
 
 /// The password of the user `sync`.
@@ -72,7 +72,7 @@ impl Site {
         assert!(said.contains(why), "{line}: {said}");
     }
 
-    fn urls(&self) -> String {
+    pub fn urls(&self) -> String {
         let user = if self.tenant == "default" { "sync".to_owned() } else { format!("{}.sync", self.tenant) };
         let urls = self.relays.iter().map(|relay| format!("{}://{user}:{PASSWORD}@{}", self.scheme, relay.addr));
         Vec::from_iter(urls).join(" ") + &self.flags
@@ -108,7 +108,7 @@ impl Site {
         said.unwrap();
     }
 
-    fn wait_peers(&self, names: &[&str]) {
+    pub fn wait_peers(&self, names: &[&str]) {
         wait_until(&format!("{} has the peers {names:?}", self.name), || {
             let peers = self.view()["peers"].as_array()?.clone();
             let is_listed = |name: &&str| peers.iter().any(|peer| peer["name"] == *name);
@@ -191,8 +191,6 @@ fn create_converts_a_database_or_says_what_is_in_the_way() {
     assert_eq!((&view["state"], &view["recorded_keys"]), (&json!("active"), &json!(5000)));
     eu.refuses(&line.replace("create eu", "create other"), "a site already");
     fails(&mut conn, "XADD events * field value", "ERR a tenant with sites does not support streams");
-    let said = try_run(eu.member(), "tenant set default --shards 2").unwrap_err();
-    assert!(said.contains("default is a site"), "{said}");
 
     let us = Site::start("us", "--change-log yes");
     let said = try_run(eu.member(), &format!("follow start redis://{} --replace", us.member().client)).unwrap_err();
@@ -201,11 +199,6 @@ fn create_converts_a_database_or_says_what_is_in_the_way() {
     assert_eq!(us.conn().cmd("DBSIZE").unwrap(), Value::Int(5000), "`join` returns when the copy is complete");
     has(&mut us.conn(), "k4999", "v4999");
     assert_eq!(us.conn().info("sites", "site_name"), "us");
-
-    create(us.member(), "split --shards 2");
-    us.cluster.wait_placed(0, |_, shards| shards.iter().filter(|shard| shard["buckets"] == 64).count() == 2);
-    let said = try_run(us.member(), &format!("site create us {} --tenant split", us.urls())).unwrap_err();
-    assert!(said.contains("only one shard"), "{said}");
 }
 
 #[test]

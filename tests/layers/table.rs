@@ -125,6 +125,7 @@ pub const CRATES: &[Crate] = &[
             "cluster peer",
             "credentials import source spool",
             "links",
+            "site_status",
             "follow promote sites verify",
             "sender",
         ],

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
@@ -11,7 +12,7 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::sites::{Reply, Site, Sites, Step};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, steps};
-use quorate_shard::shard::executor::{Executor, Unit};
+use quorate_shard::shard::executor::Executor;
 
 use super::secrets;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
@@ -49,9 +50,7 @@ fn list(arg: &[u8]) -> Result<Vec<Site>, CmdError> {
     if arg.len() > LIST_BYTES { Err(BAD_LIST) } else { Site::decode_list(arg).map_err(|_| BAD_LIST) }
 }
 
-/// Commits a step, and returns its reply in RESP.
-async fn commit(executor: &Executor, step: Step<'_>) -> Result<Vec<u8>, CmdError> {
-    let reply = executor.commit(Unit::of_member(step.encode())).await?.concat();
+fn unless_error(reply: Bytes) -> Result<Bytes, CmdError> {
     CmdError::of_reply(&reply).map_or(Ok(reply), Err)
 }
 
@@ -61,7 +60,8 @@ fn join<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
         let outline = latest_outline(executor).await?;
         authorize(&outline, args[2])?;
         let [site] = <[Site; 1]>::try_from(list(args[3])?).map_err(|_| BAD_LIST)?;
-        let reply = commit(executor, Step::Add { site, databases: number(args[4])? }).await?;
+        let reply =
+            unless_error(cx.loaded_router()?.change_site(&Step::Add { site, databases: number(args[4])? }).await?)?;
         if !matches!(Reply::decode(&reply), Some(Reply::List(_))) {
             return Err(CmdError::KEYS_MOVING);
         }
@@ -82,7 +82,8 @@ fn hello<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
         if authorize(&latest_outline(executor).await?, args[2])?.own() != number(args[4])? {
             return Err(OTHER_SITE);
         }
-        out.raw(&commit(executor, Step::Hello { from: number(args[3])?, list: list(args[5])? }).await?);
+        let step = Step::Hello { from: number(args[3])?, list: list(args[5])? };
+        out.raw(&unless_error(cx.loaded_router()?.change_site(&step).await?)?);
         Ok(())
     })
 }
@@ -96,7 +97,7 @@ fn merge<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
         if check(executor.engine().known(View::outline)).is_err() {
             check(latest_outline(executor).await?)?;
         }
-        out.raw(&commit(executor, Step::Merge { page, has_memory: executor.engine().has_memory() }).await?);
+        out.raw(&unless_error(cx.loaded_router()?.merge_page(page).await?)?);
         Ok(())
     })
 }
@@ -191,6 +192,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
 mod tests {
     use quorate_keyspace::entry::encode_level_unit;
     use quorate_keyspace::reply::Proto;
+    use quorate_shard::shard::executor::Unit;
 
     use super::*;
     use crate::server::test_member::TestMember;
@@ -208,7 +210,7 @@ mod tests {
 
         executor.commit(Unit::of_member(encode_level_unit(quorate_keyspace::LEVEL))).await.unwrap();
         let begin = Step::Begin { token: TOKEN.as_bytes(), own: 1, credentials: 0, list: vec![site(1, "eu")] };
-        commit(executor, begin).await.unwrap();
+        executor.commit(Unit::of_member(begin.encode())).await.unwrap();
         let (wrong, listed) =
             ("token-of-the-siteX", || executor.engine().known(|view| view.sites().unwrap().list().len()));
         for (line, error) in [

@@ -49,6 +49,12 @@ pub enum Mutant {
     NewListKeepsAcks,
     /// A site merges a page from a sender with another list.
     OtherListAccepted,
+    /// The target of a move keeps its own revision.
+    RevisionKeptInMove,
+    /// A round covers the buckets that its shard has released.
+    ReleasedBucketSent,
+    /// Cells that return from a coordinator keep its revisions.
+    CoordinatorRevisionsKept,
     /// The sweep installs a leaf that has changed since it was written to flash.
     StaleLeafInstalled,
     /// The sweep frees a block that a view still needs.

@@ -2,12 +2,16 @@
 //!
 //! Invariant: a claim decides only when a unit is proposed. Whether it runs is decided when it is applied (`obstacles.rs`).
 
+use std::collections::BTreeSet;
+
 use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
 use crate::commands::{self, Reach};
 use crate::cx::PROBE;
 use crate::entry::{Commands, Unit};
+use crate::sites;
+use crate::sites::page::keys_of_page;
 use crate::state::locks::TransactionId;
 use crate::state::view::View;
 use crate::steps::Step;
@@ -47,6 +51,11 @@ impl Claim {
                 Step::Release(_) | Step::Adopt(_) => (Vec::new(), None),
                 _ => return None,
             },
+            Unit::Site(step) => {
+                let sites::Step::Merge { page, .. } = *step else { return None };
+                let slots = BTreeSet::from_iter(keys_of_page(page).map(|key| colocation.slot_of(key)));
+                (Vec::from_iter(slots), None)
+            }
             _ => return None,
         };
         let buckets = slots.iter().fold(0, |all, slot| all | bucket_of(*slot));

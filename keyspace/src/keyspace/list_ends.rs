@@ -11,9 +11,7 @@ use crate::effects::Event;
 use crate::item::{Head, Item};
 use crate::sequence::Text;
 use crate::state::keyspace_state::KeyspaceState;
-#[cfg(doc)]
-use crate::state::locks::ShardLock;
-use crate::state::locks::TransactionId;
+use crate::state::locks::{ShardLock, TransactionId};
 use crate::trie::Keyed;
 use crate::types::list::{End, List, ListLimits};
 use crate::types::value::ValueRef;
@@ -35,7 +33,17 @@ pub(super) fn excerpt(item: &Item, id: TransactionId, ends: usize) -> Item {
     Item::object(head, item.key(), excerpt.into())
 }
 
+/// Whether the copy of an item lacks some of its elements.
+pub(super) fn is_cut(item: &Item, ends: usize) -> bool {
+    !matches!(item.value(), ValueRef::List(list) if list.len() <= 2 * ends)
+}
+
 impl KeyspaceState {
+    /// The number of elements that excerpts keep of each end. A site needs one more: a push derives its position from its neighbour.
+    pub(super) fn ends_of(&self, lock: &ShardLock<'_>) -> Option<usize> {
+        lock.list_ends.map(|ends| usize::from(ends) + usize::from(self.sites.is_some()))
+    }
+
     /// Applies a changed copy to its list. Returns false if the copy is no excerpt, but a whole value.
     pub(super) fn install_ends(&mut self, db: u16, copy: &Item, id: TransactionId, ends: usize) -> bool {
         let ValueRef::List(excerpt) = copy.value() else { return false };
@@ -54,6 +62,8 @@ impl KeyspaceState {
         };
         // The list exists: it is locked, and the coordinator has found it unexpired at the same time.
         _ = cx.edit(copy.key(), Event::NONE, replace_ends);
+        // The coordinator has recorded the cells.
+        self.touches.keys.clear();
         true
     }
 }

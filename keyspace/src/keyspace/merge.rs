@@ -9,11 +9,12 @@ use crate::base::error::CmdError;
 use crate::base::mutant;
 use crate::item::{Item, NEVER};
 use crate::keyspace::show::{show, show_expiry, show_removal};
-use crate::sites::page::{NO_SITES, OpenPage, PageKey, indexes};
+use crate::sites::page::{NO_SITES, OpenPage, PageKey};
 use crate::sites::{Cursor, Progress, Reply, Sites, value_of};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shadow::{Difference, complete_cell, element};
 use crate::state::shadows::cells_of;
+use crate::state::sites::indexes;
 use crate::types::cells::{Cell, Cells, Kind, Share, join, read_shares};
 
 const NO_ROOM: CmdError = CmdError::fixed(
@@ -151,8 +152,10 @@ impl KeyspaceState {
             let is_stale = head.revision < revisions[bucket] && !mutant!(StalePageAccepted);
             !has_gap && !is_stale
         };
-        if head.buckets == 0 || head.buckets & !self.layout.buckets != 0 || !indexes(head.buckets).all(fits) {
-            return Ok(Reply::Resume(Progress { buckets: self.layout.buckets, revisions }.into()));
+        let owned = self.layout.buckets;
+        let is_for_this_shard = head.buckets & !owned == 0 && head.elsewhere == u64::from(owned.count_zeros());
+        if head.is_probe() || !is_for_this_shard || !indexes(head.buckets).all(fits) {
+            return Ok(Reply::Resume(Progress::of(owned, revisions).into()));
         }
         let (start, bytes_before) = (self.effects.recorder.begin_atomic(), self.key_bytes());
         let full_bytes = &mut self.view.shadow_state.full_bytes;

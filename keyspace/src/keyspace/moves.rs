@@ -3,17 +3,20 @@
 //! The keys do not travel through a log. The source keeps them unchanged in hidden databases, and each replica of the target takes
 //! their pointers from the source's replica in its process. So a move takes the same time whatever the size of the values.
 //! Invariant: the source drops them only when no replica of the target can apply the adoption again.
+//!
+//! At a site, the shadows move in the same way, and the adoption has the cursors. They stay valid, because the list of sites changes
+//! only while each bucket has an owner, and because the target continues after the revision and the time of the source.
 
 use std::mem::take;
+use std::sync::Arc;
 
 use crate::base::buckets::{ALL_BUCKETS, Buckets, Obstacle, bucket_of};
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
+use crate::base::{level, mutant};
 use crate::commands::{self, Reach};
 use crate::keyspace::Keyspace;
-use crate::keyspace::sites::HAS_SITES;
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::{Layout, Move};
@@ -25,13 +28,14 @@ use crate::trie::Keyed;
 
 const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on");
 const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
+const IS_RECORDING: CmdError = CmdError::fixed("ERR its site is still recording its keys");
 const HAS_OLD_RECORDS: CmdError =
     CmdError::fixed("ERR idempotency keys from before its last change of colocation rules have not expired yet");
 
 /// The keys and records of the buckets of a move, ready for the target.
 pub struct Parcel {
     number: u64,
-    /// One for each database, and one for the records.
+    /// One for each database, one for the records, and perhaps one for each shadow.
     parts: Vec<(Slots, Expiries)>,
 }
 
@@ -42,7 +46,8 @@ impl Parcel {
             let due = Expiries::of(&mut slots);
             (slots, due)
         };
-        Self { number, parts: view.dbs.iter().chain([&view.records]).cloned().map(indexed).collect() }
+        let all = view.dbs.iter().chain([&view.records]).chain(&view.outgoing_shadows);
+        Self { number, parts: all.cloned().map(indexed).collect() }
     }
 }
 
@@ -51,13 +56,14 @@ impl View {
     pub fn released(&self, number: u64) -> Option<Self> {
         self.layout.released().filter(|outgoing| outgoing.number == number)?;
         let (records, dbs) = self.released.split_last()?;
-        Some(Self { dbs: dbs.to_vec(), records: records.clone(), ..self.blank() })
+        let outgoing_shadows = self.outgoing_shadows.clone();
+        Some(Self { dbs: dbs.to_vec(), records: records.clone(), outgoing_shadows, ..self.blank() })
     }
 
     /// What the target needs to adopt the buckets that this shard has released. `definitions` receives the outline.
     pub fn adoption<'a>(&self, own_group: u64, definitions: &'a mut Vec<u8>) -> Option<Adoption<'a>> {
         let Move { number, buckets, is_first, .. } = self.layout.released()?;
-        *definitions = if is_first { self.encode_outline(0) } else { Vec::new() };
+        *definitions = if is_first || self.sites.is_some() { self.encode_outline(0) } else { Vec::new() };
         let clocks = [self.revision, self.now_ms, self.script_us];
         Some(Adoption { number, from: own_group, buckets, clocks, definitions })
     }
@@ -73,8 +79,8 @@ impl View {
         if self.settings.get(Setting::ChangeLog) != 0 {
             return Some(HAS_CHANGE_LOG);
         }
-        if self.sites.is_some() {
-            return Some(HAS_SITES);
+        if self.shadow_state.unrecorded.is_some() {
+            return Some(IS_RECORDING);
         }
         if self.now_ms < self.colocation.old_records_until_ms() {
             return Some(HAS_OLD_RECORDS);
@@ -95,7 +101,8 @@ impl Keyspace {
     pub fn take_parcel(&mut self, number: u64) -> Option<Parcel> {
         let state = &mut self.state;
         state.layout.released().filter(|outgoing| outgoing.number == number && !state.released_due.is_empty())?;
-        let parts = state.view.released.iter().cloned().zip(take(&mut state.released_due)).collect();
+        let all = state.view.released.iter().chain(&state.view.outgoing_shadows);
+        let parts = all.cloned().zip(take(&mut state.released_due)).collect();
         Some(Parcel { number, parts })
     }
 
@@ -146,10 +153,12 @@ impl Keyspace {
         }
         if buckets != ALL_BUCKETS {
             joined.take_buckets(joined.layout.buckets & !buckets);
+        }
+        if buckets != ALL_BUCKETS || home.layout.is_sharded() {
             joined.drop_sites();
         }
-        let (layout, released, lock_items, locks) = Default::default();
-        Ok(View { layout, released, lock_items, locks, ..joined.view })
+        let (layout, released, outgoing_shadows, lock_items, locks) = Default::default();
+        Ok(View { layout, released, outgoing_shadows, lock_items, locks, ..joined.view })
     }
 }
 
@@ -211,7 +220,7 @@ impl KeyspaceState {
         }
         self.unlocks += 1;
         if self.why_unsplittable().is_some() {
-            // A transaction that had its lock already has begun a link.
+            // A transaction that had its lock already has begun a link or a site.
             self.layout.outgoing = None;
             return Ok(());
         }
@@ -223,10 +232,43 @@ impl KeyspaceState {
             kept.put_buckets(slots, revision);
             self.released_due.push(due);
         }
+        self.release_shadows(outgoing.buckets);
         self.layout.moves = outgoing.number;
         // A member may learn of the target's changes later than of this.
         self.effects.database_changed(0);
         Ok(())
+    }
+
+    fn release_shadows(&mut self, buckets: Buckets) {
+        let View { sites: Some(sites), shadows, outgoing_shadows, shadow_state, revision, .. } = &mut self.view else {
+            return;
+        };
+        Arc::make_mut(sites).buckets &= !buckets;
+        shadow_state.full_bytes = 0;
+        outgoing_shadows.resize_with(shadows.len(), Slots::default);
+        for ((slots, due), kept) in shadows.iter_mut().zip(&mut self.shadow_due).zip(outgoing_shadows) {
+            kept.put_buckets(slots.take_buckets(buckets, *revision), *revision);
+            self.released_due.push(due.take_buckets(buckets));
+        }
+    }
+
+    /// `source` is the outline of the shard that has released the buckets.
+    fn adopt_shadows(&mut self, source: &View, buckets: Buckets, parts: Vec<(Slots, Expiries)>) {
+        let Some(theirs) = source.sites() else { return };
+        let mut sites = self.sites().unwrap_or(theirs).clone();
+        sites.add_buckets(theirs, buckets);
+        self.set_sites(sites);
+        let View { shadows, shadow_state, revision, .. } = &mut self.view;
+        shadow_state.add_buckets(&source.shadow_state, buckets);
+        (shadow_state.changed_at, shadow_state.full_bytes) = (*revision, 0);
+        if source.layout.buckets == 0 && !source.layout.is_home {
+            // The source no longer counts for the tenant's total.
+            shadow_state.conflicts += source.shadow_state.conflicts;
+        }
+        for ((slots, due), (new_slots, new_due)) in shadows.iter_mut().zip(&mut self.shadow_due).zip(parts) {
+            slots.put_buckets(new_slots, *revision);
+            due.put_buckets(new_due);
+        }
     }
 
     fn take_buckets(&mut self, buckets: Buckets) -> Vec<(Slots, Expiries)> {
@@ -264,7 +306,7 @@ impl KeyspaceState {
         parts: Vec<(Slots, Expiries)>,
     ) {
         let view = &mut self.view;
-        view.revision = view.revision.max(revision) + 1;
+        view.revision = view.revision.max(if mutant!(RevisionKeptInMove) { 0 } else { revision }) + 1;
         (view.now_ms, view.script_us) = (view.now_ms.max(now_ms), view.script_us.max(script_us));
         view.layout.buckets |= buckets;
         for (slot, record) in parts.last().iter().flat_map(|(records, _)| records.with_slots()) {
@@ -284,15 +326,26 @@ impl KeyspaceState {
         }
         let missing = Corrupt::Bytes { what: "move", why: "it needs the buckets that another shard has released" };
         let databases = self.dbs.len();
-        let fits = |(number, parts): &(u64, Vec<_>)| *number == adoption.number && parts.len() == databases + 1;
-        let (_, parts) = self.parcel.take().filter(fits).ok_or(missing)?;
+        let fits = |(number, parts): &(u64, Vec<_>)| {
+            *number == adoption.number && [databases + 1, 2 * databases + 1].contains(&parts.len())
+        };
+        let (_, mut parts) = self.parcel.take().filter(fits).ok_or(missing)?;
+        let (shadows, is_new) = (parts.split_off(databases + 1), self.layout.buckets == 0 && !self.layout.is_home);
         self.put_buckets(adoption.buckets, adoption.clocks, parts);
         self.layout.moves = adoption.number;
         self.unlocks += 1;
-        if adoption.definitions.is_empty() || self.layout.is_home {
+        if adoption.definitions.is_empty() {
             return Ok(());
         }
         let source = self.next_outline(adoption.definitions)?;
+        if is_new {
+            // It has missed all changes of the site since it lost its last bucket.
+            self.drop_sites();
+        }
+        self.adopt_shadows(&source, adoption.buckets, shadows);
+        if self.layout.is_home || !is_new && source.sites.is_some() {
+            return Ok(());
+        }
         (self.view.settings, self.view.link) = (source.settings.clone(), source.link.clone());
         self.view.colocation = source.colocation.clone();
         self.raise_level(source.level);
@@ -314,7 +367,7 @@ impl KeyspaceState {
         self.revision += 1;
         self.layout.outgoing = None;
         let (revision, mut due) = (self.revision, take(&mut self.released_due).into_iter());
-        for kept in &mut self.view.released {
+        for kept in self.view.released.iter_mut().chain(&mut self.view.outgoing_shadows) {
             self.garbage.database((kept.take_buckets(outgoing.buckets, revision), due.next().unwrap_or_default()));
         }
     }

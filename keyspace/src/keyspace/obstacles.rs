@@ -7,6 +7,8 @@ use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::error::Corrupt;
 use crate::commands::{self, Reach};
 use crate::entry::{Commands, Unit};
+use crate::sites::page::keys_of_page;
+use crate::sites::{Destination, Step};
 use crate::state::view::View;
 use crate::state::waiters::Call;
 
@@ -18,10 +20,22 @@ impl View {
             Unit::Call(_, commands) => self.obstacle_to_commands(commands.clone(), true, args),
             Unit::Notify(_, call) => Ok(self.obstacle_to_notifying(call)),
             Unit::Users(..) | Unit::Setting(..) | Unit::Link { .. } => Ok(self.obstacle_to_all()),
-            // A tenant with several shards has no sites, so the step itself fails.
-            Unit::Site(_) if !self.layout.is_sharded() => Ok(self.obstacle_to_all()),
+            Unit::Site(step) => Ok(match **step {
+                Step::Merge { page, .. } => self.obstacle_to_any().or_else(|| self.obstacle_to_page(page)),
+                Step::Record => self.obstacle_to_any(),
+                _ => self.obstacle_to_all(),
+            }),
             _ => Ok(None),
         }
+    }
+
+    fn obstacle_to_page(&self, page: &[u8]) -> Option<Obstacle> {
+        let Destination::Slot(first) = Destination::of(page)? else { return None };
+        if self.layout.buckets & bucket_of(first) == 0 {
+            return Some(Obstacle::Moved(self.layout.moves));
+        }
+        let is_locked = self.has_locks() && keys_of_page(page).any(|key| self.locks.cover(self.slot_of(key)));
+        is_locked.then_some(Obstacle::Locked)
     }
 
     /// Locks do not matter to a call that only notifies.

@@ -1,20 +1,17 @@
 //! Applies the steps of a site, and runs the writes of a tenant with sites ([`crate::sites`]).
 
 use std::mem::take;
-use std::sync::Arc;
 
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
-use crate::base::{level, mutant};
 use crate::commands;
 use crate::cx::{NO_STREAMS, TOO_LARGE_FOR_SITES, WriteCx};
 use crate::keyspace::show::show;
-use crate::sites::page::{NO_SITES, OTHER_LIST, REMOVED};
-use crate::sites::{MAX_SITES, Reply, Site, Sites, Step};
+use crate::sites::page::NO_SITES;
+use crate::sites::{Reply, Sites, Step};
 use crate::spec::{Group, Meta, WriteFn, keys_of};
-use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shadow::{ELEMENT_BYTES, kind_of, why_unsupported};
 use crate::state::touches::Touched;
@@ -93,77 +90,30 @@ impl KeyspaceState {
         self.serve_ready()
     }
 
-    fn sites_mut(&mut self) -> Result<&mut Sites, CmdError> {
-        self.view.sites.as_mut().map(Arc::make_mut).ok_or(NO_SITES)
-    }
-
     fn site_step(&mut self, step: Step<'_>) -> Result<Reply, CmdError> {
         match step {
             Step::Begin { token, own, credentials, list } => {
                 self.begin_site(Sites::new(token, own, credentials, &list)?)?
             }
             Step::Record => return self.record_batch(),
-            Step::Add { site, databases } => return self.add_site(site, databases),
-            Step::Hello { from, list } => {
-                let sites = self.sites_mut()?;
-                match sites.get(from) {
-                    Some(peer) if peer.is_removed => return Err(REMOVED),
-                    // A site that only a removed one knew may hold data whose tombstones were collected.
-                    _ if sites.cursor(from).is_none() && !mutant!(StrangerAccepted) => return Err(OTHER_LIST),
-                    _ => sites.adopt(&list)?,
-                }
-                return Ok(Reply::List(sites.list().to_vec()));
-            }
-            Step::Set { addresses, credentials } => {
-                let sites = self.sites_mut()?;
-                let own = sites.get(sites.own()).cloned().unwrap_or_default();
-                sites.adopt(&[Site { addresses, version: own.version.saturating_add(1), ..own }])?;
-                sites.credentials = credentials;
-            }
-            Step::Remove(id) => {
-                const UNKNOWN: CmdError =
-                    CmdError::fixed("ERR there is no such site; nothing was changed. See `quorate site status`");
-                let sites = self.sites_mut()?;
-                let site = sites.get(id).cloned().ok_or(UNKNOWN)?;
-                sites.adopt(&[Site { is_removed: true, ..site }])?;
-            }
-            Step::Pause(is_paused) => {
-                let revision = self.revision;
-                let sites = self.sites_mut()?;
-                if sites.is_paused() != is_paused {
-                    sites.paused_at = if is_paused { revision } else { 0 };
-                }
-            }
             Step::Leave => self.drop_sites(),
             Step::Merge { page, has_memory } => return self.merge_page(page, has_memory),
+            step => {
+                let (sites, reply) = self.sites_after(step)?;
+                self.view.sites = Some(sites.into());
+                return Ok(reply);
+            }
         }
         Ok(Reply::Done)
     }
 
     fn begin_site(&mut self, sites: Sites) -> Result<(), CmdError> {
-        let is_first = sites.list().len() == 1;
-        let (why, remedy) = match self.sites() {
-            Some(present) if present.own() == sites.own() && present.has_token(sites.token()) => return Ok(()),
-            Some(_) => ("is a site already", "Run `quorate site leave` first"),
-            None if self.level < level::SITES => ("has a feature level without sites", "Upgrade all members"),
-            None if self.layout.is_sharded() || self.layout.outgoing.is_some() || !self.layout.is_home => {
-                ("has several shards, which sites do not support", "Reshard it to one")
-            }
-            None if !self.may_evict() => {
-                ("imports data or follows a source", "Finish the import, or promote the tenant")
-            }
-            None if !is_first && self.keys() > 0 => {
-                ("is not empty, so it cannot join", "Delete its keys with FLUSHALL")
-            }
-            None => {
-                self.view.shadows.resize_with(self.view.dbs.len(), Slots::default);
-                self.shadow_due.resize_with(self.view.dbs.len(), Expiries::default);
-                self.view.shadow_state.unrecorded = (self.keys() > 0).then_some((0, 0));
-                self.view.sites = Some(sites.into());
-                return Ok(());
-            }
-        };
-        Err(CmdError::new(format!("ERR the tenant {why}; nothing was changed. {remedy}")))
+        self.check_begin(&sites)?;
+        if self.sites.is_none() {
+            self.view.shadow_state.unrecorded = (self.keys() > 0).then_some((0, 0));
+            self.set_sites(sites);
+        }
+        Ok(())
     }
 
     fn record_batch(&mut self) -> Result<Reply, CmdError> {
@@ -180,7 +130,9 @@ impl KeyspaceState {
                 .map_or(0, |keys| keys.scan_page(cursor, 16, |item| items.push(item.into_owned())));
             for item in items {
                 if let Some(why) = why_unsupported(&item) {
-                    self.drop_sites();
+                    if !self.layout.is_sharded() {
+                        self.drop_sites();
+                    }
                     return Err(CmdError::new(format!(
                         "ERR the key '{}' of database {db} {why}, which sites do not support. The tenant is not a \
                          site, and its keys are unchanged. Delete all such keys, and create the site again",
@@ -196,40 +148,14 @@ impl KeyspaceState {
         }
         Ok(Reply::Done)
     }
-
-    fn add_site(&mut self, site: Site, databases: u16) -> Result<Reply, CmdError> {
-        const RECORDING: CmdError =
-            CmdError::fixed("TRYAGAIN the first site is still recording its keys; nothing was changed. Retry shortly");
-        let (own_databases, is_recording) = (self.databases(), self.shadow_state.unrecorded.is_some());
-        let sites = self.sites_mut()?;
-        let others = || sites.list().iter().filter(|other| !other.is_removed && other.id != site.id);
-        let why = if is_recording {
-            return Err(RECORDING);
-        } else if sites.refusal().is_some() {
-            "this site is leaving or was removed. Join through another site".to_owned()
-        } else if databases != own_databases {
-            format!("the sites have {own_databases} databases, but the new one has {databases}. Give it as many")
-        } else if others().any(|other| other.name == site.name) {
-            "a site has this name. Choose another name, or remove that site".to_owned()
-        } else if others().count() >= MAX_SITES {
-            format!("there are {MAX_SITES} sites, which is the limit. Remove one")
-        } else if site.id == sites.own()
-            || sites.get(site.id).is_some_and(|known| known.is_removed || known.name != site.name)
-            || sites.cursor(site.id).is_some_and(|cursor| cursor.revision > 0)
-        {
-            "its random id was used before. Join again".to_owned()
-        } else {
-            sites.adopt(&[site])?;
-            return Ok(Reply::List(sites.list().to_vec()));
-        };
-        Err(CmdError::new(format!("ERR the site was not added, because {why}")))
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::level;
     use crate::effects::Event;
+    use crate::sites::Site;
     use crate::state::view::View;
     use crate::types::set::{Set, SetLimits};
 

@@ -17,13 +17,16 @@ use crate::commands;
 use crate::cx::Moment;
 use crate::entry::{Commands, Unit};
 use crate::item::Item;
-use crate::keyspace::list_ends::excerpt;
+use crate::keyspace::list_ends::{excerpt, is_cut};
 use crate::keyspace::units::Sender;
+use crate::sites;
 use crate::spec::Handler;
+use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::Layout;
 use crate::state::link::LinkStep;
 use crate::state::locks::{Decision, ShardLock, TransactionId};
+use crate::state::touches::Touched;
 use crate::state::view::View;
 use crate::steps::{GATHERED_BYTES, Step, StepReply};
 use crate::trie::Keyed;
@@ -112,15 +115,19 @@ impl KeyspaceState {
         if reserved > 0 || self.lock_of(id).is_none() {
             self.add_lock(id, lock, reserved);
         }
+        self.record_before_copying(keys);
         if !out.is_muted() {
+            let ends = self.ends_of(lock);
+            let shadows = self.shadow_copies(keys, ends);
+            let shadows = shadows.iter().map(|(db, item)| (*db, item));
             let items = keys.iter().flat_map(|key| self.items_named(key));
-            let values = match lock.list_ends {
+            let values = match ends {
                 _ if commits_load => Some(self.use_of_databases().into()),
                 Some(ends) => {
-                    let copies = Vec::from_iter(items.map(|(db, item)| (db, excerpt(item, id, ends.into()))));
-                    self.pack_keys(copies.iter().map(|(db, item)| (*db, item))).map(Into::into)
+                    let copies = Vec::from_iter(items.map(|(db, item)| (db, excerpt(item, id, ends))));
+                    self.pack_keys(copies.iter().map(|(db, item)| (*db, item)).chain(shadows)).map(Into::into)
                 }
-                None => self.pack_keys(items).map(Into::into),
+                None => self.pack_keys(items.chain(shadows)).map(Into::into),
             };
             let (clocks, buckets) = ([self.revision, self.now_ms], self.layout.buckets);
             out.raw(&StepReply::Granted { clocks, buckets, values }.encode());
@@ -136,7 +143,12 @@ impl KeyspaceState {
     ) -> Result<Option<Obstacle>, Corrupt> {
         // An element that is put back would change a key after its value or its revision was taken.
         let watches = |part: &Unit<'_>| matches!(part, Unit::Commands(commands) if commands.watches() > 0);
-        let looks_early = lock.gathers || parts.iter().any(watches);
+        // A site that joins must stay empty.
+        let joins = |part: &Unit<'_>| match part {
+            Unit::Site(step) => matches!(&**step, sites::Step::Begin { list, .. } if list.len() > 1),
+            _ => false,
+        };
+        let looks_early = lock.gathers || parts.iter().any(|part| watches(part) || joins(part));
         let may_change = looks_early && self.holds_elements(|slot| lock.covers(slot))?;
         let Some(slots) = &lock.slots else {
             // A lock would keep a new shard from adopting its buckets, and nobody would end it.
@@ -167,6 +179,7 @@ impl KeyspaceState {
                 Ok(true)
             }
             Unit::Link { id, step, .. } => Ok(self.link_refusal(id, &step).inspect(|error| out.fail(error)).is_none()),
+            Unit::Site(step) => Ok(self.check_site_step(*step).inspect_err(|error| out.fail(error)).is_ok()),
             Unit::Setting("change-log", 1..) if self.layout.is_sharded() => {
                 out.error("ERR the change log needs a tenant with one shard; nothing was changed");
                 Ok(false)
@@ -282,9 +295,11 @@ impl KeyspaceState {
                 foreign.extend(keys.into_iter().flatten().filter(|key| !lock.covers(self.slot_of(key))));
             }
         }
-        let (mut copied, own_bytes) = (BTreeMap::new(), self.key_bytes());
+        let (mut copied, own_bytes, base) = (BTreeMap::new(), self.key_bytes(), self.revision);
         for values in values.iter().filter(|values| !values.is_empty()) {
-            for (db, item) in self.unpack_keys(values)?.items() {
+            let copies = self.unpack_keys(values)?;
+            self.add_shadow_copies(&copies);
+            for (db, item) in copies.items() {
                 let (place, revision) = (self.place(item.key()), self.revision);
                 self.database(db).upsert(place, revision, |_| Some(item.clone()));
                 copied.insert((db, item.key().to_vec()), item.revision());
@@ -300,11 +315,19 @@ impl KeyspaceState {
             else {
                 return false;
             };
+            let cells = state.sites().map(|_| state.changed_cells(foreign.iter().copied(), base));
+            if cells.as_ref().is_some_and(|cells| packed.len() + cells.len() > GATHERED_BYTES) {
+                return false;
+            }
             changes.clear();
             wire::put_bytes(&mut changes, &packed);
             for (db, key) in copied.keys().filter(is_gone) {
                 wire::put_u64(&mut changes, u64::from(*db));
                 wire::put_bytes(&mut changes, key);
+            }
+            if let Some(cells) = cells {
+                wire::put_u64(&mut changes, SHADOWS.into());
+                wire::put_bytes(&mut changes, &cells);
             }
             true
         };
@@ -322,6 +345,10 @@ impl KeyspaceState {
             for db in 0..self.databases() {
                 let item = self.database(db).remove(place, revision);
                 self.garbage.item(item);
+                if self.sites.is_some() {
+                    let shadow = self.shadow_database(db).remove(place, revision);
+                    self.garbage.item(shadow);
+                }
             }
         }
         Ok(changes)
@@ -336,14 +363,15 @@ impl KeyspaceState {
         let packed = Some(reader.bytes()?).filter(|packed| !packed.is_empty());
         let changed = packed.map(|packed| self.unpack_keys(packed)).transpose()?;
         let changed = changed.iter().flat_map(View::items).map(|(db, item)| (db, item.key(), Some(item)));
-        let removed = reader.rest(|reader| Ok((reader.u16()?, reader.bytes()?, None)))?;
+        let mut removed = reader.rest(|reader| Ok((reader.u16()?, reader.bytes()?, None)))?;
+        let (cells, ends) = (removed.pop_if(|(db, ..)| *db == SHADOWS), self.ends_of(lock));
         self.revision += 1;
         for (db, key, item) in changed.chain(removed) {
             let (place, revision, now_ms) = (self.place(key), self.revision, self.now_ms);
             if db >= self.databases() || !lock.covers(place.slot) {
                 continue;
             }
-            if item.zip(lock.list_ends).is_some_and(|(item, ends)| self.install_ends(db, item, id, ends.into())) {
+            if item.zip(ends).is_some_and(|(item, ends)| self.install_ends(db, item, id, ends)) {
                 continue;
             }
             let new = item.map(|item| item.rekeyed(key, revision, item.head().expire_at, now_ms));
@@ -351,6 +379,10 @@ impl KeyspaceState {
                 Some(new) => self.database(db).upsert(place, revision, |_| Some(new)),
                 None => self.database(db).remove(place, revision),
             };
+            if self.sites.is_some() && old.as_ref().zip(ends).is_some_and(|(old, ends)| is_cut(old, ends)) {
+                // The key has expired, and the coordinator has cancelled only the cells that it had.
+                self.record_item(db, place, None, &Touched::WHOLE);
+            }
             self.garbage.item(old);
             self.effects.changed(db, key);
             match item {
@@ -358,7 +390,7 @@ impl KeyspaceState {
                 None => self.waiters.signal_removal(db, key),
             }
         }
-        Ok(())
+        cells.map_or(Ok(()), |(_, cells, _)| self.install_cells(lock, cells))
     }
 
     /// Encodes items exactly; no bytes if there are none. `None` if they exceed [`GATHERED_BYTES`].

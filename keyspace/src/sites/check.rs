@@ -106,7 +106,7 @@ impl View {
             unshadowed.chain(shadows.iter()).try_for_each(|item| self.check_shadow(db, item.key()))?;
             tombstones += shadows.iter().map(|shadow| cells_of(Some(shadow)).tombstones().len() as u64).sum::<u64>();
         }
-        let counted = self.shadow_state.tombstones;
+        let counted = self.site_counts().tombstones;
         if tombstones == counted { Ok(()) } else { Err(format!("there are {tombstones} tombstones, not {counted}")) }
     }
 }

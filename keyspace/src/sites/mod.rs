@@ -14,14 +14,17 @@
 //! tenant has no sites ([`View::without_sites`]).
 
 mod check;
+mod membership;
 pub(crate) mod page;
+mod progress;
 mod round;
 mod step;
 #[cfg(test)]
 mod tests;
 
 pub use self::check::Contents;
-pub use self::page::{CellAddress, PAGE_BYTES, Progress};
+pub use self::page::{CellAddress, Destination, PAGE_BYTES};
+pub use self::progress::Progress;
 pub use self::round::{Page, Round};
 pub(crate) use self::step::SITE;
 pub use self::step::{MAX_SITES, Reply, Step};
@@ -55,12 +58,12 @@ impl View {
         self.sites.as_deref()
     }
 
-    /// The figures of this site.
+    /// The figures of this shard.
     pub fn site_counts(&self) -> Counts {
         Counts {
             shadows: self.shadows.iter().map(Slots::len).sum(),
             shadow_bytes: self.shadows.iter().map(Slots::footprint).sum(),
-            tombstones: self.shadow_state.tombstones,
+            tombstones: self.sites().map_or(0, |sites| self.shadow_state.tombstones(sites.buckets)),
             conflicts: self.shadow_state.conflicts,
             is_recording: self.shadow_state.unrecorded.is_some(),
         }
@@ -71,9 +74,17 @@ impl View {
         self.shadow_state.changed_at
     }
 
+    /// No cell in the bucket with this number has changed after this revision. An outline does not know it.
+    pub fn bucket_changed_at(&self, bucket: usize) -> u64 {
+        self.shadows.iter().map(|shadows| shadows.bucket_changed_at(bucket)).max().unwrap_or(0)
+    }
+
     /// The state without sites and shadows, for a new group: a restored or a recovered one.
     #[must_use]
-    pub fn without_sites(self) -> Self {
+    pub fn without_sites(mut self) -> Self {
+        // Otherwise this shard alone could still become a site.
+        self.discard_whole_lock(SITE);
+        self.outgoing_shadows.clear();
         Self { sites: None, shadows: Vec::new(), shadow_state: Default::default(), ..self }
     }
 }

@@ -4,12 +4,12 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::buckets::{Buckets, bucket_of};
+use crate::base::buckets::{BUCKET_SLOTS, Buckets, bucket_of};
 use crate::base::colocation::put_rules;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::mutant;
 use crate::base::wire::{self, Reader};
-use crate::state::sites::{BUCKETS, Sites, put_runs, read_runs};
+use crate::state::sites::{BUCKETS, Sites, indexes, put_runs, read_runs};
 use crate::state::view::View;
 use crate::types::cells::{Content, Kind, position, read_shares};
 
@@ -47,49 +47,56 @@ fn damaged(error: Corrupt) -> CmdError {
     CmdError::new(format!("ERR the page is damaged ({error}); nothing was changed. Send it again"))
 }
 
-/// The buckets of a receiving shard, and for each the revision of the sender up to which it has all changes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
-    pub(crate) buckets: Buckets,
-    pub(crate) revisions: [u64; BUCKETS],
+/// Which shards a page is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination {
+    /// A probe is for all that own one of these buckets.
+    Owners(Buckets),
+    /// Another page is for the owner of its first slot.
+    Slot(u16),
 }
 
-impl Progress {
-    /// The lowest revision.
-    pub fn revision(&self) -> u64 {
-        indexes(self.buckets).map(|bucket| self.revisions[bucket]).min().unwrap_or(0)
-    }
-
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = self.buckets.to_le_bytes().to_vec();
-        put_runs(&self.revisions.map(|revision| [revision]), &mut out);
-        out
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
-        let mut reader = Reader::new("cursors", bytes);
-        let progress =
-            Self { buckets: reader.u128_le()?, revisions: read_runs(&mut reader)?.map(|[revision]| revision) };
-        reader.end().map(|()| progress)
+impl Destination {
+    /// Reads only the head of a page. `None` if that is malformed.
+    pub fn of(page: &[u8]) -> Option<Self> {
+        let (head, _) = skim(page).ok()?;
+        let first_slot = head.buckets.trailing_zeros() as u16 * BUCKET_SLOTS;
+        Some(if head.is_probe() { Self::Owners(head.buckets) } else { Self::Slot(first_slot) })
     }
 }
 
-/// The numbers of the buckets in a set.
-pub(crate) fn indexes(buckets: Buckets) -> impl Iterator<Item = usize> {
-    (0..BUCKETS).filter(move |bucket| buckets >> bucket & 1 == 1)
+/// The keys of a page, as far as it can be read. This validates nothing.
+pub(crate) fn keys_of_page(page: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut body = skim(page).ok().map(|(_, body)| body);
+    std::iter::from_fn(move || Some(read_key(body.as_mut()?).ok()??.key))
+}
+
+fn skim(page: &[u8]) -> Result<(Head, Reader<'_>), Corrupt> {
+    let mut reader = Reader::new("page", &page[..page.len().saturating_sub(size_of::<u64>())]);
+    reader.version(VERSION)?;
+    read_route(&mut reader)?;
+    Ok((read_head(&mut reader)?, reader))
 }
 
 /// What a page says about its round.
 pub(crate) struct Head {
-    /// The buckets that it covers; none for a probe.
+    /// The buckets that it covers.
     pub(crate) buckets: Buckets,
     /// Whether it completes them.
     pub(crate) is_last: bool,
-    /// The revision and the group time of the sender's view.
+    /// The number of buckets that the sender expects in the receiver's other shards. So it also learns of shards that merge.
+    pub(crate) elsewhere: u64,
+    /// The revision and the group time of the sender's view; 0 in a probe.
     pub(crate) revision: u64,
     pub(crate) time_ms: u64,
     /// For each bucket, the revision after which the round starts, and the sender's ack.
     pub(crate) rows: [[u64; 2]; BUCKETS],
+}
+
+impl Head {
+    pub(crate) fn is_probe(&self) -> bool {
+        self.revision == 0 || self.buckets == 0
+    }
 }
 
 /// The cells of a key in a page: kind, name and encoded shares.
@@ -121,7 +128,9 @@ impl View {
         [sites.own(), peer].into_iter().for_each(|id| wire::put_u64(&mut out, id.into()));
         wire::put_bytes(&mut out, &sites.membership());
         out.extend_from_slice(&head.buckets.to_le_bytes());
-        [head.is_last.into(), head.revision, head.time_ms].into_iter().for_each(|field| wire::put_u64(&mut out, field));
+        [head.elsewhere << 1 | u64::from(head.is_last), head.revision, head.time_ms]
+            .into_iter()
+            .for_each(|field| wire::put_u64(&mut out, field));
         put_runs(&head.rows, &mut out);
         out.extend_from_slice(body);
         out.extend_from_slice(&xxh3_64(&out).to_le_bytes());
@@ -156,8 +165,7 @@ impl View {
         let (page, _) = checked.ok_or_else(|| damaged(Corrupt::Bytes { what: "page", why: "wrong checksum" }))?;
         let mut reader = Reader::new("page", page);
         reader.version(VERSION).map_err(|_| NEWER)?;
-        let mut read_route = || Ok((reader.u64_le()?, reader.u64_le()?, reader.u16()?, reader.u16()?, reader.bytes()?));
-        let (fingerprint, shape, sender, receiver, membership) = read_route().map_err(damaged)?;
+        let (fingerprint, shape, sender, receiver, membership) = read_route(&mut reader).map_err(damaged)?;
         if fingerprint != sites.fingerprint() || receiver != sites.own() {
             return Err(FOREIGN);
         }
@@ -209,7 +217,9 @@ impl View {
         if has_repeats(&mut Vec::from_iter(keys.iter().map(|key| (key.db, key.key)))) {
             return Err(damaged(reader.corrupt("a repeated key")));
         }
-        if latest_own > own_revision { Err(WENT_BACK) } else { Ok(OpenPage { sender, head, keys }) }
+        // The revisions of other shards are unknown here.
+        let went_back = latest_own > own_revision && head.buckets & !self.layout.buckets == 0;
+        if went_back { Err(WENT_BACK) } else { Ok(OpenPage { sender, head, keys }) }
     }
 }
 
@@ -222,9 +232,14 @@ fn has_repeats<T: Ord>(all: &mut [T]) -> bool {
     all.windows(2).any(|two| two[0] == two[1])
 }
 
+/// The fingerprint, the shape, the sender, the receiver and the membership.
+fn read_route<'a>(reader: &mut Reader<'a>) -> Result<(u64, u64, u16, u16, &'a [u8]), Corrupt> {
+    Ok((reader.u64_le()?, reader.u64_le()?, reader.u16()?, reader.u16()?, reader.bytes()?))
+}
+
 fn read_head(reader: &mut Reader<'_>) -> Result<Head, Corrupt> {
-    let (buckets, is_last) = (reader.u128_le()?, reader.u64()? != 0);
-    Ok(Head { buckets, is_last, revision: reader.u64()?, time_ms: reader.u64()?, rows: read_runs(reader)? })
+    let (buckets, packed, revision, time_ms) = (reader.u128_le()?, reader.u64()?, reader.u64()?, reader.u64()?);
+    Ok(Head { buckets, is_last: packed & 1 == 1, elsewhere: packed >> 1, revision, time_ms, rows: read_runs(reader)? })
 }
 
 /// `None` if a cell has an unknown kind.

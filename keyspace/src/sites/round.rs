@@ -9,7 +9,8 @@ use std::mem::take;
 use bytes::Bytes;
 use triomphe::Arc;
 
-use super::page::{END, Head, PAGE_BYTES, Progress};
+use super::page::{END, Head, PAGE_BYTES};
+use super::progress::Progress;
 use crate::base::buckets::Buckets;
 use crate::base::{mutant, wire};
 use crate::flash::store::WINDOW;
@@ -18,7 +19,7 @@ use crate::sequence::Page as _;
 use crate::state::prefetch::Prefetch;
 use crate::state::shadow::complete_cell;
 use crate::state::shadows::cells_of;
-use crate::state::sites::{BUCKETS, Sites};
+use crate::state::sites::{BUCKETS, Sites, indexes};
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::cells::{CellPage, Cells, Kind, Share, put_shares};
@@ -35,14 +36,15 @@ pub struct Page {
     pub changed_bytes: usize,
 }
 
-/// The pages of a round, at least one. It holds its view, and encodes each page on demand.
+/// The pages of a round: at least one for each shard of the peer that it covers. It holds its view, and encodes each page on demand.
 pub struct Round {
     view: View,
     peer: u16,
     since: Progress,
     page_bytes: usize,
-    /// The next bucket, and the earlier ones that no page has completed yet.
-    bucket: usize,
+    /// The buckets that it covers, those that it has yet to encode, and the encoded ones that no page has completed yet.
+    covered: Buckets,
+    left: Buckets,
     finished: Buckets,
     /// Whether one of these has earlier pages.
     has_parts: bool,
@@ -57,19 +59,23 @@ impl View {
     /// A page that the peer always answers with [`Reply::Resume`](super::Reply::Resume). `None` if that is no peer.
     pub fn probe(&self, peer: u16) -> Option<Bytes> {
         let sites = self.sites().filter(|sites| sites.cursors(peer).is_some())?;
-        let head = Head { buckets: 0, is_last: false, revision: 0, time_ms: 0, rows: [[0; 2]; BUCKETS] };
+        let (buckets, rows) = (self.layout.buckets, [[0; 2]; BUCKETS]);
+        let head = Head { buckets, is_last: false, elsewhere: 0, revision: 0, time_ms: 0, rows };
         Some(self.encode_page(sites, peer, &head, &[]).into())
     }
 
     /// The changes that a peer lacks, in pages of about `page_bytes` and at most [`PAGE_BYTES`]. `None` if that is no peer.
     pub fn round(&self, peer: u16, since: &Progress, page_bytes: usize) -> Option<Round> {
         self.sites()?.cursors(peer)?;
+        let released = self.layout.released().filter(|_| mutant!(ReleasedBucketSent)).map_or(0, |open| open.buckets);
+        let covered = since.buckets() & (self.layout.buckets | released);
         Some(Round {
             view: self.clone(),
             peer,
-            since: Progress { buckets: since.buckets & self.layout.buckets, ..*since },
+            since: since.clone(),
             page_bytes: page_bytes.min(PAGE_BYTES),
-            bucket: 0,
+            covered,
+            left: covered,
             finished: 0,
             has_parts: false,
             keys: None,
@@ -93,21 +99,34 @@ impl View {
 }
 
 impl Round {
-    /// Where the next round starts if the peer accepts all pages of this one.
-    pub fn progress(&self) -> Progress {
-        Progress { buckets: self.since.buckets, revisions: [self.view.revision; BUCKETS] }
+    /// Omits the peer's shards for which nothing has changed, because each page costs a log entry. Call it before the first page.
+    #[must_use]
+    pub fn without_idle_shards(self) -> Self {
+        let has_changed = |bucket: usize| self.view.bucket_changed_at(bucket) > self.since.revisions[bucket];
+        let parts = self.since.shards.iter().map(|shard| shard & self.covered);
+        let covered = parts.filter(|part| indexes(*part).any(has_changed)).fold(0, |all, part| all | part);
+        Self { covered, left: covered, ..self }
     }
 
-    fn page(&self, sites: &Sites, buckets: Buckets, is_last: bool, body: &[u8]) -> Option<Page> {
+    /// Where the next round starts if the peer accepts all pages of this one.
+    pub fn progress(&self) -> Progress {
+        let mut progress = self.since.clone();
+        indexes(self.covered).for_each(|bucket| progress.revisions[bucket] = self.view.revision);
+        progress
+    }
+
+    /// `shard` has all buckets of the receiving shard.
+    fn page(&self, sites: &Sites, (buckets, shard): (Buckets, Buckets), is_last: bool, body: &[u8]) -> Option<Page> {
         let (view, cursors) = (&self.view, sites.cursors(self.peer)?);
-        // A transaction that holds a lock can still run at an earlier time.
-        let mut time_ms = if view.locks.is_empty() { view.now_ms } else { 0 };
+        let mut time_ms = view.locks.earliest_ms().unwrap_or(view.now_ms);
         if mutant!(HorizonFromHybridClock) {
             time_ms =
                 sites.peers().filter_map(|peer| sites.cursor(peer.id)).fold(time_ms, |all, of| all.max(of.time_ms));
         }
-        let rows = std::array::from_fn(|bucket| [self.since.revisions[bucket], cursors[bucket].revision]);
-        let head = Head { buckets, is_last, revision: view.revision, time_ms, rows };
+        let mut rows = [[0; 2]; BUCKETS];
+        indexes(buckets).for_each(|bucket| rows[bucket] = [self.since.revisions[bucket], cursors[bucket].revision]);
+        let head =
+            Head { buckets, is_last, elsewhere: shard.count_zeros().into(), revision: view.revision, time_ms, rows };
         Some(Page {
             bytes: view.encode_page(sites, self.peer, &head, body).into(),
             must_wait: is_last && self.has_parts,
@@ -116,8 +135,8 @@ impl Round {
     }
 
     /// Appends the next keys of the bucket. Returns whether all of them fit. Only the first key of a page is ever cut.
-    fn fill(&mut self, body: &mut Vec<u8>) -> bool {
-        let (view, bucket, since) = (&self.view, self.bucket, self.since.revisions[self.bucket]);
+    fn fill(&mut self, bucket: usize, body: &mut Vec<u8>) -> bool {
+        let (view, since) = (&self.view, self.since.revisions[bucket]);
         let changed = || Vec::from_iter(view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())));
         let keys = &self.keys.get_or_insert_with(changed)[self.sent_keys..];
         let with_items = keys.chunks(WINDOW).flat_map(|batch| {
@@ -162,17 +181,19 @@ impl Iterator for Round {
 
     fn next(&mut self) -> Option<Page> {
         let (sites, mut body) = (self.view.sites.clone()?, Vec::new());
-        while self.bucket < BUCKETS {
+        let shard = *self.since.shards.iter().find(|shard| *shard & (self.left | self.finished) != 0)?;
+        for bucket in indexes(shard & self.left) {
             // An earlier round has stopped here, perhaps at a full peer. That peer needs the acks of the buckets before this
             // one to collect them, so they must not share a page that it rejects again.
-            if self.finished != 0 && self.since.revisions[self.bucket] < self.since.revisions[self.bucket - 1] {
+            let since = &self.since.revisions;
+            if self.finished.checked_ilog2().is_some_and(|last| since[bucket] < since[last as usize]) {
                 break;
             }
-            let (bit, start): (Buckets, _) = (1 << self.bucket & self.since.buckets, body.len());
-            if bit != 0 && !self.fill(&mut body) {
+            let (bit, start): (Buckets, _) = (1 << bucket, body.len());
+            if !self.fill(bucket, &mut body) {
                 if start == 0 {
                     self.has_parts = true;
-                    return self.page(&sites, bit, false, &body);
+                    return self.page(&sites, (bit, shard), false, &body);
                 }
                 // The bucket begins again on a page of its own.
                 body.truncate(start);
@@ -180,10 +201,10 @@ impl Iterator for Round {
                 break;
             }
             self.finished |= bit;
-            (self.bucket, self.keys, self.sent_keys) = (self.bucket + 1, None, 0);
+            (self.left, self.keys, self.sent_keys) = (self.left & !bit, None, 0);
         }
         let buckets = Some(take(&mut self.finished)).filter(|buckets| *buckets != 0)?;
-        let page = self.page(&sites, buckets, true, &body);
+        let page = self.page(&sites, (buckets, shard), true, &body);
         self.has_parts = false;
         page
     }

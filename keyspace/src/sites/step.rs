@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
-use super::page::{OTHER_LIST, Progress, REMOVED};
+use super::page::{OTHER_LIST, REMOVED};
+use super::progress::Progress;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
-use crate::base::reply::ReplyBuf;
+use crate::base::reply::{Proto, ReplyBuf};
 use crate::base::wire::{self, Reader};
 use crate::state::sites::{Site, read_text};
 
@@ -16,6 +17,8 @@ pub(crate) const SITE: u8 = 25;
 
 /// A change of a site, at feature level [`level::SITES`](crate::level::SITES) or higher. Each may be repeated safely. The
 /// caller checks the token of a request from another site. There is no `Debug`, because steps hold the token.
+///
+/// [`Step::Record`] and [`Step::Merge`] are for one shard. The others must run in all shards, in one transaction.
 #[derive(Clone)]
 pub enum Step<'a> {
     /// Makes the tenant a site. With only itself in the list, it is the first one and must [record](Step::Record) its keys.
@@ -31,7 +34,7 @@ pub enum Step<'a> {
         list: Vec<Site>,
     },
     /// Records the next batch of keys. Replies [`Reply::Recording`] until all have a shadow. If it finds a stream or an
-    /// oversized element, it fails and removes the site.
+    /// oversized element, it fails and removes the site. With several shards, the caller must do that with [`Step::Leave`].
     Record,
     /// Adds a site that is about to join. Replies with the list.
     Add {
@@ -158,6 +161,13 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// The reply in RESP.
+    pub fn encode(&self) -> Bytes {
+        let mut out = ReplyBuf::new(Proto::Resp2);
+        self.put(&mut out);
+        out.take()
+    }
+
     pub(crate) fn put(&self, out: &mut ReplyBuf) {
         out.bound(usize::MAX);
         match self {

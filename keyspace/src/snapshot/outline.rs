@@ -25,7 +25,7 @@ impl View {
             link: self.link.clone(),
             sites: self.sites.clone(),
             shadows: vec![Slots::default(); self.shadows.len()],
-            shadow_state: self.shadow_state,
+            shadow_state: self.shadow_state.clone(),
             settings: self.settings.clone(),
             change_position: self.change_position,
             layout: self.layout,

@@ -6,6 +6,7 @@ use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::db::{Database, Expiries};
+use crate::state::hidden::OUTGOING_SHADOWS;
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -27,7 +28,11 @@ impl View {
         let (mut view, due) = (Self { colocation: Colocation::NONE, ..self.blank() }, &mut Expiries::default());
         for (db, item) in items {
             let place = view.place(item.key());
-            let mut database = Database { slots: &mut view.dbs[usize::from(db)], due, former: None, frequency: None };
+            if db >= OUTGOING_SHADOWS {
+                view.outgoing_shadows.resize_with(view.dbs.len(), Default::default);
+            }
+            let slots = view.slots_mut(db).expect("invariant: the items are of this view");
+            let mut database = Database { slots, due, former: None, frequency: None };
             database.upsert(place, self.revision, |_| Some(item.clone()));
         }
         view

@@ -1,7 +1,9 @@
 //! The optional sections at the end of a view's header.
 //!
 //! The first byte of a section is its tag. Sections come in a fixed order, each at most once. The layout and the link have
-//! flags in their tags; a new section takes the next free tag below [`SITES`].
+//! flags in their tags; a new section takes the next free tag below [`OUTGOING`].
+
+use std::sync::Arc;
 
 use crate::base::colocation::{self, Colocation};
 use crate::base::error::Corrupt;
@@ -9,19 +11,21 @@ use crate::base::level::{self, Level};
 use crate::base::wire::{self, Reader};
 use crate::effects::ChangePosition;
 use crate::state::db::Slots;
-use crate::state::hidden::SHADOWS;
+use crate::state::hidden::{OUTGOING_SHADOWS, SHADOWS};
 use crate::state::layout::{LAYOUT, Layout, RELEASED};
 use crate::state::link::{Link, STAGED};
 use crate::state::sites::{ShadowState, Sites};
 use crate::state::view::View;
 
 const SITES: u8 = 0x7e;
+const OUTGOING: u8 = 0x7d;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Section {
     Colocation,
     Sites,
+    OutgoingShadows,
     Layout,
     Link,
 }
@@ -31,6 +35,7 @@ impl Section {
         let (section, since) = match tag {
             ..0x20 => (Self::Link, level::LINKS),
             SITES => (Self::Sites, level::SITES),
+            OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
             LAYOUT.. => (Self::Layout, level::SHARDS),
             _ => return None,
@@ -72,6 +77,10 @@ impl View {
             self.shadow_state.put(&mut sections);
             put_family(&self.shadows, self.dbs.len(), &mut sections);
         }
+        if self.outgoing_shadows.iter().any(|shadows| shadows.len() > 0) {
+            sections.push(OUTGOING);
+            put_family(&self.outgoing_shadows, self.dbs.len(), &mut sections);
+        }
         if self.level >= level::SHARDS && (self.layout != Layout::default() || self.has_obstacles()) {
             self.layout.put(&mut sections);
             wire::put_len(&mut sections, self.lock_items.len());
@@ -107,8 +116,15 @@ impl View {
                     self.shadow_state = ShadowState::read(reader, self.revision)?;
                     self.shadows = expected.family(reader, SHADOWS, databases)?;
                 }
+                Section::OutgoingShadows => {
+                    reader.u8()?;
+                    self.outgoing_shadows = expected.family(reader, OUTGOING_SHADOWS, databases)?;
+                }
                 Section::Layout => {
                     (self.layout, expected.lock_items) = (Layout::read(reader)?, reader.u64()?);
+                    if let Some(sites) = &mut self.sites {
+                        Arc::make_mut(sites).buckets = self.layout.buckets;
+                    }
                     self.released =
                         expected.family(reader, RELEASED, self.layout.released().map_or(0, |_| databases + 1))?;
                 }

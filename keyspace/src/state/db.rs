@@ -295,6 +295,11 @@ impl Slots {
         row.changed_at = row.changed_at.max(revision);
     }
 
+    /// The last revision with which a bucket was marked.
+    pub(crate) fn bucket_changed_at(&self, bucket: usize) -> u64 {
+        self.root.rows[bucket].as_ref().map_or(0, |row| row.changed_at)
+    }
+
     /// The items of a bucket that have changed after a revision. Finds only changes that were marked.
     pub(crate) fn changed_in_bucket(&self, bucket: usize, since: u64) -> impl Iterator<Item = &Item> {
         let row = self.root.rows[bucket].iter().filter(move |row| row.changed_at > since);

@@ -10,9 +10,11 @@ use crate::state::view::View;
 
 /// The number of the shadow of database 0.
 pub(crate) const SHADOWS: u16 = 8192;
+/// The same for a shadow that is on its way to another shard.
+pub(crate) const OUTGOING_SHADOWS: u16 = 12288;
 
 /// The number of the first database of each family, in ascending order.
-const FIRST: [u16; 5] = [0, STAGED, SHADOWS, RELEASED, RECORDS];
+const FIRST: [u16; 6] = [0, STAGED, SHADOWS, OUTGOING_SHADOWS, RELEASED, RECORDS];
 
 /// The family of a database, and its index in that family.
 fn locate(number: u16) -> (usize, usize) {
@@ -38,7 +40,14 @@ impl DatabaseCounts {
 
 impl View {
     fn families(&self) -> [&[Slots]; FIRST.len()] {
-        [&self.dbs, &self.staged, &self.shadows, &self.released, std::slice::from_ref(&self.records)]
+        [
+            &self.dbs,
+            &self.staged,
+            &self.shadows,
+            &self.outgoing_shadows,
+            &self.released,
+            std::slice::from_ref(&self.records),
+        ]
     }
 
     fn families_mut(&mut self) -> [&mut [Slots]; FIRST.len()] {
@@ -46,6 +55,7 @@ impl View {
             &mut self.dbs,
             &mut self.staged,
             &mut self.shadows,
+            &mut self.outgoing_shadows,
             &mut self.released,
             std::slice::from_mut(&mut self.records),
         ]

@@ -28,7 +28,7 @@ pub(crate) struct KeyspaceState {
     pub(crate) staged_due: Vec<Expiries>,
     /// Finds the shadows that have something to collect.
     pub(crate) shadow_due: Vec<Expiries>,
-    /// One for each of [`View::released`], until the target of the move has taken them.
+    /// One for each of [`View::released`] and then of their shadows, until the target of the move has taken them.
     pub(crate) released_due: Vec<Expiries>,
     /// The number and the buckets of the move that an entry is about to adopt.
     pub(crate) parcel: Option<(u64, Vec<(Slots, Expiries)>)>,
@@ -100,7 +100,7 @@ impl KeyspaceState {
         let due = view.dbs.iter_mut().map(Expiries::of).collect();
         let staged_due = view.staged.iter_mut().map(Expiries::of).collect();
         let shadow_due = view.shadows.iter_mut().map(Expiries::of).collect();
-        let released_due = view.released.iter_mut().map(Expiries::of).collect();
+        let released_due = view.released.iter_mut().chain(&mut view.outgoing_shadows).map(Expiries::of).collect();
         view.loaded_at = view.revision;
         let record_index = RecordIndex::of(&mut view.records, &view.hasher);
         // `Restore` has checked the items of a view from elsewhere.

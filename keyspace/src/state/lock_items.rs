@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::locks::{DECISION, Decision, LOCK, ShardLock, TransactionId, key_of};
+use crate::state::locks::{DECISION, Decision, LOCK, Locks, ShardLock, TransactionId, key_of};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -43,6 +43,17 @@ impl View {
         self.lock_item(LOCK, id)
     }
 
+    /// Removes the lock of the whole shard if its unit is of this kind. Only for the first state of a new group.
+    pub(crate) fn discard_whole_lock(&mut self, kind: u8) {
+        let Some((id, bytes)) = self.locks.whole.and_then(|id| Some((id, self.lock_of(id)?))) else { return };
+        let lock = ShardLock::read(&mut Reader::new("lock", &bytes));
+        if lock.is_ok_and(|lock| !lock.is_batch && lock.part.first() == Some(&kind)) {
+            let key = key_of(LOCK, id);
+            self.lock_items.remove(self.hasher.hash(&key), &key);
+            self.locks = Locks::of(&self.lock_items).unwrap_or_default().into();
+        }
+    }
+
     /// The decision of a transaction, if this shard keeps it.
     pub fn decision_of(&self, id: TransactionId) -> Option<Decision> {
         Decision::read(&mut Reader::new("decision", &self.lock_item(DECISION, id)?)).ok()
@@ -53,8 +64,12 @@ impl KeyspaceState {
     pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>, reserved: u64) {
         let mut bytes = Vec::new();
         lock.put(&mut bytes);
-        if reserved > 0 {
+        if reserved > 0 || self.sites.is_some() {
             wire::put_u64(&mut bytes, reserved);
+        }
+        if self.sites.is_some() {
+            let since_ms = Arc::make_mut(&mut self.view.locks).since_ms.entry(id).or_insert(self.view.now_ms);
+            wire::put_u64(&mut bytes, *since_ms);
         }
         self.put_system_item(|view| &mut view.lock_items, &key_of(LOCK, id), &bytes);
         Arc::make_mut(&mut self.view.locks).add(id, lock, reserved);
@@ -66,6 +81,7 @@ impl KeyspaceState {
         let locks = Arc::make_mut(&mut self.view.locks);
         locks.holders.remove(&id);
         locks.reserved.remove(&id);
+        locks.since_ms.remove(&id);
         locks.whole.take_if(|whole| *whole == id);
         lock.slots.iter().flatten().for_each(|slot| _ = locks.slots.remove(slot));
     }

@@ -154,6 +154,8 @@ pub(crate) struct Locks {
     pub(super) holders: BTreeMap<TransactionId, (u64, Option<u64>)>,
     /// The room that they have reserved, if any.
     pub(crate) reserved: BTreeMap<TransactionId, u64>,
+    /// At a site: when each has first asked for its lock. It cannot run at an earlier time.
+    pub(super) since_ms: BTreeMap<TransactionId, u64>,
     pub(super) slots: BTreeSet<u16>,
     /// The transaction that has the whole shard, or gets it when the locks on slots have ended.
     pub(crate) whole: Option<TransactionId>,
@@ -177,6 +179,9 @@ impl Locks {
                     let mut reader = Reader::new("lock", &bytes);
                     let lock = ShardLock::read(&mut reader)?;
                     locks.add(id, &lock, if reader.left() > 0 { reader.u64()? } else { 0 });
+                    if reader.left() > 0 {
+                        locks.since_ms.insert(id, reader.u64()?);
+                    }
                 }
                 Some((DECISION, _, bytes)) => drop(Decision::read(&mut Reader::new("decision", &bytes))?),
                 _ => return Err(Corrupt::Bytes { what: "lock", why: "unknown kind" }),
@@ -199,6 +204,11 @@ impl Locks {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.holders.is_empty()
+    }
+
+    /// The earliest time at which a transaction with a lock can still run.
+    pub(crate) fn earliest_ms(&self) -> Option<u64> {
+        self.holders.keys().map(|id| self.since_ms.get(id).copied().unwrap_or(0)).min()
     }
 
     pub(crate) fn cover(&self, slot: u16) -> bool {

@@ -28,7 +28,7 @@ impl KeyspaceState {
             memory_left: self.memory_left,
             key_bytes: if self.room.ceiling.is_some() { self.key_bytes() } else { 0 },
             expired: [self.expired, self.expired_elements],
-            shadow_state: self.view.shadow_state,
+            shadow_state: self.view.shadow_state.clone(),
         });
     }
 

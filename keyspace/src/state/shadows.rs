@@ -8,12 +8,12 @@ use std::mem::take;
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::flash::store::WINDOW;
 use crate::item::{Head, Item, NEVER};
-use crate::state::db::{Database, Place, Slots};
+use crate::state::db::{Database, Expiries, Place, Slots};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::scan::scan;
 use crate::state::shadow::{Difference, ELEMENT_BYTES, Shadow, element, why_unsupported};
-use crate::state::sites::ShadowState;
+use crate::state::sites::{ShadowState, Sites};
 use crate::state::touches::{Touch, Touched};
 use crate::state::view::View;
 use crate::trie::Keyed;
@@ -62,7 +62,7 @@ impl View {
         const RECENT_MS: u64 = 5000;
         let Some(sites) = &self.sites else { return false };
         let deleted = self.shadows.iter().map(Slots::len).sum::<u64>().saturating_sub(self.keys());
-        self.shadow_state.tombstones * TOMBSTONE_BYTES + deleted * SHADOW_BYTES > self.key_bytes() / 4
+        self.shadow_state.tombstones(sites.buckets) * TOMBSTONE_BYTES + deleted * SHADOW_BYTES > self.key_bytes() / 4
             && self.now_ms - sites.horizon_ms(self.now_ms) > RECENT_MS
     }
 }
@@ -75,7 +75,7 @@ impl KeyspaceState {
     }
 
     /// Write access to a shadow database, by the number of its visible one.
-    pub(super) fn shadow_database(&mut self, db: u16) -> Database<'_> {
+    pub(crate) fn shadow_database(&mut self, db: u16) -> Database<'_> {
         let slots = &mut self.view.shadows[usize::from(db)];
         let former = self.rollback.as_mut().and_then(|point| point.keys(SHADOWS + db, slots));
         Database { slots, due: &mut self.shadow_due[usize::from(db)], former, frequency: None }
@@ -110,7 +110,10 @@ impl KeyspaceState {
         database.slots.mark_bucket(place.slot, revision);
         self.touches.work += work;
         let state = &mut self.view.shadow_state;
-        state.tombstones = state.tombstones.saturating_add_signed(tombstones);
+        if tombstones != 0 {
+            let count = &mut state.tombstones_mut()[usize::from(place.slot / BUCKET_SLOTS)];
+            *count = count.saturating_add_signed(tombstones);
+        }
         if work > 0 {
             state.changed_at = revision;
         }
@@ -202,6 +205,14 @@ impl KeyspaceState {
             let stable = sites.stable(usize::from(place.slot / BUCKET_SLOTS));
             self.edit_shadow(db, place, |shadow| shadow.collect(stable));
         }
+    }
+
+    /// Makes this shard a part of a site. Its shadows must be empty.
+    pub(crate) fn set_sites(&mut self, mut sites: Sites) {
+        self.view.shadows.resize_with(self.view.dbs.len(), Slots::default);
+        self.shadow_due.resize_with(self.view.dbs.len(), Expiries::default);
+        sites.buckets = self.layout.buckets;
+        self.view.sites = Some(sites.into());
     }
 
     /// Removes the sites and empties the shadows. These stay in the view, so that the next checkpoint removes their chunks.

@@ -2,13 +2,17 @@
 //!
 //! The list only grows, so lists merge by union. Invariant: a change of its ids or removal marks resets all acks and times.
 //! Collection and expiry then wait until every peer has sent a round with the same list.
+//!
+//! Each shard has its own copy. The cursors and the numbers of tombstones are valid only for the buckets that it owns, and move
+//! with them.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
+use std::sync::Arc;
 
 use siphasher::sip::SipHasher13;
 
-use crate::base::buckets::Buckets;
+use crate::base::buckets::{ALL_BUCKETS, Buckets};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::mutant;
 use crate::base::wire::{self, Reader};
@@ -18,6 +22,11 @@ use crate::item::NEVER;
 pub(crate) const BUCKETS: usize = Buckets::BITS as usize;
 /// Maximum length of the list, including removed sites.
 const MAX_LISTED: usize = 1024;
+
+/// The numbers of the buckets in a set.
+pub(crate) fn indexes(buckets: Buckets) -> impl Iterator<Item = usize> {
+    (0..BUCKETS).filter(move |bucket| buckets >> bucket & 1 == 1)
+}
 
 /// An entry in the list of sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,6 +135,8 @@ pub struct Sites {
     list: Vec<Site>,
     /// Has an entry for each peer.
     cursors: BTreeMap<u16, [Cursor; BUCKETS]>,
+    /// The buckets that the shard owns. Derived from its layout.
+    pub(crate) buckets: Buckets,
 }
 
 impl Sites {
@@ -134,7 +145,7 @@ impl Sites {
             "ERR a site needs a token of 16 to 256 bytes, and an entry in the list; nothing was changed",
         );
         let (token, cursors) = (token.to_vec(), BTreeMap::new());
-        let mut sites = Self { token, own, credentials, paused_at: 0, list: Vec::new(), cursors };
+        let mut sites = Self { token, own, credentials, paused_at: 0, list: Vec::new(), cursors, buckets: ALL_BUCKETS };
         sites.adopt(list)?;
         if (16..=256).contains(&sites.token.len()) && sites.get(own).is_some() { Ok(sites) } else { Err(INVALID) }
     }
@@ -192,14 +203,21 @@ impl Sites {
         self.paused_at > 0
     }
 
-    /// Whether this site is paused, and can leave without losing a write.
+    /// Whether this site is paused, and can leave without losing a write of this shard.
     pub fn has_delivered(&self) -> bool {
         self.is_paused() && (self.cursors.is_empty() || self.lowest().any(|cursor| cursor.ack >= self.paused_at))
     }
 
     /// The lowest numbers in the cursors of a peer. Its data is copied once the revision is above 0.
     pub fn cursor(&self, peer: u16) -> Option<Cursor> {
-        self.cursors.get(&peer)?.iter().copied().reduce(|one, other| one.combine(other, u64::min))
+        self.cursor_in(peer, self.buckets)
+    }
+
+    /// The same for those of these buckets that the shard owns. All numbers are 0 if it owns none of them.
+    pub fn cursor_in(&self, peer: u16, buckets: Buckets) -> Option<Cursor> {
+        let cursors = self.cursors.get(&peer)?;
+        let owned = indexes(buckets & self.buckets).map(|bucket| cursors[bucket]);
+        Some(owned.reduce(|one, other| one.combine(other, u64::min)).unwrap_or_default())
     }
 
     fn lowest(&self) -> impl Iterator<Item = Cursor> {
@@ -285,6 +303,19 @@ impl Sites {
         }
     }
 
+    /// Takes over the cursors of some buckets from another shard.
+    pub(crate) fn add_buckets(&mut self, source: &Self, buckets: Buckets) {
+        for (peer, cursors) in &mut self.cursors {
+            for bucket in indexes(buckets) {
+                cursors[bucket] = source.cursors(*peer).map_or_else(Cursor::default, |theirs| theirs[bucket]);
+            }
+        }
+        self.buckets |= buckets;
+        if self.is_paused() {
+            self.paused_at = self.paused_at.max(source.paused_at);
+        }
+    }
+
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         wire::put_bytes(out, &self.token);
         [self.own.into(), self.credentials, self.paused_at].into_iter().for_each(|field| wire::put_u64(out, field));
@@ -306,9 +337,10 @@ impl Sites {
 }
 
 /// The state that changes with the shadows, and that a rollback restores with them.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct ShadowState {
-    pub(crate) tombstones: u64,
+    /// The number in each bucket, so that a move need not count them. `None` stands for zeros.
+    tombstones: Option<Arc<[u64; BUCKETS]>>,
     pub(crate) conflicts: u64,
     /// While a first site records its keys: the database and the cursor from which keys may lack a shadow.
     pub(crate) unrecorded: Option<(u16, u64)>,
@@ -319,15 +351,33 @@ pub(crate) struct ShadowState {
 }
 
 impl ShadowState {
+    pub(crate) fn tombstones(&self, buckets: Buckets) -> u64 {
+        self.tombstones.as_ref().map_or(0, |counts| indexes(buckets).map(|bucket| counts[bucket]).sum())
+    }
+
+    pub(crate) fn tombstones_mut(&mut self) -> &mut [u64; BUCKETS] {
+        Arc::make_mut(self.tombstones.get_or_insert_with(|| Arc::new([0; BUCKETS])))
+    }
+
+    /// Takes over the numbers of tombstones in some buckets from another shard.
+    pub(crate) fn add_buckets(&mut self, source: &Self, buckets: Buckets) {
+        let counts = self.tombstones_mut();
+        for bucket in indexes(buckets) {
+            counts[bucket] = source.tombstones.as_ref().map_or(0, |theirs| theirs[bucket]);
+        }
+    }
+
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        put_runs(&self.tombstones.as_deref().unwrap_or(&[0; BUCKETS]).map(|count| [count]), out);
         let (db, cursor) = self.unrecorded.map_or((0, 0), |(db, cursor)| (u64::from(db) + 1, cursor));
-        for field in [self.tombstones, self.conflicts, db, cursor, self.full_bytes] {
+        for field in [self.conflicts, db, cursor, self.full_bytes] {
             wire::put_u64(out, field);
         }
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>, revision: u64) -> Result<Self, Corrupt> {
-        let (tombstones, conflicts, db, cursor) = (reader.u64()?, reader.u64()?, reader.u16()?, reader.u64()?);
+        let tombstones = Some(Arc::new(read_runs(reader)?.map(|[count]| count)));
+        let (conflicts, db, cursor) = (reader.u64()?, reader.u16()?, reader.u64()?);
         let unrecorded = db.checked_sub(1).map(|db| (db, cursor));
         Ok(Self { tombstones, conflicts, unrecorded, full_bytes: reader.u64()?, changed_at: revision })
     }

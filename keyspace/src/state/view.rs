@@ -48,6 +48,8 @@ pub struct View {
     /// What this shard owns, and the keys and then the records that it has released ([`crate::state::layout`]).
     pub(crate) layout: Layout,
     pub(crate) released: Vec<Slots>,
+    /// Shadows on their way to another shard: those of the released keys, or those of copies. They do not depend on `sites`.
+    pub(crate) outgoing_shadows: Vec<Slots>,
     /// Locks and decisions ([`crate::state::locks`]): their items, and the index of those.
     pub(crate) lock_items: Slot,
     pub(crate) locks: Arc<Locks>,
@@ -88,6 +90,7 @@ impl View {
             shadow_state: ShadowState::default(),
             layout: Layout::default(),
             released: Vec::new(),
+            outgoing_shadows: Vec::new(),
             lock_items: Slot::default(),
             locks: Arc::default(),
             loaded_at: 0,
@@ -176,6 +179,14 @@ impl View {
         let (all, others) = (self.dbs.iter_mut().chain([&mut self.records]), other.dbs.iter().chain([&other.records]));
         all.zip(others).chain(self.staged.iter_mut().zip(&other.staged)).for_each(|(own, other)| own.add_totals(other));
         self.other_bytes += other.other_bytes;
+        if let Some((sites, others)) = self.sites.as_mut().zip(other.sites.as_ref()) {
+            Arc::make_mut(sites).add_buckets(others, others.buckets);
+            self.shadows.iter_mut().zip(&other.shadows).for_each(|(own, other)| own.add_totals(other));
+            let state = &mut self.shadow_state;
+            state.add_buckets(&other.shadow_state, others.buckets);
+            state.conflicts += other.shadow_state.conflicts;
+            state.unrecorded = state.unrecorded.or(other.shadow_state.unrecorded);
+        }
     }
 
     /// The group's link.

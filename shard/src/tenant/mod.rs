@@ -11,7 +11,7 @@
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
 //!
-//! The *metadata* are the users, the settings and the link. Every shard has a copy, and the *primary* shard publishes its own.
+//! The *metadata* are the users, the settings, the link and the list of sites. Every shard has a copy, and the *primary* shard publishes its own.
 
 pub(crate) mod cross_shard;
 pub mod export;
@@ -23,6 +23,7 @@ mod open;
 pub(crate) mod pops;
 mod quota;
 pub(crate) mod router;
+mod sites;
 pub(crate) mod subscribers;
 mod users;
 

@@ -111,6 +111,12 @@ impl Router {
         self.any_routes().map_or_else(|| vec![self.primary().clone()], |all| all.groups.values().cloned().collect())
     }
 
+    /// The shards that own some of these buckets.
+    pub fn owners(&self, buckets: Buckets) -> Vec<Arc<Executor>> {
+        let Some(routes) = self.routes() else { return vec![self.primary().clone()] };
+        routes.shards().into_iter().filter(|(_, owned)| owned & buckets != 0).map(|(shard, _)| shard.clone()).collect()
+    }
+
     /// Whether a shard of the tenant was deleted. Otherwise this member may only not know it yet.
     pub(super) fn is_deleted(&self, id: GroupId) -> bool {
         let (routes, next_group) = &*self.0.routes.read();

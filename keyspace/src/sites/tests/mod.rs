@@ -187,7 +187,7 @@ fn recording_and_rounds_read_many_keys_from_flash_together() {
         member.step(&Step::Begin { token: &[7; 16], own: 1, credentials: 0, list: vec![site(1)] });
         while matches!(member.step(&Step::Record), Reply::Recording(_)) {}
         member.step(&Step::Add { site: site(2), databases: 1 });
-        let start = Progress { buckets: ALL_BUCKETS, revisions: [0; 128] };
+        let start = Progress::of(ALL_BUCKETS, [0; 128]);
         Vec::from_iter(member.keyspace.round(2, &start, PAGE_BYTES).unwrap().map(|page| page.bytes))
     });
     assert!(plain == tiered && plain.concat().len() > 640 * 5);

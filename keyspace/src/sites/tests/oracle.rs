@@ -56,6 +56,7 @@ pub struct Place {
     pub revision: u64,
 }
 
+#[derive(Clone)]
 struct Op {
     site: u16,
     time_ms: u64,
@@ -67,7 +68,7 @@ struct Op {
 }
 
 /// All operations of all sites.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Oracle {
     ops: Vec<Op>,
     seen: BTreeMap<u16, Seen>,

@@ -74,7 +74,7 @@ impl Member {
 
     fn progress(&self, peer: u16) -> Progress {
         let cursors = self.keyspace.sites().unwrap().cursors(peer);
-        Progress { buckets: ALL_BUCKETS, revisions: cursors.map_or([0; 128], |all| all.map(|cursor| cursor.revision)) }
+        Progress::of(ALL_BUCKETS, cursors.map_or([0; 128], |all| all.map(|cursor| cursor.revision)))
     }
 }
 
@@ -305,7 +305,7 @@ impl World {
             }
             [_, ">", _] => self.send_all(id, number(2)),
             [_, "send", _, size, start] => {
-                let (to, zero) = (number(2), Progress { buckets: ALL_BUCKETS, revisions: [0; 128] });
+                let (to, zero) = (number(2), Progress::of(ALL_BUCKETS, [0; 128]));
                 let last = self.rounds.iter().rfind(|round| (round.from, round.to) == (id, to));
                 let since = match (start, last) {
                     ("cursor", _) => self.sites[&to].progress(id),

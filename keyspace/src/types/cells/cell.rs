@@ -286,13 +286,23 @@ impl Cell {
         }
     }
 
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    /// Raises the revisions of a site that are above `base`. Their order stays.
+    pub(crate) fn shift(&mut self, site: u16, base: u64, distance: u64) {
+        let own = self.shares.iter_mut().filter(|share| share.site == site);
+        let revisions =
+            own.flat_map(|own| [&mut own.written, &mut own.run, &mut own.total.revision, &mut own.reset.revision]);
+        for revision in revisions.chain([&mut self.changed]).filter(|revision| **revision > base) {
+            *revision += distance;
+        }
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
         wire::put_u64(out, self.changed);
         wire::put_u64(out, self.source.into());
         put_shares(&self.shares, out);
     }
 
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, Corrupt> {
+    pub(crate) fn read(bytes: &[u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("cell", bytes);
         let (changed, source) = (reader.u64()?, reader.u16()?);
         Ok(Self { changed, source, shares: read_shares(reader.take(reader.left())?)? })

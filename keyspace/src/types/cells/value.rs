@@ -218,6 +218,11 @@ impl Cells {
         self.position((DEAD, &[]))..self.0.len()
     }
 
+    /// The positions of the tombstones of a kind.
+    pub(crate) fn tombstones_of(&self, kind: Kind) -> Range<usize> {
+        self.position((DEAD + kind as u8, &[]))..self.position((DEAD + kind as u8 + 1, &[]))
+    }
+
     /// The type that the visible key has.
     pub(crate) fn visible_kind(&self) -> Option<Kind> {
         self.0.get(0).filter(|first| first.tag < Kind::Expiry as u8).map(Record::kind)

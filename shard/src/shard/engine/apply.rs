@@ -78,7 +78,7 @@ impl Engine {
         let (owner, show) = (self.calls.owner(), Some(&self.show));
         let (index, recorded) = (self.applying.index(), keyspace.change_position());
         let options =
-            ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, before_unit: None, index };
+            ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, index, ..Default::default() };
         if may_wait {
             (self.show)(keyspace.for_readers());
         }

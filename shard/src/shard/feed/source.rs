@@ -183,7 +183,12 @@ impl Engine {
             self.level.fetch_max(summary.outline.level(), SeqCst);
             self.lacks_data.store(lacks_data(&summary.outline), SeqCst);
             self.memory.set_fed_room(Some(summary.room));
+            let site = |view: &View| view.sites().map(|sites| (sites.own(), sites.credentials()));
+            let has_other_site = self.known(site) != site(&summary.outline);
             *self.feed.summary.write() = Some(summary);
+            if has_other_site {
+                self.reconfigured.notify();
+            }
             if redefines {
                 self.share_settings(skips_users || restart.is_some());
             }

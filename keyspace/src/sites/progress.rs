@@ -1,0 +1,61 @@
+//! What a sender knows about a peer: its shards, and where the next round starts.
+
+use crate::base::buckets::Buckets;
+use crate::base::error::Corrupt;
+use crate::base::wire::Reader;
+use crate::state::sites::{BUCKETS, indexes, put_runs, read_runs};
+
+/// Some shards of a peer, and for each of their buckets the revision of the sender up to which the peer has all changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The buckets of each shard. Invariant: the sets are disjoint, and none is empty.
+    pub(super) shards: Vec<Buckets>,
+    pub(super) revisions: [u64; BUCKETS],
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        Self::of(0, [0; BUCKETS])
+    }
+}
+
+impl Progress {
+    /// That of one shard.
+    pub(crate) fn of(buckets: Buckets, revisions: [u64; BUCKETS]) -> Self {
+        Self { shards: Vec::from_iter((buckets != 0).then_some(buckets)), revisions }
+    }
+
+    /// The buckets of all its shards.
+    pub fn buckets(&self) -> Buckets {
+        self.shards.iter().fold(0, |all, shard| all | shard)
+    }
+
+    /// The lowest revision.
+    pub fn revision(&self) -> u64 {
+        indexes(self.buckets()).map(|bucket| self.revisions[bucket]).min().unwrap_or(0)
+    }
+
+    /// Adds other shards. They replace those with which they share a bucket, because that has moved meanwhile.
+    pub fn add(&mut self, other: &Self) {
+        let buckets = other.buckets();
+        self.shards.retain(|shard| shard & buckets == 0);
+        self.shards.extend(&other.shards);
+        indexes(buckets).for_each(|bucket| self.revisions[bucket] = other.revisions[bucket]);
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_runs(&self.revisions.map(|revision| [revision]), &mut out);
+        out.extend(self.shards.iter().flat_map(|shard| shard.to_le_bytes()));
+        out
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let mut reader = Reader::new("cursors", bytes);
+        let (revisions, mut progress) = (read_runs(&mut reader)?.map(|[revision]| revision), Self::default());
+        while reader.left() > 0 {
+            progress.add(&Self::of(reader.u128_le()?, revisions));
+        }
+        Ok(progress)
+    }
+}

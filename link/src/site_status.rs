@@ -1,0 +1,313 @@
+//! The state of a site, for operators. The leader of each shard knows a part, and the leader of the primary shard adds them up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_keyspace::sites::{Cursor, Site};
+use quorate_keyspace::{ALL_BUCKETS, View};
+use quorate_raft::services::{SENDERS, service_fn};
+use quorate_raft::{GroupId, blocking};
+use quorate_shard::shard::executor::Executor;
+use serde::{Deserialize, Serialize};
+
+use crate::error::shown;
+use crate::links::Links;
+use crate::peer::SenderStatus;
+
+/// The backlog is counted up to this number of keys.
+pub const BACKLOG_KEYS: usize = 10_000;
+/// A peer whose last round is older does not count as connected.
+const SILENCE_MS: u64 = 10_000;
+/// How long the leader of a shard may take to report its part.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of a site, for operators.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SiteView {
+    /// Its name.
+    pub name: String,
+    /// Its id.
+    pub id: u16,
+    /// Where other sites reach it.
+    pub addresses: Vec<String>,
+    /// `recording`, `active`, `leaving` or `removed`.
+    pub state: String,
+    /// The keys that have a shadow, including deleted ones that wait for collection.
+    pub recorded_keys: u64,
+    /// The estimated memory of the shadows.
+    pub shadow_bytes: u64,
+    /// Deleted elements that wait until all peers have acknowledged them.
+    pub tombstones: u64,
+    /// Concurrent writes that merges have found.
+    pub conflicts: u64,
+    /// The age of the time before which all writes have arrived. Unknown until every peer has sent a round.
+    pub horizon_age_ms: Option<u64>,
+    /// The names of removed sites.
+    pub removed: Vec<String>,
+    /// The other sites, ordered by name.
+    pub peers: Vec<PeerView>,
+}
+
+/// Another site, as this one sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PeerView {
+    /// Its name.
+    pub name: String,
+    /// Its id.
+    pub id: u16,
+    /// Where this site reaches it.
+    pub addresses: Vec<String>,
+    /// `connecting`, `copying` or `connected`; `unknown` on a member that does not lead.
+    pub state: String,
+    /// The age of its last complete round here. Unknown before the first.
+    pub lag_ms: Option<u64>,
+    /// The keys with changes that it has not acknowledged, at most [`BACKLOG_KEYS`]. Only the leader counts them.
+    pub backlog_keys: u64,
+    /// The bytes that the leaders of all shards have sent to it.
+    pub sent_bytes: u64,
+    /// Why changes do not flow.
+    pub error: Option<String>,
+}
+
+impl SiteView {
+    /// Whether clients can use the site: it accepts writes, and exchanges changes with all peers.
+    pub fn is_ready(&self) -> bool {
+        self.state == "active" && self.peers.iter().all(PeerView::is_connected)
+    }
+
+    fn of(view: &View, now_ms: u64, sender: impl Fn(u16) -> SenderStatus) -> Option<Self> {
+        let (sites, counts) = (view.sites()?, view.site_counts());
+        let peer = |peer: &Site| PeerView::of(peer, sites.cursor(peer.id).unwrap_or_default(), sender(peer.id), now_ms);
+        let (own, mut peers) = (sites.get(sites.own())?, Vec::from_iter(sites.peers().map(peer)));
+        peers.sort_by(|one, other| one.name.cmp(&other.name));
+        let state = match () {
+            () if sites.is_removed() => "removed",
+            () if sites.is_paused() => "leaving",
+            () if counts.is_recording => "recording",
+            () => "active",
+        };
+        Some(Self {
+            name: own.name.clone(),
+            id: own.id,
+            addresses: addresses_of(own),
+            state: state.to_owned(),
+            recorded_keys: counts.shadows,
+            shadow_bytes: counts.shadow_bytes,
+            tombstones: counts.tombstones,
+            conflicts: counts.conflicts,
+            horizon_age_ms: age(sites.horizon_ms(now_ms), now_ms),
+            removed: sites.list().iter().filter(|site| site.is_removed).map(|site| site.name.clone()).collect(),
+            peers,
+        })
+    }
+
+    /// Adds the part of another shard. Counts add up, and the worst state and the highest age win.
+    fn add(&mut self, part: Self) {
+        let older = |one: Option<u64>, other: Option<u64>| Some(one?.max(other?));
+        if self.state == "active" {
+            self.state = part.state;
+        }
+        self.recorded_keys += part.recorded_keys;
+        self.shadow_bytes += part.shadow_bytes;
+        self.tombstones += part.tombstones;
+        self.conflicts += part.conflicts;
+        self.horizon_age_ms = older(self.horizon_age_ms, part.horizon_age_ms);
+        for peer in &mut self.peers {
+            // A change of the list may not have reached that shard yet.
+            let unknown = || PeerView { state: "connecting".to_owned(), ..PeerView::default() };
+            let other = part.peers.iter().find(|other| other.id == peer.id).cloned().unwrap_or_else(unknown);
+            if peer.is_connected() || other.state == "connecting" {
+                peer.state = other.state;
+            }
+            peer.lag_ms = older(peer.lag_ms, other.lag_ms);
+            peer.backlog_keys = (peer.backlog_keys + other.backlog_keys).min(BACKLOG_KEYS as u64);
+            peer.error = peer.error.take().or(other.error);
+        }
+    }
+}
+
+impl PeerView {
+    /// Whether both sites have copied each other, and changes flow in both directions.
+    pub fn is_connected(&self) -> bool {
+        self.state == "connected"
+    }
+
+    fn of(site: &Site, cursor: Cursor, sender: SenderStatus, now_ms: u64) -> Self {
+        let lag_ms = age(cursor.time_ms, now_ms);
+        let is_copied = cursor.revision > 0 && cursor.ack > 0;
+        // A long first round is no silence, nor is a peer whose clock is behind.
+        let has_advanced = sender.advanced_at.is_some_and(|at| at.elapsed() < Duration::from_millis(SILENCE_MS));
+        let is_silent = !has_advanced && lag_ms.is_some_and(|lag| lag > SILENCE_MS);
+        let state = match () {
+            () if !sender.is_connected || is_silent => "connecting",
+            () if !is_copied || lag_ms.is_none() => "copying",
+            () => "connected",
+        };
+        let silence = "its changes arrive late or not at all: run 'quorate site status' there";
+        Self {
+            name: site.name.clone(),
+            id: site.id,
+            addresses: addresses_of(site),
+            state: state.to_owned(),
+            lag_ms,
+            backlog_keys: 0,
+            sent_bytes: sender.sent_bytes,
+            error: sender.error.or_else(|| is_silent.then(|| silence.to_owned())),
+        }
+    }
+}
+
+/// The age of a time, unless that is still 0.
+fn age(time_ms: u64, now_ms: u64) -> Option<u64> {
+    (time_ms > 0).then(|| now_ms.saturating_sub(time_ms))
+}
+
+fn addresses_of(site: &Site) -> Vec<String> {
+    site.addresses.iter().map(|address| shown(address.as_bytes())).collect()
+}
+
+impl Links {
+    /// The state of the site, if the tenant is one. Only the leader knows the state of the connections, and counts the backlog.
+    pub async fn site(&self) -> Option<SiteView> {
+        if !self.executor.group().is_leader() {
+            return self.site_without_backlog();
+        }
+        self.executor.engine().known(|view| view.sites().map(drop))?;
+        let shards = self.router.owners(ALL_BUCKETS);
+        let mut parts = join_all(Vec::from_iter(shards.iter().map(|shard| self.part_of(shard)))).await.into_iter();
+        let mut site = parts.next()??;
+        for part in parts {
+            site.add(part?);
+        }
+        if !shards.iter().any(|shard| Arc::ptr_eq(shard, &self.executor)) {
+            // It keeps those from the time when it had buckets.
+            site.conflicts += self.executor.engine().known(View::site_counts).conflicts;
+        }
+        let mut traffic = self.traffic.lock();
+        traffic.retain(|id, _| site.peers.iter().any(|peer| peer.id == *id));
+        for peer in &mut site.peers {
+            peer.sent_bytes = traffic.get(&peer.id).map_or(0, |traffic| traffic.total);
+        }
+        Some(site)
+    }
+
+    /// The part of [`Links::site`] that any member knows at once. The states of the peers are `unknown`.
+    pub fn site_without_backlog(&self) -> Option<SiteView> {
+        self.executor.engine().known(|view| view.sites().map(drop))?;
+        let mut site =
+            SiteView::of(&self.router.totals(), self.executor.engine().now_ms(), |_| SenderStatus::default())?;
+        site.peers.iter_mut().for_each(|peer| (peer.state, peer.error) = ("unknown".to_owned(), None));
+        Some(site)
+    }
+
+    /// Reports the shards that this member leads to other members. A request is the id of a shard, and the response is JSON.
+    pub fn serve_status(self: &Arc<Self>) {
+        async fn answer(links: Option<Arc<Links>>, request: Bytes) -> Option<SiteView> {
+            let links = links?;
+            let shard = links.router.group(GroupId::from_be_bytes(*request.first_chunk()?))?;
+            links.own_part(&shard).await
+        }
+        let links = Arc::downgrade(self);
+        let service = service_fn(move |_, request| {
+            let part = answer(links.upgrade(), request);
+            async move { vec![serde_json::to_vec(&part.await).unwrap_or_default().into()] }
+        });
+        self.executor.node().serve(self.executor.group().service(SENDERS), service);
+    }
+
+    /// The part of a shard, if this member leads it.
+    async fn own_part(&self, shard: &Executor) -> Option<SiteView> {
+        let (id, view) = (shard.group().id(), shard.group().is_leader().then(|| shard.engine().current())?);
+        let sender = |peer| self.senders.lock().get(&(id, peer)).cloned().unwrap_or_default();
+        let mut part = SiteView::of(&view, shard.engine().now_ms(), sender)?;
+        // After a restart, this can visit all keys.
+        let count = move || {
+            part.peers.iter_mut().for_each(|peer| peer.backlog_keys = view.backlog(peer.id, BACKLOG_KEYS) as u64);
+            part
+        };
+        blocking(count).await.ok()
+    }
+
+    async fn ask_leader(&self, shard: &Executor) -> Option<SiteView> {
+        let (id, (leader, _)) = (shard.group().id(), shard.group().leader()?);
+        let part: SiteView = if leader == shard.group().member_id() {
+            self.own_part(shard).await?
+        } else {
+            let (service, request) =
+                (self.executor.group().service(SENDERS), Bytes::copy_from_slice(&id.to_be_bytes()));
+            serde_json::from_slice(&shard.node().call(leader, service, request, REPORT_TIMEOUT).await.ok()?).ok()?
+        };
+        for peer in &part.peers {
+            self.traffic.lock().entry(peer.id).or_default().observe((id, leader), peer.sent_bytes);
+        }
+        Some(part)
+    }
+
+    /// The part of a shard: from its leader, or else as far as this member knows it.
+    async fn part_of(&self, shard: &Executor) -> Option<SiteView> {
+        let error =
+            Some(format!("the leader of shard {} does not report its state: see 'quorate status'", shard.group().id()));
+        let (silent, now_ms) = (SenderStatus { error, ..SenderStatus::default() }, shard.engine().now_ms());
+        let known = |shard: &Executor| shard.engine().known(|view| SiteView::of(view, now_ms, |_| silent.clone()));
+        // A new shard learns of the site with its first buckets.
+        let empty = || {
+            Some(SiteView { recorded_keys: 0, shadow_bytes: 0, tombstones: 0, conflicts: 0, ..known(&self.executor)? })
+        };
+        self.ask_leader(shard).await.or_else(|| known(shard)).or_else(empty)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_is_connected_only_while_changes_flow_both_ways() {
+        let (site, now) = (Site { id: 2, name: "us".into(), ..Site::default() }, 100_000);
+        for (is_connected, revision, ack, time_ms, state, has_error) in [
+            (false, 5, 5, now, "connecting", false),
+            (true, 0, 0, 0, "copying", false),
+            (true, 5, 0, now, "copying", false),
+            (true, 5, 5, now + 30, "connected", false),
+            (true, 5, 5, now - SILENCE_MS - 1, "connecting", true),
+        ] {
+            let sender = SenderStatus { is_connected, ..SenderStatus::default() };
+            let peer = PeerView::of(&site, Cursor { revision, ack, time_ms }, sender, now);
+            assert_eq!((&peer.state[..], peer.error.is_some()), (state, has_error), "{peer:?}");
+            assert_eq!(peer.lag_ms.is_some(), time_ms > 0);
+        }
+    }
+
+    #[test]
+    fn a_peer_with_a_slow_clock_is_connected_while_its_rounds_arrive() {
+        let mut sender = SenderStatus { is_connected: true, ..SenderStatus::default() };
+        let states = [5, 5, 6].map(|revision| {
+            let cursor = Cursor { revision, ack: 1, time_ms: 1 };
+            sender.observe(cursor);
+            PeerView::of(&Site::default(), cursor, sender.clone(), 10 * SILENCE_MS).is_connected()
+        });
+        assert_eq!(states, [false, false, true]);
+    }
+
+    #[test]
+    fn the_worst_shard_decides_the_state_of_a_peer() {
+        let part = |state: &str, lag_ms| {
+            let peer = PeerView { state: state.into(), lag_ms, backlog_keys: 4000, ..PeerView::default() };
+            SiteView { tombstones: 2, peers: vec![peer], ..SiteView::default() }
+        };
+        let mut site = part("connected", Some(5));
+        for (added, expected) in [
+            (part("connected", Some(9)), ("connected", Some(9), 8000)),
+            (part("connecting", Some(1)), ("connecting", Some(9), 10_000)),
+            (part("copying", None), ("connecting", None, 10_000)),
+        ] {
+            site.add(added);
+            assert_eq!((&site.peers[0].state[..], site.peers[0].lag_ms, site.peers[0].backlog_keys), expected);
+        }
+        assert_eq!(site.tombstones, 8);
+    }
+}
