@@ -15,7 +15,7 @@ use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane};
 use crate::workloads::client::Connection;
 use crate::world::admin;
-use crate::world::machine::{ADMIN_PORT, CLIENT_PORT};
+use crate::world::machine::{ADMIN_PORT, CLIENT_PORT, TENANT_PORT};
 use crate::world::run::Run;
 
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
@@ -73,7 +73,8 @@ async fn ask(site: &Run, chance: &mut Chance, text: &str, request: SiteRequest) 
 
 /// The client addresses of a site's first machines.
 fn addresses(site: &Run) -> Vec<String> {
-    site.machines().iter().take(site.plan.machines).map(|machine| machine.address(CLIENT_PORT)).collect()
+    let port = if site.plan.has_tenant { TENANT_PORT } else { CLIENT_PORT };
+    site.machines().iter().take(site.plan.machines).map(|machine| machine.address(port)).collect()
 }
 
 /// Creates the first site, or joins through another one. Each attempt has a new name, so a late removal affects no later one.
@@ -122,7 +123,7 @@ pub async fn repair(sites: &[Arc<Run>], chance: &mut Chance) -> Result<(), Strin
         }
     }
     let Some(site) = sites.iter().find(|site| !site.is_active_site()) else { return Ok(()) };
-    let has_keys = site.latest().is_some_and(|view| view.keys() > 0);
+    let has_keys = site.shards().0.iter().any(|view| view.keys() > 0);
     let answer = if site.site_id().is_some() {
         leave(site, true, chance).await
     } else if active.is_empty() {

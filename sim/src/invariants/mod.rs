@@ -34,6 +34,8 @@ pub mod one_reply;
 #[cfg(madsim)]
 pub mod queue_entries;
 #[cfg(madsim)]
+pub mod site_commands;
+#[cfg(madsim)]
 #[allow(dead_code, reason = "the keyspace's tests use the rest")]
 #[path = "../../../keyspace/src/sites/tests/oracle.rs"]
 mod site_oracle;

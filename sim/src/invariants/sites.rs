@@ -2,20 +2,25 @@
 //!
 //! After each entry, every key equals the value of its shadow, and the value that the [oracle](super::site_oracle) expects.
 //! The oracle reads commands from the log. It never reads a page: when a cursor advances, the site must have everything that
-//! the peer had seen at that revision. That holds while each round fits into one page.
+//! the peer had seen of that bucket at that revision. That holds while each bucket of a round fits into one page.
+//! Nor does it read the copies of a transaction across shards. It runs the commands itself, on each key when its shard commits.
 //!
 //! The clients' side is checked separately. Each [`Increment`] adds to its own digit of a counter, so the final sum shows how
 //! often it has counted.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_keyspace::entry::without_unit;
-use quorate_keyspace::inspect::{self, UnitFacts};
+use quorate_keyspace::entry::adoptions_of;
+use quorate_keyspace::inspect::{self, CommandFacts, UnitFacts};
 use quorate_keyspace::sites::{Contents, Kind, Sites};
-use quorate_keyspace::{CallReply, Keyspace, View};
+use quorate_keyspace::{
+    ALL_BUCKETS, ApplyOptions, Buckets, CallReply, Keyspace, Obstacle, Parcel, TransactionId, View, bucket_of, slot_of,
+};
 
+use super::site_commands::{self, Write};
 use super::site_oracle::{Datum, LIST, Oracle, Place, Seen};
 use crate::record::trace::Trace;
 
@@ -52,6 +57,36 @@ pub fn digit_of(nth: usize) -> (String, i64) {
     (format!("{PREFIX}sum:{}", nth / DIGITS), 1 << (2 * (nth % DIGITS)))
 }
 
+fn bucket(key: impl AsRef<[u8]>) -> Buckets {
+    bucket_of(slot_of(key.as_ref()))
+}
+
+fn owns(shard: &View, key: impl AsRef<[u8]>) -> bool {
+    shard.layout().buckets & bucket(key) != 0
+}
+
+/// The states of all shards of a cluster, including deleted ones.
+pub struct Shards(pub Vec<View>);
+
+impl Shards {
+    pub fn owner(&self, key: &[u8]) -> Option<&View> {
+        self.0.iter().find(|shard| owns(shard, key))
+    }
+
+    fn contents(&self, key: &[u8]) -> Option<Contents> {
+        self.owner(key)?.contents(0, key)
+    }
+
+    /// The shards that must know the list of sites.
+    fn current(&self) -> impl Iterator<Item = &View> {
+        self.0.iter().filter(|shard| shard.layout().is_home || shard.layout().buckets != 0)
+    }
+
+    fn id(&self) -> Option<u16> {
+        self.current().next()?.sites().map(Sites::own)
+    }
+}
+
 /// The writes of all sites of a run.
 #[derive(Default)]
 pub struct History {
@@ -60,8 +95,10 @@ pub struct History {
     pub delivered: BTreeSet<u16>,
     oracle: Oracle,
     keys: BTreeSet<String>,
-    /// For each site: its revisions, each with what it had then seen of the keys that the entry has touched.
-    journals: BTreeMap<u16, Vec<(u64, Seen)>>,
+    /// For each site and bucket: its revisions, each with what it had then seen of the keys that the entry has touched.
+    journals: BTreeMap<(u16, Buckets), Vec<(u64, Seen)>>,
+    /// What coordinators have done to copies of keys whose shards have not committed yet.
+    decided: Vec<(TransactionId, Write)>,
     /// The number of commands. It replaces the revision in list positions, which needs only to rise.
     commands: u64,
     /// A `FLUSHALL` that the operator sent before a join has run after it.
@@ -71,39 +108,48 @@ pub struct History {
 
 impl History {
     /// Checks an entry that was applied for the first time. Reports only the first failure, because later ones follow from it.
-    pub fn applied(&mut self, before: &View, entry: &Bytes, after: &View, trace: &Trace) {
+    pub fn applied(&mut self, before: &View, entry: &Bytes, after: &View, shards: &Shards, trace: &Trace) {
         if !self.has_failed
-            && let Err((invariant, text)) = self.check_entry(before, entry, after)
+            && let Err((invariant, text)) = self.check_entry(before, entry, after, shards)
         {
             self.has_failed = true;
             trace.violation(invariant, format!("at revision {}: {text}", after.revision()));
         }
     }
 
-    fn check_entry(&mut self, before: &View, entry: &Bytes, after: &View) -> Result<(), Failure> {
+    fn check_entry(&mut self, before: &View, entry: &Bytes, after: &View, shards: &Shards) -> Result<(), Failure> {
         let Some(own) = after.sites().map(Sites::own) else { return Ok(()) };
         after.check_shadows().map_err(|why| (SHADOWS, why))?;
-        // The order of commands, merges and expiry within the entry matters, so a copy applies one unit at a time.
+        // The order of commands, merges and expiry within the entry matters, so a copy shows the state after each unit.
+        let (mut copy, states) = (Keyspace::from_view(before), RefCell::new(vec![before.clone()]));
+        if let Some(number) = adoptions_of(entry).map(|of| of.number).find(|number| copy.needs_parcel(*number)) {
+            let released = shards.0.iter().find_map(|source| source.released(number));
+            copy.offer(Parcel::of(number, &released.expect("the source keeps its buckets until they are adopted")));
+        }
+        let keep = |view: &View| states.borrow_mut().push(view.clone());
+        let options = ApplyOptions { replies: true, after_unit: Some(&keep), ..ApplyOptions::default() };
+        let replies = copy.apply_with(entry, options).expect("an applied entry is valid").replies;
         let units = inspect::read_entry(entry).expect("an applied entry is valid").units;
-        let (mut copy, mut touched) = (Keyspace::from_view(before), BTreeSet::new());
-        for (nth, unit) in units.iter().enumerate() {
-            let mut others = (0..units.len()).filter(|other| *other != nth);
-            let alone = others.try_fold(entry.clone(), |rest, other| without_unit(&rest, other));
-            let old = copy.view();
-            let mut replies = alone.and_then(|alone| copy.apply(&alone, true)).expect("an applied entry is valid");
-            if CallReply::decode(replies.swap_remove(nth)) != CallReply::Stale {
-                self.read_unit(&old, unit, &copy.view(), &mut touched)?;
+        let (states, mut touched) = (states.into_inner(), BTreeSet::new());
+        for (nth, (unit, reply)) in units.iter().zip(replies).enumerate() {
+            let (old, new) = (&states[nth], &states[nth + 1]);
+            if Obstacle::of(&reply).is_some() || CallReply::decode(reply) == CallReply::Stale {
+                continue;
+            }
+            match inspect::read_commit(entry, nth, old) {
+                Some((id, now_ms, commands)) => self.read_commands(old, (id, now_ms), &commands, &mut touched),
+                None => self.read_unit(old, unit, new, &mut touched)?,
             }
         }
-        for key in &self.keys {
+        for key in self.keys.iter().filter(|key| owns(after, key)) {
             let stored = after.contents(0, key.as_bytes());
-            if touched.contains(key) || stored != before.contents(0, key.as_bytes()) {
+            if touched.contains(key) || !owns(before, key) || stored != before.contents(0, key.as_bytes()) {
                 self.compare(own, key, stored)?;
             }
         }
-        if !touched.is_empty() {
-            let seen = self.oracle.seen(own, &touched.iter().map(String::as_str).collect::<Vec<_>>());
-            self.journals.entry(own).or_default().push((after.revision(), seen));
+        for key in touched {
+            let seen = self.oracle.seen(own, &[&key]);
+            self.journals.entry((own, bucket(key))).or_default().push((after.revision(), seen));
         }
         Ok(())
     }
@@ -119,12 +165,7 @@ impl History {
         let (Some(old_sites), Some(sites)) = (old.sites(), new.sites()) else { return Ok(()) };
         let at = Place { site: sites.own(), now_ms: new.now_ms(), revision: 0 };
         match unit {
-            UnitFacts::Commands { commands, .. } if old.read_only().is_none() => {
-                for (_, args) in commands {
-                    let words: Vec<&str> = args.iter().map(|arg| str::from_utf8(arg).unwrap_or_default()).collect();
-                    self.read_command(at, &words, touched);
-                }
-            }
+            UnitFacts::Commands { commands, .. } => self.read_commands(old, (0, at.now_ms), commands, touched),
             UnitFacts::Expire(named) => {
                 let named: BTreeSet<&str> = named.iter().filter_map(|(_, key)| str::from_utf8(key).ok()).collect();
                 for key in named.into_iter().filter(|key| key.starts_with(PREFIX)) {
@@ -139,51 +180,65 @@ impl History {
                     touched.insert(key.to_owned());
                 }
             }
-            _ => {
-                for peer in sites.peers() {
-                    let cursor = |sites: &Sites| sites.cursor(peer.id).map_or(0, |cursor| cursor.revision);
-                    self.deliver(peer.id, at.site, (cursor(old_sites), cursor(sites)), touched);
+            UnitFacts::Link(..) => {
+                for (peer, bucket) in Vec::from_iter(self.journals.keys().copied()) {
+                    let [from, to] =
+                        [old_sites, sites].map(|sites| sites.cursor_in(peer, bucket).map_or(0, |of| of.revision));
+                    if from < to {
+                        self.deliver((peer, bucket), at.site, (from, to), touched);
+                    }
                 }
             }
+            _ => {}
         }
         Ok(())
     }
 
-    /// Translates a command of `workloads/sites.rs` for the oracle.
-    fn read_command(&mut self, at: Place, words: &[&str], touched: &mut BTreeSet<String>) {
-        let name = words.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
-        if name == "FLUSHALL" {
-            self.was_flushed = true;
-            self.keys.clone().iter().for_each(|key| self.read_command(at, &["DEL", key.as_str()], touched));
-        }
-        let Some(key) = words.get(1).copied().filter(|key| key.starts_with(PREFIX)) else { return };
-        self.commands += 1;
-        let at = Place { revision: self.commands, ..at };
-        match (name.as_str(), &words[2..]) {
-            ("SET", &[value, _, ms]) => self.oracle.command(at, "SETEX", key, &[value, ms]),
-            ("PEXPIRE", args) => self.oracle.command(at, "EXPIRE", key, args),
-            ("ZADD" | "ZINCRBY", &[score, member]) => self.oracle.command(at, &name, key, &[member, score]),
-            ("LINSERT", &[_, pivot, value]) => {
-                let list = self.oracle.expected(at.site, key).filter(|old| old.kind == LIST && old.expiry > at.now_ms);
-                let pivot = Datum::Text(pivot.to_owned());
-                let index = list.and_then(|list| list.elements.values().position(|element| *element == pivot));
-                // Without the pivot, the command only removes an expired key.
-                let index = index.unwrap_or(usize::MAX).to_string();
-                self.oracle.command(at, "LINSERT", key, &[index.as_str(), value]);
+    /// Passes the commands of a unit, or of a shard's part in a transaction, to the oracle.
+    fn read_commands(
+        &mut self,
+        shard: &View,
+        (id, now_ms): (TransactionId, u64),
+        commands: &[CommandFacts],
+        touched: &mut BTreeSet<String>,
+    ) {
+        let Some(sites) = shard.sites().filter(|_| shard.read_only().is_none()) else { return };
+        let at = |revision| Place { site: sites.own(), now_ms, revision };
+        // What LMOVE pushes depends on the commands before it, also on those for keys of other shards.
+        let has_moves = commands.iter().skip(1).any(|(_, args)| args[0].eq_ignore_ascii_case(b"LMOVE"));
+        let mut draft = has_moves.then(|| self.oracle.clone());
+        for (_, args) in commands {
+            let mut words: Vec<&str> = args.iter().map(|arg| str::from_utf8(arg).unwrap_or_default()).collect();
+            if words[0].eq_ignore_ascii_case("FLUSHALL") {
+                self.was_flushed = true;
+                words = ["DEL"]
+                    .into_iter()
+                    .chain(self.keys.iter().map(String::as_str).filter(|key| owns(shard, key)))
+                    .collect();
             }
-            ("GET", _) => return,
-            (name, args) => self.oracle.command(at, name, key, args),
+            let writes = site_commands::split(draft.as_ref().unwrap_or(&self.oracle), at(0), &words);
+            for write in writes.into_iter().filter(|write| write[1].starts_with(PREFIX)) {
+                if let Some(draft) = &mut draft {
+                    self.commands += 1;
+                    site_commands::run(draft, at(self.commands), &write);
+                }
+                self.decided.push((id, write));
+            }
         }
-        self.keys.insert(key.to_owned());
-        touched.insert(key.to_owned());
+        for (_, write) in self.decided.extract_if(.., |(of, write)| *of == id && owns(shard, &write[1])) {
+            self.commands += 1;
+            site_commands::run(&mut self.oracle, at(self.commands), &write);
+            self.keys.insert(write[1].clone());
+            touched.insert(write[1].clone());
+        }
     }
 
-    /// A site's cursor for a peer has advanced from one revision to another.
-    fn deliver(&mut self, peer: u16, site: u16, (from, to): (u64, u64), touched: &mut BTreeSet<String>) {
-        let journal = self.journals.get(&peer).map(Vec::as_slice).unwrap_or_default();
+    /// A site's cursor for a peer and a bucket has advanced from one revision to another.
+    fn deliver(&mut self, cursor: (u16, Buckets), site: u16, (from, to): (u64, u64), touched: &mut BTreeSet<String>) {
+        let journal = &self.journals[&cursor];
         let after = |revision: u64| journal.partition_point(|(at, _)| *at <= revision);
         let mut sent = Seen::new();
-        for (key, paths) in journal[after(from.min(to))..after(to)].iter().rev().flat_map(|(_, seen)| seen) {
+        for (key, paths) in journal[after(from)..after(to)].iter().rev().flat_map(|(_, seen)| seen) {
             sent.entry(key.clone()).or_insert_with(|| paths.clone());
         }
         let keys: Vec<&str> = sent.keys().map(String::as_str).collect();
@@ -229,13 +284,11 @@ impl History {
     }
 
     /// Checks the counters in the converged sites. A removed site may lose the increments that it has not sent.
-    pub fn check_increments(&self, views: &[View], trace: &Trace) {
-        let remains = |id: u16| {
-            self.delivered.contains(&id) || views.iter().any(|view| view.sites().is_some_and(|sites| sites.own() == id))
-        };
+    pub fn check_increments(&self, sites: &[Shards], trace: &Trace) {
+        let remains = |id: u16| self.delivered.contains(&id) || sites.iter().any(|site| site.id() == Some(id));
         for (nth, increment) in self.increments.iter().enumerate() {
             let (key, amount) = digit_of(nth);
-            let stored = views[0].contents(0, key.as_bytes());
+            let stored = sites[0].contents(key.as_bytes());
             let sum = stored.and_then(|stored| str::from_utf8(&stored.elements.first()?.1).ok()?.parse::<i64>().ok());
             let times = sum.unwrap_or(0) / amount % 4;
             let allowed = match *increment {
@@ -251,29 +304,40 @@ impl History {
     }
 }
 
-/// Checks that the sites know exactly each other, have each other's changes up to these revisions, and are equal. Only the
+/// Checks that the sites know exactly each other, have each other's changes up to these states, and are equal. Only the
 /// shadows of their keys may remain.
-pub fn check_converged(views: &[View], revisions: &BTreeMap<u16, u64>) -> Result<(), String> {
-    let ids: BTreeSet<u16> = views.iter().filter_map(|view| view.sites().map(Sites::own)).collect();
-    for (number, view) in views.iter().enumerate() {
-        let sites = view.sites().ok_or_else(|| format!("site {number} has left"))?;
-        let known: BTreeSet<u16> = sites.peers().map(|peer| peer.id).chain([sites.own()]).collect();
-        if known != ids {
-            return Err(format!("site {number} knows the sites {known:?}, and not {ids:?}"));
+pub fn check_converged(all: &[Shards], written: &BTreeMap<u16, Shards>) -> Result<(), String> {
+    let ids: BTreeSet<u16> = all.iter().filter_map(Shards::id).collect();
+    for (number, site) in all.iter().enumerate() {
+        if site.current().fold(0, |buckets, shard| buckets | shard.layout().buckets) != ALL_BUCKETS {
+            return Err(format!("site {number} moves buckets"));
         }
-        for (peer, revision) in revisions {
-            if sites.cursor(*peer).is_some_and(|cursor| cursor.revision < *revision) {
-                return Err(format!("site {number} lacks revision {revision} of the site with the id {peer}"));
-            }
-        }
-        let counts = view.site_counts();
-        if counts.tombstones > 0 || counts.shadows != view.keys() {
-            return Err(format!("site {number} has {} keys, and {counts:?}", view.keys()));
-        }
-        let mut keys = [view, &views[0]].into_iter().flat_map(|view| view.stored_keys(0, 0, 1 << 20).0);
-        if let Some(key) = keys.find(|key| view.contents(0, key) != views[0].contents(0, key)) {
+        site.current()
+            .try_for_each(|shard| check_shard(shard, &ids, written))
+            .map_err(|why| format!("site {number} {why}"))?;
+        let mut keys = site.current().chain(all[0].current()).flat_map(|shard| shard.stored_keys(0, 0, 1 << 20).0);
+        if let Some(key) = keys.find(|key| site.contents(key) != all[0].contents(key)) {
             return Err(format!("the sites 0 and {number} differ in {}", key.escape_ascii()));
         }
+    }
+    Ok(())
+}
+
+fn check_shard(shard: &View, ids: &BTreeSet<u16>, written: &BTreeMap<u16, Shards>) -> Result<(), String> {
+    let sites = shard.sites().ok_or("has left")?;
+    let known: BTreeSet<u16> = sites.peers().map(|peer| peer.id).chain([sites.own()]).collect();
+    if known != *ids {
+        return Err(format!("knows the sites {known:?}, and not {ids:?}"));
+    }
+    for (peer, theirs) in written.iter().flat_map(|(peer, shards)| shards.current().map(|theirs| (*peer, theirs))) {
+        let (shared, revision) = (shard.layout().buckets & theirs.layout().buckets, theirs.revision());
+        if shared != 0 && sites.cursor_in(peer, shared).is_some_and(|cursor| cursor.revision < revision) {
+            return Err(format!("lacks revision {revision} of the site with the id {peer}"));
+        }
+    }
+    let counts = shard.site_counts();
+    if counts.tombstones > 0 || counts.shadows != shard.keys() || shard.has_locks() {
+        return Err(format!("has {} keys, {} locks, and {counts:?}", shard.keys(), shard.lock_holders().count()));
     }
     Ok(())
 }

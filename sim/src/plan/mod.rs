@@ -141,7 +141,7 @@ pub struct Plan {
     pub has_shards: bool,
     /// That tenant has `pipeline-order key`.
     pub has_key_order: bool,
-    /// The run has [`SITES`] clusters, whose tenants `default` become sites. This plan is that of the cluster `site`.
+    /// The run has [`SITES`] clusters, whose tenants become sites. This plan is that of the cluster `site`.
     pub has_sites: bool,
     pub site: usize,
     /// The eviction policy. With one, a further client fills the memory.
@@ -278,6 +278,14 @@ impl Plan {
         tuning.batch_units = tuning.batch_units.max(4);
     }
 
+    /// The same with tenants that keep resharding. Of four machines, one lacks the replica of each shard.
+    pub fn use_sharded_sites(&mut self) {
+        self.use_sites();
+        (self.has_tenant, self.has_shards, self.machines) = (true, true, if self.machines == 1 { 1 } else { 4 });
+        // Each shard gets the rounds of up to eight others.
+        self.tuning.batch_units = self.tuning.batch_units.max(64);
+    }
+
     /// The plan of a further site. Its seed differs, so that it gets other faults. It begins empty.
     pub fn of_site(&self, site: usize) -> Self {
         Self { seed: self.seed ^ ((site as u64) << 40), site, preload: 0, ..self.clone() }
@@ -343,7 +351,7 @@ impl Plan {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
         if is_plain && Chance::new(seed.rotate_left(44)).one_in(5) {
-            plan.use_sites();
+            if Chance::new(seed.rotate_left(30)).one_in(2) { plan.use_sharded_sites() } else { plan.use_sites() }
         }
         // Each entry then waits for another thread, which is too slow for the checks of a calm run and of memory.
         if !plan.faults.is_empty() && plan.eviction.is_none() && Chance::new(seed.rotate_left(52)).one_in(6) {

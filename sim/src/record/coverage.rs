@@ -32,6 +32,8 @@ pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const SITE_INCREMENTS: &str = "increments at sites";
 pub const SITES_LEFT: &str = "sites that left";
+pub const SITE_MOVES: &str = "moves of buckets at sites";
+pub const SITE_COPIES: &str = "scripts and LMOVE across shards at sites";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -52,6 +54,8 @@ const CHIEF: &[(u64, &str)] = &[
     (200, FULL),
     (150, SITE_INCREMENTS),
     (400, SITES_LEFT),
+    (300, SITE_MOVES),
+    (300, SITE_COPIES),
     (30, SNAPSHOTS),
     (30, REMOVED),
     (150, TORN_TAILS),

@@ -61,6 +61,11 @@ const fn at_sites(mutant: InKeyspace, words: &'static str, oracles: &'static [&'
     }
 }
 
+/// The same while the sites reshard.
+const fn at_sharded_sites(mutant: InKeyspace, words: &'static str) -> MutantSpec {
+    MutantSpec { needs: with_sharded_sites, ..at_sites(mutant, words, &[sites::RULES, sites::CONVERGENCE]) }
+}
+
 /// A fault of flash. Busy clients meet sweeps and checkpoints all the time.
 const fn with_flash(mutant: InKeyspace, words: &'static str, oracles: &'static [&'static str]) -> MutantSpec {
     MutantSpec {
@@ -82,6 +87,11 @@ fn busy_flash(plan: &mut Plan) {
 fn with_sites(plan: &mut Plan) {
     plan.use_sites();
     (plan.machines, plan.preload) = (1, 0);
+}
+
+fn with_sharded_sites(plan: &mut Plan) {
+    with_sites(plan);
+    plan.use_sharded_sites();
 }
 
 fn blackouts(plan: &mut Plan) {
@@ -721,6 +731,9 @@ pub const ROWS: &[MutantSpec] = &[
     at_sites(InKeyspace::NoRelay, "a site does not relay the writes of other sites", &[sites::RULES]),
     at_sites(InKeyspace::OneAckIsEnough, "a site collects tombstones that one peer lacks", &[sites::RULES]),
     at_sites(InKeyspace::ExpiredEarly, "a site expires keys without waiting for its peers", &[sites::EXPIRY]),
+    at_sharded_sites(InKeyspace::RevisionKeptInMove, "the target of a move at a site keeps its own revision"),
+    at_sharded_sites(InKeyspace::ReleasedBucketSent, "a shard sends rounds for buckets that it has released"),
+    at_sharded_sites(InKeyspace::CoordinatorRevisionsKept, "returned cells keep the revisions of their coordinator"),
     with_flash(InKeyspace::StaleLeafInstalled, "the sweep installs a leaf that has changed", STATE),
     MutantSpec {
         oracles: &[survival::NAME, NO_PANIC],

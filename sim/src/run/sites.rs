@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use madsim::runtime::Handle;
-use quorate_keyspace::View;
 use tokio::time::sleep;
 
 use crate::faults::nemesis;
+use crate::faults::operator::reshard;
 use crate::faults::sites::{PAUSE, cut, operate, partition, repair};
-use crate::invariants::sites::{CONVERGENCE, Increment, SETTLED, STAYS, check_converged};
+use crate::invariants::sites::{CONVERGENCE, Increment, SETTLED, STAYS, Shards, check_converged};
 use crate::plan::chance::Chance;
 use crate::record::trace::{Kind, Lane};
 use crate::run::report::Figures;
@@ -23,6 +23,9 @@ use crate::{scenarios, workloads};
 pub async fn direct(first: &Arc<Run>) -> Figures {
     let (sites, plan, operator) = (first.sites(), &first.plan, first.operator());
     let watchers: Vec<_> = sites.iter().map(|site| tokio::spawn(verdict::run_live_oracles(site.clone()))).collect();
+    for site in sites.iter().filter(|site| site.plan.has_shards) {
+        tokio::spawn(reshard(site.clone()));
+    }
     let joins_late = plan.scenario.is_none() && Chance::new(plan.seed.rotate_left(2)).one_in(2);
     let _ = operator.spawn(settle(sites[..sites.len() - usize::from(joins_late)].to_vec(), Duration::ZERO)).await;
 
@@ -82,15 +85,15 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
 
 /// Waits until the clusters are sites that have all of each other's writes, and stay so for a time. Returns their states.
 /// Reports a violation if that takes too long.
-async fn settle(sites: Vec<Arc<Run>>, stays: Duration) -> Option<Vec<View>> {
+async fn settle(sites: Vec<Arc<Run>>, stays: Duration) -> Option<Vec<Shards>> {
     let (trace, mut chance) = (&sites[0].trace, Chance::new(sites[0].plan.seed.rotate_left(6)));
-    let revisions: BTreeMap<u16, u64> =
-        sites.iter().filter_map(|site| Some((site.site_id()?, site.latest()?.revision()))).collect();
+    let written: BTreeMap<u16, Shards> =
+        sites.iter().filter_map(|site| Some((site.site_id()?, site.shards()))).collect();
     let (deadline, mut since) = (trace.now() + SETTLED, trace.now());
     loop {
         let repaired = repair(&sites, &mut chance).await;
-        let views: Vec<View> = sites.iter().filter_map(|site| site.latest()).collect();
-        let why = match repaired.and_then(|()| check_converged(&views, &revisions)) {
+        let views: Vec<Shards> = sites.iter().map(|site| site.shards()).collect();
+        let why = match repaired.and_then(|()| check_converged(&views, &written)) {
             Err(why) => {
                 since = trace.now();
                 why

@@ -2,6 +2,7 @@
 
 use quorate::resp::Reply;
 
+use crate::invariants::site_commands::SCRIPT;
 use crate::invariants::sites::{Increment, PREFIX, digit_of};
 use crate::record::coverage;
 use crate::record::history::Outcome;
@@ -34,6 +35,10 @@ pub async fn work(mut client: Caller) {
                 continue;
             }
             2 => format!("MULTI; {}; {}; EXEC", draw(&mut client), draw(&mut client)),
+            3..=5 if client.run.plan.has_shards => {
+                use_two_keys(&mut client).await;
+                continue;
+            }
             _ => draw(&mut client),
         };
         client.ask(&text).await;
@@ -47,6 +52,43 @@ fn draw(client: &mut Caller) -> String {
     let key = format!("{PREFIX}{family}:{}", run.trace.now().as_secs() / SECONDS_PER_KEY);
     let value = format!("v{}", chance.below(1 << 20));
     chance.pick(commands).replace('#', &key).replace('$', &value)
+}
+
+/// Sends a script, a pipeline or a command whose keys are often in different shards.
+async fn use_two_keys(client: &mut Caller) {
+    let commands = [draw(client), draw(client)];
+    let mut keys = commands.each_ref().map(|command| {
+        command.split(' ').find(|word| word.starts_with(PREFIX)).expect("each command has a key").to_owned()
+    });
+    let (run, [first, second], both) = (client.run.clone(), &commands, keys.join(" "));
+    let text = match client.chance.below(10) {
+        0 => format!("{first}; {second}"),
+        1 => format!("DEL {both}"),
+        2 => format!("MSET {} 1 {} 2", keys[0], keys[1]),
+        3..=5 => format!("EVAL {SCRIPT} 2 {both} {} {first} {second}", first.split(' ').count()),
+        kind => {
+            // Queues grow long enough for excerpts. The other key may have any type, or a TTL.
+            let (chance, epoch) = (&mut client.chance, run.trace.now().as_secs() / SECONDS_PER_KEY);
+            let number = chance.below(3);
+            let [queue, next] = [number, (number + 1) % 3].map(|number| format!("{PREFIX}queue{number}:{epoch}"));
+            let before = if chance.one_in(12) {
+                format!("PEXPIRE {queue} 30")
+            } else {
+                format!("RPUSH {queue} v{}", chance.below(1 << 20))
+            };
+            keys = [queue, if kind == 6 { keys[1].clone() } else { next }];
+            keys.rotate_left(chance.below(2) as usize);
+            let ends = chance.pick(&["LEFT LEFT", "LEFT RIGHT", "RIGHT LEFT", "RIGHT RIGHT"]);
+            let text = format!("LMOVE {} {ends}", keys.join(" "));
+            client.ask(&before).await;
+            text
+        }
+    };
+    let has_run = client.ask(&text).await.is_some_and(|replies| replies[0].error().is_none());
+    let owners = keys.map(|key| run.shards().owner(key.as_bytes()).map(|view| view.layout().buckets));
+    if has_run && owners[0] != owners[1] && (text.starts_with("EVAL") || text.starts_with("LMOVE")) {
+        run.cover(coverage::SITE_COPIES);
+    }
 }
 
 async fn increment(client: &mut Caller) {

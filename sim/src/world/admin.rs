@@ -13,21 +13,24 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::plan::TENANT;
+use crate::world::machine::Machine;
+
 /// Paths, and the requests that they stand for.
 const GETS: [(&str, Request); 2] = [("GET /v1/status ", Request::Status), ("GET /v1/members ", Request::Members)];
 const JOIN: &str = "POST /v1/members ";
 const REMOVE: &str = "DELETE /v1/members/";
 
-pub async fn serve(port: TcpListener, admin: Arc<AdminService>) {
+pub async fn serve(port: TcpListener, admin: Arc<AdminService>, machine: Arc<Machine>) {
     while let Ok((stream, _)) = port.accept().await {
-        let admin = admin.clone();
+        let (admin, machine) = (admin.clone(), machine.clone());
         tokio::spawn(async move {
-            let _ = answer(stream, &admin).await;
+            let _ = answer(stream, &admin, &machine).await;
         });
     }
 }
 
-async fn answer(mut stream: TcpStream, admin: &AdminService) -> std::io::Result<()> {
+async fn answer(mut stream: TcpStream, admin: &AdminService, machine: &Machine) -> std::io::Result<()> {
     let Some((head, body)) = read_message(&mut stream).await? else { return Ok(()) };
     let id = head.strip_prefix(REMOVE).and_then(|rest| rest.split(' ').next()?.parse().ok());
     let request = if let Some((_, request)) = GETS.into_iter().find(|(path, _)| head.starts_with(path)) {
@@ -40,6 +43,13 @@ async fn answer(mut stream: TcpStream, admin: &AdminService) -> std::io::Result<
         serde_json::from_slice::<Request>(&body)
     };
     let answer = match request {
+        Ok(request @ Request::Site(_)) if machine.context.plan.has_tenant => {
+            let tenant = machine.member.lock().upgrade().and_then(|member| member.tenants.get(TENANT));
+            match tenant.and_then(|tenant| tenant.attachments.get::<AdminService>()) {
+                Some(admin) => admin.respond(request).await,
+                None => Err(ApiError::loading()),
+            }
+        }
         Ok(request) => admin.respond(request).await,
         Err(error) => Err(ApiError::bad_request(error.to_string(), "")),
     };

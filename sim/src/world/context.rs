@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quorate_keyspace::View;
 use quorate_keyspace::sites::Sites;
 
+use crate::invariants::sites::Shards;
 use crate::invariants::{
     election_safety, known_members, log_matching, membership, memory, queues, sites, state_machine,
 };
@@ -47,8 +48,8 @@ pub struct Context {
     pub seen: Mutex<Coverage>,
     /// Machines have the numbers from 1 to this count.
     pub(super) machine_count: AtomicUsize,
-    /// In a run with sites: the state after the last entry that any member has applied.
-    pub(super) latest: Mutex<Option<View>>,
+    /// In a run with sites: the state of each shard after the last entry that any member has applied.
+    pub(super) latest: Mutex<BTreeMap<String, View>>,
     healed: AtomicBool,
     operator: NodeHandle,
 }
@@ -80,9 +81,14 @@ impl Context {
         self.trace.record(Lane::Run, Kind::Fault, format!("{site}{text}"));
     }
 
-    /// The latest state of a cluster in a run with sites.
+    /// The latest state of the primary shard in a run with sites.
     pub fn latest(&self) -> Option<View> {
-        self.latest.lock().clone()
+        self.latest.lock().values().find(|view| view.layout().is_home).cloned()
+    }
+
+    /// The same for all shards.
+    pub fn shards(&self) -> Shards {
+        Shards(self.latest.lock().values().cloned().collect())
     }
 
     /// The cluster's id, while it is a site.

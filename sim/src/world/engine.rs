@@ -13,6 +13,7 @@ use quorate_raft::{ApplyError, Restore, StateMachine, View};
 use crate::invariants::queue_entries;
 use crate::invariants::state_machine::Replica;
 use crate::plan::mutant::Mutant;
+use crate::record::coverage;
 use crate::world::context::Context;
 use crate::world::env::SimEnv;
 use crate::world::machine::Machine;
@@ -50,9 +51,12 @@ impl CheckedEngine {
             }
             if plan.has_sites {
                 let after = self.engine.current();
-                let before = self.machine.context.latest.lock().replace(after.clone());
+                let before = self.machine.context.latest.lock().insert(self.shard.clone(), after.clone());
                 if let Some(before) = before {
-                    oracles.sites.lock().applied(&before, entry, &after, trace);
+                    if after.sites().is_some() && after.layout().buckets & !before.layout().buckets != 0 {
+                        self.machine.context.cover(coverage::SITE_MOVES);
+                    }
+                    oracles.sites.lock().applied(&before, entry, &after, &self.machine.context.shards(), trace);
                 }
             }
         }

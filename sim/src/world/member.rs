@@ -166,7 +166,7 @@ impl MemberEnvironment for SimWorld {
     }
 
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, _settings: &Settings, _stopped: Arc<Notify>) {
-        tokio::spawn(admin::serve(port, admin));
+        tokio::spawn(admin::serve(port, admin, self.0.clone()));
     }
 
     fn up(&self, node: &Node, group: &Group) {
