@@ -33,6 +33,7 @@ mod replies;
 mod scripts;
 mod sets;
 mod sites;
+mod sites_shards;
 mod snapshot;
 mod state_machine;
 mod streams;

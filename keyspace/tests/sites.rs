@@ -19,16 +19,16 @@ use crate::{determinism, effects, links};
 
 const TOKEN: &[u8] = b"0123456789abcdef";
 
-fn site(id: u16) -> Site {
+pub fn site(id: u16) -> Site {
     Site { id, name: format!("site{id}"), addresses: vec![format!("host{id}:7100")], ..Site::default() }
 }
 
-fn step(member: &mut Member, step: &Step<'_>) -> Reply {
+pub fn step(member: &mut Member, step: &Step<'_>) -> Reply {
     let entry = member.entry(&[step.encode()]);
     Reply::decode(&member.keyspace.apply(&entry, true).unwrap()[0]).unwrap()
 }
 
-fn merge(member: &mut Member, page: &[u8]) -> Reply {
+pub fn merge(member: &mut Member, page: &[u8]) -> Reply {
     step(member, &Step::Merge { page, has_memory: true })
 }
 
@@ -37,7 +37,7 @@ fn assert_refused(reply: Reply, why: &str) {
     assert!(matches!(&reply, Reply::Refused(error) if error.text().contains(why)), "{reply:?}");
 }
 
-fn begin(member: &mut Member, own: u16, list: Vec<Site>) -> Reply {
+pub fn begin(member: &mut Member, own: u16, list: Vec<Site>) -> Reply {
     step(member, &Step::Begin { token: TOKEN, own, credentials: 5, list })
 }
 
@@ -49,7 +49,7 @@ fn create(mut member: Member) -> Member {
 }
 
 /// A site with another hash seed that joins through this one.
-fn join(through: &mut Member, id: u16) -> Member {
+pub fn join(through: &mut Member, id: u16) -> Member {
     let Reply::List(list) = step(through, &Step::Add { site: site(id), databases: 16 }) else { panic!("not added") };
     let mut member = Member::over(Keyspace::new(16, [id.into(), 3]));
     member.apply(encode_level_unit(LEVEL));
@@ -87,7 +87,7 @@ fn send(from: &Member, to: &mut Member, page_bytes: usize) {
 
 type AllKeys = BTreeMap<(u16, Vec<u8>), Option<Contents>>;
 
-fn contents(member: &Member) -> AllKeys {
+pub fn contents(member: &Member) -> AllKeys {
     let keys =
         (0..16).flat_map(|db| member.keyspace.stored_keys(db, 0, 1 << 20).0.into_iter().map(move |key| (db, key)));
     keys.map(|(db, key)| ((db, key.clone()), member.keyspace.contents(db, &key))).collect()
@@ -110,11 +110,11 @@ fn settle<const N: usize>(all: &mut [Member; N]) {
     }
 }
 
-fn run_all(member: &mut Member, lines: &str) {
+pub fn run_all(member: &mut Member, lines: &str) {
     lines.split("; ").for_each(|line| assert!(!member.run(line).starts_with('-'), "{line}"));
 }
 
-fn numbered(prefix: &str, count: usize) -> String {
+pub fn numbered(prefix: &str, count: usize) -> String {
     (0..count).map(|n| format!(" {prefix}{n}")).collect()
 }
 

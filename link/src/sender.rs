@@ -16,6 +16,7 @@ use quorate_raft::blocking;
 use quorate_shard::shard::executor::Executor;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::address::Credentials;
 use crate::error::{Error, Result};
 use crate::links::Links;
 use crate::peer::{Peer, REPLY_TIMEOUT, SenderStatus};
@@ -42,8 +43,6 @@ const SLOWEST_BYTES_PER_MS: usize = 64;
 const PAUSES: [Duration; 3] = [Duration::from_millis(50), Duration::from_secs(1), Duration::from_secs(5)];
 /// Minimum time between two checks of the list of sites.
 const LIST_PACE: Duration = Duration::from_millis(50);
-/// How long the leader records keys before a repeated `create` may continue with that.
-const RECORD_FOR: Duration = Duration::from_millis(200);
 /// Interval of the requests that keep the group awake.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
 
@@ -71,7 +70,7 @@ async fn record(links: &Links) {
     // A second site can join only afterwards.
     while links.sites().is_some_and(|sites| sites.list().len() == 1) {
         let recording = links.recording.lock().await;
-        let done = links.record(RECORD_FOR).await;
+        let done = links.record(Duration::ZERO).await;
         drop(recording);
         match done {
             Ok(true) => return,
@@ -172,10 +171,25 @@ impl Sender<'_> {
         change(self.links.senders.lock().entry((self.shard.group().id(), self.peer.id)).or_default())
     }
 
+    /// This member may know an older or a newer state of the primary shard. Other credentials could send the token without TLS.
+    async fn credentials(&self) -> Result<Credentials> {
+        let is_current = || self.links.site_credentials_id().unwrap_or(0) == self.sites.credentials();
+        let primary = &self.links.executor;
+        if !is_current() {
+            primary.until_applied(primary.latest_revision().await?).await;
+        }
+        let (was_current, credentials) = (is_current(), self.links.site_credentials().await?);
+        if was_current && is_current() {
+            Ok(credentials)
+        } else {
+            Err(Error::Temporary("the credentials of the site have changed".into()))
+        }
+    }
+
     /// Exchanges the lists, asks where to continue, and sends rounds until something fails.
     async fn connect(&self, address: &str, window: &mut Window) -> Result<Infallible> {
         let (links, id) = (self.links, self.peer.id);
-        let mut peer = Peer::open(address, &links.site_credentials().await?, self.sites.token()).await?;
+        let mut peer = Peer::open(address, &self.credentials().await?, self.sites.token()).await?;
         // A new leader may not have applied all that its predecessor has sent.
         self.shard.group().read_index().await.map_err(not_leading)?;
         drop(self.synced_view().await?);
