@@ -12,7 +12,7 @@ mod touches;
 pub(crate) use self::probe::PROBE;
 pub use self::probe::Probe;
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
-pub(crate) use self::touches::{NO_STREAMS, TOO_LARGE_FOR_SITES};
+pub(crate) use self::touches::TOO_LARGE_FOR_SITES;
 use crate::base::error::CmdError;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;

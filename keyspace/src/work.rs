@@ -34,6 +34,8 @@ use crate::state::shadows::cells_of;
 use crate::state::view::View;
 use crate::state::waiters::{self, Call};
 use crate::steps::Step;
+use crate::types::stream::commands::merge::cells_of_moves;
+use crate::types::stream::commands::sites::cells_of_acks;
 use crate::types::value::ValueRef;
 
 /// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding them.
@@ -168,7 +170,10 @@ impl View {
             let place = self.place(args[*at]);
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
             let is_whole = item.is_some_and(|item| may_be_whole || item.due_at() <= self.now_ms);
-            self.shadow(db, place).filter(|_| is_whole).map_or(0, Item::elements) as u64
+            // A consumer group follows its key.
+            let group = args.get(at + 1).filter(|_| meta.group == Group::Stream);
+            let acked = group.and_then(|group| cells_of_acks(self, db, args[*at], group)).unwrap_or(0);
+            self.shadow(db, place).filter(|_| is_whole).map_or(acked, Item::elements) as u64
         };
         keys.iter().map(cells_of_key).sum::<u64>().saturating_add(self.steps_of_handler(db, command, args))
     }
@@ -194,14 +199,18 @@ impl View {
             let data = cells.rank(Kind::Expiry, &[]);
             let (is_mixed, is_copied) = cells.visible_kind().map_or((false, false), |visible| {
                 let is_other = |(kind, ..): &(Kind, _, _)| *kind != visible && *kind < Kind::Expiry;
-                let is_logged = visible == Kind::List && self.settings.get(Setting::ChangeLog) != 0;
+                let is_logged = visible <= Kind::List && self.settings.get(Setting::ChangeLog) != 0;
                 (
                     cells.positions(visible).len() < data || incoming.iter().any(is_other),
                     visible == Kind::String || is_logged,
                 )
             });
+            let moved = match self.value(*db, key) {
+                Some(ValueRef::Stream(stream)) => cells_of_moves(stream, &cells, incoming),
+                _ => 0,
+            };
             // A merge reads and writes each cell. If the visible type changes, that includes all cells of both types.
-            2 * CELL_STEPS * (incoming.len() + if is_mixed { data } else { 0 }) as u64
+            2 * CELL_STEPS * (incoming.len() + moved + if is_mixed { data } else { 0 }) as u64
                 + if is_mixed || is_copied { self.steps_of_value(*db, key) } else { 0 }
         };
         Some(keys.iter().map(steps_of_key).sum::<u64>() + page.len() as u64 / 64)

@@ -122,9 +122,7 @@ pub fn numbered(prefix: &str, count: usize) -> String {
 #[test]
 fn each_write_reaches_the_peer_and_its_change_log() {
     for ((line, _), age_ms) in effects::EVENTS.iter().flat_map(|event| [(event, 0), (event, 200_000)]) {
-        let [mut plain, mut first] = [effects::filled(), effects::filled()];
-        [&mut plain, &mut first].into_iter().for_each(|member| drop(member.run("DEL q")));
-        let mut first = create(first);
+        let [mut plain, mut first] = [effects::filled(), create(effects::filled())];
         let (mut second, mut replica) = (join(&mut first, 2), Member::newest());
         second.set("change-log", 1);
         links::step(&mut replica, &LinkStep::Set(links::following()));
@@ -138,7 +136,7 @@ fn each_write_reaches_the_peer_and_its_change_log() {
         [&mut plain, &mut first].into_iter().for_each(|member| member.now_ms += age_ms);
         let reply = first.run(line);
         assert!(
-            reply == plain.run(line) || line.starts_with('X') && reply.contains("does not support streams"),
+            reply == plain.run(line) || line.starts_with("XADD") && line.contains('*') && reply.ends_with("-1\r\n"),
             "{line}"
         );
         sync(&first, &mut second);
@@ -146,11 +144,6 @@ fn each_write_reaches_the_peer_and_its_change_log() {
         assert_eq!([&first, &second].map(|member| member.keyspace.check_shadows()), [Ok(()), Ok(())], "{line}");
         assert!(contents(&first) == contents(&second) && contents(&first) == contents(&replica), "{line}");
     }
-}
-
-fn is_stream_call(call: &[Vec<u8>]) -> bool {
-    let is_stream = |word: &Vec<u8>| quorate_keyspace::commands::lookup(word).is_some() && word.starts_with(b"x");
-    call.iter().any(is_stream)
 }
 
 #[test]
@@ -166,9 +159,6 @@ fn one_site_answers_like_a_tenant_without_sites() {
         plain.set("change-log", 1);
         for nth in 0..150 {
             let call = determinism::random_call(&plain, seed as usize / 2, rng.next_u64());
-            if is_stream_call(&call) {
-                continue;
-            }
             let line =
                 Vec::from_iter(call.iter().map(|word| format!("{:.40}", word.escape_ascii().to_string()))).join(" ");
             (plain.now_ms, plain.seed) = (plain.now_ms + rng.below(60), nth);
@@ -269,24 +259,6 @@ fn the_first_site_records_its_keys_in_batches() {
     let mut both = [first, second];
     settle(&mut both);
     assert_eq!(both[1].keyspace.dbsize(3), 3002);
-}
-
-#[test]
-fn streams_are_refused() {
-    let mut member = Member::newest();
-    run_all(&mut member, "XADD q 1-1 f v; SET k v");
-    let payload = member.dump("q");
-    assert_eq!(begin(&mut member, 1, vec![site(1)]), Reply::Done);
-    run_all(&mut member, "RENAME q r");
-    assert_refused(step(&mut member, &Step::Record), "the key 'r' of database 0 is a stream");
-    assert!(member.keyspace.sites().is_none() && member.keyspace.keys() == 2);
-
-    run_all(&mut member, "DEL r");
-    let mut member = create(member);
-    let restore = [words("RESTORE q 0"), vec![payload]].concat();
-    for call in [restore, words("XADD q * f v"), words("XGROUP CREATE q g 0 MKSTREAM")] {
-        assert!(member.run_args(&call).starts_with("-ERR a tenant with sites does not support streams"));
-    }
 }
 
 #[test]

@@ -23,6 +23,10 @@ pub enum Mutant {
     RunReused,
     /// A write leaves the cells of other types alive.
     OtherTypesKept,
+    /// A group skips an entry that arrives behind its last id.
+    LateEntrySkipped,
+    /// A group acknowledges all entries of a site up to one whose round is incomplete.
+    IncompleteRoundAcknowledged,
     /// A round omits the cells that came from other sites.
     NoRelay,
     /// A site merges a page whose round starts after its cursor.

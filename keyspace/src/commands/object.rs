@@ -10,7 +10,7 @@ use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
-use crate::cx::{NO_STREAMS, ReadCx, TOO_LARGE_FOR_SITES, Ttl, WriteCx};
+use crate::cx::{ReadCx, TOO_LARGE_FOR_SITES, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
 use crate::rdb::{self, Encodings, Payload};
@@ -208,7 +208,6 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     })?;
     match &value {
         _ if !cx.has_sites() => {}
-        Restored::Collection(Value::Stream(_)) => return Err(NO_STREAMS),
         Restored::Collection(value) if has_large_element(value.as_ref()) => return Err(TOO_LARGE_FOR_SITES),
         Restored::String(bytes) if bytes.len() > ELEMENT_BYTES => return Err(TOO_LARGE_FOR_SITES),
         _ => {}

@@ -4,11 +4,6 @@ use super::WriteCx;
 use crate::base::error::CmdError;
 use crate::state::touches::{Touch, Touched};
 
-/// The error for a write that involves a stream.
-pub(crate) const NO_STREAMS: CmdError = CmdError::fixed(
-    "ERR a tenant with sites does not support streams; nothing was changed. Use a list, or a tenant without sites",
-);
-
 /// The error for a write that would exceed [`ELEMENT_BYTES`](crate::state::shadow::ELEMENT_BYTES).
 pub(crate) const TOO_LARGE_FOR_SITES: CmdError = CmdError::fixed(
     "ERR a tenant with sites limits each key, string and element to 16 MB; nothing was changed. Split the value",
@@ -19,6 +14,12 @@ impl WriteCx<'_> {
     #[inline]
     pub(crate) fn has_sites(&self) -> bool {
         self.state.records_cells()
+    }
+
+    /// The id of this site, once another one has joined.
+    #[inline]
+    pub(crate) fn site_among_others(&self) -> Option<u16> {
+        self.state.sites.as_ref().filter(|sites| sites.list().len() > 1).map(|sites| sites.own())
     }
 
     /// Reports the parts of a key that the command writes, even if they keep their values. Call it directly before or after

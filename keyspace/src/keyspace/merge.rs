@@ -8,7 +8,7 @@ use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
 use crate::base::mutant;
 use crate::item::{Item, NEVER};
-use crate::keyspace::show::{show, show_expiry, show_removal};
+use crate::keyspace::show::{show, show_expiry, show_removal, show_stream};
 use crate::sites::page::{NO_SITES, OpenPage, PageKey};
 use crate::sites::{Cursor, Progress, Reply, Sites, value_of};
 use crate::state::keyspace_state::KeyspaceState;
@@ -16,6 +16,8 @@ use crate::state::shadow::{Difference, complete_cell, element};
 use crate::state::shadows::cells_of;
 use crate::state::sites::indexes;
 use crate::types::cells::{Cell, Cells, Kind, Share, join, read_shares};
+use crate::types::stream::commands::merge::FormerGroups;
+use crate::types::stream::sites::Part;
 
 const NO_ROOM: CmdError = CmdError::fixed(
     "OOM the page would grow the data far beyond the tenant's quota or maxmemory; nothing was changed. Give the receiving \
@@ -66,7 +68,9 @@ impl KeyMerge {
         let has_changed = !was_collected && shares != ours.cell.shares;
         if has_changed {
             let cell = Cell { source: if shares == theirs { sender } else { 0 }, shares, changed: revision };
-            let is_conflict = kind.has_conflicts() && cell.writes().count() > ours.cell.writes().count().max(1);
+            let is_combined = kind == Kind::Stream && !matches!(Part::of(name), Some(Part::Entry(_)));
+            let is_conflict =
+                kind.has_conflicts() && !is_combined && cell.writes().count() > ours.cell.writes().count().max(1);
             self.conflicts += u64::from(is_conflict);
             ours.cell = cell;
         }
@@ -120,6 +124,14 @@ impl KeyMerge {
         }
     }
 
+    fn former_groups(&self) -> FormerGroups {
+        let former = |(name, _)| match Part::of(name)? {
+            Part::Group(name) => Some((name.to_vec(), self.cells.acks(name))),
+            Part::LastId | Part::Entry(_) => None,
+        };
+        self.of_kind(Kind::Stream).filter_map(former).collect()
+    }
+
     /// What the visible key must change, in the order of the names. If it has another type, it is removed first.
     fn differences(&self, kind: Kind) -> Vec<Difference> {
         let visible = self.visible.as_ref().filter(|_| self.cells.visible_kind() == Some(kind));
@@ -133,7 +145,7 @@ impl KeyMerge {
                 name: name.to_vec(),
                 value,
                 end,
-                index: merged.index,
+                index: if visible.is_some() { merged.index } else { 0 },
                 exists: old.is_some(),
             })
         };
@@ -210,6 +222,7 @@ impl KeyspaceState {
         }
         let (old_kind, kind, expiry) = (merge.cells.visible_kind(), merge.settle(), merge.expiry(Kind::Expiry, &[]));
         let differences = kind.map(|kind| merge.differences(kind)).unwrap_or_default();
+        let former_groups = (kind == Some(Kind::Stream)).then(|| merge.former_groups());
         let KeyMerge { cells, visible, merged, conflicts } = merge;
         drop((cells, visible));
 
@@ -218,12 +231,11 @@ impl KeyspaceState {
             if old_kind != kind {
                 show_removal(cx, key);
             }
-            if let Some(kind) = kind {
+            if let Some(kind) = kind.filter(|kind| *kind != Kind::Stream) {
                 show(cx, key, kind, &differences.iter().collect::<Vec<_>>(), true);
                 show_expiry(cx, key, expiry);
             }
         });
-        self.writes += u64::from(self.changed);
         self.view.shadow_state.conflicts += conflicts;
         self.edit_shadow(db, place, |shadow| {
             for ((cell_kind, name), Merged { mut cell, .. }) in merged {
@@ -237,5 +249,13 @@ impl KeyspaceState {
                 shadow.update(cell_kind, &name, |stored| *stored = cell);
             }
         });
+        if let Some(former) = former_groups {
+            let cells = cells_of(self.shadow(db, place));
+            self.without_touches(db, |cx| {
+                show_stream(cx, key, &cells, &differences, &former);
+                show_expiry(cx, key, expiry);
+            });
+        }
+        self.writes += u64::from(self.changed);
     }
 }

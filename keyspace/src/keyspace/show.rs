@@ -9,10 +9,11 @@ use crate::cx::{Ttl, WriteCx};
 use crate::effects::{Event, event};
 use crate::item::NEVER;
 use crate::state::shadow::Difference;
-use crate::types::cells::{Kind, score_of};
+use crate::types::cells::{Cells, Kind, score_of};
 use crate::types::hash::{Entry, Hash, HashLimits};
 use crate::types::list::{List, ListLimits, ListRef};
 use crate::types::set::{Set, SetLimits};
+use crate::types::stream::commands::merge::{self, FormerGroups};
 use crate::types::string::{LONG, StringValue};
 use crate::types::value::Variant;
 use crate::types::zset::{ZSet, ZSetLimits};
@@ -37,6 +38,7 @@ pub(super) fn show(cx: &mut WriteCx<'_>, key: &[u8], kind: Kind, differences: &[
         differences.iter().partition(|one| one.value.is_some());
     let done = match kind {
         _ if differences.is_empty() => Ok(()),
+        Kind::Stream => unreachable!("invariant: a stream needs its cells"),
         Kind::List => show_list(cx, key, &added, &removed),
         Kind::Hash => {
             let limits = HashLimits::new(cx.group());
@@ -84,6 +86,20 @@ pub(super) fn show(cx: &mut WriteCx<'_>, key: &[u8], kind: Kind, differences: &[
         }
     };
     done.expect("invariant: the key has the type of its cells");
+}
+
+/// Like [`show`] for a stream, after its cells have changed.
+pub(super) fn show_stream(
+    cx: &mut WriteCx<'_>,
+    key: &[u8],
+    cells: &Cells,
+    entries: &[Difference],
+    former: &FormerGroups,
+) {
+    let is_recorded = merge::show_stream(cx, key, cells, entries, former);
+    if !is_recorded.expect("invariant: the key has the type of its cells") && cx.is_recording() {
+        record_key(cx, key);
+    }
 }
 
 fn bytes_of(difference: &Difference) -> &[u8] {

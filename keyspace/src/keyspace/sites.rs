@@ -7,7 +7,7 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
 use crate::commands;
-use crate::cx::{NO_STREAMS, TOO_LARGE_FOR_SITES, WriteCx};
+use crate::cx::{TOO_LARGE_FOR_SITES, WriteCx};
 use crate::keyspace::show::show;
 use crate::sites::page::NO_SITES;
 use crate::sites::{Reply, Sites, Step};
@@ -44,9 +44,6 @@ impl KeyspaceState {
         args: &mut Args<'_>,
         out: &mut ReplyBuf,
     ) -> Result<(), CmdError> {
-        if meta.group == Group::Stream {
-            return Err(NO_STREAMS);
-        }
         if stores_large_argument(meta, args.all()) {
             return Err(TOO_LARGE_FOR_SITES);
         }

@@ -95,8 +95,14 @@ impl<P: Page> Sequence<P> {
     }
 
     /// Inserts an element before the one at `position`, or at the end. O(log n).
+    #[inline]
     pub fn insert(&mut self, position: usize, element: P::Element<'_>) {
-        let weight = P::weight_of(element);
+        self.insert_growing(position, element, 0);
+    }
+
+    /// Like [`Sequence::insert`], for an element that adds up to `growth` to the weight of its neighbours.
+    pub(crate) fn insert_growing(&mut self, position: usize, element: P::Element<'_>, growth: usize) {
+        let weight = P::weight_of(element) + growth;
         let fits = |page: &P| rules::fits(page.weight(), weight, P::MAX_WEIGHT);
         let position = position.min(self.len());
         // The page of the element before it. So a sequence that grows at its end leaves full pages behind.
@@ -119,7 +125,7 @@ impl<P: Page> Sequence<P> {
         let start = place.start;
         let rest = self.pages.edit(label, |page| page.split_off(cut));
         self.insert_page(start + cut, rest);
-        self.insert(position, element);
+        self.insert_growing(position, element, growth);
     }
 
     /// Inserts an element at [`Sequence::partition_point`], usually with one descent less. O(log n).

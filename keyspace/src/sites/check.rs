@@ -8,6 +8,7 @@ use crate::state::shadows::cells_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::cells::{Content, Kind};
+use crate::types::stream::sites::Part;
 use crate::types::value::ValueRef;
 
 /// A visible key in a form that is equal at all sites.
@@ -16,14 +17,15 @@ pub struct Contents {
     /// Its type.
     pub kind: Kind,
     /// The name, value and expiry of each element, in the order of the list or of the names. Strings and list elements have
-    /// no name, members of a set have no value, and a score is text. `u64::MAX` stands for no expiry.
+    /// no name, members of a set have no value, and a score is text. `u64::MAX` stands for no expiry. A stream has its
+    /// last id, its groups and its entries, with the names of their cells.
     pub elements: Vec<(Vec<u8>, Vec<u8>, u64)>,
     /// Its expiry, or `u64::MAX`.
     pub expiry: u64,
 }
 
 impl View {
-    /// A key, even if it has expired. `None` if it is missing or a stream.
+    /// A key, even if it has expired. `None` if it is missing.
     pub fn contents(&self, db: u16, key: &[u8]) -> Option<Contents> {
         let item = self.dbs.get(usize::from(db))?.get(self.place(key))?;
         let mut elements: Vec<_> = match item.value() {
@@ -36,7 +38,10 @@ impl View {
             ValueRef::ZSet(set) => {
                 set.iter().map(|(member, score)| (member.into(), format_double(score + 0.0).into(), NEVER)).collect()
             }
-            ValueRef::Stream(_) | ValueRef::Cells(_) => return None,
+            ValueRef::Stream(stream) => {
+                stream.parts().map(|part| (part.name(), stream.describe(part), NEVER)).collect()
+            }
+            ValueRef::Cells(_) => return None,
         };
         elements.sort_by(|one, other| one.0.cmp(&other.0));
         Some(Contents { kind: kind_of(item.value())?, elements, expiry: item.head().expire_at })
@@ -69,7 +74,13 @@ impl View {
             if item.head().expire_at != expiry(Kind::Expiry, &[]) {
                 return fail("its expiry differs");
             }
-            if kind != Kind::String && item.elements() != cells.positions(kind).len() {
+            if let ValueRef::Stream(stream) = item.value() {
+                let live = cells.records().range(cells.positions(kind)).filter_map(|record| Part::of(record.name));
+                let has_parts = live.filter(|part| *part != Part::LastId).eq(stream.parts().skip(1));
+                if !has_parts || stream.head().last_id != cells.last_id() {
+                    return fail("its groups or its ids differ");
+                }
+            } else if kind != Kind::String && item.elements() != cells.positions(kind).len() {
                 return fail("its number of elements differs");
             }
         }
@@ -80,7 +91,7 @@ impl View {
             if is_omitted && (!is_visible || cell.writes().count() > 1) {
                 return fail("a cell omits bytes that are not visible");
             }
-            if is_visible {
+            if is_visible && (kind != Some(Kind::Stream) || matches!(Part::of(name), Some(Part::Entry(_)))) {
                 let end = if kind == Some(Kind::Hash) { expiry(Kind::FieldExpiry, name) } else { NEVER };
                 let shown = item.and_then(|item| element(item.value(), name, index)).filter(|shown| shown.1 == end);
                 if !shown.is_some_and(|(bytes, _)| is_omitted || value_of(record.kind(), &cell) == Some(bytes.into())) {

@@ -33,7 +33,7 @@ pub enum Step<'a> {
         /// All sites.
         list: Vec<Site>,
     },
-    /// Records the next batch of keys. Replies [`Reply::Recording`] until all have a shadow. If it finds a stream or an
+    /// Records the next batch of keys. Replies [`Reply::Recording`] until all have a shadow. If it finds an
     /// oversized element, it fails and removes the site. With several shards, the caller must do that with [`Step::Leave`].
     Record,
     /// Adds a site that is about to join. Replies with the list.

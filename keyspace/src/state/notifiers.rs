@@ -114,7 +114,8 @@ impl View {
                 usize::MAX
             }
             ([condition::GROUP, name @ ..], Some(ValueRef::Stream(stream))) => {
-                stream.undelivered(&self.hasher, name).unwrap_or(usize::MAX)
+                let late = if self.sites.is_some() { stream.count_late(&self.hasher, name) } else { 0 };
+                stream.undelivered(&self.hasher, name).map_or(usize::MAX, |new| new + late)
             }
             ([condition::GROUP, ..], _) => usize::MAX,
             _ => 0,

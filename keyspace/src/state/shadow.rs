@@ -6,15 +6,17 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use crate::base::hasher::Hasher;
 use crate::base::longdouble::LongDouble;
 use crate::base::mutant;
 use crate::item::{Item, NEVER};
 use crate::state::touches::{Touch, Touched};
 use crate::trie::Keyed;
 use crate::types::cells::{Author, Cell, Cells, Content, Kind, expiry_bytes, number_of, position, score_bytes};
+use crate::types::stream::sites::Part;
 use crate::types::value::ValueRef;
 
-/// The kind of a value's cells. `None` for a stream.
+/// The kind of a value's cells.
 pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
     match value {
         ValueRef::List(_) => Some(Kind::List),
@@ -22,7 +24,8 @@ pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
         ValueRef::Set(_) => Some(Kind::Set),
         ValueRef::Hash(_) => Some(Kind::Hash),
         ValueRef::String(_) => Some(Kind::String),
-        ValueRef::Stream(_) | ValueRef::Cells(_) => None,
+        ValueRef::Stream(_) => Some(Kind::Stream),
+        ValueRef::Cells(_) => None,
     }
 }
 
@@ -35,16 +38,14 @@ pub(crate) fn has_large_element(value: ValueRef<'_>) -> bool {
     if matches!(value, ValueRef::String(_)) {
         return value.len() > ELEMENT_BYTES;
     }
-    let mut found = false;
+    let is_large_group = |part| matches!(part, Part::Group(name) if name.len() > ELEMENT_BYTES);
+    let mut found = matches!(value, ValueRef::Stream(stream) if stream.parts().any(is_large_group));
     value.for_each_element(&mut |parts| found |= parts.iter().any(|part| part.len() > ELEMENT_BYTES));
     found
 }
 
 /// Why a site cannot have this key, as the predicate of a sentence.
 pub(crate) fn why_unsupported(item: &Item) -> Option<&'static str> {
-    if kind_of(item.value()).is_none() {
-        return Some("is a stream");
-    }
     let is_large = item.key().len() > ELEMENT_BYTES || has_large_element(item.value());
     is_large.then_some("has a name, a string or an element of more than 16 MB")
 }
@@ -57,7 +58,11 @@ pub(crate) fn element<'a>(value: ValueRef<'a>, name: &[u8], index: usize) -> Opt
         ValueRef::ZSet(set) => score_bytes(set.get(name)?).into(),
         ValueRef::Set(set) => set.contains(name).then(Cow::default)?,
         ValueRef::String(string) => string.whole(),
-        ValueRef::Stream(_) | ValueRef::Cells(_) => return None,
+        ValueRef::Stream(stream) => match Part::of(name)? {
+            Part::Entry(id) => stream.entry_value(id)?.into(),
+            Part::LastId | Part::Group(_) => return None,
+        },
+        ValueRef::Cells(_) => return None,
     };
     Some((bytes, NEVER))
 }
@@ -89,6 +94,9 @@ pub(crate) struct Difference {
 pub(crate) struct Shadow<'a> {
     pub(super) cells: &'a mut Cells,
     pub(super) author: Author,
+    pub(super) hasher: Hasher,
+    /// Whether the key has all writes of a site up to one of its revisions.
+    pub(super) has_all_before: &'a dyn Fn(u16, u64) -> bool,
     /// No cell can be collected before this revision is stable. The shadow's item keeps it as its expiry.
     pub(super) due: u64,
     /// The number of changed cells, and the change in the number of tombstones.
@@ -119,7 +127,7 @@ impl Shadow<'_> {
         }
     }
 
-    fn write(&mut self, kind: Kind, name: &[u8], content: Content) {
+    pub(super) fn write(&mut self, kind: Kind, name: &[u8], content: Content) {
         let author = self.author;
         self.update(kind, name, |cell| cell.write(kind, author, content));
     }
@@ -138,7 +146,7 @@ impl Shadow<'_> {
         }
     }
 
-    fn remove(&mut self, kind: Kind, name: &[u8]) {
+    pub(super) fn remove(&mut self, kind: Kind, name: &[u8]) {
         if self.cells.find_live(kind, name).is_some() {
             let position = self.cells.rank(kind, name);
             self.cancel(position..position + 1);
@@ -178,6 +186,10 @@ impl Shadow<'_> {
             self.write_all(value);
             return None;
         }
+        if let ValueRef::Stream(stream) = value {
+            self.record_stream(stream, &touched.touches);
+            return None;
+        }
         let mut difference = None;
         for touch in &touched.touches {
             match touch {
@@ -195,6 +207,7 @@ impl Shadow<'_> {
                     let name = self.position_at(*index).expect("invariant: each element has a cell");
                     self.write(kind, &name, Content::Visible);
                 }
+                Touch::LastId | Touch::Entry(_) | Touch::Group(..) | Touch::Acks(..) => {}
             }
         }
         difference
@@ -219,7 +232,8 @@ impl Shadow<'_> {
                     .for_each(|(member, score)| self.write(Kind::ZSet, member, Content::Bytes(score_bytes(score))));
             }
             ValueRef::List(list) => self.insert(0, list.len()),
-            ValueRef::Stream(_) | ValueRef::Cells(_) => {}
+            ValueRef::Stream(stream) => self.write_stream(stream),
+            ValueRef::Cells(_) => {}
         }
     }
 

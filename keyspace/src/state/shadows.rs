@@ -86,8 +86,11 @@ impl KeyspaceState {
         let (revision, site) = (self.revision, self.sites.as_ref().map_or(0, |sites| sites.own()));
         let author = Author { site, revision, now_ms: self.now_ms };
         let (mut work, mut tombstones, mut is_empty) = (0, 0, false);
+        let (hasher, sites, bucket) = (self.hasher, self.sites.clone(), usize::from(place.slot / BUCKET_SLOTS));
+        let has_all_before =
+            &|site, revision| sites.as_ref().is_some_and(|sites| sites.has_all(site, bucket, revision));
         let run = |cells: &mut Cells, due: u64| {
-            let mut shadow = Shadow { cells, author, due, work: 0, tombstones: 0 };
+            let mut shadow = Shadow { cells, author, hasher, has_all_before, due, work: 0, tombstones: 0 };
             edit(&mut shadow);
             (work, tombstones, is_empty) = (shadow.work, shadow.tombstones, shadow.cells.records().is_empty());
             shadow.due.min(shadow.lone_expiry().unwrap_or(NEVER))

@@ -241,6 +241,15 @@ impl Sites {
         self.lowest().filter(|_| !mutant!(ExpiredEarly)).fold(now_ms, |horizon, cursor| horizon.min(cursor.time_ms))
     }
 
+    /// Whether no write of a site up to one of its revisions can still arrive in a bucket.
+    pub(crate) fn has_all(&self, site: u16, bucket: usize, revision: u64) -> bool {
+        match self.cursors.get(&site) {
+            Some(cursors) => revision <= cursors[bucket].revision,
+            // Each peer has relayed the writes of a removed site with its first round after the removal.
+            None => site == self.own || self.cursors.values().all(|cursors| cursors[bucket].time_ms > 0),
+        }
+    }
+
     /// The error for writes of clients, if this site rejects them.
     pub(crate) fn refusal(&self) -> Option<CmdError> {
         const REMOVED: CmdError = CmdError::fixed(

@@ -2,6 +2,8 @@
 //!
 //! A touch holds no value. After the command, [`shadows`](super::shadows) reads the values from the visible key.
 
+use crate::types::stream::Id;
+
 /// A write to a part of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Touch {
@@ -16,6 +18,14 @@ pub(crate) enum Touch {
     Splice { index: usize, removed: usize, inserted: usize },
     /// Replaces the element of a list at an index.
     Replace(usize),
+    /// Changes at most the last id of a stream. The touches below include this.
+    LastId,
+    /// Adds or deletes an entry of a stream.
+    Entry(Id),
+    /// Lets a consumer group begin after an id, or destroys it.
+    Group(Vec<u8>, Option<Id>),
+    /// May advance the frontier of a consumer group, which was at this id.
+    Acks(Vec<u8>, Id),
 }
 
 impl Touch {

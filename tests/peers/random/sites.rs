@@ -1,4 +1,4 @@
-//! Adapts sequences to a tenant with one site, which has no streams and may round a sum differently than Redis.
+//! Adapts sequences to a tenant with one site, which may round a sum differently than Redis.
 
 use super::calls::Call;
 use super::rules::Compare;
@@ -6,14 +6,14 @@ use super::rules::Compare;
 /// The name of a call that reads the result of an increment.
 const PROBE: &str = "value after an increment";
 
-/// Removes the stream commands, and reads each incremented value back. That is not possible inside a script or a
+/// Reads each incremented value back. That is not possible inside a script or a
 /// transaction, so these lose their float increments.
 pub fn adapt(calls: Vec<Call>) -> Vec<Call> {
     let (mut adapted, mut in_transaction) = (Vec::new(), false);
     for call in calls {
         in_transaction = call.name == "multi" || in_transaction && !matches!(&call.name[..], "exec" | "discard");
         let hides_rounding = call.parts.iter().any(adds_float) || in_transaction && adds_float(&call);
-        if !hides_rounding && !call.all().any(|part| part.name.starts_with('x')) {
+        if !hides_rounding {
             let probe = probe(&call).filter(|_| !in_transaction);
             adapted.extend([call].into_iter().chain(probe));
         }

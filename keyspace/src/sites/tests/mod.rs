@@ -1,5 +1,6 @@
 //! Runs scripts of [steps](world) against the oracle: fixed examples, one for each deliberate fault, and random ones.
 
+mod groups;
 mod oracle;
 mod world;
 
@@ -28,6 +29,11 @@ const EXAMPLES: &[&str] = &[
     "1 LPUSH k x; 1 LPUSH k y; 1 LPUSH k z; all; 2 RPOP k; all; 1 RPOP k; all GET k z; 1 RPOP k; 2 RPOP k; all GET k",
     "1 PFADD j x; all; 2 PFADD j y; all GET j 2; 1 PFADD k x; 2 PFADD k y; all GET k 2",
     "1 PFADD k x; all; 1 PFADD k y; 2 DEL k; all GET k 2",
+    // A stream shows its last id, its groups and its entries.
+    "2 XADD k * b; 1 XADD k * a; 1 XADD k * c; 3 XCREATE k g; all GET k 1000-65537 g a b c",
+    "1 XADD k 5 a; 2 tick; 2 XADD k 5 b; all GET k 5-0 b; 1 XTRIM k 0; all GET k 5-0; 2 XSETID k 3; all GET k 3-0",
+    "1 XADD k 5 a; 1 XCREATE k g; all; 1 DEL k; 2 XADD k 6 b; all GET k 6-0 b",
+    "1 RPUSH k a; 1 RPUSH k b; 2 XADD k 5 c; 2 > 1; 1 GET k 5-0 c; 2 DEL k; all GET k a b",
     // Only a round's ack counts, and neither a time nor a removal shows that a tombstone was seen.
     "1 SET k a; 1 send 2 9 zero; 1 > 3; 3 > 2; 2 DEL k; 2 > 1; 2 > 3; 2 clean; page 0 0",
     "1 add 4; all; 4 SET k a; 1 tick; 2 tick; 3 tick; 2 > 1; 3 > 1; 4 > 2; 4 > 3; 2 DEL k; 1 remove 4; 2 > 1; 3 > 1",
@@ -80,6 +86,8 @@ const FAMILIES: &[&str] = &[
     "RPUSH k $; LINSERT k 1 $; LPOP k",
     "INCRBY k 1; EXPIRE k 2; DEL k; tick",
     "SET k $; SADD k a; SREM k a",
+    "XADD k * $; XADD k * $; XTRIM k 1; XCREATE k g; XDESTROY k g",
+    "XADD k 3 $; XADD k 5 $; XDEL k 5; XSETID k 4; DEL k",
 ];
 const MORE: &str = "DEL k; PERSIST k; EXPIRE k 1; SETEX k 3 2; INCRBY k -1; HDEL k f; HSET k f 7; LPUSH k $; RPOP k; \
                     LSET k 0 $; LINSERT k 2 $; RESTORE k $ z";

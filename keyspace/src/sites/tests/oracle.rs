@@ -10,11 +10,15 @@
 //! | `SETEX`, `EXPIRE` | the value (`SETEX` only), then the TTL in milliseconds |
 //! | `LSET`, `LINSERT` | an index, then the value |
 //! | `RESTORE` | the elements of a list that replaces the key |
+//! | `XADD` | the id, or `*` for one that the site generates; then the value of the field `f` |
+//! | `XDEL`, `XSETID`, `XTRIM` | an id; for `XTRIM`, the length to keep |
+//! | `XCREATE`, `XDESTROY` | a consumer group; `XCREATE` also creates the stream |
 //! | `DEL`, `PERSIST`, `LPOP`, `RPOP` | none |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The codes of the kinds of cells. The first type with a live element is visible.
+pub const STREAM: u8 = 1;
 pub const LIST: u8 = 2;
 pub const ZSET: u8 = 3;
 pub const SET: u8 = 4;
@@ -37,6 +41,8 @@ pub enum Datum {
     /// A HyperLogLog of these elements.
     Sketch(BTreeSet<String>),
     Expiry(u64),
+    /// The last id of a stream: milliseconds in the upper half, and the sequence number.
+    LastId(u128),
 }
 
 /// A visible key.
@@ -111,7 +117,11 @@ impl Oracle {
         let found = self.surviving(site, key);
         let kind = found.keys().next().map(|(kind, _)| *kind).filter(|kind| *kind != TTL)?;
         let of_kind = found.iter().filter(|((other, _), _)| *other == kind);
-        let elements = of_kind.map(|((_, name), ops)| (name.clone(), combine(ops))).collect();
+        let mut elements: BTreeMap<_, _> = of_kind.map(|((_, name), ops)| (name.clone(), combine(ops))).collect();
+        if kind == STREAM {
+            let top = elements.keys().filter_map(|name| id_of_entry(name)).max();
+            elements.insert(Vec::new(), Datum::LastId(top.max(last_id(&elements)).unwrap_or(0)));
+        }
         let expiries = found.get(&(TTL, Vec::new())).into_iter().flatten();
         let expiries = expiries.filter_map(|op| if let Some(Datum::Expiry(at)) = op.value { Some(at) } else { None });
         Some(Value { kind, elements, expiry: expiries.max().unwrap_or(NEVER) })
@@ -150,6 +160,10 @@ impl Oracle {
             }
         }
         for (element, value) in changes {
+            let written = || self.surviving(at.site, key).get(&(kind, element.clone())).map(|ops| combine(ops));
+            if matches!(value, Some(Datum::LastId(_))) && value == written() {
+                continue;
+            }
             self.push(at, key, (kind, element), value, name.ends_with("INCRBY"));
         }
         expiry = expiry.or(old.is_none().then_some(NEVER));
@@ -166,16 +180,22 @@ fn combine(ops: &[&Op]) -> Datum {
     let sketch = |op: &&Op| if let Some(Datum::Sketch(elements)) = &op.value { Some(elements.clone()) } else { None };
     match (latest.unwrap_or(Datum::Int(0)), writes().map(sketch).collect::<Option<Vec<_>>>()) {
         (Datum::Int(base), _) => Datum::Int(base + ops.iter().map(amount).sum::<i64>()),
+        (Datum::LastId(_), _) => {
+            let id = |op: &&Op| if let Some(Datum::LastId(id)) = op.value { id } else { 0 };
+            Datum::LastId(ops.iter().map(id).fold(0, u128::max))
+        }
         (_, Some(sketches)) => Datum::Sketch(sketches.into_iter().flatten().collect()),
         (latest, None) => latest,
     }
 }
 
+type Changes = Vec<(Vec<u8>, Option<Datum>)>;
+
 /// What a command means for each element.
 struct Intent {
     kind: u8,
     is_whole: bool,
-    changes: Vec<(Vec<u8>, Option<Datum>)>,
+    changes: Changes,
     expiry: Option<u64>,
 }
 
@@ -187,6 +207,7 @@ fn intent(old: Option<&Value>, at: Place, name: &str, args: &[&str]) -> Option<I
     let kind = match name {
         "DEL" | "EXPIRE" | "PERSIST" => old?.kind,
         "SET" | "SETEX" | "PFADD" | "INCRBY" => STRING,
+        _ if name.starts_with('X') => STREAM,
         _ => {
             [('H', HASH), ('S', SET), ('Z', ZSET)].into_iter().find(|of| name.starts_with(of.0)).map_or(LIST, |of| of.1)
         }
@@ -209,6 +230,7 @@ fn intent(old: Option<&Value>, at: Place, name: &str, args: &[&str]) -> Option<I
         values.iter().map(&mut place).collect()
     };
     let changes = match (name, present) {
+        _ if name.starts_with('X') => stream_changes(old, at, name, args)?,
         ("DEL" | "EXPIRE", _) => Vec::new(),
         ("PERSIST", _) if old?.expiry != NEVER => Vec::new(),
         ("SET" | "SETEX", _) => vec![(element, datum(args[0]))],
@@ -234,6 +256,49 @@ fn intent(old: Option<&Value>, at: Place, name: &str, args: &[&str]) -> Option<I
         _ => (replaces || name == "PERSIST").then_some(NEVER),
     };
     Some(Intent { kind, is_whole, changes, expiry })
+}
+
+fn id_of_entry(name: &[u8]) -> Option<u128> {
+    Some(u128::from_be_bytes(name.strip_prefix(&[2])?.try_into().ok()?))
+}
+
+fn last_id(elements: &BTreeMap<Vec<u8>, Datum>) -> Option<u128> {
+    if let Datum::LastId(id) = elements.get(&Vec::new())? { Some(*id) } else { None }
+}
+
+/// An id as Redis shows it.
+pub fn id_text(id: u128) -> String {
+    format!("{}-{}", id >> 64, id as u64)
+}
+
+/// What a command does to a stream. Given ids have only milliseconds.
+fn stream_changes(old: Option<&Value>, at: Place, name: &str, args: &[&str]) -> Option<Changes> {
+    let (number, group) = (args[0].parse::<u64>().ok(), [&[1], args[0].as_bytes()].concat());
+    let (given, entry) = (number.map(|ms| u128::from(ms) << 64), |id: u128| [&[2], &id.to_be_bytes()[..]].concat());
+    let ids = Vec::from_iter(old.iter().flat_map(|old| old.elements.keys()).filter_map(|name| id_of_entry(name)));
+    let has_group = old.is_some_and(|old| old.elements.contains_key(&group));
+    let mut last = old.and_then(|old| last_id(&old.elements)).unwrap_or(0);
+    let mut changes = match name {
+        "XADD" => {
+            let lowest = (last + 1).max(u128::from(at.now_ms) << 64);
+            let own = lowest & !0xffff | u128::from(at.site);
+            last = Some(given.unwrap_or(if own < lowest { own + 0x1_0000 } else { own })).filter(|id| *id > last)?;
+            vec![(entry(last), Some(Datum::Text(format!("f {}", args[1]))))]
+        }
+        "XSETID" if old.is_some() && given >= ids.last().copied() => {
+            last = given?;
+            Vec::new()
+        }
+        "XDEL" if ids.contains(&given?) => vec![(entry(given?), None)],
+        "XTRIM" if ids.len() as u64 > number? => {
+            ids.iter().rev().skip(number? as usize).map(|id| (entry(*id), None)).collect()
+        }
+        "XCREATE" if !has_group => vec![(group, Some(Datum::Text(String::new())))],
+        "XDESTROY" if has_group => vec![(group, None)],
+        _ => return None,
+    };
+    changes.push((Vec::new(), Some(Datum::LastId(last))));
+    Some(changes)
 }
 
 /// A list position between two others. Each part is a number, a site and a revision.

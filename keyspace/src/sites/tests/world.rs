@@ -31,7 +31,7 @@ fn real(key: &str) -> String {
 
 pub(super) struct Member {
     pub(super) keyspace: Keyspace,
-    now_ms: u64,
+    pub(super) now_ms: u64,
 }
 
 impl Member {
@@ -160,6 +160,7 @@ impl World {
                 self.scratch.run(&Vec::from_iter(["PFADD".into(), "m".into()].into_iter().chain(elements)));
                 self.scratch.contents("m").unwrap().elements.remove(0).1
             }
+            Datum::LastId(id) => oracle::id_text(id).into(),
             Datum::Expiry(_) => unreachable!("no element"),
         }
     }
@@ -174,6 +175,10 @@ impl World {
         let mut line = match (name, index.and_then(|index| list.get(index))) {
             ("SETEX", _) => words(&["SET", args[0], "PX", args[1]]),
             ("EXPIRE", _) => words(&["PEXPIRE", args[0]]),
+            ("XADD", _) => words(&[name, args[0], "f", args[1]]),
+            ("XTRIM", _) => words(&[name, "MAXLEN", args[0]]),
+            ("XCREATE", _) => words(&["XGROUP", "CREATE", args[0], "0", "MKSTREAM"]),
+            ("XDESTROY", _) => words(&["XGROUP", "DESTROY", args[0]]),
             ("ZADD" | "ZINCRBY", _) => words(&[name, args[1], args[0]]),
             ("LINSERT", Some(pivot)) => {
                 first_equal = list.iter().position(|element| element == pivot).unwrap().to_string();
@@ -190,8 +195,10 @@ impl World {
             }
             _ => words(&[&[name], &args[..]].concat()),
         };
-        line.insert(1, real(key).into());
-        if self.member(id).run(&line) != ":0\r\n" || name != "PFADD" {
+        line.insert(1 + usize::from(line[0] == b"XGROUP"), real(key).into());
+        let reply = self.member(id).run(&line);
+        // The oracle knows neither the registers of a sketch, nor the highest id that this site has deleted.
+        if (reply != ":0\r\n" || name != "PFADD") && !reply.ends_with(b"max_deleted_entry_id\r\n") {
             self.oracle.command(self.place(id), name, key, &args);
         }
         self.compare(id);
@@ -271,6 +278,8 @@ impl World {
                 true => self.member(id).run(&["PFCOUNT", &real(key)])[1..].trim_ascii_end().to_vec(),
                 false => value,
             };
+            let name = if name.starts_with(&[2]) { &[] } else { name.strip_prefix(&[1]).unwrap_or(&name) };
+            let value = value.strip_prefix(b"f ").unwrap_or(&value);
             format!("{}={}", name.escape_ascii(), value.escape_ascii()).trim_matches('=').to_owned()
         };
         elements.into_iter().map(show).collect()

@@ -11,14 +11,17 @@ use crate::base::mutant;
 use crate::base::number::parse_int;
 use crate::base::wire::{self, Reader};
 use crate::types::hash::LATEST_END;
+use crate::types::stream::sites::{Part, is_entry};
 use crate::types::traits::NEVER;
 
 /// What a cell holds. If a key has live cells of several types, the first type is visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
+    /// An entry of a stream, one of its consumer groups, or its last id.
+    Stream = 1,
     /// An element of a list, named by its position.
-    List = 2,
+    List,
     /// A member of a sorted set, with its score.
     ZSet,
     /// A member of a set.
@@ -35,7 +38,7 @@ pub enum Kind {
 
 impl Kind {
     /// The types of values, in order.
-    pub(crate) const DATA: [Self; 5] = [Self::List, Self::ZSet, Self::Set, Self::Hash, Self::String];
+    pub(crate) const DATA: [Self; 6] = [Self::Stream, Self::List, Self::ZSet, Self::Set, Self::Hash, Self::String];
 
     pub(crate) fn of_code(code: u8) -> Option<Self> {
         Self::DATA.into_iter().chain([Self::Expiry, Self::FieldExpiry]).find(|kind| *kind as u8 == code)
@@ -43,7 +46,7 @@ impl Kind {
 
     /// Whether the later of two concurrent writes replaces the other. Writes of other kinds need no time.
     pub(crate) fn has_conflicts(self) -> bool {
-        matches!(self, Self::List | Self::ZSet | Self::Hash | Self::String)
+        matches!(self, Self::Stream | Self::List | Self::ZSet | Self::Hash | Self::String)
     }
 
     /// Whether a cell of this kind can have this name and these shares.
@@ -52,7 +55,8 @@ impl Kind {
             let has_sums = matches!(self, Self::ZSet | Self::Hash | Self::String);
             let allows_content = match (&share.content, self) {
                 (Content::Cancelled, _) | (_, Self::List | Self::Hash | Self::String) => true,
-                (Content::Visible, _) => false,
+                (Content::Visible, _) => self == Self::Stream && matches!(Part::of(name), Some(Part::Entry(_))),
+                (Content::Bytes(bytes), Self::Stream) => Part::of(name).is_some_and(|part| part.allows(bytes)),
                 (Content::Bytes(bytes), Self::Set) => bytes.is_empty(),
                 (Content::Bytes(bytes), Self::ZSet) => bytes.len() <= 8 && !score_of(bytes).is_nan(),
                 (Content::Bytes(bytes), Self::Expiry | Self::FieldExpiry) => bytes.len() <= 8,
@@ -60,6 +64,7 @@ impl Kind {
             allows_content && (has_sums || share.run == 0)
         };
         let allows_name = match self {
+            Self::Stream => Part::of(name).is_some(),
             Self::List => position::is_valid(name),
             Self::String | Self::Expiry => name.is_empty(),
             _ => true,
@@ -91,7 +96,11 @@ fn is_omitted(kind: Kind, bytes: &[u8]) -> bool {
         [b'0', b'x' | b'X', ..] => true,
         rest => rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')),
     };
-    kind == Kind::List || matches!(kind, Kind::Hash | Kind::String) && (bytes.len() > 5120 || !may_be_number())
+    match kind {
+        Kind::Stream => is_entry(bytes),
+        Kind::Hash | Kind::String => bytes.len() > 5120 || !may_be_number(),
+        _ => kind == Kind::List,
+    }
 }
 
 /// The sum of a run of increments up to a revision.
@@ -109,7 +118,7 @@ pub(crate) struct Share {
     pub(crate) site: u16,
     /// The revision and the time of its last write. A cancelled write has no time.
     written: u64,
-    time_ms: u64,
+    pub(super) time_ms: u64,
     pub(crate) content: Content,
     /// The revision of the first increment in `total`, or 0.
     run: u64,
@@ -188,10 +197,15 @@ impl Cell {
         self.shares.iter().filter(|share| share.has_write()).map(bytes_of)
     }
 
-    /// The bytes of the live write that wins: the latest, and then that of the lowest site.
-    pub(crate) fn latest(&self) -> Option<&[u8]> {
+    /// The share of the live write that wins: the latest, and then that of the lowest site.
+    pub(super) fn winner(&self) -> Option<&Share> {
         let live = self.shares.iter().filter(|share| share.has_write());
-        live.max_by_key(|share| (share.time_ms, Reverse(share.site))).map(bytes_of)
+        live.max_by_key(|share| (share.time_ms, Reverse(share.site)))
+    }
+
+    /// The bytes of that write.
+    pub(crate) fn latest(&self) -> Option<&[u8]> {
+        self.winner().map(bytes_of)
     }
 
     /// Cancels all that the cell holds.

@@ -5,6 +5,7 @@
 mod cell;
 mod encoding;
 pub(crate) mod position;
+mod stream;
 mod value;
 
 pub use self::cell::Kind;

@@ -1,6 +1,6 @@
 //! The cells of one key: a sequence with the live cells in the order of their paths, and then the tombstones.
 //!
-//! A *path* is a kind and a name. Lists come first, so the position of a live list cell is the index of its element.
+//! A *path* is a kind and a name. The visible type comes first, so the position of a list's cell is the index of its element.
 
 use std::borrow::Cow;
 use std::ops::Range;

@@ -6,7 +6,9 @@ mod groups;
 mod id;
 mod rdb;
 mod records;
+pub(crate) mod sites;
 mod trim;
 mod value;
 
+pub(crate) use self::id::Id;
 pub(crate) use self::value::Stream;

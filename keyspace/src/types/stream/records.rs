@@ -62,9 +62,14 @@ pub struct Record<'a> {
     pub values: &'a [u8],
 }
 
-impl Record<'_> {
+impl<'a> Record<'a> {
+    /// The names and values of an entry, in turn.
+    pub(super) fn fields(&self) -> Vec<&'a [u8]> {
+        strings(self.names).zip(strings(self.values)).flat_map(<[_; 2]>::from).collect()
+    }
+
     /// Whether an entry has fields, and each a value.
-    fn is_sound(&self) -> bool {
+    pub(super) fn is_sound(&self) -> bool {
         if self.key.kind != RecordKind::ENTRIES {
             return self.names.is_empty();
         }
@@ -147,7 +152,7 @@ fn size(number: u64) -> usize {
     (number.max(1).ilog2() / 7 + 1) as usize
 }
 
-fn string_size(string: &[u8]) -> usize {
+pub(super) fn string_size(string: &[u8]) -> usize {
     size(string.len() as u64) + string.len()
 }
 
@@ -464,11 +469,12 @@ mod tests {
                         records.remove(at);
                         prop_assert!(page.weight() < weight);
                     }
-                    // Entries are only appended.
-                    2 if new.0.kind != RecordKind::ENTRIES => if let Err(at) = records.binary_search_by_key(&new.0, |(key, ..)| *key) {
+                    2 => if let Err(at) = records.binary_search_by_key(&new.0, |(key, ..)| *key) {
                         page.insert(at, record(&new));
                         records.insert(at, new.clone());
-                        prop_assert!(page.weight() <= weight + Records::weight_of(record(&new)));
+                        // The next entry may need its names again.
+                        let names = records.get(at + 1).filter(|_| !new.1.is_empty()).map_or(0, |next| string_size(&next.1));
+                        prop_assert!(page.weight() <= weight + names + Records::weight_of(record(&new)));
                     },
                     3 if at <= records.len() => {
                         let rest = page.split_off(at);

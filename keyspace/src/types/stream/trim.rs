@@ -100,7 +100,7 @@ impl Node {
 
 impl Stream {
     /// The number of entries beyond a threshold.
-    fn beyond(&self, threshold: Threshold) -> usize {
+    pub(super) fn beyond(&self, threshold: Threshold) -> usize {
         match threshold {
             Threshold::Length(length) => self.len().saturating_sub(usize::try_from(length).unwrap_or(usize::MAX)),
             Threshold::Id(id) => id.previous().map_or(0, |last| self.entries(Id::MIN, last).len()),

@@ -9,7 +9,7 @@
 use std::ops::Range;
 
 use super::id::Id;
-use super::records::{Key, Record, RecordKind, Records};
+use super::records::{Key, Record, RecordKind, Records, string_size};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
@@ -165,6 +165,20 @@ impl Stream {
         self.0.head.last_id = id;
         // Redis wraps around as well. Only a payload of RESTORE can get it this far.
         self.0.head.entries_added = self.0.head.entries_added.wrapping_add(1);
+    }
+
+    /// Adds an entry with any id, or replaces the one that has it.
+    pub(super) fn put_entry(&mut self, entry: Record<'_>) {
+        if entry.key.id > self.0.head.last_id {
+            return self.add(entry.key.id, entry.names, entry.values);
+        }
+        let is_new = !self.remove(entry.key);
+        let at = self.position(entry.key);
+        // The next entry may have to repeat names that it has shared with the one before.
+        let next = self.0.records.get(at).filter(|next| next.names != entry.names);
+        let growth = next.map_or(0, |next| string_size(next.names));
+        self.0.records.insert_growing(at, entry, growth);
+        self.0.head.entries_added = self.0.head.entries_added.wrapping_add(is_new.into());
     }
 
     /// Removes an entry. Returns whether it existed.

@@ -7,7 +7,7 @@ use crate::base::hasher::Hasher;
 use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
-use crate::cx::WriteCx;
+use crate::cx::{Touch, WriteCx};
 use crate::effects::Event;
 use crate::state::view::View;
 use crate::types::stream::Stream;
@@ -40,6 +40,17 @@ impl<'a> Target<'a> {
         let stream = stream?;
         let (group, state) = stream.find(hasher, GROUPS, group)?;
         Some(Self { stream, group, state })
+    }
+}
+
+/// For sites: call this before a change that may acknowledge entries of a group, or skip them.
+#[inline]
+pub(super) fn touch_acks(cx: &mut WriteCx<'_>, key: &[u8], group: &[u8]) {
+    if cx.has_sites()
+        && let Ok(Some(stream)) = cx.collection::<Stream>(key)
+        && let Some(frontier) = stream.frontier(&cx.group().hasher, group)
+    {
+        cx.touch(key, || [Touch::Acks(group.to_vec(), frontier)]);
     }
 }
 
@@ -111,6 +122,7 @@ pub(super) fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
     } else {
         cx.edit_or_create(key, event, create)?;
     }
+    cx.touch(key, || [Touch::Group(name.to_vec(), Some(last_id))]);
     out.ok();
     Ok(())
 }
@@ -126,6 +138,7 @@ pub(super) fn setid(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     edit_unwatched(cx, key, Event::stream("xgroup-setid"), |stream: &mut Stream| {
         stream.update(GROUPS, group, Group { last_id, entries_read });
     })?;
+    cx.touch(key, || [Touch::Group(name.to_vec(), Some(last_id))]);
     out.ok();
     Ok(())
 }
@@ -139,6 +152,7 @@ pub(super) fn destroy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
             stream.destroy_group(&hasher, group)
         })?
     {
+        cx.touch(key, || [Touch::Group(name.to_vec(), None)]);
         cx.discard(removed);
     }
     out.int(i64::from(group.is_some()));
@@ -172,6 +186,7 @@ pub(super) fn remove_consumer(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &m
     let pending = match stream.consumer(&hasher, group, consumer, cx.group().level) {
         Some(number) => {
             out.meter().charge_each(stream.owned(group, number, Id::MIN).len(), 2 * cost::RECORD)?;
+            touch_acks(cx, key, name);
             edit_unwatched(cx, key, Event::stream("xgroup-delconsumer"), |stream: &mut Stream| {
                 stream.remove_consumer(&hasher, group, number)
             })?

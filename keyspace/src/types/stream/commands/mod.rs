@@ -3,9 +3,11 @@
 mod changes;
 mod groups;
 mod info;
+pub(crate) mod merge;
 mod pending;
 pub(crate) mod read;
 mod release;
+pub(crate) mod sites;
 mod table;
 
 use crate::base::args::{self, Args};
@@ -14,9 +16,10 @@ use crate::base::level::{self, Level};
 use crate::base::meter::{Meter, cost};
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Settings;
-use crate::cx::{ReadCx, WriteCx};
+use crate::cx::{ReadCx, TOO_LARGE_FOR_SITES, Touch, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
+use crate::state::shadow::ELEMENT_BYTES;
 use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::stream::id::Id;
@@ -39,6 +42,7 @@ fn edit_unwatched<R>(
     edit: impl FnOnce(&mut Stream) -> R,
 ) -> Result<Option<R>, CmdError> {
     let (before, after, level) = (cx.get(key).map_or(0, Item::revision), cx.group().revision, cx.group().level);
+    cx.touch(key, || [Touch::LastId]);
     cx.edit(key, event, |stream: &mut Stream| {
         stream.upgrade(level);
         stream.ignore_change(before, after);
@@ -86,8 +90,8 @@ enum NewId {
 }
 
 impl NewId {
-    /// The id of an entry after the last one.
-    fn choose(self, last: Id, now_ms: u64) -> Result<Id, CmdError> {
+    /// The id of an entry after the last one. No other site generates the ids of this `site`.
+    fn choose(self, last: Id, now_ms: u64, site: Option<u16>) -> Result<Id, CmdError> {
         const EXHAUSTED: CmdError =
             CmdError::fixed("ERR The stream has exhausted the last possible ID, unable to add more items");
         const TOO_LOW: CmdError =
@@ -98,6 +102,11 @@ impl NewId {
             Self::Given(ms, Some(seq)) => Id { ms, seq },
             Self::Given(ms, None) if ms == last.ms => Id { ms, seq: last.seq.checked_add(1).ok_or(TOO_LOW)? },
             Self::Given(ms, None) => Id { ms, seq: 0 },
+        };
+        let id = match (self, site) {
+            (Self::Auto, Some(site)) => sites::own_id(id, site).ok_or(EXHAUSTED)?,
+            (Self::Given(ms, None), Some(site)) => sites::own_id(id, site).filter(|id| id.ms == ms).ok_or(TOO_LOW)?,
+            _ => id,
         };
         if id > last { Ok(id) } else { Err(TOO_LOW) }
     }
@@ -219,7 +228,7 @@ fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         out.null();
         return Ok(());
     }
-    let id = id.choose(stream.map_or(Id::MIN, |stream| stream.head().last_id), cx.now_ms())?;
+    let id = id.choose(stream.map_or(Id::MIN, |stream| stream.head().last_id), cx.now_ms(), cx.site_among_others())?;
     charge_trim(stream, options.trim, out.meter())?;
     let buffer = |side: usize| Vec::with_capacity(pairs.iter().map(|pair| pair[side].len() + 2).sum());
     let (mut names, mut values) = (buffer(0), buffer(1));
@@ -227,24 +236,30 @@ fn xadd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         put_string(&mut names, name);
         put_string(&mut values, value);
     }
+    if names.len().max(values.len()) > ELEMENT_BYTES && cx.has_sites() {
+        return Err(TOO_LARGE_FOR_SITES);
+    }
     let with_gaps = changes::needs_gaps(cx, options.trim);
     let trimmed = cx.edit_or_create(key, Event::stream("xadd"), |stream: &mut Stream| {
         stream.upgrade(level);
         stream.add(id, &names, &values);
         options.trim.map(|trim| stream.trim(&trim, &stream.surplus(&trim, level), with_gaps))
     })?;
+    cx.touch(key, || [Touch::Entry(id)]);
     changes::added(cx, key, id, args.rest());
     if let Some(trimmed) = trimmed.filter(|trimmed| !trimmed.records.is_empty()) {
         cx.notify(key, Event::stream("xtrim"));
-        finish_trim(cx, key, trimmed);
+        finish_trim(cx, key, trimmed)?;
     }
     put_id(out, id);
     Ok(())
 }
 
-fn finish_trim(cx: &mut WriteCx<'_>, key: &[u8], trimmed: Trimmed) {
+fn finish_trim(cx: &mut WriteCx<'_>, key: &[u8], trimmed: Trimmed) -> Result<(), CmdError> {
     changes::trimmed(cx, key, &trimmed);
+    sites::deleted(cx, key, trimmed.records.iter().flat_map(|records| records.iter()).map(|entry| entry.key.id))?;
     trimmed.records.into_iter().for_each(|records| cx.discard(records));
+    Ok(())
 }
 
 fn xtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
@@ -259,7 +274,7 @@ fn xtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resul
             stream.upgrade(level);
             stream.trim(&trim, &surplus, with_gaps)
         })?;
-        finish_trim(cx, key, trimmed.unwrap_or_default());
+        finish_trim(cx, key, trimmed.unwrap_or_default())?;
     }
     out.len(surplus.iter().map(ExactSizeIterator::len).sum());
     Ok(())
@@ -276,6 +291,10 @@ fn trim_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     let is_add = args::is(args[0], "xadd");
     let options = Options::parse(&view.settings, view.level(), &mut Args::new(args, 2), is_add, false);
     let trim = options.ok().and_then(|options| options.trim).filter(|_| view.level() >= level::NEWER_OPTIONS);
+    if view.sites.is_some() {
+        let found = trim.and_then(|trim| Some((stream_at(view, db, args[1])?, trim)));
+        return found.map_or(0, |(stream, trim)| stream.steps_of_trim(&trim).max(stream.beyond(trim.threshold) as u64));
+    }
     // An exact trim that keeps references cuts the stream without a look at its entries.
     let trim = trim.filter(|trim| trim.about.is_some() || trim.references != References::Keep);
     trim.and_then(|trim| Some(stream_at(view, db, args[1])?.steps_of_trim(&trim))).unwrap_or(0)
@@ -307,6 +326,10 @@ fn xdel(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
         })?,
         false => None,
     };
+    if deleted.is_some() && cx.has_sites() {
+        changes::removed(cx, key, &ids, &[]);
+        sites::deleted(cx, key, ids.into_iter())?;
+    }
     out.len(deleted.unwrap_or(0));
     Ok(())
 }

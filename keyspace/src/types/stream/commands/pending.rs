@@ -1,7 +1,7 @@
 //! Commands on the entries that are pending in a consumer group.
 
 use super::changes::{self, GroupChange};
-use super::groups::{CONSUMER_CREATED, Target, no_group};
+use super::groups::{CONSUMER_CREATED, Target, no_group, touch_acks};
 use super::{edit_unwatched, ids, put_entry, put_id, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
@@ -26,9 +26,12 @@ pub(super) fn xack(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     let ids = ids(args)?;
     out.meter().charge_each(ids.len(), 4 * cost::RECORD)?;
     let acknowledged = match ids.iter().any(|id| stream.pending_entry(group, *id).is_some()) {
-        true => edit_unwatched(cx, key, Event::NONE, |stream| {
-            ids.iter().filter(|id| stream.acknowledge(group, **id)).count()
-        })?,
+        true => {
+            touch_acks(cx, key, name);
+            edit_unwatched(cx, key, Event::NONE, |stream| {
+                ids.iter().filter(|id| stream.acknowledge(group, **id)).count()
+            })?
+        }
         false => None,
     };
     out.len(acknowledged.unwrap_or(0));
@@ -240,6 +243,7 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
     // The change log has XNACK in this form, which must not reveal the hidden consumer.
     let is_release = is_released(consumer, claim.delivered_ms, level);
     let mut deleted = Vec::new();
+    touch_acks(cx, key, name);
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         if last_id > state.last_id {
             stream.update(GROUPS, group, Group { last_id, ..state });
@@ -326,6 +330,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     drop(ahead);
     out.meter().charge_each(found.len() + deleted.len() + 1, 7 * cost::RECORD)?;
     cx.reserve_reply(if claim.just_id { 0 } else { bytes })?;
+    touch_acks(cx, key, name);
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms, level);
         deleted.iter().for_each(|id| _ = stream.acknowledge(group, *id));

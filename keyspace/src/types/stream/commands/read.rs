@@ -1,10 +1,10 @@
 //! XREAD and XREADGROUP. With BLOCK, they wait if there is nothing to return, and run again when a key is ready.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use super::changes::{self, GroupChange};
-use super::groups::{CONSUMER_CREATED, Target, no_group};
+use super::groups::{CONSUMER_CREATED, Target, no_group, touch_acks};
 use super::pending::idle_ms;
 use super::{edit_unwatched, put_entries, put_entry, put_id, put_id_and_fields, stream_at};
 use crate::base::args::{self, Args};
@@ -29,6 +29,8 @@ struct Request<'a> {
     /// The names of a group and of a consumer.
     group: Option<(&'a [u8], &'a [u8])>,
     no_ack: bool,
+    /// The tenant has sites, so late entries come before the new ones.
+    with_late: bool,
     count: usize,
     /// CLAIM: pending entries that have been idle for this many milliseconds come before the new ones.
     min_idle_ms: Option<i64>,
@@ -68,6 +70,7 @@ impl<'a> Request<'a> {
         let mut request = Self {
             group: None,
             no_ack: false,
+            with_late: false,
             count: usize::MAX,
             min_idle_ms: None,
             block_ms: None,
@@ -103,6 +106,12 @@ impl<'a> Request<'a> {
             }
         }
         if request.keys.is_empty() { Err(CmdError::SYNTAX) } else { Ok(request) }
+    }
+
+    /// The late entries to deliver. Those after the group's last id are among the new ones.
+    fn late(&self, stream: &Stream, hasher: &Hasher, group: u64, state: Group) -> impl Iterator<Item = Id> {
+        let late = if self.with_late { stream.late(hasher, group, Id::MIN) } else { None };
+        late.into_iter().flatten().take_while(move |id| *id <= state.last_id).filter(|id| stream.entry(*id).is_some())
     }
 
     fn streams(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
@@ -268,6 +277,8 @@ struct Delivery {
     /// The entries that CLAIM takes, in their state before that.
     claimed: Vec<Pending>,
     ids: Vec<Id>,
+    /// How many of the first ids are late entries.
+    late: usize,
 }
 
 impl Delivery {
@@ -276,18 +287,24 @@ impl Delivery {
         let (group, consumer) = request.group?;
         let (group, state) = stream.find::<Group>(hasher, GROUPS, group)?;
         let claimed: Vec<_> = idle.iter().filter_map(|id| stream.pending_entry(group, *id)).collect();
-        let ids = match start {
+        let ids: Vec<Id> = match start {
+            None if request.with_late => {
+                let taken = BTreeSet::from_iter(idle);
+                let late = request.late(stream, hasher, group, state).filter(|id| !taken.contains(id));
+                late.chain(stream.ids_after(state.last_id, Id::MAX)).take(request.count - claimed.len()).collect()
+            }
             None => new_entries(stream, state).take(request.count - claimed.len()).map(|entry| entry.key.id).collect(),
             Some(start) => {
                 history(stream, hasher, group, consumer, start).into_iter().flatten().take(request.count).collect()
             }
         };
-        Some(Self { is_history: start.is_some(), claimed, ids })
+        let late = if start.is_none() { ids.partition_point(|id| *id <= state.last_id) } else { 0 };
+        Some(Self { is_history: start.is_some(), claimed, ids, late })
     }
 
     /// The claimed entries and the others, unless NOACK keeps those from becoming pending.
     fn pending_ids(&self, no_ack: bool) -> impl Iterator<Item = Id> {
-        let others = self.ids.iter().copied().filter(move |_| self.is_history || !no_ack);
+        let others = self.ids.iter().copied().take(if self.is_history || !no_ack { usize::MAX } else { self.late });
         self.claimed.iter().map(|pending| pending.id).chain(others)
     }
 
@@ -319,11 +336,12 @@ impl Delivery {
         let own = start.and_then(|start| history(stream, hasher, group, consumer, start));
         let new = with_new.then(|| new_entries(stream, state));
         let entries = own.as_ref().map_or(0, ExactSizeIterator::len) + new.as_ref().map_or(0, ExactSizeIterator::len);
-        let entries = entries.min(request.count);
+        let late = || request.late(stream, hasher, group, state).take(if with_new { request.count } else { 0 });
+        let entries = (entries + late().count()).min(request.count);
         if entries.saturating_mul(PENDING_BYTES) > room {
             return Err(CmdError::TOO_MUCH_MEMORY);
         }
-        let own = own.into_iter().flatten().take(entries).filter_map(|id| stream.entry(id));
+        let own = own.into_iter().flatten().take(entries).chain(late()).filter_map(|id| stream.entry(id));
         let new = new.into_iter().flatten().take(entries);
         Ok((entries, own.chain(new).map(|entry| entry.names.len() + entry.values.len()).sum()))
     }
@@ -352,6 +370,7 @@ impl Delivery {
             let progress = stream.progress();
             self.ids.iter().for_each(|id| progress.advance(&mut state, *id));
             stream.update(GROUPS, group, state);
+            self.ids[..self.late].iter().for_each(|id| _ = stream.acknowledge(group, *id));
             if !request.no_ack {
                 stream.deliver(group, consumer, &self.ids, now_ms);
                 own.active_ms = Some(now_ms);
@@ -377,7 +396,7 @@ fn history_start(id: &[u8]) -> Result<Option<Id>, CmdError> {
 
 pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
-    let request = Request::parse(args, true, now_ms, level)?;
+    let request = Request { with_late: cx.has_sites(), ..Request::parse(args, true, now_ms, level)? };
     let (group, consumer) = request.group.ok_or(MISSING_GROUP)?;
     let mut starts = Vec::with_capacity(request.keys.len());
     let (mut entries, mut bytes, mut read) = (0, 0, BTreeMap::new());
@@ -420,6 +439,9 @@ pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
         let Some(delivery) = stream.and_then(|stream| Delivery::of(stream, &hasher, &request, start, &idle)) else {
             continue;
         };
+        if request.no_ack {
+            touch_acks(cx, key, group);
+        }
         let record = |stream: &mut Stream| delivery.record(stream, &hasher, &request, now_ms, level);
         let new_consumer = (edit_unwatched(cx, key, Event::NONE, record)? == Some(true)).then_some(consumer);
         if new_consumer.is_some() {
@@ -445,6 +467,7 @@ pub(super) fn xreadgroup(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
         match cx.collection::<Stream>(key)? {
             Some(stream) if *is_history => put_history(out, stream, ids),
             Some(stream) if request.min_idle_ms.is_some() => delivery.put_with_counts(stream, now_ms, out),
+            Some(stream) if delivery.late > 0 => put_history(out, stream, ids),
             Some(stream) => put_entries(out, stream.entries(ids[0], ids[ids.len() - 1])),
             None => out.array(0),
         }
@@ -471,6 +494,9 @@ pub(super) fn read_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
         };
         let claiming = group.filter(|_| request.min_idle_ms.is_some());
         let pending = claiming.map_or(0, |(group, _)| stream.pending(group, Id::MIN, Id::MAX).len());
+        let late =
+            request.group.filter(|_| view.sites.is_some()).map(|(name, _)| stream.count_late(&view.hasher, name));
+        let pending = pending + late.unwrap_or(0).min(request.count);
         let returned = (pending + stream.entries(after, Id::MAX).len()).min(request.count);
         Some((pending + 30 * pending.min(request.count)) as u64 + stream.steps_of_entries(returned))
     };

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::changes::{self, GroupChange};
-use super::groups::{Target, no_group};
-use super::{edit_unwatched, references, stream_at};
+use super::groups::{Target, no_group, touch_acks};
+use super::{edit_unwatched, references, sites, stream_at};
 use crate::base::args::{self, Args};
 use crate::base::error::CmdError;
 use crate::base::meter::cost;
@@ -121,12 +121,16 @@ fn delete(
         }
         entries.iter().for_each(|id| _ = stream.delete(*id));
     };
+    pending.iter().filter(|(_, ids)| !ids.is_empty()).for_each(|(name, _)| touch_acks(cx, key, name));
     if !entries.is_empty() {
         cx.edit(key, Event::stream("xdel"), edit)?;
     } else if pending.iter().any(|(_, ids)| !ids.is_empty()) {
         edit_unwatched(cx, key, Event::NONE, edit)?;
     }
     changes::removed(cx, key, &entries, &pending);
+    if !entries.is_empty() {
+        sites::deleted(cx, key, entries.into_iter())?;
+    }
     out.array(replies.len());
     replies.into_iter().for_each(|reply| out.int(reply));
     Ok(())

@@ -1,0 +1,65 @@
+//! Turns local writes of a stream into cells ([`crate::types::stream::sites`]).
+
+use crate::base::mutant;
+use crate::state::shadow::Shadow;
+use crate::state::touches::Touch;
+use crate::types::cells::{Content, Kind};
+use crate::types::stream::sites::{Acks, Part, last_id_value};
+use crate::types::stream::{Id, Stream};
+
+impl Shadow<'_> {
+    pub(super) fn write_stream(&mut self, stream: &Stream) {
+        stream.parts().for_each(|part| self.write_part(stream, part));
+    }
+
+    pub(super) fn record_stream(&mut self, stream: &Stream, touches: &[Touch]) {
+        self.write_part(stream, Part::LastId);
+        for touch in touches {
+            match touch {
+                Touch::Entry(id) => self.write_part(stream, Part::Entry(*id)),
+                Touch::Group(name, start) => self.write_group(name, *start),
+                Touch::Acks(name, before) => self.advance_group(stream, name, *before),
+                _ => {}
+            }
+        }
+    }
+
+    fn write_part(&mut self, stream: &Stream, part: Part<'_>) {
+        let last_id = stream.head().last_id;
+        match part {
+            Part::LastId if self.cells.written_last_id() == Some(last_id) => {}
+            Part::LastId => self.write(Kind::Stream, &[], Content::Bytes(last_id_value(last_id))),
+            Part::Group(name) => self.write_group(name, stream.frontier(&self.hasher, name)),
+            Part::Entry(id) if stream.entry(id).is_some() => self.write(Kind::Stream, &part.name(), Content::Visible),
+            Part::Entry(_) => self.remove(Kind::Stream, &part.name()),
+        }
+    }
+
+    /// Lets a group begin after an id, or removes it.
+    fn write_group(&mut self, name: &[u8], start: Option<Id>) {
+        let Some(start) = start else { return self.remove(Kind::Stream, &Part::Group(name).name()) };
+        let resets = self.cells.acks(name).map_or(0, |old| old.resets.saturating_add(1));
+        self.write_acks(name, &Acks { resets, start, ..Acks::default() });
+    }
+
+    fn write_acks(&mut self, name: &[u8], acks: &Acks) {
+        self.write(Kind::Stream, &Part::Group(name).name(), Content::Bytes(acks.value()));
+    }
+
+    /// Marks the entries that a group's frontier has passed.
+    fn advance_group(&mut self, stream: &Stream, name: &[u8], before: Id) {
+        let Some(frontier) = stream.frontier(&self.hasher, name).filter(|frontier| *frontier > before) else { return };
+        let Some(old) = self.cells.acks(name) else { return };
+        let mut acks = old.clone();
+        for (site, revision, mark) in self.cells.entries_after(before, frontier).filter_map(|entry| entry.origin()) {
+            self.work += 1;
+            // A round of several pages can bring an entry before an earlier one of the same site.
+            if (self.has_all_before)(site, revision) || mutant!(IncompleteRoundAcknowledged) {
+                acks.advance(site, mark);
+            }
+        }
+        if acks != old {
+            self.write_acks(name, &acks);
+        }
+    }
+}
