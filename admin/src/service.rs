@@ -229,7 +229,7 @@ impl AdminService {
                         request,
                         Request::Check
                             | Request::Link(LinkRequest::Verify(_) | LinkRequest::Promote(_))
-                            | Request::Site(SiteRequest::Join(_) | SiteRequest::Leave(_))
+                            | Request::Site(SiteRequest::Join(_) | SiteRequest::Leave(_) | SiteRequest::Verify(_))
                     );
                     let timeout = if is_long { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
                     self.ask(leader, &request, timeout).await

@@ -25,6 +25,7 @@ pub(crate) async fn answer(links: &Arc<Links>, request: SiteRequest) -> Result<V
             SiteRequest::Join(new) => json!(links.join_sites(new).await?),
             SiteRequest::Set(reach) => json!(links.set_site(reach).await?),
             SiteRequest::Remove(site) => json!(links.remove_site(site).await?),
+            SiteRequest::Verify(cursor) => json!(links.verify_site(cursor).await?),
             SiteRequest::Leave(how) => json!({ "warnings": links.leave_sites(how).await? }),
         })
     };

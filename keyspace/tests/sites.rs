@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::hasher::Rng;
 use quorate_keyspace::entry::encode_limited_entry;
+use quorate_keyspace::sites::compare::{Answer, Position, Query};
 use quorate_keyspace::sites::{Contents, PAGE_BYTES, Progress, Reply, Site, Step};
 use quorate_keyspace::{
     ApplyOptions, CallId, Ceiling, Evictor, Keyspace, LEVEL, LinkStep, Moment, Proto, Stamp, UnitHead, UnitKind,
@@ -245,6 +246,63 @@ fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
 }
 
 #[test]
+fn the_change_log_follows_a_stream_that_two_sites_change() {
+    let lines = "XADD q * f v; XADD q MAXLEN 6 * g v; XDEL q #; XACK q g #; XACKDEL q g IDS 1 #; XGROUP CREATE q g 0; \
+                 XREADGROUP GROUP g c COUNT 1 STREAMS q >; XREADGROUP GROUP g c COUNT 2 NOACK STREAMS q >";
+    let rare =
+        ["DEL q", "XGROUP DESTROY q g", "XGROUP SETID q g #", "XSETID q #", "XAUTOCLAIM q g d 0 0", "XTRIM q MINID #"];
+    let lines = Vec::from_iter(lines.split("; ").cycle().take(32).chain(rare));
+    let (mut both, mut replica, mut rng) = (sites(), Member::newest(), Rng::new(1));
+    both[1].set("change-log", 1);
+    links::step(&mut replica, &LinkStep::Set(links::following()));
+    for nth in 0..2000 {
+        let at = rng.below(2) as usize;
+        let [member, peer] = both.get_disjoint_mut([at, 1 - at]).unwrap();
+        member.now_ms = member.now_ms.max(peer.now_ms) + 1;
+        let entries = member.run(&format!("XRANGE q - + COUNT {}", 1 + rng.below(6)));
+        let id = entries.lines().rfind(|line| line.contains('-')).unwrap_or("1");
+        let line = lines[rng.below(lines.len() as u64) as usize].replace('#', id);
+        let unit = if rng.below(4) == 0 {
+            Step::Merge { page: &pages(peer, member, PAGE_BYTES)[0], has_memory: true }.encode()
+        } else {
+            let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+            encode_unit(head, [(0, &words(&line)[..])].into_iter())
+        };
+        links::send(&mut replica, &links::recorded(member, unit));
+        let [source, copy] = [&both[1], &replica].map(|of| of.keyspace.stored(0, b"q").map(|key| key.digest()));
+        assert_eq!(source, copy, "step {nth}");
+    }
+    settle(&mut both);
+}
+
+#[test]
+fn a_comparison_covers_each_cell_once() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut eu, &format!("MSET{}; SADD big{}", numbered("{k}", 400), numbered("m", 700)));
+    run_all(&mut eu, "SETRANGE large 9000000 x; XADD q * f v; MOVE q 15; SREM big m1");
+    send(&eu, &mut us, PAGE_BYTES);
+    run_all(&mut us, "SADD big m5");
+    let ask = |of: &Member, query: Query| {
+        Answer::decode(&of.keyspace.compare(&Query::decode(&query.encode()).unwrap()).unwrap().encode()).unwrap()
+    };
+    let (mut next, mut scans, mut cells, mut different) = (Some(Position::default()), 0, 0, Vec::new());
+    while let Some(at) = next {
+        let found = ask(&eu, Query::Scan(at));
+        let query = |peer| Query::Digests { peer, in_detail: true, segments: found.segments.clone() };
+        let pairs = ask(&eu, query(2)).digests.into_iter().zip(ask(&us, query(1)).digests);
+        for ((own, other), segment) in pairs.zip(found.segments) {
+            cells += own.hashes.len();
+            different
+                .extend(own.hashes.iter().filter(|hash| !other.hashes.contains(hash)).map(|_| segment.key.clone()));
+        }
+        (next, scans) = (found.next, scans + 1);
+    }
+    // Each key also has a cell for its TTL.
+    assert_eq!((scans, cells, different), (2, 201 * 2 + 700 + 3, vec![b"big".to_vec()]));
+    assert_eq!(ask(&eu, Query::Scan(Position { db: 15, cursor: u64::MAX })), Answer::default());
+}
+
+#[test]
 fn the_first_site_records_its_keys_in_batches() {
     let mut first = Member::newest();
     run_all(&mut first, &format!("MSET{}; RPUSH l a b; SET n 5 EX 100; SADD m a", numbered("k", 6000)));
@@ -419,7 +477,7 @@ fn invalid_pages_are_rejected_and_change_nothing() {
         (changed(page.len() - 12, 0xee), "wrong checksum"),
         (sealed(page[..page.len() - 3].to_vec()), "damaged"),
         (sealed(changed(0, 2)), "SITEVERSION"),
-        (sealed(changed(key + 3, 1)), "SITEVERSION"),
+        (sealed(changed(key + 3, 99)), "SITEVERSION"),
         (sealed(changed(1, !page[1])), "another site"),
         (sealed(changed(9, !page[9])), "colocation rules"),
         (sealed(changed(key, 16)), "outside its round"),
@@ -458,7 +516,9 @@ fn extreme_numbers_in_a_page_do_not_damage_a_site() {
 fn no_mutation_of_a_page_breaks_a_site() {
     let [mut eu, mut us] = sites();
     run_all(&mut us, "SET s old; RPUSH l x y; HSET h f old; ZADD z 2 a; PFADD p b");
+    run_all(&mut us, "XADD q 1 f a; XGROUP CREATE q g 0");
     send(&us, &mut eu, PAGE_BYTES);
+    run_all(&mut eu, "XADD q 2 f b; XREADGROUP GROUP g c NOACK STREAMS q >; XDEL q 1");
     run_all(&mut eu, "SET s new PX 50; LINSERT l AFTER x w; LPOP l; HSETEX h PX 90 FIELDS 1 f 1; HINCRBYFLOAT h f 0.5");
     run_all(&mut eu, "ZINCRBY z 1.5 a; PFADD p a; SADD m a; INCR n; DEL n");
     let (page, mut rng, mut merged) = (pages(&eu, &mut us, PAGE_BYTES).remove(0), Rng::new(1), 0);

@@ -12,6 +12,7 @@
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
 //! | [`sites`], `site_status` | what operators do with a site, and what they see of it |
+//! | [`site_verify`] | the comparison of sites |
 //! | [`sender`], `peer` | the leader's task that sends a site's changes, and its connections |
 
 pub mod address;
@@ -28,6 +29,7 @@ pub mod promote;
 pub mod rdb;
 pub mod sender;
 mod site_status;
+pub mod site_verify;
 pub mod sites;
 mod source;
 mod spool;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_keyspace::CmdError;
 use quorate_keyspace::base::resp::put_command;
+use quorate_keyspace::sites::compare::{Answer, Query};
 use quorate_keyspace::sites::{Cursor, Reply, Site};
 use quorate_raft::{GroupId, MemberId};
 use tokio::time::{Instant, timeout};
@@ -114,6 +115,16 @@ impl Peer {
             Reply::List(list) => Ok((list, rules.iter().map(|rule| rule.text().to_owned()).collect())),
             other => Err(self.unexpected(&other)),
         }
+    }
+
+    /// Sends a query of a comparison to the site with this id.
+    pub(crate) async fn compare(&mut self, to: u16, query: &Query) -> Result<Answer> {
+        let (to, query) = (to.to_string(), query.encode());
+        let args = Vec::from_iter([to.as_bytes()].into_iter().chain(query.chunks(PART_BYTES)));
+        self.send("COMPARE", &args).await?;
+        let reply = self.receive().await?;
+        let answer = if let connection::Reply::Error(_) = reply { None } else { Answer::decode(reply.bytes()).ok() };
+        answer.ok_or_else(|| self.unexpected(&decode(&reply, &self.token)))
     }
 
     fn lost(&self, error: &Error) -> Error {

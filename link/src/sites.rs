@@ -56,6 +56,8 @@ pub enum SiteRequest {
     Remove(RemoveSite),
     /// Become an ordinary tenant.
     Leave(Leave),
+    /// Compare some keys with a peer.
+    Verify(crate::site_verify::Cursor),
 }
 
 /// A site that is about to be created, or to join.
@@ -255,7 +257,7 @@ impl Links {
     /// same token, and waits for more keys.
     ///
     /// # Errors
-    /// If the tenant is another site, or has a link, a stream or an oversized element.
+    /// If the tenant is another site, or has a link or an oversized element.
     pub async fn create_site(&self, new: NewSite) -> Result<Created> {
         let _recording = self.recording.lock().await;
         let changing = self.changing.lock().await;

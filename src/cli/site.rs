@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use quorate_link::address::Url;
+use quorate_link::site_verify::{Cursor, Report};
 use quorate_link::sites::{BACKLOG_KEYS, Created, Leave, NewSite, PeerView, Reach, RemoveSite, SiteView, Token};
 use serde_json::json;
 
@@ -59,6 +60,8 @@ enum Action {
     },
     /// Show lag and errors. Fails until every peer is connected and copied
     Status,
+    /// Compare all keys with each peer, and name those that differ. The sites keep serving
+    Verify,
     /// Replace this site's addresses and credentials
     Set(Urls),
     /// Remove another site permanently. Its unsent writes are lost
@@ -134,6 +137,7 @@ impl SiteCommand {
                 }
             }
             Action::Status => return self.status(&client),
+            Action::Verify => return self.verify(&client),
             Action::Set(urls) => {
                 let summary = "Changed. The other sites learn the addresses when this site connects to them.";
                 (http::view(&client, client.patch("/v1/site", &urls.reach()?)?)?, summary.to_owned())
@@ -214,6 +218,50 @@ impl SiteCommand {
         Err(refused("not_ready", message.into(), hint))
     }
 
+    fn verify(&self, client: &Client) -> Result<(), Problem> {
+        /// A long comparison must outlast a failover.
+        const ATTEMPTS: usize = 3;
+        let (mut next, mut peers, mut line) = (Some(Cursor::default()), Vec::<Report>::new(), Line::new());
+        let (mut failures, mut failure) = (0, None);
+        while let Some(cursor) = next {
+            let mut part: Report = match client.post("/v1/site/verify", &cursor) {
+                Ok(answer) => http::view(client, answer)?,
+                Err(problem) => {
+                    failures += 1;
+                    if failures == ATTEMPTS || matches!(&problem, Problem::Refused(error) if error.status < 500) {
+                        failure = Some(problem);
+                        break;
+                    }
+                    std::thread::sleep(Duration::from_secs(1));
+                    continue;
+                }
+            };
+            (next, failures) = (part.next.take(), 0);
+            match peers.last_mut().filter(|all| all.peer == part.peer) {
+                Some(all) => all.add(part),
+                None => peers.push(part),
+            }
+            line.show(&summary_of(&peers[peers.len() - 1]));
+        }
+        line.end("");
+        if self.target.json {
+            // As for the status, a program gets one document.
+            failure.map_or(Ok(()), Err)?;
+            http::print_json(&json!({ "peers": peers }));
+            return Ok(());
+        }
+        for report in &peers {
+            println!("{}", summary_of(report));
+            report.examples.iter().for_each(|of| println!("  '{}' of database {} {}", of.key, of.db, of.problem));
+        }
+        let hint = "run 'quorate check' at each site to find a damaged member; then write these keys again";
+        match failure {
+            Some(problem) => Err(problem),
+            None if peers.iter().all(|report| report.different == 0) => Ok(()),
+            None => Err(refused("not_the_same", "the sites differ".into(), hint)),
+        }
+    }
+
     fn leave(&self, client: &Client, force: bool) -> Result<(), Problem> {
         let mut line = Line::new();
         line.show(if force { "leaving" } else { "writes pause until a peer has them all" });
@@ -229,6 +277,10 @@ impl SiteCommand {
         }
         Ok(())
     }
+}
+
+fn summary_of(report: &Report) -> String {
+    format!("Compared {} keys with {}: {} differ.", report.keys, report.peer, report.different)
 }
 
 /// The state of the site, if the tenant is one.

@@ -178,8 +178,8 @@ fn create_converts_a_database_or_says_what_is_in_the_way() {
     eu.refuses(&line.replace("redis://", "http://"), "expected redis://");
     eu.refuses(&line.replace("create eu", &format!("create {}", "x".repeat(65))), "1 to 64");
     eu.refuses(&format!("{line} --site-token short"), "16 to 128");
-    conn.cmd("XADD events * field value").unwrap();
-    eu.refuses(&line, "is a stream");
+    conn.cmd("SETRANGE events 17000000 x").unwrap();
+    eu.refuses(&line, "more than 16 MB");
     assert_eq!(eu.view(), Json::Null);
 
     // More keys than one entry records.
@@ -190,7 +190,7 @@ fn create_converts_a_database_or_says_what_is_in_the_way() {
     let view = eu.view();
     assert_eq!((&view["state"], &view["recorded_keys"]), (&json!("active"), &json!(5000)));
     eu.refuses(&line.replace("create eu", "create other"), "a site already");
-    fails(&mut conn, "XADD events * field value", "ERR a tenant with sites does not support streams");
+    fails(&mut conn, "SETRANGE events 17000000 x", "ERR a tenant with sites limits");
 
     let us = Site::start("us", "--change-log yes");
     let said = try_run(eu.member(), &format!("follow start redis://{} --replace", us.member().client)).unwrap_err();
@@ -210,8 +210,8 @@ fn create_follows_a_recording_that_outlasts_one_request() {
     }
     // The last database is recorded last.
     ok(&mut conn, "SELECT 15");
-    conn.cmd("XADD events * field value").unwrap();
-    eu.refuses(&format!("create eu {}", eu.urls()), "'events' of database 15 is a stream");
+    conn.cmd("SETRANGE events 17000000 x").unwrap();
+    eu.refuses(&format!("create eu {}", eu.urls()), "'events' of database 15 has a name, a string or an element");
     assert_eq!((eu.view(), conn.cmd("DEL events").unwrap()), (Json::Null, Value::Int(1)));
     eu.create();
     assert_eq!((&eu.view()["state"], &eu.view()["recorded_keys"]), (&json!("active"), &json!(150_000)));
@@ -319,7 +319,7 @@ fn leave_waits_for_a_peer_unless_it_is_forced() {
     has(&mut eu.conn(), "last", "1");
     eu.wait_peers(&[]);
     assert_eq!(us.view(), Json::Null);
-    assert!(us.conn().cmd("XADD events * field value").unwrap().error().is_none(), "it is a plain tenant again");
+    assert!(us.conn().cmd("SETRANGE events 17000000 x").unwrap().error().is_none(), "it is a plain tenant again");
 
     ok(&mut us.conn(), "FLUSHALL");
     us.join(&eu, &token);

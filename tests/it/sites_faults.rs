@@ -123,6 +123,35 @@ fn apply(keyspace: &mut Keyspace, unit: Bytes) {
 }
 
 #[test]
+fn verify_finds_a_key_that_one_site_lacks_from_both_sides() {
+    let [eu, us] = ["eu", "us"].map(|name| Site::start(name, ""));
+    let token = eu.create();
+    us.join(&eu, &token);
+    // A keyspace in this process sends a key in the name of us, so eu never sends it there.
+    let list = [&eu, &us].map(Site::view).map(|view| sites::Site {
+        id: view["id"].as_u64().unwrap() as u16,
+        name: view["name"].as_str().unwrap().into(),
+        ..sites::Site::default()
+    });
+    let (mut twin, to, own) = (Keyspace::new(16, [1, 2]), list[0].id, list[1].id);
+    apply(&mut twin, encode_level_unit(LEVEL));
+    apply(&mut twin, Step::Begin { token: token.as_bytes(), own, credentials: 0, list: list.into() }.encode());
+    let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+    // Its revision must exceed that of us.
+    apply(&mut twin, encode_unit(head, std::iter::repeat_n((0, &["SET", "key", "value"][..]), 5000)));
+    let merge = |page: &[u8]| {
+        let mut conn = eu.conn();
+        conn.send(&[&b"SITE"[..], b"MERGE", token.as_bytes(), page]).unwrap();
+        Reply::decode(&conn.read_raw().unwrap()).unwrap()
+    };
+    let Reply::Resume(start) = merge(&twin.probe(to).unwrap()) else { panic!("no cursors") };
+    // A page with only the first cell advances no cursor.
+    let page = twin.round(to, &start, 0).unwrap().find(|page| page.changed_bytes > 0).unwrap();
+    assert_eq!(merge(&page.bytes), Reply::Done);
+    [eu, us].iter().for_each(|site| site.refuses("verify", "1 differ.\n  'key' of database 0 is missing at us"));
+}
+
+#[test]
 fn an_invalid_page_is_rejected_and_changes_nothing() {
     let mut eu = Site::start("eu", "");
     let (token, mut conn) = (eu.create(), eu.conn());

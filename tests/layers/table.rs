@@ -125,7 +125,7 @@ pub const CRATES: &[Crate] = &[
             "cluster peer",
             "credentials import source spool",
             "links",
-            "site_status",
+            "site_status site_verify",
             "follow promote sites verify",
             "sender",
         ],

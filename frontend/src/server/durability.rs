@@ -1,7 +1,7 @@
 //! Durability: checkpoints under Redis' command names, and WAIT.
 //!
 //! Every acknowledged write is already on the disks of a majority, unless `appendfsync` says otherwise. A checkpoint
-//! shortens recovery but makes no write safer. WAIT reports how many more voters have a write.
+//! shortens recovery but makes no write safer. WAIT reports how many more voters have a write, and WAITSITES how many other sites.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use quorate_common::config::Appendfsync;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
@@ -115,6 +116,29 @@ fn wait<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
         let timeout = timeout(args[2])?;
         let held = wait_replicated(cx, wanted.max(0) as u64, timeout).await?;
         out.int(held as i64);
+        Ok(())
+    })
+}
+
+/// Like WAIT, it covers the earlier writes of all clients. So it needs no record of how this connection's writes have run.
+fn waitsites<'a>(
+    cx: &'a ServerCx<'_>,
+    args: &'a [&'a [u8]],
+    out: &'a mut ReplyBuf,
+) -> BoxFuture<'a, Result<(), CmdError>> {
+    const NO_SITE: CmdError =
+        CmdError::fixed("ERR the tenant is not a site. Run `quorate site create` or `quorate site join`");
+    Box::pin(async move {
+        let wanted = match parse_int(args[1]).ok_or(CmdError::NOT_INTEGER)? {
+            ..0 => return Err(CmdError::NOT_POSITIVE),
+            count => u8::try_from(count).unwrap_or(u8::MAX),
+        };
+        let (until, router) = (Instant::now() + timeout(args[2])?.unwrap_or(FOREVER).min(FOREVER), cx.loaded_router()?);
+        // An older leader does not know the request.
+        if router.level() < level::SITES {
+            return Err(NO_SITE);
+        }
+        out.len(router.wait_for_sites(wanted, until).await?);
         Ok(())
     })
 }
@@ -256,6 +280,21 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             ..Meta::BASE
         },
         handler: ServerHandler::Blocking(waitaof),
+        subcommands: &[],
+    },
+    Command {
+        meta: Meta {
+            name: "waitsites",
+            summary: "Blocks until a number of other sites have this connection's writes on disk. Only in Quorate.",
+            since: "7.2.5",
+            group: Group::Generic,
+            arity: 3,
+            flags: flag::NOSCRIPT | flag::NO_MULTI,
+            acl: acl::CONNECTION,
+            args: &[Arg::int("count"), Arg::int("timeout")],
+            ..Meta::BASE
+        },
+        handler: ServerHandler::Blocking(waitsites),
         subcommands: &[],
     },
 ];

@@ -9,6 +9,7 @@ use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::ReplyBuf;
+use quorate_keyspace::sites::compare::Query;
 use quorate_keyspace::sites::{Reply, Site, Sites, Step};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, steps};
@@ -102,6 +103,23 @@ fn merge<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
     })
 }
 
+fn compare<'a>(
+    cx: &'a ServerCx<'_>,
+    args: &'a [&'a [u8]],
+    out: &'a mut ReplyBuf,
+) -> BoxFuture<'a, Result<(), CmdError>> {
+    const BAD_QUERY: CmdError =
+        CmdError::fixed("ERR the query is damaged, or needs a newer version. Upgrade this site");
+    Box::pin(async move {
+        if authorize(&latest_outline(cx.executor()?).await?, args[2])?.own() != number(args[3])? {
+            return Err(OTHER_SITE);
+        }
+        let query = Query::decode(&args[4..].concat()).map_err(|_| BAD_QUERY)?;
+        out.bulk(&cx.loaded_router()?.compare(&query).await?.encode());
+        Ok(())
+    })
+}
+
 fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let lines = [
         "JOIN <token> <site> <databases>",
@@ -110,6 +128,8 @@ fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         "    Merge the list of sites of a peer, and return the result.",
         "MERGE <token> <part> [<part> ...]",
         "    Merge a page with the changes of a peer. The parts are concatenated.",
+        "COMPARE <token> <to> <part> [<part> ...]",
+        "    List keys, or return their digests.",
     ];
     out.help("SITE", &lines);
     Ok(())
@@ -137,6 +157,17 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
     },
     handler: ServerHandler::Container,
     subcommands: &[
+        Command {
+            meta: Meta {
+                name: "compare",
+                summary: "Lists keys, or returns their digests. Only in Quorate, for its sites.",
+                arity: -5,
+                args: &[Arg::string("token"), Arg::int("to"), Arg::string("part").multiple()],
+                ..REQUEST
+            },
+            handler: ServerHandler::Later(Place::Here, compare),
+            subcommands: &[],
+        },
         Command {
             meta: Meta {
                 name: "hello",
@@ -217,6 +248,9 @@ mod tests {
             (&["site", "join", wrong, &us, "16"][..], "the token is wrong"),
             (&["site", "hello", wrong, "2", "1", &us], "the token is wrong"),
             (&["site", "merge", wrong, "page"], "the token is wrong"),
+            (&["site", "compare", wrong, "1", "\0\0\0"], "the token is wrong"),
+            (&["site", "compare", TOKEN, "9", "\0\0\0"], "meant for another site"),
+            (&["site", "compare", TOKEN, "1", "\x01\x02\0"], "the query is damaged"),
             (&["site", "join", TOKEN, "\x01", "16"], "list of sites is damaged"),
             (&["site", "join", TOKEN, &us, "3"], "have 16 databases"),
             (&["site", "hello", TOKEN, "2", "9", &us], "meant for another site"),

@@ -238,6 +238,7 @@ impl KeyspaceState {
         });
         self.view.shadow_state.conflicts += conflicts;
         self.edit_shadow(db, place, |shadow| {
+            shadow.is_upkeep = true;
             for ((cell_kind, name), Merged { mut cell, .. }) in merged {
                 if Some(cell_kind) == kind {
                     cell.omit(cell_kind);

@@ -225,7 +225,7 @@ static TABLE: &[Command<Handler>] = &[
 
 /// The [`SERVER_COMMANDS`] that scripts know at a feature level.
 pub(super) fn names_at(level: crate::Level) -> impl Iterator<Item = &'static str> {
-    SERVER_COMMANDS.iter().copied().filter(move |name| level >= level::SITES || *name != "site")
+    SERVER_COMMANDS.iter().copied().filter(move |name| level >= level::SITES || !matches!(*name, "site" | "waitsites"))
 }
 
 /// The commands that are not in the keyspace's table at all levels. Besides those above, scripts may call `echo`, `ping`, `select`, `time`
@@ -284,5 +284,6 @@ pub const SERVER_COMMANDS: &[&str] = &[
     "unwatch",
     "wait",
     "waitaof",
+    "waitsites",
     "watch",
 ];

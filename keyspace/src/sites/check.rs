@@ -1,13 +1,15 @@
-//! Checks and inspection of shadows, for tests and the simulator.
+//! Checks and inspection of shadows, for comparisons, tests and the simulator.
+
+use std::ops::Range;
 
 use super::value_of;
 use crate::base::number::format_double;
-use crate::item::NEVER;
+use crate::item::{Item, NEVER};
 use crate::state::shadow::{element, kind_of};
 use crate::state::shadows::cells_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{Content, Kind};
+use crate::types::cells::{Cells, Content, Kind};
 use crate::types::stream::sites::Part;
 use crate::types::value::ValueRef;
 
@@ -66,39 +68,14 @@ impl View {
         if self.sites.is_none() || kind.is_none() && self.shadow_state.unrecorded.is_some() {
             return Ok(());
         }
-        if item.map(|item| kind_of(item.value())) != kind.map(Some) {
-            return fail(&format!("its cells have the type {kind:?}"));
+        check_cells(item, &cells, 0..cells.records().len()).or_else(|what| fail(&what))?;
+        if let Some(ValueRef::Stream(stream)) = item.map(Item::value)
+            && stream.parts().skip(1).any(|part| cells.part(part).is_none())
+        {
+            return fail("its groups differ");
         }
-        let expiry = |kind, name: &[u8]| cells.find_live(kind, name).map_or(NEVER, |record| record.cell().expiry(kind));
-        if let Some((item, kind)) = item.zip(kind) {
-            if item.head().expire_at != expiry(Kind::Expiry, &[]) {
-                return fail("its expiry differs");
-            }
-            if let ValueRef::Stream(stream) = item.value() {
-                let live = cells.records().range(cells.positions(kind)).filter_map(|record| Part::of(record.name));
-                let has_parts = live.filter(|part| *part != Part::LastId).eq(stream.parts().skip(1));
-                if !has_parts || stream.head().last_id != cells.last_id() {
-                    return fail("its groups or its ids differ");
-                }
-            } else if kind != Kind::String && item.elements() != cells.positions(kind).len() {
-                return fail("its number of elements differs");
-            }
-        }
-        for (index, record) in cells.records().iter().enumerate() {
-            let (cell, name) = (record.cell(), record.name);
-            let is_omitted = cell.shares.iter().any(|share| share.content == Content::Visible);
-            let is_visible = record.is_live() && Some(record.kind()) == kind;
-            if is_omitted && (!is_visible || cell.writes().count() > 1) {
-                return fail("a cell omits bytes that are not visible");
-            }
-            if is_visible && (kind != Some(Kind::Stream) || matches!(Part::of(name), Some(Part::Entry(_)))) {
-                let end = if kind == Some(Kind::Hash) { expiry(Kind::FieldExpiry, name) } else { NEVER };
-                let shown = item.and_then(|item| element(item.value(), name, index)).filter(|shown| shown.1 == end);
-                if !shown.is_some_and(|(bytes, _)| is_omitted || value_of(record.kind(), &cell) == Some(bytes.into())) {
-                    return fail(&format!("the element {} differs", name.escape_ascii()));
-                }
-            }
-            let has_data = record.kind() != Kind::FieldExpiry || cells.find(Kind::Hash, name).is_some();
+        for record in cells.records().iter() {
+            let has_data = record.kind() != Kind::FieldExpiry || cells.find(Kind::Hash, record.name).is_some();
             if if record.is_live() { !has_data } else { due == NEVER } {
                 return fail("collection cannot find a cell");
             }
@@ -120,4 +97,45 @@ impl View {
         let counted = self.site_counts().tombstones;
         if tombstones == counted { Ok(()) } else { Err(format!("there are {tombstones} tombstones, not {counted}")) }
     }
+}
+
+/// Checks a key's type, expiry and size, and its elements for the cells at some positions.
+pub(super) fn check_cells(item: Option<&Item>, cells: &Cells, positions: Range<usize>) -> Result<(), String> {
+    let kind = cells.visible_kind();
+    if item.map(|item| kind_of(item.value())) != kind.map(Some) {
+        return Err(format!("its cells have the type {kind:?}"));
+    }
+    let expiry = |kind, name: &[u8]| cells.find_live(kind, name).map_or(NEVER, |record| record.cell().expiry(kind));
+    if let Some((item, kind)) = item.zip(kind) {
+        if item.head().expire_at != expiry(Kind::Expiry, &[]) {
+            return Err("its expiry differs".into());
+        }
+        let elements = match item.value() {
+            ValueRef::String(_) => 1,
+            ValueRef::Stream(stream) if stream.head().last_id != cells.last_id() => {
+                return Err("its last id differs".into());
+            }
+            ValueRef::Stream(stream) => stream.count_parts() + usize::from(cells.part(Part::LastId).is_some()),
+            _ => item.elements(),
+        };
+        if elements != cells.positions(kind).len() {
+            return Err("its number of elements differs".into());
+        }
+    }
+    for (index, record) in positions.clone().zip(cells.records().range(positions)) {
+        let (cell, name) = (record.cell(), record.name);
+        let is_omitted = cell.shares.iter().any(|share| share.content == Content::Visible);
+        let is_visible = record.is_live() && Some(record.kind()) == kind;
+        if is_omitted && (!is_visible || cell.writes().count() > 1) {
+            return Err("a cell omits bytes that are not visible".into());
+        }
+        if is_visible && (kind != Some(Kind::Stream) || matches!(Part::of(name), Some(Part::Entry(_)))) {
+            let end = if kind == Some(Kind::Hash) { expiry(Kind::FieldExpiry, name) } else { NEVER };
+            let shown = item.and_then(|item| element(item.value(), name, index)).filter(|shown| shown.1 == end);
+            if !shown.is_some_and(|(bytes, _)| is_omitted || value_of(record.kind(), &cell) == Some(bytes.into())) {
+                return Err(format!("the element {} differs", name.escape_ascii()));
+            }
+        }
+    }
+    Ok(())
 }

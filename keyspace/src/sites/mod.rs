@@ -8,12 +8,14 @@
 //! | create, join, change or leave sites | propose [`Step::encode`], and decode the [`Reply`] |
 //! | send changes to a peer | [`View::probe`], then [`View::round`]; the peer proposes [`Step::Merge`] for each page |
 //! | collect tombstones, and expire keys | ordinary expire units: [`Keyspace::due`](crate::Keyspace::due) finds both |
+//! | compare keys with a peer | [`View::compare`] |
 //! | report the state | [`View::sites`], [`View::site_counts`], [`View::backlog`] |
 //!
 //! A site's revisions must never go back. So a round may use only a view whose entries a majority has synced, and a restored
 //! tenant has no sites ([`View::without_sites`]).
 
 mod check;
+pub mod compare;
 mod membership;
 pub(crate) mod page;
 mod progress;
@@ -77,6 +79,20 @@ impl View {
     /// No cell in the bucket with this number has changed after this revision. An outline does not know it.
     pub fn bucket_changed_at(&self, bucket: usize) -> u64 {
         self.shadows.iter().map(|shadows| shadows.bucket_changed_at(bucket)).max().unwrap_or(0)
+    }
+
+    /// This site has written no key of a bucket after this revision. Merges do not count, because peers acknowledge them late.
+    pub fn bucket_written_at(&self, bucket: u8) -> u64 {
+        self.shadows.iter().map(|slots| slots.written_at(bucket.into())).max().unwrap_or(0)
+    }
+
+    /// The peers that have acknowledged each of these buckets up to its revision.
+    pub fn peers_with(&self, writes: &[(u8, u64)]) -> Vec<u16> {
+        let Some(sites) = self.sites() else { return Vec::new() };
+        let has_all = |peer: &u16| {
+            sites.cursors(*peer).is_some_and(|of| writes.iter().all(|(bucket, at)| of[usize::from(*bucket)].ack >= *at))
+        };
+        sites.peers().map(|peer| peer.id).filter(has_all).collect()
     }
 
     /// The state without sites and shadows, for a new group: a restored or a recovered one.

@@ -107,6 +107,8 @@ struct Row {
     account: Option<Arc<Account>>,
     /// In a shadow database, no slot has changed after this revision. See [`Slots::mark_bucket`].
     changed_at: u64,
+    /// The same without the changes that are known to come from merges or collection.
+    written_at: u64,
 }
 
 impl Row {
@@ -119,6 +121,7 @@ impl Row {
             totals: Totals::default(),
             account: None,
             changed_at: 0,
+            written_at: 0,
         })
     }
 }
@@ -292,12 +295,22 @@ impl Slots {
     /// Records a change in the bucket of a slot. Only shadows need that, so other writes do not pay for it.
     pub(crate) fn mark_bucket(&mut self, slot: u16, revision: u64) {
         let row = self.row_mut(slot);
+        (row.changed_at, row.written_at) = (row.changed_at.max(revision), row.written_at.max(revision));
+    }
+
+    /// The same for a change that is no write of this site.
+    pub(crate) fn mark_upkeep(&mut self, slot: u16, revision: u64) {
+        let row = self.row_mut(slot);
         row.changed_at = row.changed_at.max(revision);
     }
 
     /// The last revision with which a bucket was marked.
     pub(crate) fn bucket_changed_at(&self, bucket: usize) -> u64 {
         self.root.rows[bucket].as_ref().map_or(0, |row| row.changed_at)
+    }
+
+    pub(crate) fn written_at(&self, bucket: usize) -> u64 {
+        self.root.rows[bucket].as_ref().map_or(0, |row| row.written_at)
     }
 
     /// The items of a bucket that have changed after a revision. Finds only changes that were marked.

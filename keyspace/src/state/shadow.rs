@@ -102,6 +102,8 @@ pub(crate) struct Shadow<'a> {
     /// The number of changed cells, and the change in the number of tombstones.
     pub(super) work: usize,
     pub(super) tombstones: i64,
+    /// Whether the changes come from a merge or from collection, so that WAITSITES ignores them.
+    pub(crate) is_upkeep: bool,
 }
 
 impl Shadow<'_> {
@@ -302,7 +304,7 @@ impl Shadow<'_> {
     pub(super) fn collect(&mut self, stable: u64) {
         let (tombstones, mut orphans, mut anchors) = (self.cells.tombstones(), Vec::new(), BTreeSet::new());
         let has_field_ttls = !self.cells.positions(Kind::FieldExpiry).is_empty();
-        self.due = NEVER;
+        (self.due, self.is_upkeep) = (NEVER, true);
         for record in self.cells.records().range(tombstones.clone()) {
             let mut due = record.changed();
             if has_field_ttls

@@ -85,13 +85,15 @@ impl KeyspaceState {
     pub(crate) fn edit_shadow(&mut self, db: u16, place: Place<'_>, edit: impl FnOnce(&mut Shadow<'_>)) {
         let (revision, site) = (self.revision, self.sites.as_ref().map_or(0, |sites| sites.own()));
         let author = Author { site, revision, now_ms: self.now_ms };
-        let (mut work, mut tombstones, mut is_empty) = (0, 0, false);
+        let (mut work, mut tombstones, mut is_empty, mut is_write) = (0, 0, false, false);
         let (hasher, sites, bucket) = (self.hasher, self.sites.clone(), usize::from(place.slot / BUCKET_SLOTS));
         let has_all_before =
             &|site, revision| sites.as_ref().is_some_and(|sites| sites.has_all(site, bucket, revision));
         let run = |cells: &mut Cells, due: u64| {
-            let mut shadow = Shadow { cells, author, hasher, has_all_before, due, work: 0, tombstones: 0 };
+            let mut shadow =
+                Shadow { cells, author, hasher, has_all_before, due, work: 0, tombstones: 0, is_upkeep: false };
             edit(&mut shadow);
+            is_write = shadow.work > 0 && !shadow.is_upkeep;
             (work, tombstones, is_empty) = (shadow.work, shadow.tombstones, shadow.cells.records().is_empty());
             shadow.due.min(shadow.lone_expiry().unwrap_or(NEVER))
         };
@@ -110,7 +112,11 @@ impl KeyspaceState {
         if is_empty {
             database.remove(place, revision);
         }
-        database.slots.mark_bucket(place.slot, revision);
+        if is_write {
+            database.slots.mark_bucket(place.slot, revision);
+        } else {
+            database.slots.mark_upkeep(place.slot, revision);
+        }
         self.touches.work += work;
         let state = &mut self.view.shadow_state;
         if tombstones != 0 {

@@ -23,6 +23,7 @@ mod open;
 pub(crate) mod pops;
 mod quota;
 pub(crate) mod router;
+mod site_queries;
 mod sites;
 pub(crate) mod subscribers;
 mod users;

@@ -21,7 +21,7 @@ use quorate_keyspace::{
 };
 
 use super::site_commands::{self, Write};
-use super::site_oracle::{Datum, LIST, Oracle, Place, Seen};
+use super::site_oracle::{Datum, LIST, Oracle, Place, Seen, id_text};
 use crate::record::trace::Trace;
 
 pub const SHADOWS: &str = "keys equal their shadows";
@@ -271,6 +271,7 @@ impl History {
                 let shown = match datum {
                     Datum::Int(number) => number.to_string(),
                     Datum::Text(text) => text.clone(),
+                    Datum::LastId(id) => id_text(*id),
                     other => format!("{other:?}"),
                 };
                 (if value.kind == LIST { String::new() } else { text(name) }, shown)

@@ -208,6 +208,11 @@ impl Cells {
         self.position((kind as u8, name))
     }
 
+    /// The same for a path that begins with the code of its kind.
+    pub(crate) fn rank_of_path(&self, path: &[u8]) -> usize {
+        path.split_first().map_or(0, |(code, name)| self.position((*code, name)))
+    }
+
     /// The positions of the live cells of a kind.
     pub(crate) fn positions(&self, kind: Kind) -> Range<usize> {
         self.rank(kind, &[])..self.position((kind as u8 + 1, &[]))

@@ -164,6 +164,11 @@ impl Stream {
         [Part::LastId].into_iter().chain(groups).chain(self.ids_after(Id::MIN, Id::MAX).map(Part::Entry))
     }
 
+    /// The number of groups and entries.
+    pub(crate) fn count_parts(&self) -> usize {
+        self.count_members(GROUPS) + self.len()
+    }
+
     /// A part as all sites show it: the last id, nothing for a group, or the fields and values with spaces between them.
     pub(crate) fn describe(&self, part: Part<'_>) -> Vec<u8> {
         match part {

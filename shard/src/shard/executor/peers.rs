@@ -167,6 +167,11 @@ impl Executor {
             Request::Users { by_lease } => respond(self.users_here(by_lease, deadline).await, Response::done),
             Request::Revisions(keys) => respond(self.revisions_here(&keys, deadline).await, Response::done),
             Request::Portables { db, keys } => respond(self.portables_here(db, &keys, deadline).await, Response::done),
+            // Boxed, to keep the future of every request small.
+            Request::Receipt { receipt, wanted, wait_ms } => {
+                respond(Box::pin(self.receipt_here(receipt, wanted, wait_ms, deadline)).await, Response::done)
+            }
+            Request::Compare(query) => respond(Box::pin(self.compare_here(query, deadline)).await, Response::done),
             Request::Server { proto, db, args } => match self.barrier(deadline).await {
                 Some(nothing) => respond(nothing, Response::done),
                 None => Response::done(runner.run(proto, db, args).await),

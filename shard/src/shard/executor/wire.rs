@@ -79,6 +79,17 @@ pub enum Request {
     /// Units of reads from several clients, each with the flag `no_memory` of [`Request::Read`]. `executor::read_batches` has
     /// the response.
     Reads(Vec<(Bytes, bool)>),
+    /// Asks which other sites have some writes. `executor::sites` has the encoding of the receipt, which is also the response.
+    Receipt {
+        /// The writes.
+        receipt: Bytes,
+        /// The number of sites to wait for.
+        wanted: u8,
+        /// How long to wait for them.
+        wait_ms: u64,
+    },
+    /// A [`Query`](quorate_keyspace::sites::compare::Query) of a comparison between sites.
+    Compare(Bytes),
 }
 
 /// The response.
@@ -145,6 +156,15 @@ impl Request {
                     put_bytes(&mut out, key);
                 }
             }
+            Request::Receipt { receipt, wanted, wait_ms } => {
+                out.put_slice(&[12, *wanted]);
+                out.put_u64(*wait_ms);
+                out.put_slice(receipt);
+            }
+            Request::Compare(query) => {
+                out.put_u8(13);
+                out.put_slice(query);
+            }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
             Request::ReadIndex => out.put_u8(10),
@@ -175,6 +195,11 @@ impl Request {
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         match get_u8(&mut bytes)? {
             0 => Ok(Request::Write(bytes)),
+            12 => {
+                let (wanted, wait_ms) = (get_u8(&mut bytes)?, bytes.try_get_u64().map_err(|_| Malformed)?);
+                Ok(Request::Receipt { receipt: bytes, wanted, wait_ms })
+            }
+            13 => Ok(Request::Compare(bytes)),
             1 => {
                 let flags = get_u8(&mut bytes)?;
                 if flags > 7 {
