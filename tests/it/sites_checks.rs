@@ -8,6 +8,7 @@ use serde_json::Value as Json;
 use crate::backup::quorate;
 use crate::flash::UNLOAD_ALL;
 use crate::placement::with_proxy;
+use crate::shards::reshard;
 use crate::sites::{Site, eventually, heal, one_member, pair, partition, text, two_sites};
 use crate::tenants::{create, has, log_in};
 use crate::{fails, ok};
@@ -116,4 +117,22 @@ fn a_late_entry_wakes_a_consumer_and_another_site_takes_over_the_group() {
     says(&mut eu, "WAITSITES 1 0", "1");
     sites[1].run("remove eu");
     says(&mut us, "XREADGROUP GROUP g c STREAMS jobs >", "jobs 1-0 from us");
+}
+
+#[test]
+fn acknowledgements_of_scripts_across_shards_reach_the_peer() {
+    let sites = two_sites();
+    reshard(sites[0].member(), "default 2");
+    let [mut eu, mut us] = sites.each_ref().map(Site::conn);
+    // The keys are in different shards, so the script runs on a copy of one.
+    for key in ["a", "b"] {
+        ok(&mut us, &format!("XGROUP CREATE {key} g 0 MKSTREAM"));
+        says(&mut us, &format!("XADD {key} 1 f v"), "1-0");
+    }
+    says(&mut us, "WAITSITES 1 0", "1");
+    says(&mut eu, "XREADGROUP GROUP g c STREAMS a b > >", "a 1-0 f v b 1-0 f v");
+    says(&mut eu, "EVAL \"return redis.call('xack', 'a', 'g', 1) + redis.call('xack', 'b', 'g', 1)\" 2 a b", "2");
+    says(&mut eu, "WAITSITES 1 0", "1");
+    says(&mut us, "XREADGROUP GROUP g c STREAMS a b > >", "nil");
+    assert!(sites[1].run("verify").contains("Compared 2 keys"));
 }

@@ -27,6 +27,8 @@ pub enum Mutant {
     LateEntrySkipped,
     /// A group acknowledges all entries of a site up to one whose round is incomplete.
     IncompleteRoundAcknowledged,
+    /// WAITSITES treats local writes like merges.
+    WriteNotAwaited,
     /// A round omits the cells that came from other sites.
     NoRelay,
     /// A site merges a page whose round starts after its cursor.

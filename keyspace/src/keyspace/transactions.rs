@@ -26,6 +26,7 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::layout::Layout;
 use crate::state::link::LinkStep;
 use crate::state::locks::{Decision, ShardLock, TransactionId};
+use crate::state::stream_shadow::acks_on_copy;
 use crate::state::touches::Touched;
 use crate::state::view::View;
 use crate::steps::{GATHERED_BYTES, Step, StepReply};
@@ -366,6 +367,7 @@ impl KeyspaceState {
         let mut removed = reader.rest(|reader| Ok((reader.u16()?, reader.bytes()?, None)))?;
         let (cells, ends) = (removed.pop_if(|(db, ..)| *db == SHADOWS), self.ends_of(lock));
         self.revision += 1;
+        let mut acks = Vec::new();
         for (db, key, item) in changed.chain(removed) {
             let (place, revision, now_ms) = (self.place(key), self.revision, self.now_ms);
             if db >= self.databases() || !lock.covers(place.slot) {
@@ -383,6 +385,9 @@ impl KeyspaceState {
                 // The key has expired, and the coordinator has cancelled only the cells that it had.
                 self.record_item(db, place, None, &Touched::WHOLE);
             }
+            if self.sites.is_some() {
+                acks.extend(acks_on_copy(&self.hasher, old.as_ref(), item).map(|touched| (db, place, touched)));
+            }
             self.garbage.item(old);
             self.effects.changed(db, key);
             match item {
@@ -390,7 +395,12 @@ impl KeyspaceState {
                 None => self.waiters.signal_removal(db, key),
             }
         }
-        cells.map_or(Ok(()), |(_, cells, _)| self.install_cells(lock, cells))
+        cells.map_or(Ok(()), |(_, cells, _)| self.install_cells(lock, cells))?;
+        for (db, place, touched) in acks {
+            self.revision += 1;
+            self.record_key(db, place, &touched);
+        }
+        Ok(())
     }
 
     /// Encodes items exactly; no bytes if there are none. `None` if they exceed [`GATHERED_BYTES`].

@@ -28,7 +28,7 @@ pub(crate) mod scripts;
 pub(crate) mod shadow;
 pub(crate) mod shadows;
 pub(crate) mod sites;
-mod stream_shadow;
+pub(crate) mod stream_shadow;
 pub(crate) mod subscribers;
 pub(crate) mod touches;
 pub(crate) mod unload;

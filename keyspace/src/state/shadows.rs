@@ -6,6 +6,7 @@
 use std::mem::take;
 
 use crate::base::buckets::BUCKET_SLOTS;
+use crate::base::mutant;
 use crate::flash::store::WINDOW;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Expiries, Place, Slots};
@@ -93,7 +94,7 @@ impl KeyspaceState {
             let mut shadow =
                 Shadow { cells, author, hasher, has_all_before, due, work: 0, tombstones: 0, is_upkeep: false };
             edit(&mut shadow);
-            is_write = shadow.work > 0 && !shadow.is_upkeep;
+            is_write = shadow.work > 0 && !shadow.is_upkeep && !mutant!(WriteNotAwaited);
             (work, tombstones, is_empty) = (shadow.work, shadow.tombstones, shadow.cells.records().is_empty());
             shadow.due.min(shadow.lone_expiry().unwrap_or(NEVER))
         };

@@ -1,11 +1,26 @@
 //! Turns local writes of a stream into cells ([`crate::types::stream::sites`]).
 
+use crate::base::hasher::Hasher;
 use crate::base::mutant;
+use crate::item::Item;
 use crate::state::shadow::Shadow;
-use crate::state::touches::Touch;
+use crate::state::touches::{Touch, Touched};
 use crate::types::cells::{Content, Kind};
 use crate::types::stream::sites::{Acks, Part, last_id_value};
 use crate::types::stream::{Id, Stream};
+use crate::types::value::Variant;
+
+/// The touches for the groups that have advanced on a copy of a stream. Its coordinator lacks the cursors of the key, so it
+/// cannot mark the entries of other sites.
+pub(crate) fn acks_on_copy(hasher: &Hasher, old: Option<&Item>, new: Option<&Item>) -> Option<Touched> {
+    let (new, old) = (Stream::from_ref(new?.value())?, Stream::from_ref(old?.value())?);
+    let groups = new.parts().skip(1).map_while(|part| if let Part::Group(name) = part { Some(name) } else { None });
+    let touches = Vec::from_iter(groups.filter_map(|name| {
+        let before = old.frontier(hasher, name)?;
+        (new.frontier(hasher, name)? > before).then(|| Touch::Acks(name.to_vec(), before))
+    }));
+    (!touches.is_empty()).then(|| Touched { touches, ..Touched::default() })
+}
 
 impl Shadow<'_> {
     pub(super) fn write_stream(&mut self, stream: &Stream) {
@@ -13,7 +28,9 @@ impl Shadow<'_> {
     }
 
     pub(super) fn record_stream(&mut self, stream: &Stream, touches: &[Touch]) {
-        self.write_part(stream, Part::LastId);
+        if !touches.is_empty() {
+            self.write_part(stream, Part::LastId);
+        }
         for touch in touches {
             match touch {
                 Touch::Entry(id) => self.write_part(stream, Part::Entry(*id)),

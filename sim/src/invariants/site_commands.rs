@@ -10,8 +10,12 @@ pub type Write = Vec<String>;
 
 /// The commands on single keys that have the same effect as a command.
 pub fn split(oracle: &Oracle, at: Place, words: &[&str]) -> Vec<Write> {
-    let write = |words: &[&str]| Vec::from_iter(words.iter().map(|word| (*word).to_owned()));
+    let write = |words: &[&str]| match words {
+        ["XGROUP", verb, key, group, ..] => vec![format!("X{verb}"), (*key).to_owned(), (*group).to_owned()],
+        _ => words.iter().map(|word| (*word).to_owned()).collect(),
+    };
     match (words[0].to_ascii_uppercase().as_str(), &words[1..]) {
+        ("EVAL" | "EVALSHA", [_, _, "jobs", ..]) => Vec::new(),
         ("EVAL" | "EVALSHA", [_, _, _, _, count, both @ ..]) => {
             let (first, second) = both.split_at(count.parse().expect("a number"));
             vec![write(first), write(second)]
@@ -40,6 +44,8 @@ pub fn run(oracle: &mut Oracle, at: Place, write: &[String]) {
     let (name, key) = (write[0].to_ascii_uppercase(), &write[1]);
     match (name.as_str(), &Vec::from_iter(write[2..].iter().map(String::as_str))[..]) {
         ("SET", &[value, _, ms]) => oracle.command(at, "SETEX", key, &[value, ms]),
+        ("XADD", &[id, _, value]) => oracle.command(at, "XADD", key, &[id, value]),
+        ("XTRIM", &[_, length]) => oracle.command(at, "XTRIM", key, &[length]),
         ("PEXPIRE", args) => oracle.command(at, "EXPIRE", key, args),
         ("ZADD" | "ZINCRBY", &[score, member]) => oracle.command(at, &name, key, &[member, score]),
         ("LINSERT", &[_, pivot, value]) => {

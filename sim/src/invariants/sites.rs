@@ -29,6 +29,9 @@ pub const RULES: &str = "sites follow the conflict rules";
 pub const EXPIRY: &str = "expiry waits for all sites";
 pub const CONVERGENCE: &str = "sites converge and collect their tombstones";
 pub const INCREMENTS: &str = "acknowledged increments count once";
+pub const DELIVERY: &str = "consumer groups at sites deliver each entry";
+pub const CONFIRMED: &str = "WAITSITES counts only sites that have the write";
+pub const VERIFIED: &str = "a comparison of sites finds no difference";
 
 /// Maximum time for the sites to join without faults, or to converge after them. It includes a replaced site.
 pub const SETTLED: Duration = Duration::from_secs(60);
@@ -48,6 +51,8 @@ type Failure = (&'static str, String);
 pub enum Increment {
     /// With the id of the site, unless that changed during the request.
     Acknowledged(Option<u16>),
+    /// WAITSITES has counted a peer.
+    Confirmed,
     Failed,
     Unknown,
 }
@@ -77,6 +82,14 @@ impl Shards {
         self.owner(key)?.contents(0, key)
     }
 
+    /// How often the nth increment counts. `None` while its bucket moves.
+    pub fn times_counted(&self, nth: usize) -> Option<i64> {
+        let (key, amount) = digit_of(nth);
+        let stored = self.owner(key.as_bytes())?.contents(0, key.as_bytes());
+        let sum = stored.and_then(|stored| str::from_utf8(&stored.elements.first()?.1).ok()?.parse::<i64>().ok());
+        Some(sum.unwrap_or(0) / amount % 4)
+    }
+
     /// The shards that must know the list of sites.
     fn current(&self) -> impl Iterator<Item = &View> {
         self.0.iter().filter(|shard| shard.layout().is_home || shard.layout().buckets != 0)
@@ -102,7 +115,9 @@ pub struct History {
     /// The number of commands. It replaces the revision in list positions, which needs only to rise.
     commands: u64,
     /// A `FLUSHALL` that the operator sent before a join has run after it.
-    was_flushed: bool,
+    pub was_flushed: bool,
+    /// The entries that a consumer has tried to acknowledge.
+    pub finished_jobs: BTreeSet<String>,
     has_failed: bool,
 }
 
@@ -289,12 +304,11 @@ impl History {
         let remains = |id: u16| self.delivered.contains(&id) || sites.iter().any(|site| site.id() == Some(id));
         for (nth, increment) in self.increments.iter().enumerate() {
             let (key, amount) = digit_of(nth);
-            let stored = sites[0].contents(key.as_bytes());
-            let sum = stored.and_then(|stored| str::from_utf8(&stored.elements.first()?.1).ok()?.parse::<i64>().ok());
-            let times = sum.unwrap_or(0) / amount % 4;
+            let times = sites[0].times_counted(nth).unwrap_or(0);
             let allowed = match *increment {
                 Increment::Acknowledged(Some(id)) if remains(id) && !self.was_flushed => 1..=1,
-                Increment::Acknowledged(_) | Increment::Unknown => 0..=1,
+                Increment::Confirmed if !self.was_flushed => 1..=1,
+                Increment::Acknowledged(_) | Increment::Confirmed | Increment::Unknown => 0..=1,
                 Increment::Failed => 0..=0,
             };
             if !allowed.contains(&times) {

@@ -34,6 +34,9 @@ pub const SITE_INCREMENTS: &str = "increments at sites";
 pub const SITES_LEFT: &str = "sites that left";
 pub const SITE_MOVES: &str = "moves of buckets at sites";
 pub const SITE_COPIES: &str = "scripts and LMOVE across shards at sites";
+pub const SITE_JOBS: &str = "reads of consumer groups at sites";
+pub const SITE_CONFIRMATIONS: &str = "writes that WAITSITES confirmed";
+pub const SITE_COMPARISONS: &str = "comparisons of sites";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -53,6 +56,9 @@ const CHIEF: &[(u64, &str)] = &[
     (50, DENIED),
     (200, FULL),
     (150, SITE_INCREMENTS),
+    (150, SITE_JOBS),
+    (150, SITE_CONFIRMATIONS),
+    (150, SITE_COMPARISONS),
     (400, SITES_LEFT),
     (300, SITE_MOVES),
     (300, SITE_COPIES),

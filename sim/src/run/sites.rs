@@ -16,6 +16,7 @@ use crate::record::trace::{Kind, Lane};
 use crate::run::report::Figures;
 use crate::run::{recovery, verdict};
 use crate::workloads::caller::Caller;
+use crate::workloads::site_checks::{check_queue, verify};
 use crate::world::run::Run;
 use crate::{scenarios, workloads};
 
@@ -43,6 +44,7 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
         scenarios::named(name.0).play(first).await;
     } else {
         tasks.push(operator.spawn(operate(sites.clone())));
+        tasks.push(operator.spawn(verify(sites.clone())));
         let partitions = (!plan.faults.is_empty()).then(|| tokio::spawn(partition(sites.clone())));
         let inject = |site: Arc<Run>| tokio::spawn(async move { nemesis::inject(&site).await });
         let nemeses: Vec<_> = sites.iter().cloned().map(inject).collect();
@@ -64,6 +66,10 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
 
     if let Ok(Some(views)) = operator.spawn(settle(sites.clone(), STAYS)).await {
         first.oracles.sites.lock().check_increments(&views, &first.trace);
+        for site in &sites {
+            let _ = operator.spawn(check_queue(Caller::new(1, site.clone()))).await;
+        }
+        let _ = operator.spawn(settle(sites.clone(), Duration::ZERO)).await;
     }
     let mut figures = Figures::default();
     for (site, watcher) in sites.iter().zip(&watchers) {
@@ -75,7 +81,7 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
     let history = std::mem::take(&mut *first.oracles.sites.lock());
     for increment in &history.increments {
         match increment {
-            Increment::Acknowledged(_) => figures.done += 1,
+            Increment::Acknowledged(_) | Increment::Confirmed => figures.done += 1,
             Increment::Failed => figures.failed += 1,
             Increment::Unknown => figures.unknown += 1,
         }

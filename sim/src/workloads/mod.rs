@@ -9,6 +9,7 @@ pub mod operations;
 pub mod queues;
 pub mod retries;
 pub mod scripts;
+pub mod site_checks;
 pub mod sites;
 pub mod source;
 pub mod tenant;

@@ -8,6 +8,7 @@ use crate::record::coverage;
 use crate::record::history::Outcome;
 use crate::workloads::caller::Caller;
 use crate::workloads::client::of_error;
+use crate::workloads::site_checks::{confirm, use_queue};
 
 /// The commands for each type. `#` is the key, and `$` a new value.
 const FAMILIES: &[&[&str]] = &[
@@ -17,6 +18,14 @@ const FAMILIES: &[&[&str]] = &[
     &["SADD # a", "SADD # b", "SREM # a", "SREM # b"],
     &["ZADD # 5 a", "ZADD # 3 b", "ZINCRBY # 2 a", "ZREM # a"],
     &["RPUSH # p", "LPUSH # $", "RPUSH # $", "LINSERT # BEFORE p $", "LSET # 0 $", "LPOP #", "RPOP #"],
+    &[
+        "XADD # * f $",
+        "XADD # 5 f $",
+        "XDEL # 5",
+        "XTRIM # MAXLEN 2",
+        "XGROUP CREATE # g 0 MKSTREAM",
+        "XGROUP DESTROY # g",
+    ],
 ];
 /// Commands for any key. Some conflict with its type.
 const ANY: &[&str] = &["DEL #", "PERSIST #", "PEXPIRE # 100", "PEXPIRE # 900", "SET # $", "SADD # a", "RPUSH # $"];
@@ -29,7 +38,7 @@ pub async fn work(mut client: Caller) {
         if !client.run.is_active_site() {
             continue;
         }
-        let text = match client.chance.below(8) {
+        let text = match client.chance.below(10) {
             0 | 1 => {
                 increment(&mut client).await;
                 continue;
@@ -37,6 +46,10 @@ pub async fn work(mut client: Caller) {
             2 => format!("MULTI; {}; {}; EXEC", draw(&mut client), draw(&mut client)),
             3..=5 if client.run.plan.has_shards => {
                 use_two_keys(&mut client).await;
+                continue;
+            }
+            8 | 9 => {
+                use_queue(&mut client).await;
                 continue;
             }
             _ => draw(&mut client),
@@ -93,6 +106,7 @@ async fn use_two_keys(client: &mut Caller) {
 
 async fn increment(client: &mut Caller) {
     let (run, site) = (client.run.clone(), client.run.site_id());
+    let ids = Vec::from_iter(run.sites().iter().map(|site| site.site_id()));
     let nth = {
         let mut history = run.oracles.sites.lock();
         history.increments.push(Increment::Unknown);
@@ -105,7 +119,8 @@ async fn increment(client: &mut Caller) {
         |error: &[u8]| error.starts_with(b"READONLY") || matches!(of_error(error), Some(Outcome::Failed(_)));
     let outcome = if matches!(reply, Reply::Int(_)) {
         run.cover(coverage::SITE_INCREMENTS);
-        Increment::Acknowledged(site.filter(|_| site == run.site_id()))
+        let acknowledged = Increment::Acknowledged(site.filter(|_| site == run.site_id()));
+        if client.chance.one_in(4) && confirm(client, nth, &ids).await { Increment::Confirmed } else { acknowledged }
     } else if reply.error().is_some_and(has_failed) {
         Increment::Failed
     } else {

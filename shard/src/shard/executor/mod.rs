@@ -40,11 +40,11 @@ use quorate_keyspace::{Origin, View};
 use quorate_raft::{Chain, Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::sites::Receipt;
 use super::engine::Engine;
 use crate::attachments::Attachments;
 use backlog::Backlog;
 pub(crate) use conflicts::conflict_in;
-pub(crate) use self::sites::Receipt;
 pub use error::{ExecError, Refusal};
 use lag::Lag;
 pub(crate) use long_reads::ExportTurn;
