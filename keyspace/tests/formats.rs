@@ -7,6 +7,7 @@ mod golden;
 use crate::common::{Member, admitted_unit, fingerprint, user_unit};
 use bytes::{Bytes, BytesMut};
 use golden::Files;
+use quorate_keyspace::sites::compare::{Position, Query};
 use quorate_keyspace::snapshot::Restore;
 use quorate_keyspace::{
     Admission, CallId, Evictor, Keyspace, LEVEL, Proto, Stamp, UnitHead, UnitKind, View, Watch, encode_call_unit,
@@ -26,6 +27,7 @@ const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcome
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
+const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
@@ -448,6 +450,20 @@ fn data_of_another_version_is_refused() {
     let apply = |version| Keyspace::new(16, [0, 0]).apply(&of_version(&entry, version), true).unwrap_err();
     check("entry", apply(0), 0, 1);
     newer(apply(LEVEL + 2));
+}
+
+#[test]
+fn streams_and_comparisons_of_sites_have_the_bytes_of_version_7() {
+    let [mut eu, mut us] = crate::sites::sites();
+    crate::sites::run_all(&mut eu, "XADD q * f v; XGROUP CREATE q g 5; XREADGROUP GROUP g c NOACK STREAMS q >");
+    let mut files = vec![("page".to_owned(), crate::sites::pages(&eu, &mut us, usize::MAX)[0].to_vec())];
+    let scan = Query::Scan(Position::default());
+    let digests = Query::Digests { peer: 2, in_detail: true, segments: eu.keyspace.compare(&scan).unwrap().segments };
+    for query in [scan, digests] {
+        files.push(("query".to_owned(), query.encode()));
+        files.push(("answer".to_owned(), eu.keyspace.compare(&query).unwrap().encode()));
+    }
+    golden::check("streams of sites", SITES_V7_STREAMS, &files);
 }
 
 #[test]
