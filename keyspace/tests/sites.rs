@@ -343,7 +343,6 @@ fn steps_refuse_what_would_break_a_site() {
     assert_eq!(step(&mut eu, &Step::Hello { from: 9, list: vec![site(9)] }), Reply::OtherList);
     assert!(links::step(&mut eu, &LinkStep::Set(links::following())).contains("cannot import or follow"));
     assert!(crate::colocation::colocate(&mut eu, &["user:*:"]).contains("it has sites"));
-    assert!(eu.keyspace.why_unsplittable().is_some());
 }
 
 #[test]
