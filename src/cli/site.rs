@@ -241,7 +241,8 @@ impl SiteCommand {
                 Some(all) => all.add(part),
                 None => peers.push(part),
             }
-            line.show(&summary_of(&peers[peers.len() - 1]));
+            let Report { keys, peer, .. } = &peers[peers.len() - 1];
+            line.show(&format!("compared {keys} keys with {peer}"));
         }
         line.end("");
         if self.target.json {
@@ -251,7 +252,7 @@ impl SiteCommand {
             return Ok(());
         }
         for report in &peers {
-            println!("{}", summary_of(report));
+            println!("Compared {} keys with {}: {} differ.", report.keys, report.peer, report.different);
             report.examples.iter().for_each(|of| println!("  '{}' of database {} {}", of.key, of.db, of.problem));
         }
         let hint = "run 'quorate check' at each site to find a damaged member; then write these keys again";
@@ -277,10 +278,6 @@ impl SiteCommand {
         }
         Ok(())
     }
-}
-
-fn summary_of(report: &Report) -> String {
-    format!("Compared {} keys with {}: {} differ.", report.keys, report.peer, report.different)
 }
 
 /// The state of the site, if the tenant is one.

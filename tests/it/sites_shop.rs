@@ -181,10 +181,11 @@ fn a_shop_survives_partitions_kills_resharding_and_the_loss_of_a_site() {
         let mut conn = site.conn();
         let entries = orders_in(&conn.cmd("XRANGE orders - +").unwrap());
         assert_eq!(entries.iter().find(|(_, order)| !shipped.contains(order)), None, "no consumer has got it");
-        let mut lost = 0;
+        let (mut lost, mut stocks) = (0, BTreeMap::new());
         for order in 0..shop.orders.load(SeqCst) {
             let (stock, amount) = stock_of(order);
-            let taken = -conn.cmd(&format!("GET {stock}")).unwrap().as_int().unwrap_or(0) / amount % 4;
+            let left = stocks.entry(stock).or_insert_with_key(|key| conn.call(&["GET", key]).unwrap().as_int());
+            let taken = -left.unwrap_or(0) / amount % 4;
             let times = [taken, entries.iter().filter(|entry| entry.1 == order).count() as i64];
             let least = i64::from(placed.get(&order).is_some_and(|how| *how != ("asia", false)));
             assert!(
