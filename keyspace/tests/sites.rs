@@ -276,6 +276,33 @@ fn the_change_log_follows_a_stream_that_two_sites_change() {
 }
 
 #[test]
+fn a_page_that_changes_nothing_starts_a_round_unless_it_is_empty() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut eu, "SET k v");
+    send(&eu, &mut us, PAGE_BYTES);
+    [&mut eu, &mut us].into_iter().for_each(|member| run_all(member, "DEL k"));
+    for has_keys in [true, false] {
+        let before = us.keyspace.cells_changed_at();
+        send(&eu, &mut us, PAGE_BYTES);
+        assert_eq!(us.keyspace.cells_changed_at() > before, has_keys);
+    }
+}
+
+#[test]
+fn an_increment_keeps_the_hashes_of_the_other_parts_of_its_counter() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut us, "SET n 5; INCR n");
+    send(&us, &mut eu, PAGE_BYTES);
+    let segments = eu.keyspace.compare(&Query::Scan(Position::default())).unwrap().segments;
+    let query = Query::Digests { peer: 2, in_detail: true, segments };
+    let [before, after] = [(); 2].map(|()| {
+        run_all(&mut eu, "INCR n");
+        eu.keyspace.compare(&query).unwrap().digests.remove(0).hashes
+    });
+    assert_eq!((before.len(), before.iter().filter(|hash| after.contains(hash)).count()), (4, 3));
+}
+
+#[test]
 fn a_comparison_covers_each_cell_once() {
     let [mut eu, mut us] = sites();
     run_all(&mut eu, &format!("MSET{}; SADD big{}", numbered("{k}", 400), numbered("m", 700)));

@@ -191,6 +191,12 @@ impl KeyspaceState {
         if lacks_room {
             return Err(NO_ROOM);
         }
+        if let Some(PageKey { db, key, .. }) = keys.first() {
+            // WAITSITES needs a prompt ack, even if no cell has changed. That round has no keys, so it causes no other.
+            let (slot, revision) = (self.slot_of(key), self.revision);
+            self.view.shadows[usize::from(*db)].mark_upkeep(slot, revision);
+            self.view.shadow_state.changed_at = revision;
+        }
         if head.is_last {
             let changed = Arc::make_mut(&mut sites);
             for bucket in indexes(head.buckets) {

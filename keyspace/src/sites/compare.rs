@@ -2,7 +2,7 @@
 //!
 //! A segment is a range of the cells of one key. Cells have the same order at all sites, so a key of any size takes bounded steps.
 
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::check::check_cells;
 use crate::base::buckets::{BUCKET_SLOTS, bucket_of};
@@ -15,7 +15,7 @@ use crate::state::shadows::cells_of;
 use crate::state::sites::BUCKETS;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::Cells;
+use crate::types::cells::{Cells, Share, put_shares};
 
 /// The weight of the segments after which a scan ends, and of those in one query for digests.
 pub const BATCH_WEIGHT: u64 = 8 << 20;
@@ -94,7 +94,7 @@ pub struct Digest {
     pub is_damaged: bool,
     /// Whether the segment has more cells than the hashes cover.
     pub is_partial: bool,
-    /// The hash of each cell in ascending order, or their sum. A hash includes revisions, so it never returns after a write.
+    /// The hashes of the cells in ascending order, or their sum. A hash includes revisions, so it never returns after a write.
     pub hashes: Vec<u64>,
 }
 
@@ -107,7 +107,7 @@ pub enum Query {
     Digests {
         /// The other site of the comparison.
         peer: u16,
-        /// Whether each cell has its own hash.
+        /// Whether to return all hashes, and not their sum.
         in_detail: bool,
         /// Segments of any site.
         segments: Vec<Segment>,
@@ -277,21 +277,19 @@ impl View {
     }
 }
 
-/// Hashes only what is live, because sites collect the rest at different times.
+/// Hashes only what is live, because sites collect the rest at different times. Each write and each site's increments have their
+/// own hash, because a later increment would hide a difference in the others without repairing it.
 fn hash_cells(item: Option<&Item>, cells: &Cells, positions: std::ops::Range<usize>) -> Vec<u64> {
-    let (mut hasher, mut hashes) = (Xxh3::new(), Vec::with_capacity(positions.len()));
+    let (mut bytes, mut hashes) = (Vec::new(), Vec::with_capacity(positions.len()));
     for record in cells.records().range(positions) {
-        let (kind, cell) = (record.kind(), complete_cell(cells, item, record.kind(), record.name).0);
-        let mut version = vec![kind as u8];
-        for share in cell.shares.iter().filter(|share| share.is_live()) {
-            put_numbers(&mut version, [share.site.into(), share.revision()]);
+        let (cell, _) = complete_cell(cells, item, record.kind(), record.name);
+        for part in cell.shares.into_iter().flat_map(Share::live_parts) {
+            bytes.clear();
+            bytes.push(record.kind() as u8);
+            wire::put_bytes(&mut bytes, record.name);
+            put_shares(&[part], &mut bytes);
+            hashes.push(xxh3_64(&bytes));
         }
-        hasher.reset();
-        for part in [&version, record.name, &cell.sum(kind).unwrap_or_default()].into_iter().chain(cell.writes()) {
-            hasher.update(&(part.len() as u64).to_le_bytes());
-            hasher.update(part);
-        }
-        hashes.push(hasher.digest());
     }
     hashes
 }

@@ -6,7 +6,7 @@ use crate::item::Item;
 use crate::state::shadow::Shadow;
 use crate::state::touches::{Touch, Touched};
 use crate::types::cells::{Content, Kind};
-use crate::types::stream::sites::{Acks, Part, last_id_value};
+use crate::types::stream::sites::{Acks, Mark, Part, last_id_value};
 use crate::types::stream::{Id, Stream};
 use crate::types::value::Variant;
 
@@ -34,7 +34,8 @@ impl Shadow<'_> {
         for touch in touches {
             match touch {
                 Touch::Entry(id) => self.write_part(stream, Part::Entry(*id)),
-                Touch::Group(name, start) => self.write_group(name, *start),
+                Touch::Group(name, Some(start)) => self.begin_group(name, Acks { start: *start, ..Acks::default() }),
+                Touch::Group(name, None) => self.remove(Kind::Stream, &Part::Group(name).name()),
                 Touch::Acks(name, before) => self.advance_group(stream, name, *before),
                 _ => {}
             }
@@ -46,17 +47,27 @@ impl Shadow<'_> {
         match part {
             Part::LastId if self.cells.written_last_id() == Some(last_id) => {}
             Part::LastId => self.write(Kind::Stream, &[], Content::Bytes(last_id_value(last_id))),
-            Part::Group(name) => self.write_group(name, stream.frontier(&self.hasher, name)),
+            Part::Group(name) => {
+                // All entries become this site's. A start would also skip those that are still on their way.
+                let (id, mut acks) = (stream.frontier(&self.hasher, name).unwrap_or_default(), Acks::default());
+                if id > last_id {
+                    acks.start = id;
+                } else {
+                    acks.advance(self.author.site, Mark { time_ms: self.author.now_ms, id });
+                }
+                self.begin_group(name, acks);
+            }
             Part::Entry(id) if stream.entry(id).is_some() => self.write(Kind::Stream, &part.name(), Content::Visible),
             Part::Entry(_) => self.remove(Kind::Stream, &part.name()),
         }
     }
 
-    /// Lets a group begin after an id, or removes it.
-    fn write_group(&mut self, name: &[u8], start: Option<Id>) {
-        let Some(start) = start else { return self.remove(Kind::Stream, &Part::Group(name).name()) };
-        let resets = self.cells.acks(name).map_or(0, |old| old.resets.saturating_add(1));
-        self.write_acks(name, &Acks { resets, start, ..Acks::default() });
+    /// Lets a group begin again. A peer can acknowledge for its predecessor only while that has a cell, if only a tombstone.
+    fn begin_group(&mut self, name: &[u8], mut acks: Acks) {
+        if let Some((_, old)) = self.cells.find(Kind::Stream, &Part::Group(name).name()) {
+            acks.epoch = old.cell().acks().map_or(0, |old| old.epoch).saturating_add(1).max(self.author.now_ms);
+        }
+        self.write_acks(name, &acks);
     }
 
     fn write_acks(&mut self, name: &[u8], acks: &Acks) {

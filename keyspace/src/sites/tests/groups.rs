@@ -86,8 +86,8 @@ fn late_entries_come_first_and_acknowledged_ones_never() {
 }
 
 #[test]
-fn deleted_entries_are_no_longer_late() {
-    for line in ["XDEL q 1", "XTRIM q MINID 2", "XDELEX q IDS 1 1", "XADD q MAXLEN 1 9 f v9"] {
+fn deleted_or_skipped_entries_are_no_longer_late() {
+    for line in ["XDEL q 1", "XTRIM q MINID 2", "XDELEX q IDS 1 1", "XADD q MAXLEN 1 9 f v9", "XGROUP SETID q g $"] {
         let mut queue = Queue::new();
         queue.run(0, "XADD q 2 f v2; XREADGROUP GROUP g c NOACK STREAMS q >");
         queue.run(1, "XADD q 1 f v1");
@@ -105,7 +105,10 @@ fn a_group_that_begins_again_does_so_at_all_sites() {
         ("XGROUP SETID q g 0", acknowledge, &["v5", "v7"][..]),
         ("XADD q 6 f v6; XGROUP SETID q g $", "XADD q 7 f v7", &["v7"]),
         ("XGROUP DESTROY q g; XGROUP CREATE q g 0", "XLEN q", &["v5"]),
-        ("DEL q; XADD q 1 f v1; XGROUP CREATE q g 0", acknowledge, &["v1"]),
+        ("DEL q; XADD q 1 f v1; XGROUP CREATE q g 0", acknowledge, &["v1", "v7"]),
+        ("XGROUP DESTROY q g; XGROUP CREATE q g 0", acknowledge, &["v5", "v7"]),
+        ("DEL q; XGROUP CREATE q g 0 MKSTREAM; XADD q 5 f vnew", "XLEN q", &["vnew"]),
+        (&format!("{acknowledge}; RENAME q r; RENAME r q"), "XADD q 6 f v6", &["v6"]),
         ("XADD q 6 f v6; XREADGROUP GROUP g c STREAMS q >; RENAME q r; RENAME r q", "XLEN q", &["v6"]),
     ] {
         let mut queue = Queue::new();

@@ -140,6 +140,13 @@ impl Share {
         self.has_write() || self.has_increments()
     }
 
+    /// Its write and its increments as separate shares, as far as they are live.
+    pub(crate) fn live_parts(self) -> impl Iterator<Item = Self> {
+        let Self { site, written, time_ms, content, run, total, reset } = self;
+        let write = Self { site, written, time_ms, content, ..Self::default() };
+        [write, Self { site, run, total, reset, ..Self::default() }].into_iter().filter(Self::is_live)
+    }
+
     /// The revision of the site's last write or increment.
     pub(crate) fn revision(&self) -> u64 {
         self.written.max(self.total.revision)

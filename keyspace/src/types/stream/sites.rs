@@ -94,8 +94,8 @@ pub(crate) struct Mark {
 /// One id would not do, because an entry with a lower id may still be on its way. But each site's own entries arrive in order.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Acks {
-    /// The number of times that XGROUP SETID has moved the group.
-    pub(crate) resets: u64,
+    /// 0 for a new group. It rises when the group is moved or created again, and the higher one wins.
+    pub(crate) epoch: u64,
     /// The group begins after this id.
     pub(crate) start: Id,
     /// For each site, the entry up to which all of its entries are acknowledged.
@@ -106,14 +106,14 @@ impl Acks {
     pub(crate) fn value(&self) -> Vec<u8> {
         let mut out = vec![NO_ENTRY];
         let marks = self.marks.iter().flat_map(|(site, mark)| [(*site).into(), mark.time_ms, mark.id.ms, mark.id.seq]);
-        [self.resets, self.start.ms, self.start.seq].into_iter().chain(marks).for_each(|n| wire::put_u64(&mut out, n));
+        [self.epoch, self.start.ms, self.start.seq].into_iter().chain(marks).for_each(|n| wire::put_u64(&mut out, n));
         out
     }
 
     pub(crate) fn read(value: &[u8]) -> Option<Self> {
         let rest = &mut value.strip_prefix(&[NO_ENTRY])?;
         let id = |rest: &mut &[u8]| Some(Id { ms: number(rest)?, seq: number(rest)? });
-        let mut acks = Self { resets: number(rest)?, start: id(rest)?, marks: BTreeMap::new() };
+        let mut acks = Self { epoch: number(rest)?, start: id(rest)?, marks: BTreeMap::new() };
         while !rest.is_empty() {
             acks.advance(number(rest)?.try_into().ok()?, Mark { time_ms: number(rest)?, id: id(rest)? });
         }
@@ -127,8 +127,8 @@ impl Acks {
 
     /// Combines concurrent writes. If two sites have created the group, it begins at the lower id.
     pub(crate) fn join(mut self, other: Self) -> Self {
-        if self.resets != other.resets {
-            return if self.resets > other.resets { self } else { other };
+        if self.epoch != other.epoch {
+            return if self.epoch > other.epoch { self } else { other };
         }
         self.start = self.start.min(other.start);
         other.marks.into_iter().for_each(|(site, mark)| self.advance(site, mark));
@@ -144,7 +144,7 @@ impl Acks {
     /// Whether the group has only moved forward since an earlier state.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         let has_marks = earlier.marks.iter().all(|(site, mark)| self.marks.get(site) >= Some(mark));
-        self.resets == earlier.resets && self.start >= earlier.start && has_marks
+        self.epoch == earlier.epoch && self.start >= earlier.start && has_marks
     }
 }
 

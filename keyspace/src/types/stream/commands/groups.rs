@@ -135,7 +135,17 @@ pub(super) fn setid(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     let group = Target::find(Some(stream), &hasher, name).ok_or(no_group_of(key, name))?.group;
     limit_words(args, 7)?;
     let last_id = group_start(id, Some(stream), Id::parse_end)?;
+    let late =
+        Vec::from_iter(cx.has_sites().then(|| stream.late(&hasher, group, Id::MIN)).flatten().into_iter().flatten());
+    if !late.is_empty() {
+        out.meter().charge_each(late.len(), 2 * cost::RECORD)?;
+        if cx.is_recording() {
+            late.iter().for_each(|id| id.with_text(|id| cx.record(&[b"XACK", key, name, id])));
+            cx.record(args.all());
+        }
+    }
     edit_unwatched(cx, key, Event::stream("xgroup-setid"), |stream: &mut Stream| {
+        late.iter().for_each(|id| _ = stream.acknowledge(group, *id));
         stream.update(GROUPS, group, Group { last_id, entries_read });
     })?;
     cx.touch(key, || [Touch::Group(name.to_vec(), Some(last_id))]);

@@ -203,7 +203,9 @@ pub(crate) fn cells_of_moves(stream: &Stream, cells: &Cells, incoming: &[(Kind, 
     let passed = |(kind, name, shares): &(Kind, &[u8], &[u8])| {
         let (Kind::Stream, Part::Group(name)) = (kind, Part::of(name)?) else { return None };
         let theirs = Cell { shares: read_shares(shares).ok()?, ..Cell::default() }.acks().unwrap_or_default();
-        let ranges = newly_covered(&theirs, cells.acks(name).filter(|ours| theirs.continues(ours)).as_ref());
+        let ours = cells.acks(name);
+        let both = ours.clone().into_iter().fold(theirs, Acks::join);
+        let ranges = newly_covered(&both, ours.filter(|ours| both.continues(ours)).as_ref());
         Some(ranges.into_iter().map(|(first, last)| stream.entries(first, last).len()).sum::<usize>())
     };
     incoming.iter().filter_map(passed).sum::<usize>() + stream.count_members(GROUPS) * incoming.len()
