@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use quorate_keyspace::Buckets;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
 use quorate_keyspace::sites::compare::{Answer, Digest, Query};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::router::{Retries, Router};
 use crate::shard::executor::{ExecError, Executor, Receipt};
@@ -52,7 +52,8 @@ impl Router {
                 requests
                     .push(async move { shard.receipt(&part, wanted, until.saturating_duration_since(began)).await });
             }
-            let receipts = match timeout_at(until + GRACE, try_join_all(requests)).await {
+            let receipts = match timeout((until + GRACE).saturating_duration_since(began), try_join_all(requests)).await
+            {
                 Err(_) => return Ok(all.peers.len()),
                 Ok(Err(error)) if self.has_moved(&error, &parts) && retries.pause(MOVE_TIMEOUT).await => continue,
                 Ok(receipts) => receipts?,
