@@ -37,7 +37,7 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
                 (format!("client-{}-{number}", site.plan.site), [10, site.plan.site as u8, 1, number as u8]);
             let node = Handle::current().create_node().name(name).ip(ip.into()).build();
             site.client_nodes.lock().push(node.id());
-            tasks.push(node.spawn(workloads::sites::work(Caller::new(number, site.clone()))));
+            tasks.push(node.spawn(workloads::sites::work(Caller::new(number, site.clone()), sites.clone())));
         }
     }
     if let Some(name) = plan.scenario {

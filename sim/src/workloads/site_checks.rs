@@ -67,10 +67,10 @@ pub async fn check_queue(mut client: Caller) {
 }
 
 /// Calls WAITSITES after an acknowledged increment. `ids` are those of all sites before it. Returns whether a peer has it.
-pub async fn confirm(client: &mut Caller, nth: usize, ids: &[Option<u16>]) -> bool {
+pub async fn confirm(client: &mut Caller, nth: usize, sites: &[Arc<Run>], ids: &[Option<u16>]) -> bool {
     let text = format!("WAITSITES {} {}", client.chance.between(1, 2), client.chance.between(1, 300));
     let Some(&[Reply::Int(count @ 1..)]) = client.ask(&text).await.as_deref() else { return false };
-    let (run, sites) = (&client.run, client.run.sites());
+    let run = &client.run;
     if !sites.iter().map(|site| site.site_id()).eq(ids.iter().copied()) || run.oracles.sites.lock().was_flushed {
         return false;
     }

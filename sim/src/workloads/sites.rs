@@ -1,5 +1,7 @@
 //! Clients of a site. All sites write to the same few keys, so that writes conflict. `invariants/sites.rs` checks the results.
 
+use std::sync::Arc;
+
 use quorate::resp::Reply;
 
 use crate::invariants::site_commands::SCRIPT;
@@ -9,6 +11,7 @@ use crate::record::history::Outcome;
 use crate::workloads::caller::Caller;
 use crate::workloads::client::of_error;
 use crate::workloads::site_checks::{confirm, use_queue};
+use crate::world::run::Run;
 
 /// The commands for each type. `#` is the key, and `$` a new value.
 const FAMILIES: &[&[&str]] = &[
@@ -33,14 +36,14 @@ const ANY: &[&str] = &["DEL #", "PERSIST #", "PEXPIRE # 100", "PEXPIRE # 900", "
 const SECONDS_PER_KEY: u64 = 3;
 
 /// Writes while its cluster is a site. Otherwise its keys would prevent the join.
-pub async fn work(mut client: Caller) {
+pub async fn work(mut client: Caller, sites: Vec<Arc<Run>>) {
     while client.goes_on(80).await {
         if !client.run.is_active_site() {
             continue;
         }
         let text = match client.chance.below(10) {
             0 | 1 => {
-                increment(&mut client).await;
+                increment(&mut client, &sites).await;
                 continue;
             }
             2 => format!("MULTI; {}; {}; EXEC", draw(&mut client), draw(&mut client)),
@@ -104,9 +107,9 @@ async fn use_two_keys(client: &mut Caller) {
     }
 }
 
-async fn increment(client: &mut Caller) {
+async fn increment(client: &mut Caller, sites: &[Arc<Run>]) {
     let (run, site) = (client.run.clone(), client.run.site_id());
-    let ids = Vec::from_iter(run.sites().iter().map(|site| site.site_id()));
+    let ids = Vec::from_iter(sites.iter().map(|site| site.site_id()));
     let nth = {
         let mut history = run.oracles.sites.lock();
         history.increments.push(Increment::Unknown);
@@ -120,7 +123,11 @@ async fn increment(client: &mut Caller) {
     let outcome = if matches!(reply, Reply::Int(_)) {
         run.cover(coverage::SITE_INCREMENTS);
         let acknowledged = Increment::Acknowledged(site.filter(|_| site == run.site_id()));
-        if client.chance.one_in(4) && confirm(client, nth, &ids).await { Increment::Confirmed } else { acknowledged }
+        if client.chance.one_in(4) && confirm(client, nth, sites, &ids).await {
+            Increment::Confirmed
+        } else {
+            acknowledged
+        }
     } else if reply.error().is_some_and(has_failed) {
         Increment::Failed
     } else {
