@@ -639,7 +639,15 @@ pub const ROWS: &[MutantSpec] = &[
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
     }),
     scripted(Mutant::Inside(Inside::NoSecondRound), "a read of several shards asks each only once", blackouts),
-    scripted(Mutant::Inside(Inside::DecisionForgottenEarly), "a decision is gone before all shards have it", blackouts),
+    // In about half of the seeds, the commit that follows survives all blackouts.
+    MutantSpec {
+        within: 6,
+        ..scripted(
+            Mutant::Inside(Inside::DecisionForgottenEarly),
+            "a decision is gone before all shards have it",
+            blackouts,
+        )
+    },
     scripted(Mutant::InKeyspace(InKeyspace::ReadsIgnoreLocks), "reads see keys that are locked", blackouts),
     scripted(Mutant::InKeyspace(InKeyspace::OnlyOneCallNotified), "two elements notify only one call", notifications),
     scripted(
