@@ -28,7 +28,7 @@ pub const CRATES: &[Crate] = &[
         root: "keyspace/lua/src/lib.rs",
         crates: &[],
         layers: &[
-            "api cache numbers sanitizer",
+            "api cache numbers sanitizer stack",
             "arena",
             "frame",
             "base convert libs",
