@@ -56,7 +56,7 @@ pub(super) struct Dev {
     shards: Option<u8>,
     /// Run this many groups as sites, which all accept writes. The ports of each are 10 above those of the one before
     /// [default: as before]
-    #[arg(long, value_name = "N", conflicts_with = "shards")]
+    #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(2..=i64::from(MAX_SITES)))]
     sites: Option<u16>,
     /// Round-trip time of the network between the sites, such as 100ms

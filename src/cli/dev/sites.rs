@@ -57,9 +57,6 @@ fn network_state(is_cut: bool) -> &'static str {
 
 /// Runs this many sites until a request to stop.
 pub(super) fn run(options: &Dev, root: &DevDir, count: u16, signals: &Receiver<Message>) -> anyhow::Result<()> {
-    if options.shards.is_some() {
-        bail!("a site has one shard: omit --shards");
-    }
     if root.slots().len() > RELAY_OFFSET.into() {
         bail!("a site of 'quorate dev' has at most {RELAY_OFFSET} members: lower --members");
     }
@@ -83,7 +80,12 @@ pub(super) fn run(options: &Dev, root: &DevDir, count: u16, signals: &Receiver<M
         let mut group = Group::new(options, dir, format!("site {}: ", site_name(index)), sender, messages);
         groups.push(thread::spawn(move || {
             let result = group.start().and_then(|has_started| {
-                if has_started && started.send((index, group.members())).is_ok() { group.observe(None) } else { Ok(()) }
+                if !has_started || started.send((index, group.members())).is_err() {
+                    return Ok(());
+                }
+                // The sites connect meanwhile.
+                group.options.shards.map(|shards| group.reshard(shards)).transpose()?;
+                group.observe(None)
             });
             group.stop();
             result
