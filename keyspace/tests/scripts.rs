@@ -304,7 +304,7 @@ fn consecutive_scripts_share_a_report_unless_their_transaction_is_rolled_back() 
     let mut member = newest();
     member.set("script-work-limit", 20);
     let (count, endless) =
-        ("EVAL \"redis.call('incr', 'n') redis.call('GET', 'n')\" 0", "EVAL \"while true do end\" 0");
+        ("EVAL \"redis.call('incr', 'n') redis.call('GET', 'n')\" 1 n", "EVAL \"while true do end\" 0");
     let units = [
         member.unit(UnitKind::Batch, &[], &[count, count]),
         member.unit(UnitKind::Transaction, &[], &[count, endless]),
