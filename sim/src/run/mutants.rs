@@ -645,7 +645,11 @@ pub const ROWS: &[MutantSpec] = &[
         ..scripted(
             Mutant::Inside(Inside::DecisionForgottenEarly),
             "a decision is gone before all shards have it",
-            blackouts,
+            |plan| {
+                let seed = plan.seed;
+                blackouts(plan);
+                plan.seed = seed;
+            },
         )
     },
     scripted(Mutant::InKeyspace(InKeyspace::ReadsIgnoreLocks), "reads see keys that are locked", blackouts),
