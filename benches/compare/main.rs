@@ -5,6 +5,7 @@
 //! on the machine.
 
 mod bullmq;
+mod change_log;
 mod checkpoint;
 mod eviction;
 mod failover;
@@ -102,6 +103,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "shards") {
         report.tenants += &shards::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "change-log") {
+        report.tenants += &change_log::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "sites") {
         report.tenants += &sites::measure(&options)?;

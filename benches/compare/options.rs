@@ -82,7 +82,7 @@ pub struct Options {
     /// Binary of Kvrocks, for flash
     #[arg(long, default_value = "kvrocks")]
     pub kvrocks: PathBuf,
-    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: soak, tenants,
+    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
     /// flash
     #[arg(long, value_delimiter = ',')]

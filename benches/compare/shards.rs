@@ -25,7 +25,7 @@ const PIPELINES: [(usize, usize, &str); 5] =
     [(50, 1, "strict"), (1, 100, "strict"), (1, 100, "key"), (50, 16, "strict"), (50, 16, "key")];
 
 /// Runs a program, and returns what it has printed.
-fn run(program: impl AsRef<std::ffi::OsStr>, line: &str) -> anyhow::Result<String> {
+pub fn run(program: impl AsRef<std::ffi::OsStr>, line: &str) -> anyhow::Result<String> {
     let output = Command::new(program).args(line.split(' ')).output()?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{line}: {text}");

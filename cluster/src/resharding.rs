@@ -200,6 +200,8 @@ impl Cluster {
             Step::Delete(group) => {
                 // No member should still send requests to it.
                 self.until_members_follow("").await?;
+                let router = self.member.tenants.get(name).and_then(|open| open.router().cloned());
+                router.ok_or(ChangeError::Busy)?.flush_changes().await.map_err(failed)?;
                 change(&|_| CatalogChange::Delete(group)).await
             }
             Step::Wait(_) => Ok(()),
@@ -231,19 +233,7 @@ impl Cluster {
         name: &str,
         options: &TenantOptions,
     ) -> Result<(), ApiError> {
-        let read = |view: &View| (view.settings().clone(), view.colocation().clone());
-        let (settings, colocation) = self.executor_of(primary)?.engine().known(read);
-        if settings.get(quorate_keyspace::Setting::ChangeLog) != 0 {
-            let message = format!(
-                "{name} has a change log, which several shards cannot continue: its replicas, its readers and its archive would stop"
-            );
-            return Err(ApiError::new(
-                409,
-                "change_log",
-                message,
-                "nothing was changed: if nobody needs it, run CONFIG SET change-log no",
-            ));
-        }
+        let colocation = self.executor_of(primary)?.engine().known(|view| view.colocation().clone());
         let mut recent: BTreeMap<String, u64> = BTreeMap::new();
         for answer in self.ask_members(TenantRequest::CrossSlot { name: name.to_owned() }).await?.into_iter().flatten()
         {

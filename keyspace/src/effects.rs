@@ -10,8 +10,8 @@ mod scripts;
 use bytes::Bytes;
 
 pub use self::recorder::ChangePosition;
-pub(crate) use self::recorder::Recorder;
 use self::recorder::RecorderState;
+pub(crate) use self::recorder::{Order, Recorder};
 pub use self::scripts::{CallCounts, DeniedCall, ScriptCalls};
 
 /// Classes of events, as `notify-keyspace-events` selects them. A type's class also stands for the type itself.

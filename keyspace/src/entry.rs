@@ -88,6 +88,7 @@ const LINK: u8 = 19;
 const PING: u8 = 20;
 const ATTEMPT: u8 = 23;
 const NOTIFY: u8 = 24;
+const FLOOR: u8 = 25;
 
 /// How a unit for tests fails while it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -220,6 +221,17 @@ impl Origin {
         [epoch, number, self.client.unwrap_or(0)].into_iter().for_each(|field| wire::put_u64(&mut out, field));
         out.into()
     }
+}
+
+/// The bytes that go before a unit and its origin, so that it runs after this revision ([`relay`](crate::relay)). Empty if the unit
+/// cannot have a floor.
+pub fn encode_floor(unit: &[u8], revision: u64) -> Vec<u8> {
+    let mut out = Vec::with_capacity(64);
+    if unit.first() != Some(&LEVEL) {
+        out.push(FLOOR);
+        out.put_u64_le(revision);
+    }
+    out
 }
 
 /// A unit with a blocking command, which waits if it finds nothing. Its reply is a [`CallReply`].

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::base::buckets::{ALL_BUCKETS, Buckets};
 use crate::base::level::LEVEL;
 use crate::base::number::{INT_LEN, format_double};
 use crate::commands::object::Restored;
@@ -31,62 +32,109 @@ pub enum Target {
     Valkey,
 }
 
+/// What a view holds that older versions of RDB cannot.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Contents(pub u8);
+
+impl Contents {
+    const STREAMS: u8 = 1;
+    const FUNCTIONS: u8 = 2;
+    const FIELD_TTLS: u8 = 4;
+
+    /// What a file lacks, because the target cannot hold it.
+    pub fn losses(self, target: Target) -> Vec<&'static str> {
+        let all = [(Self::FUNCTIONS, "functions"), (Self::FIELD_TTLS, "TTLs of hash fields")];
+        all.into_iter()
+            .filter(|(kind, _)| self.0 & kind != 0 && target == Target::Redis6)
+            .map(|(_, what)| what)
+            .collect()
+    }
+
+    /// The start of a file, with the oldest version that can hold them.
+    pub fn header(self, target: Target) -> &'static [u8] {
+        match target {
+            Target::Redis6 if self.0 & Self::STREAMS != 0 => b"REDIS0009",
+            Target::Redis if self.0 & Self::FIELD_TTLS != 0 => b"REDIS0012",
+            Target::Valkey if self.0 & Self::FIELD_TTLS != 0 => b"VALKEY080",
+            Target::Redis | Target::Valkey if self.0 != 0 => b"REDIS0010",
+            _ => b"REDIS0006",
+        }
+    }
+}
+
+/// The last byte of a file before its checksum.
+pub const END_OF_FILE: u8 = 255;
+
 /// An RDB file of a view, in the oldest version that can hold it. It includes expired keys that were not removed yet, so that
 /// the change log can continue it.
 pub struct Export<'a> {
     view: &'a View,
     target: Target,
-    has_keys: bool,
-    has_streams: bool,
+    buckets: Buckets,
     has_functions: bool,
-    has_field_ttls: bool,
 }
 
 impl<'a> Export<'a> {
-    /// Looks at all keys. Without `has_keys`, the file holds only functions.
+    /// Without `has_keys`, the file holds only functions.
     pub fn new(view: &'a View, target: Target, has_keys: bool) -> Self {
-        let (mut has_streams, mut has_field_ttls) = (false, false);
-        for item in view.dbs.iter().filter(|_| has_keys).flat_map(Slots::scan) {
-            has_streams |= item.event_class() == event::STREAM;
-            has_field_ttls |= item.next_element_expiry() != NEVER;
+        Self { view, target, buckets: if has_keys { ALL_BUCKETS } else { 0 }, has_functions: true }
+    }
+
+    /// One shard's part of a file with the keys of these buckets. That of the primary shard has the functions.
+    pub fn of_shard(view: &'a View, target: Target, buckets: Buckets) -> Self {
+        Self { view, target, buckets: buckets & view.layout.buckets, has_functions: view.layout.is_home }
+    }
+
+    /// Looks at all keys.
+    pub fn contents(&self) -> Contents {
+        let has_functions = ReadCx::new(self.view, 0, 0, 0).libraries().into_iter().next().is_some();
+        let mut kinds = Contents::FUNCTIONS * u8::from(has_functions);
+        for item in self.view.dbs.iter().flat_map(|slots| slots.scan_buckets(self.buckets)) {
+            kinds |= Contents::STREAMS * u8::from(item.event_class() == event::STREAM);
+            kinds |= Contents::FIELD_TTLS * u8::from(item.next_element_expiry() != NEVER);
         }
-        let has_functions = ReadCx::new(view, 0, 0, 0).libraries().into_iter().next().is_some();
-        Self { view, target, has_keys, has_streams, has_functions, has_field_ttls }
+        Contents(kinds)
     }
 
     /// What the file lacks, because the target cannot hold it.
     pub fn losses(&self) -> Vec<&'static str> {
-        let all = [(self.has_functions, "functions"), (self.has_field_ttls, "TTLs of hash fields")];
-        all.into_iter().filter(|(has, _)| *has && self.target == Target::Redis6).map(|(_, what)| what).collect()
+        self.contents().losses(self.target)
     }
 
     /// Passes the file to `sink` in pieces, until that breaks. Each call gives the same bytes.
     pub fn write(&self, sink: Sink<'_>) -> ControlFlow<()> {
         let mut file = Dump::streaming(0, sink);
-        file.raw(match self.target {
-            Target::Redis6 if self.has_streams => b"REDIS0009",
-            Target::Redis if self.has_field_ttls => b"REDIS0012",
-            Target::Valkey if self.has_field_ttls => b"VALKEY080",
-            Target::Redis | Target::Valkey if self.has_streams || self.has_functions => b"REDIS0010",
-            _ => b"REDIS0006",
-        });
-        if self.target != Target::Redis6 {
+        file.raw(self.contents().header(self.target));
+        self.write_data(&mut file)?;
+        file.byte(END_OF_FILE);
+        file.end_file();
+        file.flow()
+    }
+
+    /// The same without the header and the end.
+    pub fn write_part(&self, sink: Sink<'_>) -> ControlFlow<()> {
+        let mut part = Dump::unchecked(sink);
+        self.write_data(&mut part)?;
+        part.flush();
+        part.flow()
+    }
+
+    fn write_data(&self, file: &mut Dump<'_>) -> ControlFlow<()> {
+        if self.has_functions && self.target != Target::Redis6 {
             for source in ReadCx::new(self.view, 0, 0, 0).libraries() {
                 file.byte(245);
                 file.string(&source);
             }
         }
-        for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.has_keys && slots.len() > 0) {
+        for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.buckets != 0 && slots.len() > 0) {
             file.byte(254);
             file.length(db);
-            for item in slots.scan() {
-                self.write_key(&item, &mut file);
+            for item in slots.scan_buckets(self.buckets) {
+                self.write_key(&item, file);
                 file.flow()?;
             }
         }
-        file.byte(255);
-        file.end_file();
-        file.flow()
+        ControlFlow::Continue(())
     }
 
     fn write_key(&self, item: &Item, file: &mut Dump<'_>) {

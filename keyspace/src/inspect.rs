@@ -171,6 +171,8 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             Step::Decide(id, ..) => format!("transaction {id:032x}: decide"),
             Step::Commit(id, _) => format!("transaction {id:032x}: commit"),
             Step::Abort(id) => format!("transaction {id:032x}: abort"),
+            Step::Collect { relayed, .. } => format!("collect the changes after revision {relayed}"),
+            Step::Append(append) => format!("log the changes up to revision {}", append.until),
             Step::ClearRecords => "clear the idempotency keys".to_owned(),
             Step::Forget(ids) => format!("forget {} decisions", ids.len()),
         })),

@@ -14,6 +14,7 @@ mod load_ahead;
 mod merge;
 mod moves;
 mod obstacles;
+mod outbox;
 mod promises;
 mod scripts;
 mod shadow_copies;
@@ -183,6 +184,9 @@ impl Keyspace {
         let mut args = Vec::with_capacity(16);
         for position in 0.. {
             let Some((origin, unit)) = entry.next_unit()? else { break };
+            if entry.floor > 0 || state.has_outbox() {
+                state.order_unit(entry.floor, matches!(unit, Unit::Step(_)));
+            }
             let answers = unit.replies();
             let run = |state: &mut KeyspaceState, sender, args: &mut _, out: &mut ReplyBuf| {
                 options.before_unit.inspect(|before_unit| before_unit(position));
@@ -227,7 +231,10 @@ impl Keyspace {
         state.release_if_free()?;
         state.notify_calls();
         state.note_other_bytes();
-        let is_on = state.settings.get(Setting::ChangeLog) != 0;
+        if state.effects.recorder.has_cuts() {
+            state.store_records();
+        }
+        let is_on = state.settings.get(Setting::ChangeLog) != 0 && state.layout.is_home;
         let recorded = std::mem::take(&mut state.effects.recorder);
         let changes = state.change_position.advance(recorded, is_on, options.index, entry.stamp.seed);
         let effects = std::mem::take(&mut state.effects).into_found();
@@ -418,7 +425,7 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
         match unit {
-            Unit::Step(step) => return self.run_step(*step, sender, out),
+            Unit::Step(step) => return self.run_step(*step, sender, out).map(|()| self.begin_record()),
             Unit::Commands(commands) => {
                 return match commands.admission.idempotency_key {
                     _ if !self.admit(&commands.admission, out) => Ok(()),
@@ -462,7 +469,10 @@ impl KeyspaceState {
                 out.int(if is_applied { self.revision as i64 } else { -1 });
                 return Ok(());
             }
-            Unit::Setting(name, value) => self.settings.set(name, value)?,
+            Unit::Setting(name, value) => {
+                self.settings.set(name, value)?;
+                self.follow_change_log(self.users_version.map_or(self.revision, |version| version - 1));
+            }
             Unit::Create(databases, seed) => self.create(databases, seed),
             Unit::Level(level) => self.raise_level(level),
             Unit::Bug(bug, key) => {

@@ -38,6 +38,7 @@ mod panics;
 mod portable;
 pub mod rdb;
 mod read;
+pub mod relay;
 mod scripts;
 pub mod sequence;
 pub mod sites;

@@ -8,6 +8,7 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::level::Level;
 use crate::base::wire::{self, Reader};
 use crate::compat::Lock;
+use crate::relay::Append;
 use crate::state::layout::Move;
 use crate::state::locks::{Decision, ShardLock, TransactionId};
 
@@ -27,7 +28,7 @@ pub const TOO_MUCH_TO_GATHER: CmdError = CmdError::fixed(
 pub enum Step<'a> {
     /// The first unit of a further shard: the databases, the hash seed and the feature level of its tenant.
     Found(u16, [u64; 2], Level),
-    /// Gives buckets away, once their locks have ended. Fails while the tenant has a change log or a link.
+    /// Gives buckets away, once their locks have ended. Fails while the tenant has a link.
     Release(Move),
     /// Takes the buckets that the source of a move has released.
     Adopt(Adoption<'a>),
@@ -49,6 +50,15 @@ pub enum Step<'a> {
     Forget(Vec<TransactionId>),
     /// Deletes the records of all idempotency keys, and returns their number. Needs [`level::CEILING`](crate::level::CEILING).
     ClearRecords,
+    /// Returns the next records of the outbox, as [`Collected`](crate::relay::Collected).
+    Collect {
+        /// The change log has those up to this revision, so the shard deletes them.
+        relayed: u64,
+        /// The size after which the reply may end.
+        bytes: u64,
+    },
+    /// On the primary shard: continues the change log, and returns the revision at which it ends.
+    Append(Append<'a>),
 }
 
 /// What the target of a move learns through its log. The keys reach it in a [`Parcel`](crate::Parcel).
@@ -113,6 +123,14 @@ impl<'a> Step<'a> {
                 decision.put(&mut out);
             }
             Self::ClearRecords => begin(10, None),
+            Self::Collect { relayed, bytes } => {
+                begin(11, None);
+                [relayed, bytes].into_iter().for_each(|field| wire::put_u64(&mut out, *field));
+            }
+            Self::Append(append) => {
+                begin(12, None);
+                append.put(&mut out);
+            }
             Self::Abort(id) => begin(7, Some(id)),
             Self::Forget(ids) => {
                 begin(8, None);
@@ -148,6 +166,8 @@ impl<'a> Step<'a> {
             8 => Self::Forget(from.rest(Reader::u128_le)?),
             9 => Self::Colocate(read_rules(from)?),
             10 => Self::ClearRecords,
+            11 => Self::Collect { relayed: from.u64()?, bytes: from.u64()? },
+            12 => Self::Append(Append::read(from)?),
             _ => return Err(from.corrupt("unknown step of a shard")),
         };
         reader.end().map(|()| step)

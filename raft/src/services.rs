@@ -29,6 +29,8 @@ pub const STATES: u8 = 8;
 pub const MASTERS: u8 = 9;
 /// Returns the state of a shard's senders to other sites.
 pub const SENDERS: u8 = 10;
+/// Receives the requests of shards whose changes wait for the change log.
+pub const RELAY_ROUNDS: u8 = 11;
 
 /// This crate reserves the numbers from here on.
 pub(crate) const RESERVED: u8 = LEADS;

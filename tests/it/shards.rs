@@ -240,17 +240,11 @@ fn files_carry_all_shards_of_a_tenant() {
 fn a_split_says_first_what_it_would_break() {
     let cluster = one_member();
     let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
-    wait_until("the group has a change log", || {
-        conn.cmd("CONFIG SET change-log yes").unwrap().error().is_none().then_some(())
-    });
-    assert!(try_reshard(member, "default 2").unwrap_err().contains("has a change log"));
-    ok(&mut conn, "CONFIG SET change-log no");
     ["BLPOP a b 0.01", "SORT a BY weight_*"].iter().for_each(|line| drop(conn.cmd(line).unwrap()));
     let refusal = try_reshard(member, "default 2").unwrap_err();
     assert!(refusal.contains("SORT with patterns") && !refusal.contains("blocking"), "{refusal}");
     reshard(member, "default 2 --force");
     fails(&mut conn, "SORT a BY weight_*", "CROSSSLOT");
-    assert!(shown(&mut conn, "CONFIG SET change-log yes").contains("needs a tenant with one shard"));
 }
 
 #[test]

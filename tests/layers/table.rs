@@ -51,7 +51,7 @@ pub const CRATES: &[Crate] = &[
             "compat cx",
             "spec",
             "commands types::*::commands",
-            "entry export keyspace inspect panics portable read scripts sites snapshot steps work",
+            "entry export keyspace inspect panics portable read relay scripts sites snapshot steps work",
         ],
     },
     Crate {
@@ -90,8 +90,8 @@ pub const CRATES: &[Crate] = &[
             // A tenant. It knows no other tenant, and not its member.
             "catalog",
             "tenant::router",
-            "tenant::cross_shard",
-            "backup::archive backup::changes backup::file backup::remote backup::shards backup::source backup::state",
+            "tenant::cross_shard tenant::relay",
+            "backup::archive backup::changes backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
             "tenant",
             // The member.
             "member",
@@ -208,7 +208,7 @@ pub const CRATES: &[Crate] = &[
             "load options subscribers",
             "sides",
             "checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
-            "placement plot sentinel shards sites bullmq",
+            "change_log placement plot sentinel shards sites bullmq",
             "report",
         ],
     },

@@ -150,7 +150,7 @@ fn write_until(mut conn: Conn, stop: &AtomicBool) -> i64 {
 }
 
 /// Ends the writers when a test fails.
-struct StopOnDrop<'a>(&'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {

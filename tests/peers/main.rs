@@ -14,6 +14,7 @@ mod migrate;
 mod pair;
 mod protocol;
 mod random;
+mod sharded_source;
 mod tools;
 mod tracking;
 mod users;

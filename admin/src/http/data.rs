@@ -113,10 +113,10 @@ pub(super) async fn export(
             response = response.header("quorate-change-id", series_id(&local.group(), export.position.id));
             response = response.header("quorate-change-index", export.position.index);
         }
-        let mut pieces = export.pieces();
+        let (outcome, mut pieces) = (export.outcome(), export.pieces());
         let pieces = futures_util::stream::poll_fn(move |cx| {
             connection.pieces.fetch_add(1, Relaxed);
-            pieces.poll_recv(cx).map(|piece| piece.map(Ok::<_, std::io::Error>))
+            pieces.poll_recv(cx).map(|piece| piece.map(Ok).or_else(|| outcome().err().map(Err)))
         });
         Ok(response.header(header::CACHE_CONTROL, "no-store").body(Body::from_stream(pieces)).unwrap_or_default())
     };

@@ -87,6 +87,11 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
         let (executor, value) =
             (cx.executor()?, cx.settings.replicated_number(name, text).ok_or(CmdError::NOT_INTEGER)?);
         cx.loaded_router()?.change_metadata(encode_setting_unit(name, value)).await?;
+        if *name == "read-only" && value != 0 && executor.engine().known(|view| view.has_outbox()) {
+            // The operator compares the offsets of the change log next.
+            let behind = |_| CmdError::fixed("ERR writes have stopped, but the change log still lacks some; try again");
+            executor.until_applied(cx.loaded_router()?.flush_changes().await.map_err(behind)?).await;
+        }
         // The client must see its new setting here. Leaders of the first release report no revision to wait for. The
         // wait has a timeout, because another client may have changed the setting again.
         let is_applied = || executor.engine().known(|view| view.get_setting(name)) == Some(value);

@@ -63,8 +63,12 @@ fn changes<'a>(
         let log = executor.engine().changes();
         let is_current = || log.end().id != 0 && series_id(&cx.facts().group, log.end().id).as_bytes() == id;
         if !is_current() {
-            // This member may not have applied the start of the series yet.
-            executor.until_applied(executor.latest_revision().await?).await;
+            // This member may not have applied the start of the series yet. `follow promote` also relies on this.
+            let revision = cx.loaded_router()?.flush_changes().await?;
+            executor.until_applied(revision).await;
+            if executor.engine().applied() < revision {
+                return Err(CmdError::fixed("TRYAGAIN This member lags behind; use another one"));
+            }
         }
         let (series, cursor) = (log.end().id, Cursor::Index(after));
         if !is_current() {

@@ -47,6 +47,11 @@ impl Session {
         if series == 0 && !wants.only_file && !args.is_empty() {
             return Err(NO_CHANGE_LOG);
         }
+        if is_per_master && !wants.only_file && !args.is_empty() {
+            return Err(CmdError::fixed(
+                "ERR the change log covers all shards: connect the replica to the client port",
+            ));
+        }
         let id = series_id(&group, series);
         if let [named, next, ..] = args
             && *named == id
@@ -77,7 +82,7 @@ impl Session {
             // The client asks the next master now.
             shared.masters.covered(&pass);
         }
-        if ended.is_ok() && !wants.only_file && at.id != 0 {
+        if ended.is_ok() && !wants.only_file && at.id != 0 && !is_per_master {
             ended = self.send_changes(executor, at.id, at.offset).await;
         }
         self.end_replica(ended)
@@ -131,13 +136,15 @@ impl Session {
             true => format!("$EOF:{mark}\r\n"),
             false => format!("${}\r\n", self.keep_waiting(export.size()).await?),
         };
-        let mut pieces = export.pieces();
+        let (outcome, mut pieces) = (export.outcome(), export.pieces());
+        outcome()?;
         let mut piece = self.keep_waiting(pieces.recv()).await?;
         self.send_to_replica(head.as_bytes()).await?;
         while let Some(bytes) = piece {
             self.send_to_replica(&bytes).await?;
             piece = pieces.recv().await;
         }
+        outcome()?;
         if wants.knows_mark {
             self.send_to_replica(mark.as_bytes()).await?;
             // A replica looks for the mark at the end of what it has read. It acknowledges once it has loaded the file.

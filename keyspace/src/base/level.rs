@@ -127,5 +127,8 @@ pub const EXACT_SCRIPT_REPLIES: Level = 5;
 /// From this level on, a tenant can have [sites](crate::sites).
 pub const SITES: Level = 5;
 
+/// From this level on, a tenant with several shards can have a [change log](crate::relay), and each encodes its part of an export.
+pub const OUTBOXES: Level = 5;
+
 /// From this level on, a group has `flash-ram`.
 pub const FLASH: Level = 5;

@@ -19,6 +19,16 @@ pub enum Mutant {
     OnlyOneCallNotified,
     /// The removal of a notified call does not notify the next one.
     NoCheckAfterCancel,
+    /// A shard's watermark passes its locks.
+    WatermarkIgnoresLocks,
+    /// The change log accepts records that do not continue it.
+    AppendUnchecked,
+    /// A round of the relay counts although it may lack a shard.
+    RelayIgnoresMoves,
+    /// A unit does not follow what its member has seen in other shards.
+    FloorIgnored,
+    /// The change log has a SWAPDB for each shard.
+    KeylessCommandRepeated,
     /// All runs of increments in a cell have the same number.
     RunReused,
     /// A write leaves the cells of other types alive.

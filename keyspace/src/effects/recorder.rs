@@ -38,9 +38,19 @@ impl ChangePosition {
     }
 }
 
+/// The place of a record among those of all shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Order {
+    pub(crate) revision: u64,
+    /// The transaction across shards of which the record is a part, or 0.
+    pub(crate) transaction: u128,
+}
+
 #[derive(Default)]
 pub(crate) struct Recorder {
     pub(super) bytes: Vec<u8>,
+    /// Where records for the outbox begin in the bytes. Those before the first, or without an order, go to the change log itself.
+    cuts: Vec<(usize, Option<Order>)>,
     pub(super) state: RecorderState,
 }
 
@@ -52,6 +62,8 @@ pub(super) struct RecorderState {
     /// The number of open atomic sections, and of the commands in the outermost.
     depth: usize,
     commands: usize,
+    /// The number of cuts that were not rolled back.
+    cuts: usize,
     /// The running handler has recorded its changes itself.
     is_replaced: bool,
     /// The commands exceed [`LARGEST`].
@@ -60,7 +72,7 @@ pub(super) struct RecorderState {
 
 impl Recorder {
     pub(crate) fn new(is_on: bool) -> Self {
-        Self { bytes: Vec::new(), state: RecorderState { is_on, ..RecorderState::default() } }
+        Self { state: RecorderState { is_on, ..RecorderState::default() }, ..Self::default() }
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -99,6 +111,48 @@ impl Recorder {
         if self.state.is_on {
             put_command(&mut self.bytes, &[b"PING"]);
         }
+    }
+
+    /// Begins a record for the outbox, or commands for the change log itself. No atomic section may be open.
+    pub(crate) fn cut(&mut self, order: Option<Order>) {
+        self.cuts.truncate(self.state.cuts);
+        self.cuts.push((self.bytes.len(), order));
+        (self.state.is_on, self.state.db, self.state.cuts) = (true, None, self.cuts.len());
+    }
+
+    pub(crate) fn has_cuts(&self) -> bool {
+        self.state.cuts > 0
+    }
+
+    /// The order and the size of the record that gets the next command.
+    pub(crate) fn open_record(&self) -> Option<(Order, usize)> {
+        let (start, order) = self.cuts[..self.state.cuts].last()?;
+        Some(((*order)?, self.bytes.len() - start))
+    }
+
+    /// Adds commands from the outboxes to the change log.
+    pub(crate) fn add_relayed(&mut self, commands: &[u8]) {
+        self.cut(None);
+        self.bytes.extend_from_slice(commands);
+    }
+
+    /// Removes the records for the outbox. `store` gets `None` for commands that may be incomplete.
+    pub(crate) fn take_records(&mut self, mut store: impl FnMut(Order, Option<&[u8]>)) {
+        let cuts = &self.cuts[..std::mem::take(&mut self.state.cuts)];
+        let Some(&(mut kept, _)) = cuts.first() else { return };
+        let ends = cuts[1..].iter().map(|(start, _)| *start).chain([self.bytes.len()]);
+        for (&(start, order), end) in cuts.iter().zip(ends) {
+            match order {
+                Some(order) if self.state.is_too_large => store(order, None),
+                Some(order) if start < end => store(order, Some(&self.bytes[start..end])),
+                Some(_) => {}
+                None => {
+                    self.bytes.copy_within(start..end, kept);
+                    kept += end - start;
+                }
+            }
+        }
+        self.bytes.truncate(kept);
     }
 
     /// Begins commands that a replica must apply together. Returns the argument of [`Recorder::end_atomic`].

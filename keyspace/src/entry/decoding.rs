@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, LEVEL, LINK, NOTIFY, OPEN, ORIGIN,
-    Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS, UnitHead, UnitKind, VERSION,
-    encode_limited_entry, encode_unit,
+    ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, FLOOR, LEVEL, LINK, NOTIFY, OPEN,
+    ORIGIN, Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS, UnitHead, UnitKind,
+    VERSION, encode_limited_entry, encode_unit,
 };
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
@@ -51,7 +51,18 @@ fn steps_of(entry: &[u8]) -> impl Iterator<Item = Reader<'_>> {
     std::iter::from_fn(move || units.as_mut()?.bytes().ok()).filter_map(step_in)
 }
 
+/// The floor of a unit, or 0, and the rest.
+#[inline]
+fn split_floor(unit: &[u8]) -> (u64, &[u8]) {
+    match unit.strip_prefix(&[FLOOR]).and_then(<[u8]>::split_first_chunk) {
+        // The limit keeps revisions from overflowing.
+        Some((floor, rest)) => (u64::from_le_bytes(*floor).min(u64::MAX >> 2), rest),
+        None => (0, unit),
+    }
+}
+
 fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
+    let (_, unit) = split_floor(unit);
     let mut reader = Reader::new("unit", unit);
     if unit.first() == Some(&ORIGIN) {
         reader.u8().and_then(|_| Origin::read(&mut reader)).ok()?;
@@ -87,6 +98,8 @@ pub(crate) fn open_commands(unit: &[u8]) -> Result<Commands<'_>, Corrupt> {
 pub(crate) struct Entry<'a> {
     pub(crate) stamp: Stamp,
     pub(crate) ceiling: Option<Ceiling>,
+    /// That of the last unit that was read, or 0.
+    pub(crate) floor: u64,
     units: Reader<'a>,
     left: usize,
 }
@@ -102,7 +115,7 @@ impl<'a> Entry<'a> {
             ceiling = Some(Ceiling { bytes: reader.u64()?, quota: reader.u64()? });
             left = reader.count(1)?;
         }
-        Ok(Self { stamp, ceiling, units: reader, left })
+        Ok(Self { stamp, ceiling, floor: 0, units: reader, left })
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -116,14 +129,20 @@ impl<'a> Entry<'a> {
             return Ok(None);
         }
         self.left -= 1;
-        Unit::read_with_origin(self.units.bytes()?).map(Some)
+        let unit;
+        (self.floor, unit) = split_floor(self.units.bytes()?);
+        Unit::read_after_floor(unit).map(Some)
     }
 }
 
 impl<'a> Unit<'a> {
     /// Decodes a unit, and its origin if it has one.
-    #[inline]
     pub(crate) fn read_with_origin(bytes: &'a [u8]) -> Result<(Option<Origin>, Self), Corrupt> {
+        Self::read_after_floor(split_floor(bytes).1)
+    }
+
+    #[inline]
+    fn read_after_floor(bytes: &'a [u8]) -> Result<(Option<Origin>, Self), Corrupt> {
         let mut reader = Reader::new("unit", bytes);
         let mut kind = reader.u8()?;
         let mut origin = None;

@@ -446,8 +446,7 @@ impl KeyspaceState {
         }
         self.writes += 1;
         self.discard_load();
-        // The change log does not hold the loaded data, so its readers must start again.
-        self.change_position.id = 0;
+        self.end_series();
         Ok(Ok(()))
     }
 }

@@ -10,7 +10,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use crate::base::buckets::{ALL_BUCKETS, Buckets, Obstacle, bucket_of};
+use crate::base::buckets::{Buckets, Obstacle, bucket_of};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
@@ -26,7 +26,7 @@ use crate::state::waiters::{self, Call};
 use crate::steps::{Adoption, Step};
 use crate::trie::Keyed;
 
-const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on");
+const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on, and some members are older than 0.4.0");
 const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
 const IS_RECORDING: CmdError = CmdError::fixed("ERR its site is still recording its keys");
 const HAS_OLD_RECORDS: CmdError =
@@ -76,7 +76,7 @@ impl View {
 
     /// Why this shard releases no buckets now.
     pub fn why_unsplittable(&self) -> Option<CmdError> {
-        if self.settings.get(Setting::ChangeLog) != 0 {
+        if self.settings.get(Setting::ChangeLog) != 0 && self.level < level::OUTBOXES {
             return Some(HAS_CHANGE_LOG);
         }
         if self.shadow_state.unrecorded.is_some() {
@@ -122,18 +122,11 @@ impl Keyspace {
     /// # Errors
     /// Unless each bucket is in exactly one view.
     pub fn join(views: &[View]) -> Result<View, Corrupt> {
-        Self::join_buckets(views, ALL_BUCKETS)
-    }
-
-    /// The same with only the keys of some buckets. The views of other shards may be missing.
-    ///
-    /// # Errors
-    /// Unless each of these buckets is in exactly one view.
-    pub fn join_buckets(views: &[View], buckets: Buckets) -> Result<View, Corrupt> {
         let incomplete = Corrupt::Bytes { what: "backup", why: "the shards of a tenant do not fit together" };
         let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete)?;
         let mut joined = KeyspaceState::of(home);
         joined.drop_foreign_keys();
+        joined.close_outbox();
         for view in &views[1..] {
             let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases())
                 && (view.layout.buckets == 0 || view.colocation == home.colocation);
@@ -148,13 +141,10 @@ impl Keyspace {
             let parts = shard.take_buckets(view.layout.buckets);
             joined.put_buckets(view.layout.buckets, [shard.revision, shard.now_ms, shard.script_us], parts);
         }
-        if joined.layout.buckets & buckets != buckets {
+        if joined.layout.is_sharded() {
             return Err(incomplete);
         }
-        if buckets != ALL_BUCKETS {
-            joined.take_buckets(joined.layout.buckets & !buckets);
-        }
-        if buckets != ALL_BUCKETS || home.layout.is_sharded() {
+        if home.layout.is_sharded() {
             joined.drop_sites();
         }
         let (layout, released, outgoing_shadows, lock_items, locks) = Default::default();
@@ -234,6 +224,7 @@ impl KeyspaceState {
         }
         self.release_shadows(outgoing.buckets);
         self.layout.moves = outgoing.number;
+        self.follow_change_log(revision);
         // A member may learn of the target's changes later than of this.
         self.effects.database_changed(0);
         Ok(())
@@ -349,6 +340,7 @@ impl KeyspaceState {
         (self.view.settings, self.view.link) = (source.settings.clone(), source.link.clone());
         self.view.colocation = source.colocation.clone();
         self.raise_level(source.level);
+        self.follow_change_log(0);
         self.copy_users(&source.users)?;
         let old: Vec<Vec<u8>> = self.scripts.iter().map(|(_, item)| item.key().to_vec()).collect();
         old.iter().for_each(|key| drop(self.take_system_item(|view| &mut view.scripts, key)));

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::base::wire::{self, Reader};
 use crate::commands;
@@ -18,6 +19,7 @@ use crate::cx::Moment;
 use crate::entry::{Commands, Unit};
 use crate::item::Item;
 use crate::keyspace::list_ends::{excerpt, is_cut};
+use crate::keyspace::outbox::is_freeze;
 use crate::keyspace::units::Sender;
 use crate::sites;
 use crate::spec::Handler;
@@ -56,6 +58,11 @@ impl KeyspaceState {
                 self.clear_records(out);
                 return Ok(());
             }
+            Step::Collect { relayed, bytes } => {
+                self.collect_records(relayed, bytes, out);
+                return Ok(());
+            }
+            Step::Append(append) => return self.append_records(&append, out),
             Step::Drop(number) => self.drop_released(number),
             Step::TakeLock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
             Step::Lock(id, lock, keys) => return self.lock(id, &lock.into(), &keys, out),
@@ -181,8 +188,10 @@ impl KeyspaceState {
             }
             Unit::Link { id, step, .. } => Ok(self.link_refusal(id, &step).inspect(|error| out.fail(error)).is_none()),
             Unit::Site(step) => Ok(self.check_site_step(*step).inspect_err(|error| out.fail(error)).is_ok()),
-            Unit::Setting("change-log", 1..) if self.layout.is_sharded() => {
-                out.error("ERR the change log needs a tenant with one shard; nothing was changed");
+            Unit::Setting("change-log", 1..) if self.layout.is_sharded() && self.level < level::OUTBOXES => {
+                out.error(
+                    "ERR with several shards, the change log needs version 0.4.0 on all members; nothing was changed",
+                );
                 Ok(false)
             }
             Unit::Users(..) | Unit::Setting(..) | Unit::Ping => Ok(true),
@@ -214,7 +223,12 @@ impl KeyspaceState {
             let mut replies = if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
             self.room.is_promised = !lock.gathers;
             self.make_room_for_part(lock.part.len(), self.locks.reserved.get(&id).copied().unwrap_or(0));
-            if lock.is_batch {
+            self.begin_record_at(decision.revision, id);
+            if self.has_outbox() && is_freeze(&lock) {
+                if self.has_recorded_under(id) {
+                    replies.error("ERR an element was put back meanwhile");
+                }
+            } else if lock.is_batch {
                 self.run_batch((id, &lock), &mut decision, values, sender, &mut replies)?;
             } else {
                 self.run_part((id, &lock), &mut decision, values, sender, &mut replies)?;
@@ -227,6 +241,7 @@ impl KeyspaceState {
         }
         out.raw(&reply.encode());
         self.remove_lock(id, &lock);
+        self.end_record_of_lock();
         self.unlocks += 1;
         if std::mem::take(&mut self.layout.has_delayed_calls) {
             (0..self.databases()).for_each(|db| self.waiters.signal_database(db));

@@ -312,11 +312,13 @@ impl KeyspaceState {
         for key in self.waiters.outcomes.up_to(owner, u64::MAX).into_iter().rev().filter(|key| key.is_held) {
             let Some(KeptOutcome { call, reply }) = self.take_outcome(key)? else { continue };
             for (db, command) in commands::undo_pop(&call, &reply) {
+                self.begin_record_in(self.slot_of(command[1]));
                 self.open_account();
                 self.answer(db, &command, None, &mut ReplyBuf::muted(), false)?;
             }
         }
         self.puts_back = false;
+        self.begin_record();
         self.room.begin_unit(ceiling);
         self.settings.set("read-only", read_only)
     }

@@ -45,6 +45,7 @@ pub(crate) struct Dump<'s> {
     /// The first byte that the sink has got, and the checksum of all.
     first: Option<u8>,
     crc: u64,
+    has_checksum: bool,
     is_stopped: bool,
 }
 
@@ -58,12 +59,17 @@ impl<'s> Dump<'s> {
     /// A payload without the elements that have expired at this time.
     pub(crate) fn at(now_ms: u64, encodings: Encodings) -> Self {
         let (out, version) = (Vec::new(), WRITTEN_VERSION);
-        Self { encodings, out, version, now_ms, sink: None, first: None, crc: 0, is_stopped: false }
+        Self { encodings, out, version, now_ms, sink: None, first: None, crc: 0, has_checksum: true, is_stopped: false }
     }
 
     /// The same for another server. Its memory does not grow with the bytes that it writes.
     pub(crate) fn streaming(now_ms: u64, sink: Sink<'s>) -> Self {
         Self { sink: Some(sink), ..Self::at(now_ms, Encodings::Portable) }
+    }
+
+    /// The same for a part of a file, whose receiver computes the checksum.
+    pub(crate) fn unchecked(sink: Sink<'s>) -> Self {
+        Self { has_checksum: false, ..Self::streaming(0, sink) }
     }
 
     /// Breaks if the sink has done so. Later bytes are discarded.
@@ -172,11 +178,13 @@ impl<'s> Dump<'s> {
         self.raw(&time_ms.to_le_bytes());
     }
 
-    fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         let Some(sink) = &mut self.sink else { return };
         if !self.is_stopped {
             self.first = self.first.or(self.out.first().copied());
-            self.crc = crc64_after(self.crc, &self.out);
+            if self.has_checksum {
+                self.crc = crc64_after(self.crc, &self.out);
+            }
             self.is_stopped = self.out.chunks(2 * PIECE_BYTES).try_for_each(sink).is_break();
         }
         self.out.clear();

@@ -28,6 +28,7 @@ impl View {
             shadow_state: self.shadow_state.clone(),
             settings: self.settings.clone(),
             change_position: self.change_position,
+            outbox: self.outbox,
             layout: self.layout,
             script_us: self.script_us,
             ..self.blank()

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use triomphe::Arc;
 
-use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, OUTBOX, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
 use super::sections::Expected;
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::colocation::Colocation;
@@ -245,6 +245,7 @@ impl Restore {
             USERS => self.view.user_items = items,
             LINK => self.view.link_items = items,
             LOCKS => self.view.lock_items = items,
+            OUTBOX => self.view.outbox_items = items,
             _ => self.view.scripts = items,
         }
         Ok(())
@@ -271,6 +272,9 @@ impl Restore {
         }
         if self.view.lock_items.len() as u64 != self.expected.lock_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "locks are missing or too many" });
+        }
+        if self.view.outbox_items.len() as u64 != self.expected.outbox_items {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "records of the outbox are missing or too many" });
         }
         self.view.locks = Locks::of(&self.view.lock_items)?.into();
         self.view.users = StoredUsers::of(&self.view.user_items)?.into();
@@ -325,7 +329,7 @@ impl Decoder {
 
     fn read(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
-            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS),
+            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS | OUTBOX),
             db => self.counts.contains(db),
         };
         let address = Address::of(chunk).filter(is_known);

@@ -1,7 +1,7 @@
 //! The optional sections at the end of a view's header.
 //!
 //! The first byte of a section is its tag. Sections come in a fixed order, each at most once. The layout and the link have
-//! flags in their tags; a new section takes the next free tag below [`OUTGOING`].
+//! flags in their tags; a new section takes the next free tag below those here.
 
 use std::sync::Arc;
 
@@ -14,15 +14,18 @@ use crate::state::db::Slots;
 use crate::state::hidden::{OUTGOING_SHADOWS, SHADOWS};
 use crate::state::layout::{LAYOUT, Layout, RELEASED};
 use crate::state::link::{Link, STAGED};
+use crate::state::outbox::Outbox;
 use crate::state::sites::{ShadowState, Sites};
 use crate::state::view::View;
 
 const SITES: u8 = 0x7e;
 const OUTGOING: u8 = 0x7d;
+const OUTBOX: u8 = 0x7c;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Section {
+    Outbox,
     Colocation,
     Sites,
     OutgoingShadows,
@@ -34,6 +37,7 @@ impl Section {
     fn of(tag: u8, level: Level) -> Option<Self> {
         let (section, since) = match tag {
             ..0x20 => (Self::Link, level::LINKS),
+            OUTBOX => (Self::Outbox, level::OUTBOXES),
             SITES => (Self::Sites, level::SITES),
             OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
@@ -51,6 +55,7 @@ pub(super) struct Expected {
     pub(super) keys: Vec<(u16, u64)>,
     pub(super) link_items: u64,
     pub(super) lock_items: u64,
+    pub(super) outbox_items: u64,
 }
 
 impl Expected {
@@ -70,6 +75,11 @@ impl View {
         let put_family = |family: &[Slots], count: usize, out: &mut Vec<u8>| {
             (0..count).for_each(|db| wire::put_u64(out, family.get(db).map_or(0, Slots::len)));
         };
+        if let Some(outbox) = &self.outbox {
+            sections.push(OUTBOX);
+            outbox.put(&mut sections);
+            wire::put_len(&mut sections, self.outbox_items.len());
+        }
         self.colocation.put(&mut sections);
         if let Some(sites) = &self.sites {
             sections.push(SITES);
@@ -109,6 +119,10 @@ impl View {
         while let Ok(tag) = reader.clone().u8() {
             last = Section::of(tag, self.level).filter(|section| Some(*section) > last);
             match last.ok_or(reader.corrupt("an unknown section, or one out of order"))? {
+                Section::Outbox => {
+                    reader.u8()?;
+                    (self.outbox, expected.outbox_items) = (Some(Outbox::read(reader)?), reader.u64()?);
+                }
                 Section::Colocation => self.colocation = Colocation::read(reader)?,
                 Section::Sites => {
                     reader.u8()?;

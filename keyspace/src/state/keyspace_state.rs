@@ -10,6 +10,7 @@ use crate::effects::{Effects, Event};
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Expiries, Place, Slot, Slots};
 use crate::state::garbage::Garbage;
+use crate::state::outbox::{self, OutboxIndex};
 use crate::state::records::RecordIndex;
 use crate::state::rollback_point::RollbackPoint;
 use crate::state::script_account::{ScriptAccount, TRANSACTION_SCRIPTS};
@@ -39,6 +40,7 @@ pub(crate) struct KeyspaceState {
     /// Counts what may have ended an obstacle. No part of the state.
     pub(crate) unlocks: u64,
     pub(crate) record_index: RecordIndex,
+    pub(crate) outbox_index: OutboxIndex,
     /// The commands that run are those of a link, or of a merge: they may write, and for them nothing has expired.
     pub(crate) in_link: bool,
     /// The commands that run put popped elements back.
@@ -108,6 +110,7 @@ impl KeyspaceState {
         let script_use = ScriptUse::of(&view.scripts).unwrap_or_default();
         let user_bytes = view.users.stored_bytes();
         let mut state = Self {
+            outbox_index: outbox::index_of(&view.outbox_items),
             view,
             due,
             staged_due,

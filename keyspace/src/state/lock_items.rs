@@ -29,8 +29,12 @@ impl View {
 
     /// The size of all locks, with their parts.
     pub(crate) fn locked_bytes(&self) -> u64 {
-        let keys = self.locks.holders.keys().map(|id| key_of(LOCK, *id));
-        keys.filter_map(|key| Some(self.lock_items.get(self.hasher.hash(&key), &key)?.stored_bytes())).sum()
+        self.locks.holders.keys().filter_map(|id| self.item_of_lock(*id)).map(Item::stored_bytes).sum()
+    }
+
+    pub(crate) fn item_of_lock(&self, id: TransactionId) -> Option<&Item> {
+        let key = key_of(LOCK, id);
+        self.lock_items.get(self.hasher.hash(&key), &key)
     }
 
     fn lock_item(&self, kind: u8, id: TransactionId) -> Option<Vec<u8>> {

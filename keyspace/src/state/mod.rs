@@ -14,6 +14,7 @@ pub(crate) mod link;
 mod lock_items;
 pub(crate) mod locks;
 pub(crate) mod notifiers;
+pub(crate) mod outbox;
 pub(crate) mod outcomes;
 pub(crate) mod prefetch;
 pub(crate) mod programs;

@@ -16,6 +16,7 @@ use crate::state::db::{Place, Slot, Slots};
 use crate::state::layout::Layout;
 use crate::state::link::Link;
 use crate::state::locks::Locks;
+use crate::state::outbox::Outbox;
 use crate::state::sites::{ShadowState, Sites};
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
@@ -56,6 +57,9 @@ pub struct View {
     /// The revision at which this process has loaded the state. It cannot tell when an empty slot has changed before.
     pub(crate) loaded_at: u64,
     pub(crate) change_position: ChangePosition,
+    /// Changes on their way to the change log ([`crate::state::outbox`]).
+    pub(crate) outbox: Option<Outbox>,
+    pub(crate) outbox_items: Slot,
     pub(crate) hasher: Hasher,
     pub(crate) colocation: Colocation,
     pub(crate) settings: Settings,
@@ -95,6 +99,8 @@ impl View {
             locks: Arc::default(),
             loaded_at: 0,
             change_position: ChangePosition::default(),
+            outbox: None,
+            outbox_items: Slot::default(),
             hasher: Hasher::new(seed),
             colocation: Colocation::NONE,
             settings: Settings::default(),

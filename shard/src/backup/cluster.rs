@@ -62,8 +62,8 @@ impl ClusterCut {
     /// # Errors
     /// If it has some now.
     pub fn alone(main: Capture) -> Result<Self, ChangeError> {
-        if crate::shard::engine::keyspace_of(&*main.view).is_some_and(|view| view.layout().is_sharded()) {
-            return Err(ChangeError::Refused("the tenant has just been split into shards; try again".into()));
+        if crate::shard::engine::keyspace_of(&*main.view).is_some_and(super::remote::is_partial) {
+            return Err(ChangeError::Refused("the tenant has just been split or merged; try again".into()));
         }
         Ok(Self { main, tenants: Vec::new() })
     }

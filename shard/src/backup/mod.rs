@@ -5,6 +5,7 @@
 //! | `source` | encodes a view into a backup stream, as fast as the receiver reads it |
 //! | `cluster` | takes views of all tenants at one instant |
 //! | `remote` | holds the view of a tenant for a member that has no replica of it |
+//! | `rdb` | encodes the part of an RDB file that one view has |
 //! | `schedule` | periodic backups by the member itself |
 //! | `archive`, `changes` | the change log beside these backups, and recovery to a point in time |
 //! | `file` | writes, reads, verifies and loads backup files |
@@ -17,6 +18,7 @@ pub mod changes;
 mod cluster;
 mod compat;
 mod file;
+pub(crate) mod rdb;
 mod remote;
 #[cfg(not(madsim))]
 pub mod schedule;
@@ -34,6 +36,6 @@ pub use file::{
 };
 pub use remote::HeldState;
 pub(crate) use remote::serve_states;
-pub(crate) use shards::joined;
+pub(crate) use shards::states;
 pub use source::Source;
 pub use state::State;

@@ -1,4 +1,4 @@
-//! The state of a group that another member holds for a backup or a move, and encodes piece by piece.
+//! The state of a group that another member holds for a backup, an export or a move, and encodes piece by piece.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_common::wire::{get_bytes, put_bytes};
 use quorate_keyspace::flash::Flash;
-use quorate_keyspace::{Restore, View};
+use quorate_keyspace::{ChangePosition, Restore, View};
 use quorate_raft::services::{STATES, service_fn};
 use quorate_raft::{Capture, MemberId, blocking, spawn};
 use quorate_storage::backup::PIECE_BYTES;
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::rdb::Job;
 use super::source::{Label, Puller, Source, next_id};
 use crate::shard::engine::{keyspace_of, state_of};
 use crate::shard::executor::Executor;
@@ -30,8 +31,8 @@ const KEEP_EVERY: Duration = Duration::from_secs(5);
 /// JSON. An answer begins with 1, unless the request has failed.
 #[derive(Serialize, Deserialize)]
 enum Request {
-    /// Takes a view that includes this entry. The answer has its revision, its number of keys, and whether it is one of several
-    /// shards.
+    /// Takes a view that includes this entry. The answer has its revision, its number of keys, whether it is one of several
+    /// shards, and the end of its change log.
     Hold(u64),
     /// The same for the buckets that the group has released in this move.
     HoldReleased(u64),
@@ -39,6 +40,10 @@ enum Request {
     Chunks,
     /// Asks for the next piece of the backup; there is none at its end.
     Next(Label),
+    /// Begins to encode a part of an RDB file, from level 5 on.
+    Export(Job),
+    /// Asks for its next piece. The answer is empty while there is none; otherwise a 1 follows the piece.
+    Piece,
     Keep,
     Release,
 }
@@ -72,7 +77,8 @@ async fn answer(executor: Option<Arc<Executor>>, held: Arc<Mutex<Held>>, from: M
         }
     };
     let view = keyspace_of(&*state.view)?;
-    let facts = [view.revision(), view.keys(), view.layout().is_sharded().into()];
+    let ChangePosition { id, index, offset, .. } = view.change_position();
+    let facts = [view.revision(), view.keys(), is_partial(view).into(), id, index, offset];
     let (requests, asked) = mpsc::channel(1);
     held.lock().insert((from, token), requests);
     spawn(async move {
@@ -82,8 +88,13 @@ async fn answer(executor: Option<Arc<Executor>>, held: Arc<Mutex<Held>>, from: M
     Some(facts.map(u64::to_be_bytes).concat().into())
 }
 
+/// Whether other groups have buckets or changes of the view's tenant.
+pub(super) fn is_partial(view: &View) -> bool {
+    view.layout().is_sharded() || view.has_outbox()
+}
+
 async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
-    let (mut state, mut source, mut ids) = (Some(state), None, None);
+    let (mut state, mut source, mut ids, mut pieces) = (Some(state), None, None, None);
     loop {
         let (request, done) = timeout(HELD_FOR, asked.recv()).await.ok()??;
         let mut piece = None;
@@ -102,6 +113,12 @@ async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
                     .await
                     .ok()
                     .map(|(piece, rest)| (Some(piece), Some(rest)))?;
+            }
+            Request::Export(job) => pieces = Some(job.start(state.as_ref()?.view.clone())),
+            Request::Piece => {
+                if let Ok(next) = timeout(KEEP_EVERY, pieces.as_mut()?.recv()).await {
+                    piece = Some([&next?[..], &[1]].concat().into());
+                }
             }
             Request::Keep => {}
             Request::Hold(_) | Request::HoldReleased(_) | Request::Release => return None,
@@ -136,7 +153,26 @@ pub struct HeldState {
     /// Its number of keys.
     pub keys: u64,
     pub(super) is_sharded: bool,
+    /// Without its checksum.
+    pub(crate) position: ChangePosition,
     pub(super) puller: Puller,
+    holder: Holder,
+}
+
+/// Where a state is held.
+#[derive(Clone)]
+struct Holder {
+    executor: Arc<Executor>,
+    member: MemberId,
+    token: u64,
+}
+
+impl Holder {
+    async fn ask(&self, request: Request) -> Option<Bytes> {
+        let (body, service) = (serde_json::to_vec(&(self.token, request)).ok()?, self.executor.group().service(STATES));
+        let mut answer = self.executor.node().call(self.member, service, body.into(), HELD_FOR).await.ok()?;
+        (answer.try_get_u8().ok()? == 1).then_some(answer)
+    }
 }
 
 impl HeldState {
@@ -148,6 +184,21 @@ impl HeldState {
     /// Asks the leader to hold the buckets that it has released in a move.
     pub(crate) async fn of_move(executor: Arc<Executor>, number: u64) -> Option<Self> {
         Self::ask(executor, Request::HoldReleased(number)).await
+    }
+
+    /// Like [`Job::start`] on the member that holds the state. It ends an earlier job.
+    pub(crate) fn export(&self, job: Job) -> mpsc::Receiver<Bytes> {
+        let ((sender, pieces), holder) = (mpsc::channel(1), self.holder.clone());
+        spawn(async move {
+            holder.ask(Request::Export(job)).await?;
+            while !sender.is_closed() {
+                let answer = holder.ask(Request::Piece).await?;
+                let Some(size) = answer.len().checked_sub(1) else { continue };
+                sender.send(answer.slice(..size)).await.ok().filter(|()| size > 0)?;
+            }
+            Some(())
+        });
+        pieces
     }
 
     /// Copies the state to this member. Its keys go to `flash`, if there is one.
@@ -177,12 +228,9 @@ impl HeldState {
     }
 
     async fn ask(executor: Arc<Executor>, hold: Request) -> Option<Self> {
-        let ((holder, _), token) = (executor.group().leader()?, executor.engine().random());
-        let ask = async move |request: Request| {
-            let (body, service) = (serde_json::to_vec(&(token, request)).ok()?, executor.group().service(STATES));
-            let mut answer = executor.node().call(holder, service, body.into(), HELD_FOR).await.ok()?;
-            (answer.try_get_u8().ok()? == 1).then_some(answer)
-        };
+        let holder = Holder { member: executor.group().leader()?.0, token: executor.engine().random(), executor };
+        let asked = holder.clone();
+        let ask = async move |request: Request| asked.ask(request).await;
         let mut facts = timeout(2 * APPLY_TIMEOUT, ask(hold)).await.ok()??;
         let (puller, mut pulls) = mpsc::channel::<(Option<Label>, oneshot::Sender<Bytes>)>(1);
         spawn(async move {
@@ -199,6 +247,16 @@ impl HeldState {
             }
         });
         let mut next = || facts.try_get_u64().ok();
-        Some(Self { revision: next()?, keys: next()?, is_sharded: next()? != 0, puller })
+        let (revision, keys, is_sharded) = (next()?, next()?, next()? != 0);
+        // Version 0.3.0 sends no position.
+        let [id, index, offset] = [(); 3].map(|()| next().unwrap_or(0));
+        Some(Self {
+            revision,
+            keys,
+            is_sharded,
+            position: ChangePosition { id, index, offset, checksum: 0 },
+            puller,
+            holder,
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use quorate_raft::Capture;
 
-use super::remote::HeldState;
+use super::remote::{HeldState, is_partial};
 use crate::shard::engine::{keys_by_database, keyspace_of};
 
 /// The state of one group.
@@ -22,17 +22,17 @@ impl State {
         }
     }
 
-    pub(super) fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         match self {
             Self::Here(state) => state.view.revision(),
             Self::Elsewhere(held) => held.revision,
         }
     }
 
-    /// Whether other groups have buckets of its tenant.
-    pub(super) fn is_sharded(&self) -> bool {
+    /// Whether other groups have buckets or changes of its tenant.
+    pub(crate) fn is_sharded(&self) -> bool {
         match self {
-            Self::Here(state) => keyspace_of(&*state.view).is_some_and(|view| view.layout().is_sharded()),
+            Self::Here(state) => keyspace_of(&*state.view).is_some_and(is_partial),
             Self::Elsewhere(held) => held.is_sharded,
         }
     }

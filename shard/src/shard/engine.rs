@@ -80,9 +80,11 @@ pub struct Engine {
     scripts: RunningScripts,
     applying: Arc<Applying>,
     changes: Arc<ChangeLog>,
+    /// See [`Engine::floor`].
+    floor: Arc<AtomicU64>,
     /// See [`Engine::lacks_data`].
     pub(super) lacks_data: AtomicBool,
-    /// Changes when a link begins, stops, resumes or ends, and when a site begins, ends or gets other credentials.
+    /// Changes when a link begins, stops, resumes or ends, when a site begins, ends or gets other credentials, and with the outbox.
     link_state: AtomicU64,
     pub(super) reconfigured: Signal,
     pub(super) feed: Feed,
@@ -124,6 +126,7 @@ impl Engine {
             scripts: RunningScripts::default(),
             applying: Arc::default(),
             changes: Arc::default(),
+            floor: Arc::default(),
             lacks_data: AtomicBool::new(false),
             link_state: AtomicU64::new(0),
             reconfigured: Signal::default(),
@@ -142,6 +145,26 @@ impl Engine {
     #[must_use]
     pub(crate) fn without_buckets(self, memory: Arc<Metrics>) -> Self {
         Self { keyspace: RwLock::new(self.keyspace.into_inner().without_buckets()), memory, is_primary: false, ..self }
+    }
+
+    /// Uses the floor of the tenant's other shards.
+    #[must_use]
+    pub(crate) fn sharing_floor(self, floor: Arc<AtomicU64>) -> Self {
+        Self { floor, ..self }
+    }
+
+    /// Call this before a client can see a revision, so that the change log has its later writes after it.
+    #[inline]
+    pub(super) fn raise_floor(&self, revision: u64) {
+        if revision >= quorate_keyspace::relay::CLOCK_START {
+            self.floor.fetch_max(revision, Ordering::Relaxed);
+        }
+    }
+
+    /// The revision that a new unit must follow, unless the shard has reached it.
+    #[inline]
+    pub(super) fn floor(&self) -> Option<u64> {
+        Some(self.floor.load(Ordering::Relaxed)).filter(|floor| *floor > self.applied())
     }
 
     /// The metrics that account for the group's data.
@@ -255,10 +278,11 @@ impl Engine {
         }
         let state = view.link().map_or(0, |link| link.id << 1 | u64::from(link.error.is_empty()));
         let state = state ^ view.sites().map_or(0, |sites| sites.credentials() << 16 | u64::from(sites.own()));
+        let state = if view.has_outbox() { !state } else { state };
         self.link_state.swap(state, Ordering::Relaxed) != state
     }
 
-    /// Signals that the eviction policy has begun or ended, that a link has begun, stopped, resumed or ended, or that a site has
+    /// Signals that the eviction policy or the outbox has begun or ended, that a link has begun, stopped, resumed or ended, or that a site has
     /// begun, ended or got other credentials. Unlike [`Engine::progress`], it wakes nobody for each entry.
     pub fn reconfigured(&self) -> &Signal {
         &self.reconfigured

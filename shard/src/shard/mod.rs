@@ -21,7 +21,7 @@ pub mod roster;
 pub(crate) mod tasks;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use quorate_common::acl::Users;
@@ -67,6 +67,8 @@ pub(crate) struct Resources {
     pub(crate) long_reads: Arc<LongReads>,
     pub(crate) flash: Arc<TenantFlash>,
     pub(crate) active_expire: Arc<AtomicBool>,
+    /// The highest revision that this member has seen in any shard of the owner, once these have had outboxes; otherwise 0.
+    pub(crate) floor: Arc<AtomicU64>,
     /// Counts its commands, together with those of the owner's other shards.
     pub(crate) statistics: Arc<Metrics>,
     /// Only for the primary shard, which publishes its users and settings to the process.
@@ -111,7 +113,7 @@ impl Shard {
             Some(users) => engine.with_users(users.clone()),
             None => engine.without_buckets(metrics.clone()),
         };
-        let engine = engine.with_flash(resources.flash.clone());
+        let engine = engine.with_flash(resources.flash.clone()).sharing_floor(resources.floor.clone());
         let engine = Arc::new(engine.sharing_history_limit(metrics.feed_bytes().clone()));
         engine.begin_fed();
         engine.report_to(hub.clone(), group.incarnation().as_u128());

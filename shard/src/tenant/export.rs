@@ -1,21 +1,25 @@
 //! RDB files of a tenant's data, and keys for MIGRATE, encoded as fast as their receiver reads them.
 //!
-//! The encoding runs on another thread, and stops when its receiver is dropped. A member runs only a few at a time.
+//! A member with a replica encodes each shard, and stops when the receiver is dropped. A member runs only a few at a time.
 
+use std::io;
 use std::ops::ControlFlow::{Break, Continue};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 pub use quorate_keyspace::export::Target;
-use quorate_keyspace::rdb::Sink;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, Moment, View, export};
-use quorate_raft::{blocking, spawn};
-use tokio::sync::mpsc;
+use quorate_keyspace::export::{Contents, END_OF_FILE};
+use quorate_keyspace::rdb::{Sink, crc64_after};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, Moment, View, level};
+use quorate_raft::{Capture, blocking, spawn};
+use tokio::sync::{Mutex, mpsc};
 
 use super::router::Router;
-use crate::backup::joined;
+use crate::backup::rdb::{Job, stream};
+use crate::backup::{State, states};
 use crate::shard::engine::{keyspace_of, state_of};
-use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable, Refusal};
+use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's UUID,
 /// so a group that was restored or recovered has another one.
@@ -27,12 +31,84 @@ pub fn series_id(group: &str, series: u64) -> String {
 /// The state of a tenant at one moment.
 #[derive(Clone)]
 pub struct Export {
-    view: Arc<dyn quorate_raft::View>,
-    target: Target,
-    has_keys: bool,
+    file: Arc<File>,
     /// Where the change log continues it.
     pub position: ChangePosition,
-    turn: Arc<ExportTurn>,
+    has_failed: Arc<AtomicBool>,
+}
+
+struct File {
+    /// Of each shard, the primary one first.
+    states: Vec<State>,
+    target: Target,
+    buckets: Buckets,
+    contents: OnceLock<Contents>,
+    /// Held while the states are read, because another member runs one job for each.
+    reading: Mutex<()>,
+    _turn: ExportTurn,
+}
+
+impl File {
+    fn start(&self, state: &State, is_survey: bool) -> mpsc::Receiver<Bytes> {
+        let job = Job { target: self.target, buckets: self.buckets, is_survey };
+        match state {
+            State::Here(state) => job.start(state.view.clone()),
+            State::Elsewhere(held) => held.export(job),
+        }
+    }
+
+    async fn contents(&self) -> Option<Contents> {
+        let (_reading, mut all) = (self.reading.lock().await, Contents::default());
+        for state in self.states.iter().filter(|_| self.contents.get().is_none()) {
+            let mut survey = self.start(state, true);
+            all.0 |= survey.recv().await?.first()?;
+            survey.recv().await?;
+        }
+        Some(*self.contents.get_or_init(|| all))
+    }
+
+    /// Sends all but the checksum, and returns that.
+    async fn send(&self, out: &mpsc::Sender<Bytes>) -> Option<u64> {
+        let header = self.contents().await?.header(self.target);
+        let (_reading, mut crc) = (self.reading.lock().await, crc64_after(0, header));
+        out.send(header.into()).await.ok()?;
+        for state in &self.states {
+            let mut pieces = self.start(state, false);
+            while let Some(piece) = Some(pieces.recv().await?).filter(|piece| !piece.is_empty()) {
+                out.send(piece.clone()).await.ok()?;
+                crc = blocking(move || crc64_after(crc, &piece)).await.ok()?;
+            }
+        }
+        out.send(Bytes::from_static(&[END_OF_FILE])).await.ok()?;
+        Some(crc64_after(crc, &[END_OF_FILE]))
+    }
+}
+
+/// The state of a shard whose holder may be too old to encode it, on this member.
+async fn copy_here(shard: &Executor, state: State) -> Result<State, ExecError> {
+    let State::Elsewhere(held) = state else { return Ok(state) };
+    let (engine, flash) = (shard.engine(), shard.engine().flash_for_copy());
+    if flash.is_none() && !engine.memory().has_room_for(engine.known(View::footprint)) {
+        return Err(ExecError::invalid(
+            "this member has no room below maxmemory for the other shards: upgrade all members",
+        ));
+    }
+    let failed = || ExecError::unavailable("A member has failed that held one of the shards; try again");
+    let view = state_of(held.fetch(flash).await.ok_or_else(failed)?);
+    Ok(State::Here(Capture { index: 0, term: 0, leader: 0, view }))
+}
+
+/// The state of a tenant with one shard.
+async fn only_state(executor: &Executor) -> Result<State, ExecError> {
+    executor.check_replica()?;
+    let revision = executor.latest_revision().await?;
+    executor.until_applied(revision).await;
+    let state =
+        State::Here(executor.group().capture(None, executor.write_timeout()).await.map_err(ExecError::unavailable)?);
+    if state.revision() < revision || state.is_sharded() {
+        return Err(ExecError::unavailable("This member lags behind; use another one"));
+    }
+    Ok(state)
 }
 
 impl Export {
@@ -54,47 +130,70 @@ impl Export {
         has_keys: bool,
         buckets: Buckets,
     ) -> Result<Self, ExecError> {
-        let executor = router.primary();
-        let unavailable = |why: String| ExecError::NotDone(Refusal::Unavailable(why));
-        let turn = Arc::new(executor.export_turn().await?);
-        if let Some(view) = Box::pin(joined(router, buckets)).await? {
-            executor.check_data()?;
-            return Ok(Self { view: state_of(view), target, has_keys, position: ChangePosition::default(), turn });
+        let (primary, mut parts) = (router.primary(), Vec::new());
+        let _turn = primary.export_turn().await?;
+        let shards = Box::pin(states(router)).await?;
+        let buckets = if shards.is_some() { buckets } else { ALL_BUCKETS };
+        if shards.is_none() {
+            parts.push(only_state(primary).await?);
         }
-        executor.check_replica()?;
-        let revision = executor.latest_revision().await?;
-        executor.until_applied(revision).await;
-        executor.check_data()?;
-        let state = executor.group().capture(None, executor.write_timeout()).await;
-        let view = state.map_err(|error| unavailable(error.to_string()))?.view;
-        let keyspace =
-            keyspace_of(&*view).filter(|keyspace| keyspace.revision() >= revision && !keyspace.layout().is_sharded());
-        let position =
-            keyspace.ok_or_else(|| unavailable("This member lags behind; use another one".into()))?.change_position();
-        Ok(Self { view, target, has_keys, position, turn })
-    }
-
-    /// Looks at the file. This blocks.
-    fn look<T: Default>(self, look: impl FnOnce(export::Export<'_>) -> T) -> T {
-        let Self { view, target, has_keys, turn: _turn, .. } = self;
-        keyspace_of(&*view).map(|view| look(export::Export::new(view, target, has_keys))).unwrap_or_default()
+        for (shard, state) in shards.into_iter().flatten() {
+            if router.level() >= level::OUTBOXES {
+                parts.push(state);
+            } else if shard.engine().is_primary() || shard.engine().known(View::layout).buckets & buckets != 0 {
+                parts.push(Box::pin(copy_here(&shard, state)).await?);
+            }
+        }
+        primary.check_data()?;
+        let position = match &parts[0] {
+            _ if buckets != ALL_BUCKETS => ChangePosition::default(),
+            State::Here(state) => keyspace_of(&*state.view).map(View::change_position).unwrap_or_default(),
+            State::Elsewhere(held) => held.position,
+        };
+        let (buckets, contents, reading) = (if has_keys { buckets } else { 0 }, OnceLock::new(), Mutex::new(()));
+        let file = Arc::new(File { states: parts, target, buckets, contents, reading, _turn });
+        Ok(Self { file, position, has_failed: Arc::default() })
     }
 
     /// What the file lacks, because the target cannot hold it.
     pub async fn losses(&self) -> Vec<&'static str> {
-        let export = self.clone();
-        blocking(move || export.look(|file| file.losses())).await.unwrap_or_default()
+        let contents = self.file.contents().await;
+        self.has_failed.fetch_or(contents.is_none(), SeqCst);
+        contents.unwrap_or_default().losses(self.file.target)
     }
 
     /// The size of the file. This takes as long as writing it.
     pub async fn size(&self) -> u64 {
-        let export = self.clone();
-        measure(move |sink| export.look(|file| _ = file.write(sink))).await
+        let (mut pieces, mut size) = (self.clone().pieces(), 0);
+        while let Some(piece) = pieces.recv().await {
+            size += piece.len() as u64;
+        }
+        size
     }
 
-    /// The pieces of the file.
+    /// The pieces of the file. They end early if the member fails that holds a shard: see [`Export::outcome`].
     pub fn pieces(self) -> mpsc::Receiver<Bytes> {
-        stream(move |sink| self.look(|file| _ = file.write(sink)))
+        let (sender, pieces) = mpsc::channel(1);
+        spawn(async move {
+            let crc = tokio::select! {
+                biased;
+                () = sender.closed() => None,
+                crc = self.file.send(&sender) => crc,
+            };
+            match crc {
+                Some(crc) => _ = sender.send(Bytes::copy_from_slice(&crc.to_le_bytes())).await,
+                None => self.has_failed.store(true, SeqCst),
+            }
+        });
+        pieces
+    }
+
+    /// Returns a function that fails if the losses, the size or the pieces were incomplete.
+    pub fn outcome(&self) -> impl Fn() -> io::Result<()> + Send + use<> {
+        let has_failed = self.has_failed.clone();
+        move || {
+            if has_failed.load(SeqCst) { Err(io::Error::other("the member with a shard has failed")) } else { Ok(()) }
+        }
     }
 }
 
@@ -163,7 +262,7 @@ impl OutgoingKey {
             OutgoingValue::Large(large) => {
                 let (measured, sent) = (large.clone(), large.clone());
                 let size = measure(move |sink| _ = measured.0.write(sink)).await;
-                (size, stream(move |sink| _ = sent.0.write(sink)))
+                (size, stream(move |sink| sent.0.write(sink)))
             }
         }
     }
@@ -182,20 +281,4 @@ async fn measure(write: impl FnOnce(Sink<'_>) + Send + 'static) -> u64 {
         size
     };
     blocking(count).await.unwrap_or_default()
-}
-
-/// The pieces that `write` produces. Stops it if the receiver is dropped.
-fn stream(write: impl FnOnce(Sink<'_>) + Send + 'static) -> mpsc::Receiver<Bytes> {
-    let (sender, receiver) = mpsc::channel(if cfg!(madsim) { 1 << 20 } else { 2 });
-    let mut send = move |piece: &[u8]| {
-        let is_sent = match Bytes::copy_from_slice(piece) {
-            piece if piece.is_empty() => !sender.is_closed(),
-            // The simulator has only one thread.
-            piece if cfg!(madsim) => sender.try_send(piece).is_ok(),
-            piece => sender.blocking_send(piece).is_ok(),
-        };
-        if is_sent { Continue(()) } else { Break(()) }
-    };
-    spawn(async move { _ = blocking(move || write(&mut send)).await });
-    receiver
 }

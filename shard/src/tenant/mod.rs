@@ -7,6 +7,7 @@
 //! | `router` | maps keys to shards |
 //! | `cross_shard` | transactions and reads on several shards, and changes of the metadata |
 //! | `moves` | gets the buckets of a move to their new shard |
+//! | `relay` | merges the changes of all shards into the change log |
 //! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
@@ -22,6 +23,7 @@ mod moves;
 mod open;
 pub(crate) mod pops;
 mod quota;
+mod relay;
 pub(crate) mod router;
 mod site_queries;
 mod sites;
@@ -30,7 +32,7 @@ mod users;
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
@@ -70,6 +72,10 @@ pub struct Tenant {
     pub flash: Arc<TenantFlash>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
     pub active_expire: Arc<AtomicBool>,
+    /// See [`Resources::floor`](crate::shard::Resources::floor).
+    floor: Arc<AtomicU64>,
+    /// Starts a round of the relay.
+    round_wanted: Arc<tokio::sync::Notify>,
     /// That of the primary shard.
     pub roster: Arc<Roster>,
     /// How much of the primary shard is loaded.
@@ -133,6 +139,8 @@ impl Tenant {
             users: Arc::new(given.users),
             long_reads: given.long_reads,
             active_expire: Arc::new(AtomicBool::new(true)),
+            floor: Arc::default(),
+            round_wanted: Arc::default(),
             roster: given.roster,
             progress: Arc::default(),
             env: given.env,

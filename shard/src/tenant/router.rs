@@ -3,7 +3,7 @@
 //! The routes come from the catalog. A stale one costs a retry, because a shard refuses what it does not own ([`ExecError::MOVED`]).
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,6 +28,8 @@ struct Table {
     has_routes: AtomicBool,
     /// With the id of the first group that did not exist when they were set.
     routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
+    /// The number of the last move that had begun by then. Changes under the same lock.
+    moves: AtomicU64,
 }
 
 /// A router that its shards can hold without a cycle.
@@ -43,7 +45,12 @@ impl WeakRouter {
 impl Router {
     /// The router of a tenant that has only this shard so far.
     pub(crate) fn of(primary: Arc<Executor>) -> Self {
-        Self(Arc::new(Table { primary, has_routes: AtomicBool::new(false), routes: RwLock::default() }))
+        Self(Arc::new(Table {
+            primary,
+            has_routes: AtomicBool::new(false),
+            routes: RwLock::default(),
+            moves: 0.into(),
+        }))
     }
 
     pub(super) fn downgrade(&self) -> WeakRouter {
@@ -111,6 +118,13 @@ impl Router {
         self.any_routes().map_or_else(|| vec![self.primary().clone()], |all| all.groups.values().cloned().collect())
     }
 
+    /// The same without the primary one, and the last move of the catalog that lists them.
+    pub(super) fn others_and_moves(&self) -> (Vec<Arc<Executor>>, u64) {
+        let held = self.0.routes.read();
+        let all = held.0.iter().flat_map(|routes| routes.groups.values());
+        (all.filter(|shard| !shard.engine().is_primary()).cloned().collect(), self.0.moves.load(Relaxed))
+    }
+
     /// The shards that own some of these buckets.
     pub fn owners(&self, buckets: Buckets) -> Vec<Arc<Executor>> {
         let Some(routes) = self.routes() else { return vec![self.primary().clone()] };
@@ -144,6 +158,7 @@ impl Router {
         };
         let buckets = groups.keys().map(buckets_of).collect();
         let (mut held, colocation) = (self.0.routes.write(), self.colocation());
+        self.0.moves.store(sharding.moves, Relaxed);
         self.0.has_routes.store(has_routes, Relaxed);
         *held =
             (has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation })), next_group);

@@ -21,6 +21,7 @@ mod partitions;
 mod placement;
 mod quota;
 mod reads;
+mod relay;
 mod script;
 mod shards;
 mod sites;
@@ -163,6 +164,11 @@ pub const ALL: &[Scenario] = &[
         plan.use_no_extras();
     }),
     scenario!(shards::a_bank_keeps_its_total_while_its_colocation_rules_change, |plan| {
+        with_random_faults(plan);
+        plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
+        plan.use_no_extras();
+    }),
+    scenario!(relay::the_change_log_continues_an_export_through_moves, |plan| {
         with_random_faults(plan);
         plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
         plan.use_no_extras();

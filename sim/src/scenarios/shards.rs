@@ -19,9 +19,9 @@ use crate::faults::operator::with_shards;
 use crate::plan::TENANT;
 use crate::workloads::caller::Caller;
 
-const BANK: &str = "a";
+pub(super) const BANK: &str = "a";
 /// Two in each of four shards. Their sum is 0.
-const ACCOUNTS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+pub(super) const ACCOUNTS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 /// The accounts, the number of transfers, and a token that changes its name.
 const KEYS: i64 = 10;
 const TRANSFER: &str = "redis.call('decr',KEYS[1])redis.call('incr',KEYS[2])return(redis.call('incr',KEYS[3]))";
@@ -35,13 +35,13 @@ struct Transfers {
 }
 
 /// A tenant whose clients transfer and audit.
-struct Bank {
+pub(super) struct Bank {
     transfers: Arc<Transfers>,
-    tasks: Vec<JoinHandle<ScenarioResult>>,
+    pub(super) tasks: Vec<JoinHandle<ScenarioResult>>,
 }
 
 impl Bank {
-    async fn open(s: &Stage, shards: usize) -> Result<Self, String> {
+    pub(super) async fn open(s: &Stage, shards: usize) -> Result<Self, String> {
         create(s, BANK).await?;
         let zeros: String = ACCOUNTS.iter().map(|account| format!(" {account} 0")).collect();
         insist(s, &mut s.caller(), &format!("MSET transfers 0 token-a 0{zeros}")).await?;
@@ -53,7 +53,7 @@ impl Bank {
         Ok(Self { tasks: (0..3).flat_map(clients).collect(), transfers })
     }
 
-    async fn stop_clients(&mut self) -> ScenarioResult {
+    pub(super) async fn stop_clients(&mut self) -> ScenarioResult {
         self.transfers.is_over.store(true, Relaxed);
         for task in self.tasks.drain(..) {
             task.await.map_err(|error| error.to_string())??;
@@ -308,7 +308,7 @@ async fn cost_of_a_write(s: &Stage) -> Result<[f64; 2], String> {
 }
 
 /// Repeats a command until it succeeds.
-async fn insist(s: &Stage, client: &mut Caller, command: &str) -> Result<Reply, String> {
+pub(super) async fn insist(s: &Stage, client: &mut Caller, command: &str) -> Result<Reply, String> {
     let deadline = s.deadline();
     loop {
         match ask(client, BANK, command).await {
@@ -334,7 +334,7 @@ pub(super) async fn reshard(s: &Stage, tenant: &str, shards: usize) -> ScenarioR
     }
 }
 
-async fn change_shards(s: Stage) -> ScenarioResult {
+pub(super) async fn change_shards(s: Stage) -> ScenarioResult {
     let mut client = s.caller();
     while !s.run.is_healed() && client.goes_on(4000).await {
         let (number, shards) = (*client.chance.pick(&s.numbers()), client.chance.between(1, 5) as usize);

@@ -34,7 +34,9 @@ pub async fn create(run: &Arc<Run>) {
             // The first machine changes the user, and the others apply that before they list the users.
             let users = if machine.number == 1 { "ACL SETUSER default nopass" } else { "ACL USERS" };
             let order = (machine.number == 1 && asker.plan.has_key_order).then_some("CONFIG SET pipeline-order key");
-            for line in ["AUTH default x", users].into_iter().chain(order) {
+            let has_log = asker.plan.has_shards && asker.plan.scenario.is_none() && asker.plan.seed.is_multiple_of(2);
+            let log = (machine.number == 1 && has_log).then_some("CONFIG SET change-log yes");
+            for line in ["AUTH default x", users].into_iter().chain(order).chain(log) {
                 connection.send(&[line.split(' ').map(str::to_owned).collect()]).await?;
                 let reply = connection.reply(TIMEOUT).await?;
                 reply.error().map_or(Ok(()), |_| Err(format!("{line} on machine {}: {reply:?}", machine.number)))?;

@@ -141,6 +141,17 @@ fn two_real_servers_agree_on_random_commands() {
     check(&Pair::both_genuine());
 }
 
+#[test]
+fn a_replica_of_four_shards_stays_equal_under_random_commands() {
+    let ((seed, commands), source, mut ports) = (extent(), group(1, "--change-log yes"), PortBlock::take());
+    quorate(&source, "tenant set default --shards 4").expect("success");
+    let redis = RedisServer::start(&mut ports, &[]);
+    let version = calls::version(&redis.conn().info("server", "redis_version"));
+    replicate(&redis, source.members[0].client);
+    report(&copies::run([source.members[0].client, redis.addr], version, seed, commands / 4));
+    assert_eq!(source.members[0].output().matches("sending all data").count(), 1);
+}
+
 /// Group, Redis, group: each follows the one before.
 #[test]
 fn replicas_and_links_stay_equal_under_random_commands() {

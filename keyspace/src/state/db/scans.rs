@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use triomphe::Arc;
 
 use super::{Expiries, Slots, Totals, WIDTH};
+use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::hasher::SLOTS;
 use crate::flash::misses;
 use crate::item::{Item, NEVER};
@@ -31,6 +32,12 @@ impl Slots {
     /// All items in that order, without caching any.
     pub(crate) fn scan(&self) -> impl Iterator<Item = Cow<'_, Item>> {
         scan(self.keys()).map(|(_, item)| item)
+    }
+
+    /// The same for some buckets.
+    pub(crate) fn scan_buckets(&self, buckets: Buckets) -> impl Iterator<Item = Cow<'_, Item>> {
+        let slots = self.filled().filter(move |(slot, _)| bucket_of(*slot) & buckets != 0);
+        scan(slots.flat_map(|(_, keys)| keys.iter())).map(|(_, item)| item)
     }
 
     /// The items of an entry in the index of expiries.

@@ -127,12 +127,13 @@ impl Engine {
         drop(writing);
         let has_new_link = self.note_link(&keyspace);
         if let Some(applied) = applied.as_ref().ok().filter(|_| keyspace.change_position() != recorded) {
-            self.changes.add(keyspace.change_position(), keyspace.now_ms(), applied.changes.clone());
+            self.changes.add(keyspace.change_position(), keyspace.change_time_ms(), applied.changes.clone());
         }
         self.clock.observe(keyspace.now_ms());
         self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
         self.note_colocation(keyspace.colocation());
         let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
+        self.raise_floor(revision);
         self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
@@ -327,6 +328,7 @@ impl StateMachine for Engine {
         self.note_link(&keyspace);
         self.note_colocation(keyspace.colocation());
         self.changes.add(keyspace.change_position(), 0, Bytes::new());
+        self.raise_floor(keyspace.revision());
         self.replace(keyspace);
         self.note_data(data);
         let source = self.restart_history(Position { index, revision: view.0.revision() });

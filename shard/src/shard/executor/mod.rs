@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
+use quorate_keyspace::entry::encode_floor;
 use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
 use quorate_keyspace::{Origin, View};
 use quorate_raft::{Chain, Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
@@ -420,7 +421,12 @@ impl Executor {
         deadline: Instant,
         response_grace: impl Future<Output = ()>,
     ) -> Attempt<Pieces> {
-        let origin = origin.map(|origin| origin.encode());
+        let mut origin = origin.map(|origin| origin.encode());
+        if let Some(floor) = self.engine.floor() {
+            let mut head = encode_floor(&unit.first, floor);
+            head.extend_from_slice(&origin.unwrap_or_default());
+            origin = Some(head.into());
+        }
         match (leader, origin) {
             (None, None) => self.write_here(unit.clone(), deadline).await.map(|replies| vec![replies]),
             (None, Some(origin)) => self.write_here(unit.after(&origin), deadline).await.map(|replies| vec![replies]),

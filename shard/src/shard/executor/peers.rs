@@ -83,6 +83,7 @@ impl Executor {
         match self.node.call_with_chain(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, over).await {
             Ok(answer) => match Response::decode(answer) {
                 Ok(Response::Done { answered, revision, replies }) => {
+                    self.engine.raise_floor(revision);
                     Attempt::Done(Ok(ReadReplies { commands: answered, replies, revision: Some(revision) }))
                 }
                 Ok(Response::NotLeader) => Attempt::Again,

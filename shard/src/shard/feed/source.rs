@@ -216,6 +216,7 @@ impl Engine {
                     self.calls.lose_reply(*number);
                 }
             }
+            self.raise_floor(revision);
             self.tell_listeners(&effects, Interests::CHANGES, revision);
         }
     }
