@@ -88,7 +88,7 @@ const LINK: u8 = 19;
 const PING: u8 = 20;
 const ATTEMPT: u8 = 23;
 const NOTIFY: u8 = 24;
-const FLOOR: u8 = 25;
+const FLOOR: u8 = 26;
 
 /// How a unit for tests fails while it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
