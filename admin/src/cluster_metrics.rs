@@ -19,7 +19,12 @@ fn labels(tenant: &str, shard: Option<u64>) -> Labels {
 
 fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
     type Value = fn(&Executor) -> Option<u64>;
-    let gauges: [(&str, &str, Value); 5] = [
+    let gauges: [(&str, &str, Value); 6] = [
+        (
+            "quorate_shard_outbox_bytes",
+            "Changes of a shard that wait for the change log. Only its leader reports it.",
+            |shard| shard.group().is_leader().then(|| shard.engine().known(View::outbox_bytes)),
+        ),
         ("quorate_shard_keys", "Number of keys in a shard. Only its leader reports it.", |shard| {
             shard.group().is_leader().then(|| shard.engine().known(View::keys))
         }),

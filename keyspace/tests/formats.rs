@@ -25,6 +25,7 @@ const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.he
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
+const OUTBOX_V7: &str = include_str!("../../tests/formats/outbox-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
@@ -325,6 +326,27 @@ fn colocation_rules_are_written_unchanged() {
             COLOCATION_V7,
             &[vec![("step".to_owned(), step.to_vec())], view_files(&view)].concat(),
         );
+    }
+}
+
+#[test]
+fn outboxes_and_their_steps_are_written_unchanged() {
+    use quorate_keyspace::relay::{Collected, Round};
+    use quorate_keyspace::{Move, entry::encode_floor, steps::Step};
+    let mut member = Member::at_level(5);
+    member.set("change-log", 1);
+    member.apply(Step::Release(Move { number: 1, to: 2, buckets: 1, is_first: true }).encode());
+    let set = member.unit(UnitKind::Batch, &[], &["SET a 1"]);
+    let set = Bytes::from([&encode_floor(&set, 1 << 51), &set[..]].concat());
+    let collect = Step::Collect { relayed: 0, bytes: 100 }.encode();
+    let entry = member.entry(&[set, collect]);
+    let reply = member.keyspace.apply(&entry, true).unwrap().remove(1);
+    let mut round = Round::of(&[Collected::decode(&reply).unwrap()], 1).unwrap().unwrap();
+    let files =
+        [("entry", entry.freeze()), ("collected", reply), ("append", Step::Append(round.appends.remove(0)).encode())];
+    let files = files.map(|(name, bytes)| (name.to_owned(), bytes.to_vec())).to_vec();
+    for view in [member.keyspace.view(), member.restored().keyspace.view()] {
+        golden::check("outbox", OUTBOX_V7, &[files.clone(), view_files(&view)].concat());
     }
 }
 

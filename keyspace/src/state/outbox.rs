@@ -87,6 +87,11 @@ impl View {
         self.outbox.is_some()
     }
 
+    /// The size of the records in the outbox.
+    pub fn outbox_bytes(&self) -> u64 {
+        self.outbox.map_or(0, |outbox| outbox.bytes)
+    }
+
     /// Whether the relay has work here: records, or an outbox that is no longer needed.
     pub fn awaits_relay(&self) -> bool {
         self.outbox.is_some_and(|outbox| outbox.last > outbox.relayed || self.has_whole_tenant())

@@ -125,6 +125,7 @@ pub struct Plan {
     pub seed: u64,
     pub machines: usize,
     pub clients: usize,
+    pub databases: u16,
     /// Number of further clients, which work on queues.
     pub workers: usize,
     /// Number of further clients, which cache what they read.
@@ -424,6 +425,7 @@ impl Plan {
             admins: *more.pick(&[0, 0, 0, 2]),
             has_tenant: false,
             has_shards: false,
+            databases: 1,
             has_key_order: false,
             has_sites: false,
             site: 0,

@@ -49,6 +49,15 @@ const fn scripted(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> 
     MutantSpec { mutant, words, within: 1, oracles: &[scenarios::NAME], faults: &[], needs }
 }
 
+/// A fault in the change log of several shards.
+const fn in_relay(mutant: InKeyspace, words: &'static str) -> MutantSpec {
+    let needs = |plan: &mut Plan| {
+        let scenario = scenarios::named("changes_continue_an_export_through_moves");
+        *plan = Plan { mutant: plan.mutant, ..scenario.plan(plan.seed) };
+    };
+    MutantSpec { within: 20, ..scripted(Mutant::InKeyspace(mutant), words, needs) }
+}
+
 /// A fault of sites. One machine for each site is enough, with partitions between them.
 const fn at_sites(mutant: InKeyspace, words: &'static str, oracles: &'static [&'static str]) -> MutantSpec {
     MutantSpec {
@@ -652,6 +661,10 @@ pub const ROWS: &[MutantSpec] = &[
             },
         )
     },
+    in_relay(InKeyspace::WatermarkIgnoresLocks, "the change log passes an open transaction"),
+    in_relay(InKeyspace::AppendUnchecked, "the change log takes the same records twice"),
+    in_relay(InKeyspace::FloorIgnored, "the change log swaps the writes of a connection"),
+    in_relay(InKeyspace::KeylessCommandRepeated, "the change log repeats SWAPDB for each shard"),
     scripted(Mutant::InKeyspace(InKeyspace::ReadsIgnoreLocks), "reads see keys that are locked", blackouts),
     scripted(Mutant::InKeyspace(InKeyspace::OnlyOneCallNotified), "two elements notify only one call", notifications),
     scripted(

@@ -168,8 +168,9 @@ pub const ALL: &[Scenario] = &[
         plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
         plan.use_no_extras();
     }),
-    scenario!(relay::the_change_log_continues_an_export_through_moves, |plan| {
+    scenario!(relay::changes_continue_an_export_through_moves, |plan| {
         with_random_faults(plan);
+        plan.databases = 4;
         plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
         plan.use_no_extras();
     }),

@@ -145,7 +145,7 @@ async fn write_in_order(s: Stage) -> ScenarioResult {
 }
 
 /// Every prefix of the changes keeps the bank's total and the order of each connection.
-pub async fn the_change_log_continues_an_export_through_moves(s: Stage) -> ScenarioResult {
+pub async fn changes_continue_an_export_through_moves(s: Stage) -> ScenarioResult {
     let mut client = s.caller();
     let mut bank = Bank::open(&s, *client.chance.pick(&[1, 3, 4])).await?;
     insist(&s, &mut client, "CONFIG SET change-log yes").await?;

@@ -100,7 +100,7 @@ fn settings(machine: &Machine) -> Settings {
         ("secret", "between us".into()),
         ("admin-token", "token".into()),
         ("dir", "/data".into()),
-        ("databases", "1".into()),
+        ("databases", plan.databases.to_string()),
         ("join-as", if machine.learner.load(Relaxed) { "learner" } else { "voter" }.into()),
         ("heartbeat-ms", tuning.heartbeat_ms.to_string()),
         ("election-timeout-ms", (tuning.election_ms * factor).to_string()),
