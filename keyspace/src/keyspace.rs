@@ -185,7 +185,7 @@ impl Keyspace {
         for position in 0.. {
             let Some((origin, unit)) = entry.next_unit()? else { break };
             if entry.floor > 0 || state.has_outbox() {
-                state.order_unit(entry.floor, matches!(unit, Unit::Step(_)));
+                state.order_unit(entry.floor, matches!(unit, Unit::Step(_)), entry_bytes);
             }
             let answers = unit.replies();
             let run = |state: &mut KeyspaceState, sender, args: &mut _, out: &mut ReplyBuf| {
@@ -228,12 +228,13 @@ impl Keyspace {
             }
         }
         self.replies = out.into_inner();
+        if state.effects.recorder.has_cuts() {
+            // Before the shard loses buckets: a record counts those in which its commands have run.
+            state.store_records();
+        }
         state.release_if_free()?;
         state.notify_calls();
         state.note_other_bytes();
-        if state.effects.recorder.has_cuts() {
-            state.store_records();
-        }
         let is_on = state.settings.get(Setting::ChangeLog) != 0 && state.layout.is_home;
         let recorded = std::mem::take(&mut state.effects.recorder);
         let changes = state.change_position.advance(recorded, is_on, options.index, entry.stamp.seed);

@@ -1,7 +1,6 @@
 //! One shard's part in the change log of a tenant with several: it orders its changes, and takes the steps of the [relay](crate::relay).
 
-use std::borrow::Cow;
-
+use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::mutant;
 use crate::base::reply::ReplyBuf;
@@ -29,7 +28,7 @@ pub(super) fn is_freeze(lock: &ShardLock<'_>) -> bool {
 impl KeyspaceState {
     /// Call this before a unit that has a floor, and before each while the shard has an outbox.
     #[inline(never)]
-    pub(super) fn order_unit(&mut self, floor: u64, is_step: bool) {
+    pub(super) fn order_unit(&mut self, floor: u64, is_step: bool, entry_bytes: usize) {
         if is_step {
             self.store_records();
         }
@@ -37,6 +36,12 @@ impl KeyspaceState {
         self.revision = self.revision.max(floor);
         let open = self.effects.recorder.open_record();
         if open.is_none_or(|(order, bytes)| order.revision <= floor || bytes >= RECORD_BYTES) {
+            if entry_bytes >= RECORD_BYTES && self.has_outbox() {
+                // All records of one revision must fit into one step, so each shard has its own revisions for large ones.
+                self.raise_to_time();
+                let first_bucket = u64::from(self.layout.buckets.trailing_zeros());
+                self.revision = self.revision.next_multiple_of(Buckets::BITS.into()) + first_bucket;
+            }
             self.begin_record();
         }
     }
@@ -185,7 +190,7 @@ impl KeyspaceState {
         if let Some(outbox) = &mut self.view.outbox {
             (outbox.relayed, outbox.time_ms) = (append.until, outbox.time_ms.max(append.time_ms));
         }
-        match append.commands.as_ref().map(Cow::as_ref) {
+        match &append.commands {
             Some(commands) => self.effects.recorder.add_relayed(commands),
             None => self.change_position.id = 0,
         }

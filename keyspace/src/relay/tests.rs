@@ -125,7 +125,6 @@ impl World {
         if from == to {
             return;
         }
-        self.settle();
         if to == self.shards.len() {
             self.shards.push(Keyspace::new(2, [0, 0]).without_buckets());
             self.apply(to, &self.shards[0].founding().unwrap().encode());
@@ -134,6 +133,7 @@ impl World {
         let (number, buckets) = (self.moves, bucket_of(slot_of(key.as_bytes())));
         let is_first = self.shards[to].layout().buckets == 0;
         self.apply(from, &Step::Release(Move { number, to: 0, buckets, is_first }).encode());
+        self.settle();
         let parcel = Parcel::of(number, &self.shards[from].released(number).unwrap());
         self.shards[to].offer(parcel);
         let adopted = self.apply(to, &Step::Adopt(self.shards[from].adoption(0, &mut Vec::new()).unwrap()).encode());
@@ -252,15 +252,31 @@ fn each_mutant_of_the_relay_is_found() {
     }
 }
 
+fn large_write(key: &str, megabytes: usize) -> Bytes {
+    let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+    entry::encode_unit(head, [(0, &["SET", key, &"x".repeat(megabytes << 20)][..])].into_iter())
+}
+
+#[test]
+fn large_writes_to_two_shards_at_one_instant_keep_the_series() {
+    let mut world = World::new();
+    world.move_key("a", 1);
+    let (series, floor) = (world.shards[0].change_position().id, world.floor + 1_000_000);
+    for key in ["a", "b"] {
+        world.floor = floor;
+        world.apply(world.owner(key), &large_write(key, 25));
+    }
+    world.drain();
+    assert!(world.shards[0].change_position().id == series && world.shards[0].change_position().offset > 50 << 20);
+}
+
 #[test]
 fn a_full_outbox_or_a_huge_change_begins_a_new_series() {
     for (megabytes, writes) in [(49, 1), (23, 4)] {
         let mut world = World::new();
         world.move_key("a", 1);
         let series = world.shards[0].change_position().id;
-        let value = vec![b'x'; megabytes << 20];
-        let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
-        let set = entry::encode_unit(head, [(0, &[&b"SET"[..], b"a", &value][..])].into_iter());
+        let set = large_write("a", megabytes);
         (0..writes).for_each(|_| _ = world.apply(1, &set));
         assert!(world.shards[1].outbox_items.is_empty());
         world.write("a", "SET a short".into());

@@ -227,7 +227,7 @@ impl Tenant {
         let Some(router) = self.router() else { return };
         let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();
         let unknown = listed.iter().copied().find(|id| self.shard(*id).is_none()).unwrap_or(next_group);
-        router.follow(sharding, open, unknown);
+        router.follow_open(sharding, open, unknown, unknown == next_group);
         self.hub.set_shards(router.routes().map_or(1, |routes| routes.with_metadata().len()));
         self.shards_changed.notify();
     }

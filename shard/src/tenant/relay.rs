@@ -44,7 +44,7 @@ impl Router {
     pub async fn flush_changes(&self) -> Result<u64, ExecError> {
         let primary = self.primary();
         let revision = primary.latest_revision().await?;
-        if revision < CLOCK_START {
+        if revision < CLOCK_START || primary.engine().known(|view| view.revision() >= revision && !view.has_outbox()) {
             return Ok(revision);
         }
         let (mut relayed, mut goal, mut retries) = (0, None, Retries::default());

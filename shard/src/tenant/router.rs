@@ -28,7 +28,7 @@ struct Table {
     has_routes: AtomicBool,
     /// With the id of the first group that did not exist when they were set.
     routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
-    /// The number of the last move that had begun by then. Changes under the same lock.
+    /// The number of the last move that had begun by then; 0 if a shard is not open. Changes under the same lock.
     moves: AtomicU64,
 }
 
@@ -118,7 +118,7 @@ impl Router {
         self.any_routes().map_or_else(|| vec![self.primary().clone()], |all| all.groups.values().cloned().collect())
     }
 
-    /// The same without the primary one, and the last move of the catalog that lists them.
+    /// The same without the primary one, and the number of moves whose shards they include.
     pub(super) fn others_and_moves(&self) -> (Vec<Arc<Executor>>, u64) {
         let held = self.0.routes.read();
         let all = held.0.iter().flat_map(|routes| routes.groups.values());
@@ -140,6 +140,17 @@ impl Router {
     /// Follows the catalog. `shards` are all other groups of the tenant, and no group from `next_group` on exists yet. Returns false, and
     /// keeps the routes, if one that they need is missing.
     pub fn follow(&self, sharding: &Sharding, shards: Vec<Arc<Executor>>, next_group: GroupId) -> bool {
+        self.follow_open(sharding, shards, next_group, true)
+    }
+
+    /// The same if some groups from `next_group` on may exist, but are not open.
+    pub(super) fn follow_open(
+        &self,
+        sharding: &Sharding,
+        shards: Vec<Arc<Executor>>,
+        next_group: GroupId,
+        has_all: bool,
+    ) -> bool {
         let (primary, has_routes) = (self.primary().group().id(), !shards.is_empty());
         let groups: BTreeMap<_, _> =
             shards.into_iter().chain([self.primary().clone()]).map(|group| (group.group().id(), group)).collect();
@@ -158,7 +169,7 @@ impl Router {
         };
         let buckets = groups.keys().map(buckets_of).collect();
         let (mut held, colocation) = (self.0.routes.write(), self.colocation());
-        self.0.moves.store(sharding.moves, Relaxed);
+        self.0.moves.store(if has_all { sharding.moves } else { 0 }, Relaxed);
         self.0.has_routes.store(has_routes, Relaxed);
         *held =
             (has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation })), next_group);
