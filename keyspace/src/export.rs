@@ -237,6 +237,10 @@ impl StoredKey<'_> {
         self.item.is_expired(now_ms)
     }
 
+    pub(crate) fn last_expiry(&self) -> u64 {
+        self.item.last_expiry()
+    }
+
     /// Its estimated size in bytes. The gaps of a sparse string count.
     pub fn bytes(&self) -> u64 {
         self.item.dense_bytes()
@@ -250,23 +254,30 @@ impl StoredKey<'_> {
     /// Whether a payload of DUMP has the same value, as far as Redis replicates it exactly.
     pub fn has_value_of(&self, payload: &[u8], limit: usize) -> bool {
         let item = self.item.detached();
+        self.view.digest_of_payload(payload, item.as_str().map(|string| string.len()), limit) == Some(digest(&item))
+    }
+}
+
+impl View {
+    /// The digest of a payload of DUMP. `string_len`: the length of the value to compare it with, if that is a string.
+    pub(crate) fn digest_of_payload(
+        &self,
+        payload: &[u8],
+        string_len: Option<usize>,
+        limit: usize,
+    ) -> Option<(&'static str, u128)> {
         // A small payload can stand for a long string.
-        let limit = match item.as_str() {
-            Some(string) => limit.min(string.len()),
-            None if payload.first() == Some(&string::RDB_TYPE) => return false,
+        let limit = match string_len {
+            Some(length) => limit.min(length),
+            None if payload.first() == Some(&string::RDB_TYPE) => return None,
             None => limit,
         };
-        let View { settings, hasher, .. } = self.view;
-        let group = GroupState { settings, level: LEVEL, hasher: *hasher, revision: 1 };
-        let value = Payload::open(payload, limit, limit).and_then(|mut payload| Restored::read(&mut payload, group));
+        let group = GroupState { settings: &self.settings, level: LEVEL, hasher: self.hasher, revision: 1 };
         let head = Head::new(b"", 1, NEVER, 0, 0);
-        value.is_some_and(|value| {
-            let other = match value {
-                Restored::String(bytes) => Item::string(head, b"", &bytes),
-                Restored::Collection(value) => Item::object(head, b"", value),
-            };
-            digest(&other) == digest(&item)
-        })
+        Some(digest(&match Restored::read(&mut Payload::open(payload, limit, limit)?, group)? {
+            Restored::String(bytes) => Item::string(head, b"", &bytes),
+            Restored::Collection(value) => Item::object(head, b"", value),
+        }))
     }
 }
 

@@ -150,7 +150,9 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Level(level) => Ok(UnitFacts::Level(level)),
         Unit::Link { step, .. } => Ok(match step {
             LinkStep::Set(_) => UnitFacts::Link("set", 0),
-            LinkStep::Commands { bytes, .. } => UnitFacts::Link("commands", bytes.len()),
+            LinkStep::Commands { bytes, .. } | LinkStep::Routed { bytes, .. } => {
+                UnitFacts::Link("commands", bytes.len())
+            }
             LinkStep::Commit(_) => UnitFacts::Link("commit", 0),
             LinkStep::End => UnitFacts::Link("end", 0),
         }),

@@ -8,7 +8,7 @@ mod claims;
 mod colocation;
 mod eviction;
 mod idempotency;
-mod link;
+pub mod link;
 mod list_ends;
 mod load_ahead;
 mod merge;

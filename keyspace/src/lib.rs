@@ -83,7 +83,7 @@ pub use scripts::{SERVER_COMMANDS, categories_in_scripts};
 pub use snapshot::Restore;
 pub use state::garbage::Garbage;
 pub use state::layout::{Layout, Move};
-pub use state::link::{Link, LinkPosition, LinkStep};
+pub use state::link::{Link, LinkPosition, LinkRoute, LinkStep};
 pub use state::locks::{Decision, ShardLock, TransactionId};
 pub use state::prefetch::Prefetch;
 pub use state::subscribers::{SubscriberReport, TopicKind};

@@ -342,6 +342,7 @@ impl KeyspaceState {
                     (_, Some(bytes)) => ShardLock::read(&mut Reader::new("lock", bytes))?.units()?,
                     // It may run its part as a trial.
                     (Step::TakeLock(_, lock, _), _) if entry.ceiling.is_some() && !lock.gathers => lock.units()?,
+                    (Step::TakeLock(_, lock, _), _) if self.follows() && lock.slots.is_none() => lock.units()?,
                     _ => continue,
                 };
                 let mut alone = BytesMut::new();
@@ -362,7 +363,10 @@ impl KeyspaceState {
             }
             work.steps = work.steps.saturating_add(match &unit {
                 Unit::Subscribers(report) => self.steps_of_report(report),
-                Unit::Link { step: LinkStep::Commands { shard, bytes, .. }, .. } => {
+                Unit::Link {
+                    step: LinkStep::Commands { shard, bytes, .. } | LinkStep::Routed { shard, bytes, .. },
+                    ..
+                } => {
                     looks = true;
                     self.steps_of_link(*shard, bytes).unwrap_or(u64::MAX)
                 }

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_keyspace::base::resp::put_command;
-use quorate_keyspace::{Link, LinkPosition, LinkStep};
+use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use tokio::time::sleep;
 
 use crate::address::Credentials;
@@ -23,7 +23,7 @@ use crate::links::{Links, Progress};
 use crate::rdb::{self, Options, Summary};
 use crate::source::{REFUSES, continues, discover, have_same_slots, is_related, refusal};
 use crate::spool::Spool;
-use crate::state::{Description, Shard, Writer};
+use crate::state::{Description, Shard, Writer, set_error};
 use crate::stream::{Batch, next_batch};
 
 /// The first pause before another attempt, the longest, and the longest before another load, which costs the source a fork.
@@ -112,8 +112,8 @@ async fn report(links: &Links, error: Error) {
         tracing::warn!(error = %text, "the link does not proceed");
     }
     if let (Some(error), Some(link)) = (stop, link) {
-        let next = Link { error, failed_shard: 0, ..link.clone() };
-        let _ = Writer::of(&links.router, &link).step(&LinkStep::Set(next)).await;
+        let failed_shard = if links.router.level() >= level::ROUTED_LINKS { Link::BETWEEN_COMMANDS } else { 0 };
+        let _ = set_error(&links.router, Link { error, failed_shard, ..link }).await;
     }
 }
 

@@ -211,8 +211,8 @@ impl Links {
         timeout(limit, reached).await.map_err(|_| Error::Temporary(late()))
     }
 
-    fn check_level(&self) -> Result<()> {
-        let is_ready = self.executor.engine().level() >= level::LINKS;
+    pub(crate) fn check_level(&self, needed: level::Level) -> Result<()> {
+        let is_ready = self.executor.engine().level() >= needed;
         is_ready
             .then_some(())
             .ok_or_else(|| Error::Fatal("not all members run a version that supports this: upgrade them".into()))
@@ -262,7 +262,7 @@ impl Links {
     /// # Errors
     /// If the source does not answer or refuses a replica, or the group has a link or keys.
     pub async fn start(&self, origin: Origin) -> Result<LinkView> {
-        self.check_level()?;
+        self.check_level(level::LINKS)?;
         let _changing = self.changing.lock().await;
         if self.link().is_some_and(|link| link.follows || link.is_loading) {
             return Err(has_link());
@@ -296,19 +296,19 @@ impl Links {
     pub async fn resume(&self, resume: Resume) -> Result<LinkView> {
         let _changing = self.changing.lock().await;
         let link = self.following().await?;
-        if resume.skip && (link.failed_shard == 0 || link.is_loading || link.error.is_empty()) {
+        let is_at_command = ![0, Link::BETWEEN_COMMANDS].contains(&link.failed_shard);
+        if resume.skip && (!is_at_command || link.is_loading || link.error.is_empty()) {
             return Err(Error::Fatal("the link has not stopped at a command that it could skip".into()));
         }
         let (mut description, mut credentials_id) = (Description::of(&link), link.id);
         if let Some(origin) = resume.origin {
             credentials_id = self.adopt(origin, &mut description).await?.0;
         }
+        let mut reloads = false;
         // The units of a link that still runs may come first.
         loop {
             let link = self.following().await?;
             description.shards = Description::of(&link).shards;
-            // Shards stop at different commands.
-            let reloads = self.router.routes().is_some() && !link.error.is_empty();
             if link.is_loading && !link.error.is_empty() || reloads {
                 // Accept any history.
                 description.shards.clear();
@@ -321,8 +321,12 @@ impl Links {
                 description: description.encode(),
                 ..link.clone()
             };
-            if Writer::of(&self.router, &link).attempt(&LinkStep::Set(next)).await? >= 0 {
-                return Ok(self.view().unwrap_or_default());
+            match Writer::of(&self.router, &link).attempt(&LinkStep::Set(next)).await {
+                Ok(0..) => return Ok(self.view().unwrap_or_default()),
+                Ok(_) => {}
+                // A shard refuses if it may have stopped at another command than the others.
+                Err(Error::Fatal(_)) if !reloads && !link.error.is_empty() => reloads = true,
+                Err(error) => return Err(error),
             }
         }
     }
@@ -343,7 +347,7 @@ impl Links {
     /// # Errors
     /// If the step has failed. After [`Error::Temporary`], repeat it.
     pub async fn import(&self, id: u64, version: u64, step: ImportStep, bytes: &[u8]) -> Result<()> {
-        self.check_level()?;
+        self.check_level(level::LINKS)?;
         let (replaces, positions) = (step == ImportStep::Replace, vec![LinkPosition::default()]);
         let unit = match step {
             ImportStep::Begin | ImportStep::Replace => {

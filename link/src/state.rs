@@ -1,11 +1,13 @@
 //! The replicated state of a link, and the units that change it.
 
+use bytes::Bytes;
 use quorate_keyspace::entry::encode_link_unit;
 use quorate_keyspace::error::{CmdError, ErrorCode};
+use quorate_keyspace::keyspace::link::{ROUTED_BYTES, prefix_len};
 use quorate_keyspace::number::parse_int;
-use quorate_keyspace::{Link, LinkStep};
+use quorate_keyspace::{Link, LinkStep, level};
 use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
-use quorate_shard::tenant::Router;
+use quorate_shard::tenant::{LinkCommands, LinkOutcome, Router};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
@@ -99,23 +101,54 @@ impl<'a> Writer<'a> {
         Self { router, id: link.id, version: link.version, shard: 0 }
     }
 
-    /// Writes a unit, and returns its reply ([`encode_link_unit`]).
-    pub(crate) async fn attempt(&self, step: &LinkStep<'_>) -> Result<i64> {
+    fn check_memory(&self) -> Result<()> {
         let is_full = |group: &Executor| !group.engine().has_memory();
         let has_full_shard =
             self.router.routes().is_some_and(|routes| routes.shards().iter().any(|(shard, _)| is_full(shard)));
-        if matches!(step, LinkStep::Commands { .. }) && (is_full(self.router.primary()) || has_full_shard) {
+        if is_full(self.router.primary()) || has_full_shard {
             let has_quota = self.router.primary().engine().memory().shard_sizes().is_some();
             let or_quota = if has_quota { ", or the tenant's with 'quorate tenant set'" } else { "" };
             return Err(Error::Fatal(format!("the group has reached maxmemory: raise it on all members{or_quota}")));
         }
-        let reply = self.router.change_metadata(encode_link_unit(self.id, self.version, step)).await?.concat();
+        Ok(())
+    }
+
+    /// Takes a step, and returns the reply to its last unit ([`encode_link_unit`]).
+    pub(crate) async fn attempt(&self, step: &LinkStep<'_>) -> Result<i64> {
+        if matches!(step, LinkStep::Commands { .. }) {
+            self.check_memory()?;
+        }
+        let reply = match *step {
+            LinkStep::Commands { shard, is_partial: false, bytes } => self.commands(shard, bytes).await?,
+            _ => self.router.change_metadata(encode_link_unit(self.id, self.version, step)).await?.concat().into(),
+        };
         let text = String::from_utf8_lossy(reply.trim_ascii_end());
         match CmdError::of_reply(&reply).as_ref().map(CmdError::code) {
             Some(ErrorCode::TryAgain(why)) => Err(Error::Temporary(why.to_owned())),
             Some(ErrorCode::Invalid(why)) => Err(Error::Fatal(why.to_owned())),
             _ => parse_int(&text.as_bytes()[1..]).ok_or_else(|| Error::Fatal(text.into_owned())),
         }
+    }
+
+    /// Stops the link before a command that fails.
+    async fn commands(&self, shard: usize, bytes: &[u8]) -> Result<Bytes> {
+        let mut rest = LinkCommands { id: self.id, version: self.version, shard, bytes: Bytes::copy_from_slice(bytes) };
+        let (mut link, why) = loop {
+            match Box::pin(self.router.send_link_commands(&rest)).await? {
+                LinkOutcome::Reply(reply) => return Ok(reply),
+                LinkOutcome::Advanced(size) => {
+                    (rest.version, rest.bytes) = (rest.version + 1, rest.bytes.slice(size..))
+                }
+                LinkOutcome::Failed(link, why) => break (link, why),
+            }
+        };
+        #[cfg(madsim)]
+        if mutants::on(Mutant::PartRepeatedAfterResume) {
+            link.positions[shard].offset -= (bytes.len() - rest.bytes.len()) as u64;
+        }
+        (link.error, link.failed_shard, link.skips) = (why.clone(), shard as u64 + 1, false);
+        set_error(self.router, link).await?;
+        Err(Error::Fatal(why))
     }
 
     pub(crate) async fn step(&mut self, step: &LinkStep<'_>) -> Result<()> {
@@ -125,22 +158,52 @@ impl<'a> Writer<'a> {
             self.version = self.attempt(step).await?.unsigned_abs();
         }
         let version = u64::try_from(self.attempt(step).await?).ok().filter(|version| *version > 0);
-        self.version = version.ok_or_else(|| Error::Temporary("the link has changed meanwhile".into()))?;
+        self.version = version.ok_or_else(changed)?;
         Ok(())
     }
 }
 
+fn changed() -> Error {
+    Error::Temporary("the link has changed meanwhile".into())
+}
+
+/// Replaces the link by one with another error. That ends the leader's task, so a task of its own completes the transaction.
+pub(crate) async fn set_error(router: &Router, link: Link) -> Result<()> {
+    let (router, version) = (router.clone(), link.version);
+    let unit = encode_link_unit(link.id, version, &LinkStep::Set(link));
+    let reply =
+        quorate_raft::spawn(async move { router.change_metadata(unit).await }).await.map_err(|_| changed())??;
+    (reply.concat() == format!(":{}\r\n", version + 1).as_bytes()).then_some(()).ok_or_else(changed)
+}
+
 impl Sink for Writer<'_> {
     async fn send(&mut self, commands: &[u8]) -> Result<()> {
-        for (is_partial, bytes) in units(commands) {
+        let is_routed = self.router.routes().is_some() && self.router.level() >= level::ROUTED_LINKS;
+        let units: Vec<_> =
+            if is_routed { cut(commands, ROUTED_BYTES).collect() } else { pieces(commands, UNIT_BYTES).collect() };
+        for (is_partial, bytes) in units {
             self.step(&LinkStep::Commands { shard: self.shard, is_partial, bytes }).await?;
         }
         Ok(())
     }
 }
 
-/// Cuts commands into the bytes of units, each with whether more follows.
+/// Cuts the commands of an import into the bytes of units, each with whether the rest of a command follows.
 pub fn units(commands: &[u8]) -> impl Iterator<Item = (bool, &[u8])> + Send {
-    let count = commands.len().div_ceil(UNIT_BYTES);
-    (1..=count).map(move |nth| nth < count).zip(commands.chunks(UNIT_BYTES))
+    cut(commands, UNIT_BYTES)
+}
+
+/// Cuts between commands where it can, because only whole ones can be routed to their shards.
+fn cut(mut commands: &[u8], limit: usize) -> impl Iterator<Item = (bool, &[u8])> + Send {
+    let next = move || commands.split_off(..prefix_len(commands, limit)).filter(|whole| !whole.is_empty());
+    let mut units = Vec::new();
+    for whole in std::iter::from_fn(next) {
+        units.extend(pieces(whole, if whole.len() > limit { UNIT_BYTES } else { limit }));
+    }
+    units.into_iter()
+}
+
+fn pieces(commands: &[u8], size: usize) -> impl Iterator<Item = (bool, &[u8])> {
+    let count = commands.len().div_ceil(size);
+    (1..=count).map(move |nth| nth < count).zip(commands.chunks(size))
 }

@@ -8,8 +8,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use quorate_keyspace::base::resp::put_command;
-use quorate_keyspace::export::StoredKey;
-use quorate_keyspace::{View, slot_of};
+use quorate_keyspace::keyspace::link::{KeyPage, KeySummary};
+use quorate_keyspace::{View, level, slot_of};
 use quorate_raft::blocking;
 use serde::{Deserialize, Serialize};
 
@@ -25,8 +25,6 @@ const SCAN_KEYS: usize = 500;
 const SCANS: usize = 40;
 const RECHECKS: usize = 3;
 const CATCH_UP: Duration = Duration::from_secs(30);
-/// A larger value is compared by its length: DUMP would block the source for seconds.
-const LARGE_BYTES: u64 = 64 << 20;
 /// A larger payload is decoded on another thread.
 const INLINE_BYTES: usize = 64 << 10;
 /// Before Redis 7.0, TTLs are replicated relative to the time of their arrival.
@@ -68,7 +66,7 @@ pub struct Page {
 pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
     let link = links.following().await?;
     if links.router.routes().is_some() {
-        return Err(Error::Fatal("only a tenant with one shard can be compared with its source".into()));
+        links.check_level(level::ROUTED_LINKS)?;
     }
     let outdated = || Error::Fatal("the link has no current copy of the source: see 'quorate follow status'".into());
     if link.is_loading || !link.error.is_empty() {
@@ -102,8 +100,7 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
         }
         comparison.select(at.db).await?;
         at.scan = if at.side >= shards.len() {
-            let view = engine.current();
-            let (keys, next) = blocking(move || view.stored_keys(at.db, at.scan, SCAN_KEYS)).await?;
+            let KeyPage { keys, next } = links.router.stored_keys(at.db, at.scan).await?;
             for (nth, shard) in shards.iter().enumerate().filter(|(nth, shard)| *nth == 0 || !shard.slots.is_empty()) {
                 comparison.compare(nth, keys.iter().filter(|key| shard.owns(key)).cloned().collect(), true).await?;
             }
@@ -175,17 +172,11 @@ impl Comparison<'_> {
             if round > 0 {
                 self.catch_up().await?;
             }
-            let (view, mut commands) = (self.links.executor.engine().current(), Vec::new());
-            // This loads the keys from flash, and the view keeps them. Split values load one by one, for their comparison.
-            let db = self.db;
-            let look =
-                || -> Vec<&'static str> { suspects.keys().map(|key| command_for(view.stored(db, key))).collect() };
-            let mut names = self.links.executor.engine().when_loaded(look).await;
-            for (key, name) in suspects.keys().zip(&mut names) {
-                if only_existence {
-                    *name = "EXISTS";
-                }
-                for name in [*name, if self.is_old { "PTTL" } else { "PEXPIRETIME" }] {
+            let (keys, mut commands) = (Vec::from_iter(suspects.keys().cloned()), Vec::new());
+            let summaries = self.links.router.key_summaries(self.db, &keys, !only_existence).await?;
+            let command_for = |ours: &Option<KeySummary>| command_for(ours.as_ref().filter(|_| !only_existence));
+            for (key, ours) in keys.iter().zip(&summaries) {
+                for name in [command_for(ours), if self.is_old { "PTTL" } else { "PEXPIRETIME" }] {
                     if self.target_of(key) == Some(shard) {
                         put_command(&mut commands, &[b"ASKING"]);
                     }
@@ -193,7 +184,7 @@ impl Comparison<'_> {
                 }
             }
             self.nodes[shard].send(&commands).await?;
-            for ((key, (first, has_changed)), name) in std::mem::take(&mut suspects).into_iter().zip(names) {
+            for ((key, (first, has_changed)), ours) in std::mem::take(&mut suspects).into_iter().zip(summaries) {
                 let (value, expiry) = (self.reply(shard, &key).await?, self.reply(shard, &key).await?);
                 if let Reply::Error(error) = &expiry {
                     if error.starts_with("ASK ") && self.target_of(&key).is_some_and(|target| target != shard) {
@@ -205,7 +196,10 @@ impl Comparison<'_> {
                         shown(&key)
                     )));
                 }
-                if !self.is_equal(&view, &key, name, &value, &expiry).await {
+                let name = command_for(&ours);
+                if is_equal(self.links, ours, (name, &value), (self.is_old, &expiry)).await {
+                    self.page.by_length += u64::from(!matches!(name, "DUMP" | "EXISTS"));
+                } else {
                     let mut hasher = DefaultHasher::new();
                     (value, Some(expiry).filter(|_| !self.is_old)).hash(&mut hasher);
                     let has_changed = has_changed || round > 1 && first != Some(hasher.finish());
@@ -247,40 +241,41 @@ impl Comparison<'_> {
         }
         self.links.reach(&positions, CATCH_UP).await
     }
+}
 
-    /// Compares a key with the replies to the command `name` and to the one for its expiry.
-    async fn is_equal(&mut self, view: &View, key: &[u8], name: &str, value: &Reply, expiry: &Reply) -> bool {
-        let (now_ms, theirs) = (self.links.executor.engine().now_ms(), expiry.text().parse::<i64>().unwrap_or(-2));
-        let Some(stored) = view.stored(self.db, key).filter(|_| theirs != -2) else {
-            return theirs == -2 && view.stored(self.db, key).is_none_or(|stored| stored.is_expired(now_ms));
-        };
-        let (_, length, ours) = stored.outline();
-        let has_same_expiry = match (ours, u64::try_from(theirs).ok()) {
-            (Some(ours), Some(left)) if self.is_old => ours.abs_diff(now_ms + left) < RELATIVE_TTL_MS,
-            (ours, theirs) => ours == theirs,
-        };
-        let is_inline = !self.links.executor.engine().uses_flash();
-        let has_same_value = match name {
-            "EXISTS" => return true,
-            "DUMP" if is_inline && value.bytes().len() <= INLINE_BYTES && stored.bytes() <= INLINE_BYTES as u64 => {
-                stored.has_value_of(value.bytes(), LARGEST)
-            }
-            "DUMP" => {
-                let (view, db, key, value) = (view.clone(), self.db, key.to_vec(), value.clone());
-                let compare =
-                    move || view.stored(db, &key).is_some_and(|stored| stored.has_value_of(value.bytes(), LARGEST));
-                blocking(compare).await.unwrap_or(false)
-            }
-            _ => value.text().parse() == Ok(length),
-        };
-        self.page.by_length += u64::from(name != "DUMP" && has_same_value && has_same_expiry);
-        has_same_value && has_same_expiry
+/// Compares a key with the replies to the command `name`, and to PTTL if `is_old` or else to PEXPIRETIME.
+pub(crate) async fn is_equal(
+    links: &Links,
+    ours: Option<KeySummary>,
+    (name, value): (&str, &Reply),
+    (is_old, expiry): (bool, &Reply),
+) -> bool {
+    let engine = links.executor.engine();
+    let (now_ms, theirs) = (engine.now_ms(), expiry.text().parse::<i64>().unwrap_or(-2));
+    let ours = match ours {
+        Some(ours) if theirs != -2 => ours,
+        ours => return theirs == -2 && ours.is_none_or(|ours| ours.last_expiry <= now_ms),
+    };
+    let has_same_expiry = match (ours.expire_at, u64::try_from(theirs).ok()) {
+        (Some(ours), Some(left)) if is_old => ours.abs_diff(now_ms + left) < RELATIVE_TTL_MS,
+        (ours, theirs) => ours == theirs,
+    };
+    match name {
+        "EXISTS" => true,
+        _ if !has_same_expiry => false,
+        "DUMP" => {
+            let is_small = value.bytes().len().max(ours.length) <= INLINE_BYTES;
+            let (tenant, value) = (engine.current(), value.clone());
+            let compare = move || ours.has_value_of(&tenant, value.bytes(), LARGEST);
+            if is_small { compare() } else { blocking(compare).await.unwrap_or(false) }
+        }
+        _ => value.text().parse() == Ok(ours.length),
     }
 }
 
-/// The command whose reply is compared with a key.
-fn command_for(stored: Option<StoredKey<'_>>) -> &'static str {
-    match stored.map(|stored| (stored.bytes() > LARGE_BYTES, stored.outline().0)) {
+/// The command whose reply is compared with a key. For a value without a digest, DUMP would block the source for seconds.
+fn command_for(ours: Option<&KeySummary>) -> &'static str {
+    match ours.map(|ours| (ours.digest.is_none(), &ours.type_name[..])) {
         None => "EXISTS",
         Some((false, _)) => "DUMP",
         Some((true, "string")) => "STRLEN",

@@ -162,7 +162,8 @@ impl Follow {
             _ => show(&http::view(&client, answer)?),
         }
         if status.state == "stopped" {
-            let hint = "remove the cause, then run 'quorate follow resume'; with one shard, 'quorate follow skip' omits a command that fails";
+            let hint =
+                "remove the cause, then run 'quorate follow resume'; 'quorate follow skip' omits a command that fails";
             return Err(refused("stopped", "the link has stopped".into(), hint));
         }
         if status.is_refused() {

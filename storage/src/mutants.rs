@@ -69,6 +69,8 @@ pub enum Mutant {
     UsersNeverOutdated,
     /// A link repeats a unit, and the group applies it although the link's position has moved on.
     LinkPositionIgnored,
+    /// A link on shards that resumes after a failed command repeats the commands of its batch before that one.
+    PartRepeatedAfterResume,
     /// A group that follows a source removes expired keys itself.
     FollowerExpires,
     /// A leader that sleeps answers reads from its lease.

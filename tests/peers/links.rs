@@ -17,6 +17,17 @@ pub fn group(members: usize, args: &str) -> Cluster {
     Cluster::start(ClusterOptions::new(BINARY).members(members).args(args))
 }
 
+pub fn sharded(members: usize, shards: usize, args: &str) -> Cluster {
+    let group = group(members, args);
+    reshard(&group, shards);
+    group
+}
+
+pub fn reshard(group: &Cluster, shards: usize) {
+    // The feature level rises shortly after the start.
+    wait_until("it has these shards", || quorate(group, &format!("tenant set default --shards {shards}")).ok());
+}
+
 /// Runs a command line against a running member. Returns all that it prints.
 pub fn quorate(group: &Cluster, line: &str) -> Result<String, String> {
     let admin = group.members[group.running()[0]].admin_url();
@@ -279,34 +290,15 @@ fn a_source_that_refuses_a_replica_fails_the_start() {
 
 #[test]
 fn a_group_follows_a_cluster_through_a_failover_and_a_resharding() {
-    follow_cluster(&group(1, ""), true);
+    follow_cluster(&group(1, ""));
 }
 
 #[test]
 fn shards_follow_a_cluster_with_other_slots() {
-    let group = group(1, "");
-    // The feature level rises shortly after the start.
-    wait_until("it has two shards", || quorate(&group, "tenant set default --shards 2").ok());
-    follow_cluster(&group, false);
+    follow_cluster(&sharded(1, 2, ""));
 }
 
-#[test]
-fn a_command_across_shards_stops_the_link_before_its_transaction() {
-    let (source, group) = (RedisServer::start(&mut PortBlock::take(), &SOURCE), group(1, ""));
-    wait_until("it has four shards", || quorate(&group, "tenant set default --shards 4").ok());
-    let (mut theirs, mut ours) = (source.conn(), group.members[0].conn());
-    run(&mut theirs, &["MSET a 0 b 0 c 0 d 0 {a}old 0"]);
-    follow(&group, &format!("redis://{}", source.addr));
-    run(&mut theirs, &["MULTI", "RENAME {a}old {b}new", "INCR a", "INCR b", "INCR c", "INCR d", "EXEC"]);
-    wait_for_status(&group, "stopped");
-    assert_eq!(ours.cmd("MGET a b c d {a}old").unwrap().items(), ["0"; 5].map(Value::bulk));
-    quorate(&group, "follow resume").unwrap();
-    wait_until("it has a new copy", || {
-        (ours.cmd("MGET a b c d").unwrap().items() == ["1"; 4].map(Value::bulk)).then_some(())
-    });
-}
-
-fn follow_cluster(group: &Cluster, can_verify: bool) {
+fn follow_cluster(group: &Cluster) {
     let Source { nodes, mut conns, ids, .. } = Source::start(&["0 5000", "5001 10000", "10001 16383", ""]);
     for conn in &mut conns[..3] {
         run(conn, &["FUNCTION LOAD \"#!lua name=lib\\nredis.register_function('one', function() return 1 end)\""]);
@@ -345,11 +337,9 @@ fn follow_cluster(group: &Cluster, can_verify: bool) {
     [2, 1, 3].into_iter().for_each(|at| run(&mut conns[at], &[&format!("CLUSTER SETSLOT 7365 NODE {}", ids[2])]));
     run(&mut conns[2], &["INCR c"]);
     wait_for(["3", "4", "3"]);
-    if can_verify {
-        wait_until("the link has the new slots", || {
-            quorate(group, "follow verify").ok().filter(|said| said.contains("3 keys: 0 differ"))
-        });
-    }
+    wait_until("the link has the new slots", || {
+        quorate(group, "follow verify").ok().filter(|said| said.contains("3 keys: 0 differ"))
+    });
     wait_until("all nodes agree on them", || quorate(group, "follow promote").ok());
     assert!(conns[2].cmd("INCR a").unwrap().error().unwrap().starts_with("NOREPLICAS"));
     assert_eq!(group.members[0].conn().cmd("FCALL one 0").unwrap(), Value::Int(1));

@@ -14,6 +14,7 @@ mod migrate;
 mod pair;
 mod protocol;
 mod random;
+mod routed_links;
 mod sharded_source;
 mod tools;
 mod tracking;

@@ -91,6 +91,9 @@ pub const PER_MASTER: Level = 5;
 /// From this level on, the load of a link changes the script cache only when it commits.
 pub(crate) const STAGED_SCRIPTS: Level = 5;
 
+/// From this level on, each shard logs only its own commands of a link, buckets move while a link follows, and a link can scan.
+pub const ROUTED_LINKS: Level = 5;
+
 /// From this level on, the change log omits strings that GEORADIUS names as a destination but does not replace.
 pub(crate) const RECORDED_DESTINATIONS: Level = 5;
 

@@ -94,6 +94,11 @@ impl Recorder {
         self.state.commands += 1;
     }
 
+    /// `None` if some are missing, because they were too large.
+    pub(crate) fn into_commands(self) -> Option<Vec<u8>> {
+        (!self.state.is_too_large).then_some(self.bytes)
+    }
+
     /// A command in place of the running one. Without arguments, nothing takes its place.
     pub(crate) fn replacement(&mut self, db: u16, args: &[&[u8]]) {
         if !args.is_empty() {

@@ -1,12 +1,20 @@
-//! Applies the units of a link ([`crate::state::link`]).
+//! Applies the units of a [`Link`], and divides its commands among shards.
 //!
-//! In a tenant with several shards, each unit is a transaction on all of them, and each runs the commands on its own keys. No part of
-//! a unit runs if the keys of a command span shards. Any other failure stops only its shard's part of the unit, so the link can then
-//! continue only with a new full copy.
+//! In a tenant with several shards, each unit is a transaction on all of them. A [`Batch`] gives each shard only its own commands.
+//!
+//! Below [`level::ROUTED_LINKS`], and for a command that arrives in pieces, all shards get the same commands, and each runs those on
+//! its own keys. None runs if the keys of one span shards. Any other failure stops only its shard, so the link then needs a new load.
+
+mod batch;
+mod copies;
+mod queries;
+mod routed;
 
 use std::collections::BTreeSet;
 use std::mem::{replace, swap, take};
 
+pub use self::batch::{Batch, Cut, Division, Part, ROUTED_BYTES, prefix_len, transactions_len};
+pub use self::queries::{KeyPage, KeySummary, LinkState, Query};
 use crate::base::args::{Args, is};
 use crate::base::buckets::bucket_of;
 use crate::base::error::{CmdError, Corrupt};
@@ -30,9 +38,14 @@ use crate::trie::Keyed;
 /// end of a load.
 const PARTIAL: &[u8] = b"partial";
 const FUNCTIONS: &[u8] = b"functions";
+/// See [`LinkRoute::progress`](crate::LinkRoute::progress).
+const PROGRESS: &[u8] = b"progress";
 /// The other keys are the scripts of a load, which are cached at its commit: one of these prefixes, and a SHA-1.
 const LOADED: &[u8] = b"loaded:";
 const EVALUATED: &[u8] = b"evaluated:";
+
+/// `CACHE source` keeps a script as EVAL does, but does not run it.
+const CACHE: &[u8] = b"CACHE";
 
 /// The flags of [`KeyspaceState::use_of_databases`].
 const HAS_KEYS: u8 = 1;
@@ -43,6 +56,30 @@ const SPANS_SHARDS: CmdError =
 
 /// Commands in the stream of a source that change no data here.
 const IGNORED: [&str; 8] = ["ping", "replconf", "multi", "exec", "pfcount", "xcfgset", "xidmprecord", "debug"];
+
+impl View {
+    fn link_item(&self, name: &[u8]) -> Option<Vec<u8>> {
+        Some(self.link_items.get(self.hasher.hash(name), name)?.as_str()?.whole().into_owned())
+    }
+
+    fn has_partial_command(&self) -> bool {
+        self.link_items.get(self.hasher.hash(PARTIAL), PARTIAL).is_some()
+    }
+
+    fn staged_script(&self, sha1: &[u8]) -> Option<Vec<u8>> {
+        [LOADED, EVALUATED].iter().find_map(|prefix| self.link_item(&[*prefix, &sha1.to_ascii_lowercase()].concat()))
+    }
+
+    fn owns(&self, key: &[u8]) -> bool {
+        !self.layout.is_sharded() || self.layout.buckets & bucket_of(self.slot_of(key)) != 0
+    }
+
+    /// Whether the link has state in this shard that would not move with its buckets.
+    pub(super) fn link_keeps_buckets(&self) -> bool {
+        let is_torn = |link: &Link| link.follows && link.is_torn() && self.layout.is_sharded();
+        self.link().is_some_and(|link| link.is_loading || is_torn(link) || self.has_partial_command())
+    }
+}
 
 impl KeyspaceState {
     pub(super) fn run_link(
@@ -56,7 +93,7 @@ impl KeyspaceState {
         let (present, is_set) = (current.as_ref().map_or(0, |link| link.version), matches!(step, LinkStep::Set(_)));
         // The link of an import stays after its load, so that its client can still learn the outcome.
         let is_free = self.link().is_none_or(|link| !link.follows && !link.is_loading);
-        let mut is_cut = false;
+        let (mut is_cut, mut next_version) = (false, version + 1);
         let next = match (step, current) {
             (LinkStep::End, Some(_)) => {
                 self.discard_load();
@@ -65,12 +102,24 @@ impl KeyspaceState {
                 return Ok(());
             }
             (LinkStep::Set(link), None) if version == 0 && is_free => self.set_link(link),
-            (LinkStep::Set(link), Some(before)) if before.version == version => self.set_link(link),
+            (LinkStep::Set(mut link), Some(before)) if before.version == version => {
+                if self.level >= level::ROUTED_LINKS && self.layout.is_sharded() && before.is_torn() {
+                    link.failed_shard = 0;
+                }
+                self.set_link(link)
+            }
             (LinkStep::Set(_), Some(_)) => Ok(None),
             (_, Some(link)) if !link.error.is_empty() => Err(CmdError::new(format!("ERR {}", link.error))),
             (_, Some(link)) if link.version != version => Ok(None),
             // The link of a finished import stays, but must not write keys without their cells.
             _ if self.sites.is_some() => Ok(None),
+            (LinkStep::Routed { shard, route, bytes }, Some(link)) if self.continues(&link, shard, &route) => {
+                next_version -= u64::from(route.progress > 0);
+                Ok(Some(self.run_routed(link, shard, &route, bytes)?))
+            }
+            (LinkStep::Commands { .. }, _) if self.link_item(PROGRESS).is_some() => {
+                Err(CmdError::fixed("TRYAGAIN a part of these commands was applied"))
+            }
             (LinkStep::Commands { shard, is_partial, bytes }, Some(link)) if shard < link.positions.len() => {
                 let next;
                 (next, is_cut) = self.run_stream(link, shard, is_partial, bytes)?;
@@ -83,10 +132,10 @@ impl KeyspaceState {
             Ok(Some(link)) => {
                 match is_set || link.error.is_empty() {
                     true if is_cut => out.error("TRYAGAIN the commands have reached the limits of one unit"),
-                    true => out.int(version.cast_signed() + 1),
+                    true => out.int(next_version.cast_signed()),
                     false => out.fail(&CmdError::new(format!("ERR {}", link.error))),
                 }
-                self.link = Some(Link { version: version + 1, changed_ms: self.now_ms, ..link }.into());
+                self.link = Some(Link { version: next_version, changed_ms: self.now_ms, ..link }.into());
             }
             Ok(None) => out.int(-present.cast_signed()),
             Err(error) => out.fail(&error),
@@ -101,9 +150,12 @@ impl KeyspaceState {
             current.filter(|link| !link.error.is_empty()).map(|link| CmdError::new(format!("ERR {}", link.error)));
         match step {
             LinkStep::Set(link) => {
-                stopped.filter(|_| link.error.is_empty() && !link.is_loading).or_else(|| self.in_the_way(link))
+                let needs_load = self.level < level::ROUTED_LINKS || current.is_some_and(Link::is_torn);
+                stopped
+                    .filter(|_| needs_load && link.error.is_empty() && !link.is_loading)
+                    .or_else(|| self.in_the_way(link))
             }
-            LinkStep::Commands { is_partial: true, .. } => stopped,
+            LinkStep::Commands { is_partial: true, .. } | LinkStep::Routed { .. } => stopped,
             LinkStep::Commands { bytes, .. } => stopped.or_else(|| self.command_across_shards(bytes)),
             LinkStep::Commit(_) => stopped.or_else(|| self.overwritten(current.filter(|link| link.is_loading)?)),
             LinkStep::End => None,
@@ -154,7 +206,7 @@ impl KeyspaceState {
             self.garbage.database((take(slots), take(due)));
             slots.moved(self.view.revision);
         }
-        [PARTIAL, FUNCTIONS].into_iter().for_each(|name| drop(self.take_aside(name)));
+        [PARTIAL, FUNCTIONS, PROGRESS].into_iter().for_each(|name| drop(self.take_aside(name)));
         self.discard_staged_scripts();
     }
 
@@ -169,12 +221,6 @@ impl KeyspaceState {
             self.put_aside(&name, source);
         }
         Ok(())
-    }
-
-    fn staged_script(&self, sha1: &[u8]) -> Option<Vec<u8>> {
-        let names = [LOADED, EVALUATED].map(|prefix| [prefix, &sha1.to_ascii_lowercase()].concat());
-        let item = names.iter().find_map(|name| self.link_items.get(self.hasher.hash(name), name))?;
-        Some(item.as_str()?.whole().into_owned())
     }
 
     /// Each staged script with its SHA-1, and how long the cache keeps it.
@@ -262,6 +308,8 @@ impl KeyspaceState {
         let (limit, mut memory, mut work) = (self.settings.limit(Setting::WriteMemoryLimit) as u64, 0, 0);
         while !rest.is_empty() && link.error.is_empty() && memory < limit && work < self.script_work_limit() {
             self.open_account();
+            // A trial rolls back its scripts itself.
+            self.account.is_atomic = self.rollback.is_some();
             let Ok(size) = read_command(rest, &mut args) else {
                 link.error = "the source has sent something else than a command".into();
                 break;
@@ -323,6 +371,11 @@ impl KeyspaceState {
             [b"EXTEND", key, piece] if is_loading => {
                 load::extend(&mut WriteCx::new(self, self.now_ms, at.db), key, piece)
             }
+            [CACHE, source] if self.stages_scripts() => self.stage_script(EVALUATED, source),
+            [CACHE, source] if self.level >= level::ROUTED_LINKS => {
+                self.keep_script(source);
+                Ok(())
+            }
             [name, ..] if is_loading && is(name, "function") => {
                 let mut bytes = Vec::new();
                 put_command(&mut bytes, args);
@@ -336,10 +389,6 @@ impl KeyspaceState {
             _ if self.stages_scripts() => self.run_with_staged_scripts(at.db, args),
             _ => self.run_foreign(at.db, args),
         }
-    }
-
-    fn owns(&self, key: &[u8]) -> bool {
-        !self.layout.is_sharded() || self.layout.buckets & bucket_of(self.slot_of(key)) != 0
     }
 
     /// For each database, whether it has keys and whether the load has any for it. During a commit, this covers all shards.

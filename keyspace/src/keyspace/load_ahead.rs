@@ -60,7 +60,7 @@ impl KeyspaceState {
 
     fn look_at_lock(&self, lock: &ShardLock<'_>) -> Result<(), Corrupt> {
         for (_, unit) in lock.units()? {
-            if let unit @ Unit::Commands(_) = Unit::read(unit)? {
+            if let unit @ (Unit::Commands(_) | Unit::Link { .. }) = Unit::read(unit)? {
                 self.look_at_unit(unit)?;
             }
         }
@@ -84,7 +84,10 @@ impl KeyspaceState {
                     self.look_at_key(db, key, |item| item.due_at() < item.last_expiry());
                 }
             }
-            Unit::Link { step: LinkStep::Commands { shard, mut bytes, .. }, .. } => {
+            Unit::Link {
+                step: LinkStep::Commands { shard, mut bytes, .. } | LinkStep::Routed { shard, mut bytes, .. },
+                ..
+            } => {
                 // A load adds new keys to hidden databases.
                 let position = self.link().filter(|link| !link.is_loading).and_then(|link| link.positions.get(shard));
                 let Some(mut db) = position.map(|position| position.db) else { return Ok(()) };

@@ -28,6 +28,7 @@ use crate::trie::Keyed;
 
 const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on, and some members are older than 0.4.0");
 const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
+const LINK_LOADS: CmdError = CmdError::fixed("ERR it imports data, or needs a full copy of its source");
 const IS_RECORDING: CmdError = CmdError::fixed("ERR its site is still recording its keys");
 const HAS_OLD_RECORDS: CmdError =
     CmdError::fixed("ERR idempotency keys from before its last change of colocation rules have not expired yet");
@@ -84,6 +85,9 @@ impl View {
         }
         if self.now_ms < self.colocation.old_records_until_ms() {
             return Some(HAS_OLD_RECORDS);
+        }
+        if self.level >= level::ROUTED_LINKS {
+            return self.link_keeps_buckets().then_some(LINK_LOADS);
         }
         (!self.may_evict()).then_some(HAS_LINK)
     }

@@ -186,7 +186,13 @@ impl KeyspaceState {
                 }
                 Ok(true)
             }
-            Unit::Link { id, step, .. } => Ok(self.link_refusal(id, &step).inspect(|error| out.fail(error)).is_none()),
+            Unit::Link { id, version, step } => {
+                let refusal = match self.link_refusal(id, &step) {
+                    None => self.try_routed(id, version, &step)?,
+                    refusal => refusal,
+                };
+                Ok(refusal.inspect(|error| out.fail(error)).is_none())
+            }
             Unit::Site(step) => Ok(self.check_site_step(*step).inspect_err(|error| out.fail(error)).is_ok()),
             Unit::Setting("change-log", 1..) if self.layout.is_sharded() && self.level < level::OUTBOXES => {
                 out.error(

@@ -8,6 +8,7 @@
 //!
 //! For a link's commands nothing has expired, because a renewal may be on its way (`WriteCx::cutoff_ms`).
 
+use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 
@@ -33,7 +34,7 @@ pub struct Link {
     pub has_loaded: bool,
     /// Why the link has stopped; empty while it runs.
     pub error: String,
-    /// The shard whose command has failed, plus one; 0 if no command has.
+    /// The shard whose command has failed, plus one; 0 or [`Link::BETWEEN_COMMANDS`] if no command has.
     pub failed_shard: u64,
     /// The next command of that shard is omitted.
     pub skips: bool,
@@ -50,6 +51,21 @@ pub struct LinkPosition {
     pub offset: u64,
     /// The database that the stream has selected.
     pub db: u16,
+}
+
+/// How one shard's part of a batch fits into the stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkRoute {
+    /// The buckets for which the sender has chosen the commands.
+    pub buckets: Buckets,
+    /// The offset before the batch. At any other, the part has no effect.
+    pub from: u64,
+    /// The position after the batch.
+    pub to: LinkPosition,
+    /// If the sender has more commands for this version: the size of those up to here. The link then keeps its version.
+    pub progress: u64,
+    /// The shard refuses its lock if a command would fail.
+    pub needs_trial: bool,
 }
 
 /// What a unit of a link does.
@@ -70,9 +86,31 @@ pub enum LinkStep<'a> {
     Commit(Link),
     /// Removes the link, whatever its version.
     End,
+    /// Applies one shard's part of a batch. Needs [`level::ROUTED_LINKS`](crate::level::ROUTED_LINKS).
+    Routed {
+        /// The index of the batch's position.
+        shard: usize,
+        /// Where the batch begins and ends.
+        route: LinkRoute,
+        /// Whole commands.
+        bytes: &'a [u8],
+    },
 }
 
 impl Link {
+    /// In [`Link::failed_shard`]: all shards of the tenant have stopped at the same position, for another reason than a command.
+    pub const BETWEEN_COMMANDS: u64 = u64::MAX;
+
+    /// In a tenant with several shards: whether these may have stopped at different commands. Only a load repairs that.
+    pub(crate) fn is_torn(&self) -> bool {
+        !self.error.is_empty() && self.failed_shard == 0
+    }
+
+    /// Whether the next command at this position is omitted.
+    pub(crate) fn skips_next(&self, shard: usize) -> bool {
+        self.skips && self.failed_shard == shard as u64 + 1
+    }
+
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let flags = [self.follows, self.replaces, self.is_loading, self.has_loaded, self.skips];
         out.push(flags.iter().rfold(0, |bits, flag| bits << 1 | u8::from(*flag)));
@@ -118,6 +156,13 @@ impl<'a> LinkStep<'a> {
                 wire::put_bytes(out, bytes);
             }
             Self::End => out.push(4),
+            Self::Routed { shard, route: LinkRoute { buckets, from, to, progress, needs_trial }, bytes } => {
+                out.push(5 + u8::from(*needs_trial));
+                wire::put_len(out, *shard);
+                out.extend(buckets.to_le_bytes());
+                [*from, to.offset, to.db.into(), *progress].into_iter().for_each(|field| wire::put_u64(out, field));
+                wire::put_bytes(out, bytes);
+            }
         }
     }
 
@@ -129,6 +174,17 @@ impl<'a> LinkStep<'a> {
                 Self::Commands { shard: reader.u16()?.into(), is_partial: kind == 3, bytes: reader.bytes()? }
             }
             4 => Self::End,
+            kind @ (5 | 6) => Self::Routed {
+                shard: reader.u16()?.into(),
+                route: LinkRoute {
+                    buckets: reader.u128_le()?,
+                    from: reader.u64()?,
+                    to: LinkPosition { offset: reader.u64()?, db: reader.u16()? },
+                    progress: reader.u64()?,
+                    needs_trial: kind == 6,
+                },
+                bytes: reader.bytes()?,
+            },
             _ => return Err(reader.corrupt("unknown step of a link")),
         };
         reader.end().map(|()| step)

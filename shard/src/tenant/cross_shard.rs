@@ -2,11 +2,12 @@
 //!
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
 //! runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the commands of a pipeline.
-//! `recovery` ends the transactions of members that have died. `blocking` waits for keys of several slots.
+//! `recovery` ends the transactions of members that have died. `blocking` waits for keys of several slots. `link` sends the commands of a link.
 
 mod batches;
 mod blocking;
 mod commit;
+mod link;
 mod pipeline;
 mod plan;
 mod read;
@@ -25,6 +26,7 @@ use self::batches::Request;
 pub use self::blocking::{Caller, CrossSlotCall};
 pub(crate) use self::commit::Locked;
 use self::commit::{Attempt, Ended, Transaction};
+pub use self::link::{LinkCommands, LinkOutcome};
 use self::plan::Plan;
 use super::router::{Retries, Router, Routes};
 use crate::shard::executor::{ExecError, Permitted, Refusal, Unit};
@@ -129,7 +131,12 @@ impl Router {
 
 async fn commit_everywhere(routes: &Routes, unit: &Bytes) -> Result<Pieces, ExecError> {
     let parts = plan::everywhere(routes, unit);
-    match Transaction::new(routes, &parts).run(routes.primary().deadline()).await? {
+    reply_of(Transaction::new(routes, &parts).run(routes.primary().deadline()).await?)
+}
+
+/// The reply of a transaction whose parts should all reply alike.
+fn reply_of(ended: Ended) -> Result<Pieces, ExecError> {
+    match ended {
         Ended::Committed(replies) => {
             let replies = replies.into_iter().collect::<Result<Vec<_>, _>>()?;
             ExecError::unless_outdated(vec![plan::first_error_or_reply(&replies).clone()])

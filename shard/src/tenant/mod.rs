@@ -44,7 +44,7 @@ use quorate_common::metrics::Metrics;
 use quorate_keyspace::{View, level};
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
 
-pub use self::cross_shard::{Caller, CrossShardReply, CrossShardRequest, CrossSlotCall};
+pub use self::cross_shard::{Caller, CrossShardReply, CrossShardRequest, CrossSlotCall, LinkCommands, LinkOutcome};
 pub use self::facts::{ServerFacts, node_id};
 pub use self::open::OpenShard;
 pub use self::router::{Retries, Router, Routes};

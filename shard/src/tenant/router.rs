@@ -3,7 +3,7 @@
 //! The routes come from the catalog. A stale one costs a retry, because a shard refuses what it does not own ([`ExecError::MOVED`]).
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ struct Table {
     routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
     /// The number of the last move that had begun by then; 0 if a shard is not open. Changes under the same lock.
     moves: AtomicU64,
+    link_window: AtomicUsize,
 }
 
 /// A router that its shards can hold without a cycle.
@@ -50,7 +51,13 @@ impl Router {
             has_routes: AtomicBool::new(false),
             routes: RwLock::default(),
             moves: 0.into(),
+            link_window: AtomicUsize::new(0),
         }))
+    }
+
+    /// The size at which a link that follows ends its next batch. It adapts to the speed of the shards.
+    pub(super) fn link_window(&self) -> &AtomicUsize {
+        &self.0.link_window
     }
 
     pub(super) fn downgrade(&self) -> WeakRouter {

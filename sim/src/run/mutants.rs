@@ -613,6 +613,13 @@ pub const ROWS: &[MutantSpec] = &[
         },
     },
     scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
+    scripted(
+        Mutant::Inside(Inside::PartRepeatedAfterResume),
+        "shards repeat commands when their link resumes",
+        |plan| {
+            play(plan, "following_shards_hold_a_state_of_their_source");
+        },
+    ),
     scripted(Mutant::Inside(Inside::FollowerExpires), "a group that follows a source expires keys itself", follow),
     scripted(Mutant::Inside(Inside::LeaseWhileAsleep), "the lease of a sleeping leader does not run out", |plan| {
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");

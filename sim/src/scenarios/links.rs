@@ -6,8 +6,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate::cluster::api::{LinkRequest, Request};
 use quorate::resp::Reply;
 use serde_json::json;
+use tokio::task::JoinHandle;
 
 use super::script::{ScenarioResult, Stage, expect, number_in, say};
+use super::shards::reshard;
+use crate::faults::operator::with_shards;
+use crate::plan::TENANT;
 use crate::workloads::caller::Caller;
 use crate::workloads::source::{self, READ, Source};
 
@@ -36,7 +40,48 @@ pub async fn a_following_group_holds_a_state_of_its_source(s: Stage) -> Scenario
     expect(status["loaded_keys"].as_u64() >= Some(3), format!("the link has staged no keys: {status}"))?;
     source.holds_load.store(false, Relaxed);
     s.wait(1500).await;
+    follow_through_faults(&s, &source, &readers).await
+}
 
+/// The same for a tenant whose number of shards changes, while an operator resumes and skips commands that fail.
+pub async fn following_shards_hold_a_state_of_their_source(s: Stage) -> ScenarioResult {
+    let source = Arc::new(Source::default());
+    source.sends_errors.store(true, Relaxed);
+    reshard(&s, TENANT, 4).await?;
+    tokio::spawn(source.clone().run(s.run.clone()));
+    let origin = serde_json::from_value(json!({ "sources": [source::ADDRESS] })).map_err(|error| error.to_string())?;
+    s.admin(s.leader().await?, Request::Link(LinkRequest::Start(origin))).await?;
+    let operator = tokio::spawn(operate(s.clone()));
+    // Every member must know of the link before a client tries to write.
+    s.wait(1000).await;
+    let readers = [1, 2].map(|_| tokio::spawn(read(s.caller(), source.clone(), false)));
+    s.wait(4000).await;
+    let followed = follow_through_faults(&s, &source, &readers).await;
+    operator.abort();
+    followed?;
+    reshard(&s, TENANT, 1).await
+}
+
+async fn operate(s: Stage) {
+    let mut client = s.caller();
+    loop {
+        s.wait(client.chance.between(1, 300)).await;
+        let (number, has_faults) = (*client.chance.pick(&s.numbers()), !s.run.is_healed());
+        let resume = |skip| serde_json::from_value(json!({ "skip": skip })).expect("a valid request");
+        let (request, name) = match client.chance.below(20) {
+            0 if has_faults => {
+                (with_shards(TENANT, client.chance.between(1, 4) as usize), "changes of the number of shards")
+            }
+            1 => (Request::Link(LinkRequest::Resume(resume(false))), "resumed links"),
+            _ => (Request::Link(LinkRequest::Resume(resume(true))), "skipped commands"),
+        };
+        if s.admin(number, request).await.is_ok() {
+            s.run.cover(name);
+        }
+    }
+}
+
+async fn follow_through_faults(s: &Stage, source: &Source, readers: &[JoinHandle<()>]) -> ScenarioResult {
     s.random_faults().await;
     source.stop();
     let (last, deadline) = (source::data(source.steps(), Some(source.steps())), s.deadline());

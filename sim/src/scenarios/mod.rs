@@ -147,6 +147,11 @@ pub const ALL: &[Scenario] = &[
     scenario!(upgrades::an_upgrade_member_by_member_uses_new_features_at_its_end, |plan| plan.tuning.known_level = 0),
     scenario!(members::members_are_the_same_after_replay_and_snapshot, with_snapshots),
     scenario!(links::a_following_group_holds_a_state_of_its_source, with_source),
+    scenario!(links::following_shards_hold_a_state_of_their_source, |plan| {
+        with_source(plan);
+        (plan.has_tenant, plan.machines) = (true, 4);
+        plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
+    }),
     scenario!(changes::a_reader_of_the_change_log_gets_no_gap, with_random_faults),
     scenario!(changes::every_member_has_the_whole_change_log, |plan| {
         with_random_faults(plan);

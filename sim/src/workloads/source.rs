@@ -35,6 +35,8 @@ pub struct Source {
     has_stopped: AtomicBool,
     /// Withholds the end of RDB files, so that a link has staged all keys and cannot commit them.
     pub holds_load: AtomicBool,
+    /// Some steps end with a command that fails in the copy.
+    pub sends_errors: AtomicBool,
 }
 
 /// The reply to [`READ`] after that step. `lease` changes after the transaction, and is hidden while it is overdue.
@@ -61,8 +63,12 @@ impl Source {
             while !source.has_stopped.load(Relaxed) {
                 let step = source.steps() + 1;
                 let odd = if step % 2 == 1 { "SET odd 1" } else { "DEL odd" };
-                let transaction = format!("MULTI; INCR count; RPUSH list {step}; LTRIM list -{LISTED} -1; {odd}; EXEC");
+                let push = format!("RPUSH a {step}; RENAME a b; LMOVE b list LEFT RIGHT; LTRIM list -{LISTED} -1");
+                let transaction = format!("MULTI; INCR count; {push}; {odd}; EXEC");
                 source.append(step, &format!("{transaction}; INCR lease; PEXPIREAT lease {}", expiry_ms()));
+                if source.sends_errors.load(Relaxed) && step.is_multiple_of(50) {
+                    source.append(step, if step.is_multiple_of(100) { "INCR list" } else { "RENAME a b" });
+                }
                 sleep(Duration::from_millis(30)).await;
             }
         });

@@ -43,7 +43,7 @@ async fn answer(mut stream: TcpStream, admin: &AdminService, machine: &Machine) 
         serde_json::from_slice::<Request>(&body)
     };
     let answer = match request {
-        Ok(request @ Request::Site(_)) if machine.context.plan.has_tenant => {
+        Ok(request @ (Request::Site(_) | Request::Link(_))) if machine.context.plan.has_tenant => {
             let tenant = machine.member.lock().upgrade().and_then(|member| member.tenants.get(TENANT));
             match tenant.and_then(|tenant| tenant.attachments.get::<AdminService>()) {
                 Some(admin) => admin.respond(request).await,

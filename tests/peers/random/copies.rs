@@ -14,23 +14,36 @@ use super::search::{Difference, search, show_call};
 
 /// Uses the commands of this version of Redis. Returns the differences.
 pub fn run([source, copy]: [SocketAddr; 2], version: [u32; 2], seed: u64, commands: usize) -> Vec<String> {
+    run_without([source, copy], version, (seed, commands), |_| false)
+}
+
+/// The same without the steps that have an `omitted` call.
+pub fn run_without(
+    [source, copy]: [SocketAddr; 2],
+    version: [u32; 2],
+    (seed, commands): (u64, usize),
+    omitted: fn(&Call) -> bool,
+) -> Vec<String> {
     let (mut conns, mut sequence) = ([source, copy].map(|addr| Conn::open(addr).unwrap()), 0);
     let is_redis = conns[0].cmd("INFO server").unwrap().as_text().is_some_and(|info| !info.contains("quorate"));
     search(Generator::new(version), (seed..).map(|seed| (seed, seed)), commands, |steps, known| {
         sequence += 1;
-        let steps: Vec<_> =
-            steps.iter().filter(|step| !(is_redis && step.iter().any(may_not_replicate))).cloned().collect();
+        let steps: Vec<_> = steps
+            .iter()
+            .filter(|step| !step.iter().any(|call| is_redis && may_not_replicate(call) || omitted(call)))
+            .cloned()
+            .collect();
         difference(&mut conns, &steps, sequence).unwrap().filter(|found| !known.contains(&found.what))
     })
 }
 
 /// BITFIELD creates or extends its key even if all its writes overflow, but then Redis sends nothing to its replicas.
-fn may_not_replicate(call: &Call) -> bool {
+pub fn may_not_replicate(call: &Call) -> bool {
     let text = String::from_utf8_lossy(&call.words.concat()).to_lowercase();
     text.contains("bitfield") && text.contains("fail")
 }
 
-fn exchange(conn: &mut Conn, calls: &[Call]) -> io::Result<Vec<Vec<u8>>> {
+pub fn exchange(conn: &mut Conn, calls: &[Call]) -> io::Result<Vec<Vec<u8>>> {
     let mut request = Vec::new();
     calls.iter().for_each(|call| encode_into(&call.words, &mut request));
     conn.send_bytes(&request)?;

@@ -21,6 +21,7 @@ mod calls;
 mod compare;
 mod copies;
 mod events;
+mod links;
 mod rules;
 mod run;
 mod scripts;

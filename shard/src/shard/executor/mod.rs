@@ -15,6 +15,7 @@ mod eviction;
 mod follower_reads;
 mod lag;
 mod level;
+mod link;
 mod lock_queue;
 mod long_reads;
 mod peers;

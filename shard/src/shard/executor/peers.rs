@@ -172,6 +172,7 @@ impl Executor {
             Request::Receipt { receipt, wanted, wait_ms } => {
                 respond(Box::pin(self.receipt_here(receipt, wanted, wait_ms, deadline)).await, Response::done)
             }
+            Request::Link(query) => respond(Box::pin(self.query_link_here(&query, deadline)).await, Response::done),
             Request::Compare(query) => respond(Box::pin(self.compare_here(query, deadline)).await, Response::done),
             Request::Server { proto, db, args } => match self.barrier(deadline).await {
                 Some(nothing) => respond(nothing, Response::done),

@@ -80,13 +80,8 @@ impl Executor {
         if let Some(nothing) = self.barrier(deadline).await {
             return nothing;
         }
-        if receipt.site == 0 {
-            // A client can have the reply of a transaction across shards before this shard has run its part.
-            let held = engine.with(|view| Vec::from_iter(view.lock_holders()));
-            let have_ended = || engine.with(|view| view.lock_holders().all(|lock| held.binary_search(&lock).is_err()));
-            if self.within(deadline, progress.until(have_ended)).await.is_none() {
-                return Attempt::Again;
-            }
+        if receipt.site == 0 && self.within(deadline, self.end_of_present_locks()).await.is_none() {
+            return Attempt::Again;
         }
         let wait_ends = Instant::now() + Duration::from_millis(wait_ms);
         loop {

@@ -39,6 +39,13 @@ impl Executor {
         Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
     }
 
+    /// Waits for the transactions that have a lock now. Their coordinator may have replied before this shard has run its part.
+    pub(super) async fn end_of_present_locks(&self) {
+        let held = self.engine.with(|view| Vec::from_iter(view.lock_holders()));
+        let have_ended = || self.engine.with(|view| view.lock_holders().all(|lock| held.binary_search(&lock).is_err()));
+        self.engine.progress().until(have_ended).await;
+    }
+
     /// Notes that all participants have followed a decision of this shard.
     pub(crate) fn forget_later(&self, id: TransactionId) {
         self.followed.ids.lock().push(id);

@@ -88,6 +88,8 @@ pub enum Request {
         /// How long to wait for them.
         wait_ms: u64,
     },
+    /// A [`Query`](quorate_keyspace::keyspace::link::Query) of a link.
+    Link(Bytes),
     /// A [`Query`](quorate_keyspace::sites::compare::Query) of a comparison between sites.
     Compare(Bytes),
 }
@@ -161,6 +163,10 @@ impl Request {
                 out.put_u64(*wait_ms);
                 out.put_slice(receipt);
             }
+            Request::Link(query) => {
+                out.put_u8(15);
+                out.put_slice(query);
+            }
             Request::Compare(query) => {
                 out.put_u8(13);
                 out.put_slice(query);
@@ -200,6 +206,7 @@ impl Request {
                 Ok(Request::Receipt { receipt: bytes, wanted, wait_ms })
             }
             13 => Ok(Request::Compare(bytes)),
+            15 => Ok(Request::Link(bytes)),
             1 => {
                 let flags = get_u8(&mut bytes)?;
                 if flags > 7 {

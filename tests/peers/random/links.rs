@@ -1,0 +1,91 @@
+//! Links follow a Redis that runs random commands.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use quorate_testkit::ports::PortBlock;
+use quorate_testkit::{Cluster, Conn, RedisServer};
+
+use super::calls::{Call, Generator, version};
+use super::copies::{exchange, may_not_replicate, run_without};
+use super::rules::KEYS;
+use super::{extent, report};
+use crate::links::{SOURCE, StopOnDrop, fill, follow, quorate, reshard, sharded, wait_for_status};
+
+fn mentions(call: &Call, words: &[&str]) -> bool {
+    let text = String::from_utf8_lossy(&call.words.concat()).to_lowercase();
+    words.iter().any(|word| text.contains(word))
+}
+
+/// Shards cannot run a SORT whose patterns name any key.
+fn sorts_by_pattern(call: &Call) -> bool {
+    mentions(call, &["sort"]) && mentions(call, &["*"])
+}
+
+/// Sends random sequences during `faults`. Each has its own keys, so that a difference stays.
+fn with_writer(source: SocketAddr, omitted: fn(&Call) -> bool, faults: impl FnOnce()) {
+    let version = version(&Conn::open(source).unwrap().info("server", "redis_version"));
+    let stop = AtomicBool::new(false);
+    let write = || {
+        let (mut generator, (first, _)) = (Generator::new(version), extent());
+        for seed in (first..first + 300).take_while(|seed| *seed < first + 30 || !stop.load(SeqCst)) {
+            let mut steps = generator.sequence(seed);
+            steps.retain(|step| !step.iter().any(|call| may_not_replicate(call) || omitted(call)));
+            let mut calls = steps.concat();
+            for word in calls.iter_mut().flat_map(|call| &mut call.words[1..]) {
+                if KEYS.iter().any(|key| key.as_bytes() == *word) {
+                    word.extend(format!(":{seed}").bytes());
+                }
+            }
+            // The source may be down.
+            _ = Conn::open(source).and_then(|mut conn| exchange(&mut conn, &calls));
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    };
+    std::thread::scope(|scope| {
+        let (_writer, _stopping) = (scope.spawn(write), StopOnDrop(&stop));
+        faults();
+    });
+}
+
+fn restart_leader(group: &mut Cluster) {
+    let leader = group.leader();
+    group.members[leader].kill();
+    wait_for_status(group, "following");
+    group.members[leader].start();
+    group.wait_settled();
+}
+
+#[test]
+fn shards_stay_equal_to_their_source_under_random_commands() {
+    let (redis, group) =
+        (RedisServer::start(&mut PortBlock::take(), &[SOURCE[0], ("hz", "500")]), sharded(1, 4, "--change-log yes"));
+    let ((seed, commands), version) = (extent(), version(&redis.conn().info("server", "redis_version")));
+    follow(&group, &format!("redis://{}", redis.addr));
+    // A replica of the shards shows that their change log is right, too.
+    let replica = RedisServer::start(&mut PortBlock::take(), &[]);
+    crate::links::replicate(&replica, group.members[0].client);
+    for copy in [group.members[0].client, replica.addr] {
+        report(&run_without([redis.addr, copy], version, (seed, commands / 4), sorts_by_pattern));
+    }
+}
+
+#[test]
+fn shards_follow_random_commands_through_kills_and_moves() {
+    let redis = RedisServer::start(&mut PortBlock::take(), &[SOURCE[0], SOURCE[1], ("hz", "500")]);
+    let mut group = sharded(3, 4, "");
+    fill(&mut redis.conn());
+    follow(&group, &format!("redis://{}", redis.addr));
+    let omitted = |call: &Call| sorts_by_pattern(call) || mentions(call, &["flushall", "flushdb"]);
+    with_writer(redis.addr, omitted, || {
+        for shards in [1, 4] {
+            restart_leader(&mut group);
+            reshard(&group, shards);
+        }
+    });
+    let said = quorate(&group, "follow verify").unwrap();
+    assert!(said.contains(": 0 differ, 0 kept changing"), "{said}");
+    assert_eq!(redis.conn().info("stats", "sync_full"), "1");
+    quorate(&group, "check").unwrap();
+}
