@@ -437,6 +437,9 @@ impl AdminService {
             warnings: (self.cluster.iter().flat_map(|cluster| cluster.member.tenants.problems()))
                 .chain(local.unapplied_settings())
                 .chain(self.links.get().and_then(|links| links.warning()))
+                .chain(local.process().into_iter().flat_map(|tenant| {
+                    tenant.member().metrics.backups.warnings(self.cluster.is_none().then(|| tenant.name()))
+                }))
                 .chain(status.disk_hangs.map(disk_hangs))
                 .chain(self.cluster.iter().filter_map(|cluster| flash::warning(&cluster.member)))
                 .chain(mixed_sync_policies(&profiles))

@@ -769,6 +769,8 @@ pub enum TenantRequest {
     Delete { name: String, group: Option<u64> },
     /// Add a tenant that `member` restores.
     Reserve { name: String, options: TenantOptions, member: u64 },
+    /// Let a tenant that is being restored get its shards, before it imports its keys.
+    Import { name: String, group: u64, importing: quorate_shard::catalog::Importing },
     /// Let clients use a tenant that is restored.
     Activate { name: String, group: u64 },
     /// Check that this member can open a tenant's port, which it has not done yet if `is_new`.

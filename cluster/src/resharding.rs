@@ -43,7 +43,7 @@ impl Survey {
             record.shard_of.into_iter().for_each(|primary| others.entry(primary).or_default().push(*id))
         });
         let tenants = [(&self.meta, &self.default)].into_iter().chain(&self.tenants);
-        let tenants = tenants.filter(|(_, tenant)| tenant.shard_of.is_none() && tenant.restoring_on.is_none());
+        let tenants = tenants.filter(|(_, tenant)| tenant.shard_of.is_none() && !tenant.is_seeding());
         let next = |(primary, tenant): (&GroupId, &'_ TenantRecord)| {
             let (others, Self { hosts, shards, reports, .. }) =
                 (others.get(primary).cloned().unwrap_or_default(), self);

@@ -276,6 +276,7 @@ impl Cluster {
         for (group, shard) in &mut survey.shards {
             shard.is_pinned = busy.contains(&survey.tenants[group].shard_of.unwrap_or(*group));
             shard.wanted = shard.wanted.max(if shard.is_pinned { shard.placed.len() } else { 0 });
+            shard.bytes = shard.bytes.max(expected_bytes(&survey.tenants, *group).unwrap_or(0));
         }
         Ok(survey)
     }
@@ -353,9 +354,15 @@ fn check_drain(catalog: &Catalog, others: usize) -> Result<(), ApiError> {
     Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add a member first"))
 }
 
+/// The size that a shard will have, if its tenant imports a backup.
+fn expected_bytes(tenants: &BTreeMap<GroupId, TenantRecord>, shard: GroupId) -> Option<u64> {
+    let tenant = tenants.get(&tenants.get(&shard)?.shard_of?)?;
+    Some(tenant.importing.as_ref()?.bytes / tenant.sharding.wanted.max(1) as u64)
+}
+
 fn shard_of(tenant: &TenantRecord, lead: Option<&(MemberId, Lead)>) -> Shard {
     let placed: Vec<MemberId> = tenant.placement.iter().map(|(id, _)| *id).collect();
-    let Some((leader, lead)) = lead.filter(|_| tenant.restoring_on.is_none()) else {
+    let Some((leader, lead)) = lead.filter(|_| !tenant.is_seeding()) else {
         return Shard { wanted: tenant.replicas, placed, ..Shard::default() };
     };
     // The leader may not know the latest placement yet.
@@ -379,11 +386,17 @@ impl Survey {
     }
 
     fn view(&self) -> ShardsView {
-        let stuck = Placer::new(&self.hosts, &self.shards).plan().stuck;
+        let Plan { stuck, moves, .. } = Placer::new(&self.hosts, &self.shards).plan();
         let meta = self.leads.keys().next().filter(|group| !self.catalog.allocated().contains(group));
         let all = meta.map(|group| (group, &self.default)).into_iter().chain(&self.tenants);
         let mut shards: Vec<ShardView> =
             all.map(|(group, tenant)| self.shard_view(*group, tenant, stuck.get(group))).collect();
+        // A restore imports once no shard moves, so it must also see the moves that are about to begin or to end.
+        for shard in shards.iter_mut().filter(|shard| expected_bytes(&self.tenants, shard.group).is_some()) {
+            if shard.state == "ok" && (moves.contains_key(&shard.group) || !self.shards[&shard.group].is_settled()) {
+                "moving".clone_into(&mut shard.state);
+            }
+        }
         let name_of = |shard: &ShardView| shard.tenant.split(':').next().unwrap_or_default().to_owned();
         shards.sort_by_key(|shard| (name_of(shard) != DEFAULT_TENANT, name_of(shard), shard.group));
         let member = |(id, host): (&MemberId, &Host)| {

@@ -293,11 +293,25 @@ impl Cluster {
             TenantRequest::Reserve { name, options, member: id } => {
                 Ok(json!({ "group": self.add_tenant(&name, &options, Some(id)).await? }))
             }
-            TenantRequest::Activate { group, name } => {
+            TenantRequest::Import { name, group, importing } => {
                 self.change_catalog(|catalog, _| match find(catalog, &name)? {
-                    (id, tenant) if id == group => {
-                        Ok(CatalogChange::Update(id, TenantRecord { restoring_on: None, ..tenant }.encode()))
+                    (id, tenant) if id == group && tenant.restoring_on.is_some() => {
+                        let importing = Some(importing.clone());
+                        Ok(CatalogChange::Update(id, TenantRecord { importing, ..tenant }.encode()))
                     }
+                    _ => Err(no_such_tenant(&name)),
+                })
+                .await?;
+                self.until_members_follow("").await?;
+                Ok(json!({ "tenant": view(member, group, find(&meta.group().catalog(), &name)?.1) }))
+            }
+            TenantRequest::Activate { group, name } => {
+                self.end_import(&name, group).await?;
+                self.change_catalog(|catalog, _| match find(catalog, &name)? {
+                    (id, tenant) if id == group => Ok(CatalogChange::Update(
+                        id,
+                        TenantRecord { restoring_on: None, importing: None, ..tenant }.encode(),
+                    )),
                     _ => Err(no_such_tenant(&name)),
                 })
                 .await?;
@@ -346,6 +360,20 @@ impl Cluster {
                 Ok(json!({ "deleted": name }))
             }
         }
+    }
+
+    /// Gives a restored tenant the settings that it could not have during its import.
+    async fn end_import(&self, name: &str, group: GroupId) -> Result<(), ApiError> {
+        let meta = self.meta()?.group();
+        meta.read_index().await?;
+        let (id, tenant) = find(&meta.catalog(), name)?;
+        for (setting, value) in tenant.importing.filter(|_| id == group).unwrap_or_default().settings {
+            let router = self.member.tenants.get(name).and_then(|tenant| tenant.router().cloned());
+            let written =
+                router.ok_or_else(ApiError::loading)?.change_metadata(encode_setting_unit(&setting, value)).await;
+            written.map_err(|error| ApiError::new(503, "unavailable", error.to_string(), "try again"))?;
+        }
+        Ok(())
     }
 
     /// Adds a tenant to the catalog, and returns its group.

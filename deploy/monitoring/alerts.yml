@@ -75,6 +75,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot write a backup"
+      - alert: QuorateArchiveGap
+        expr: quorate_archive_gaps > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive of changes on {{ $labels.instance }} has a gap"
       - alert: QuorateCommandPanicked
         expr: increase(quorate_panics_total[1h]) > 0
         labels: { severity: warning }

@@ -581,6 +581,20 @@ fn held_elements_go_back_when_their_member_is_silent_or_restarts() {
 }
 
 #[test]
+fn a_restore_gets_the_commands_that_put_held_elements_back() {
+    let mut group = Group::without_acknowledgements();
+    for line in ["BLPOP q 0", "BLPOP q 0", "BRPOP q 0"] {
+        group.block(line);
+    }
+    group.push("RPUSH q 1 2 3 4");
+    let view = group.member.keyspace.view();
+    let commands = String::from_utf8(view.commands_to_undo_pops().unwrap()).unwrap();
+    let words = Vec::from_iter(commands.lines().filter(|line| !line.starts_with(['*', '$'])));
+    assert_eq!(words.join(" "), "SELECT 0 RPUSH q 4 SELECT 0 LPUSH q 2 SELECT 0 LPUSH q 1");
+    assert!(view.without_calls().commands_to_undo_pops().unwrap().is_empty());
+}
+
+#[test]
 fn a_call_with_a_held_outcome_cannot_be_cancelled() {
     let mut group = Group::without_acknowledgements();
     let number = group.block("BLPOP q 0");

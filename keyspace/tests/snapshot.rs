@@ -3,7 +3,7 @@
 use crate::common::{Member, fingerprint, restore};
 use proptest::prelude::*;
 use quorate_keyspace::commands;
-use quorate_keyspace::snapshot::Restore;
+use quorate_keyspace::snapshot::{KeyStream, Restore};
 use quorate_keyspace::spec::Handler;
 
 /// Commands of all families that change a few shared keys.
@@ -250,4 +250,31 @@ fn a_view_keeps_what_was_not_released() {
     going.release(u128::MAX);
     assert_eq!(going.chunks().count(), 0);
     assert_eq!((fingerprint(&whole), fingerprint(&member.keyspace.view())), (before.clone(), before));
+}
+
+#[test]
+fn a_stream_of_keys_has_each_key_once_and_misses_no_chunk() {
+    let mut member = Member::default();
+    for n in 0..100 {
+        member.run(&format!("SET {{t}}{n} {}", "v".repeat(500)));
+        member.run(&format!("HSET {{t}}large{} {n} {}", n % 2, "v".repeat(500)));
+    }
+    member.db = 1;
+    member.run("SET other 1");
+    let (view, mut ids) = (member.keyspace.view(), Vec::new());
+    while let next @ [_, ..] = &view.next_chunks(ids.last().copied(), 1)[..] {
+        ids.extend(next);
+    }
+    assert!(ids.len() > 30 && view.chunks().map(|(id, _)| id).eq(ids.iter().copied()));
+    let read = |omitted: Option<&u128>| {
+        let (mut stream, mut keys) = (KeyStream::new(&view.header())?, [0; 2]);
+        for id in ids.iter().filter(|id| Some(*id) != omitted) {
+            let mut bytes = Vec::new();
+            view.encode(*id, &mut bytes);
+            stream.add(*id, &bytes, &mut |key| keys[usize::from(key.db())] += 1)?;
+        }
+        stream.finish(&mut |key| keys[usize::from(key.db())] += 1).map(|rest| (keys, rest.keys()))
+    };
+    assert_eq!(read(None).unwrap(), ([102, 1], 0));
+    assert!(ids.iter().all(|id| read(Some(id)).is_err()));
 }

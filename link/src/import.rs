@@ -22,7 +22,9 @@ pub async fn read_file<S: Source>(
         async |input: &mut Input<S>| Ok::<_, Error>(!input.has(1).await? || b"*#".contains(&input.buffer[0]));
     if !has_commands(input).await? {
         if input.has(9).await? && input.buffer.starts_with(b"QUORBAK") {
-            return Err(Error::Fatal("this is a backup of Quorate: use 'quorate restore'".into()));
+            return Err(Error::Fatal(
+                "this is a backup of Quorate: pass it alone, as a file without compression".into(),
+            ));
         }
         rdb::read(input, sink, options, summary).await?;
         if !has_commands(input).await? {

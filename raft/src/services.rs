@@ -31,6 +31,8 @@ pub const MASTERS: u8 = 9;
 pub const SENDERS: u8 = 10;
 /// Receives the requests of shards whose changes wait for the change log.
 pub const RELAY_ROUNDS: u8 = 11;
+/// Returns records of a tenant's change log, for the archive of another member.
+pub const CHANGES: u8 = 13;
 
 /// This crate reserves the numbers from here on.
 pub(crate) const RESERVED: u8 = LEADS;

@@ -17,7 +17,7 @@ use super::table::bytes;
 /// Back up a running group to a file, or verify a backup
 ///
 /// The backup holds all tenants at one instant, or with --tenant only one, and every write that was acknowledged before
-/// the command started. It comes from a follower if one is healthy. The command verifies the backup by loading it, and
+/// the command started. It comes from a follower if one is healthy. The command verifies the backup by decoding it, and
 /// only then gives the file its final name. An interrupted command leaves FILE.*.part, which you can delete. Protect
 /// backups like the data itself: they also contain the secret hash seed of the group.
 #[derive(Debug, Args)]

@@ -1,4 +1,4 @@
-//! `quorate import`: loads RDB files and append-only files into a running group.
+//! `quorate import`: loads RDB files, append-only files or a backup into a running group.
 //!
 //! One thread reads the files and turns them into commands. The other sends these, and repeats a step through any member until
 //! it knows the outcome.
@@ -14,15 +14,18 @@ use clap::Args;
 use flate2::bufread::MultiGzDecoder;
 use quorate_cluster::api::MembersView;
 use quorate_common::env::{Env, SystemEnv};
+use quorate_common::errors::with_causes;
 use quorate_link::Error;
 use quorate_link::import::{files_of_manifest, read_file};
 use quorate_link::input::{Input, Sink, Source};
 use quorate_link::rdb::{Options, Summary};
 use quorate_link::state::{link_id, units};
+use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::json;
 
 use super::Target;
-use super::http::{self, Client, Problem, refused};
+use super::backup_input::{BackupInput, PointInTime, is_backup_file};
+use super::http::{self, Client, Problem, parse_tenant, refused};
 use super::progress::Line;
 use super::table::bytes;
 
@@ -31,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(45);
 /// The group discards an import that is idle for a minute.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Load RDB files or append-only files of Redis or Valkey into a running group
+/// Load RDB files or append-only files of Redis or Valkey, or a backup, into a running group
 ///
 /// All data becomes visible at once, at the end. An import that fails has changed nothing. Clients can use the group meanwhile.
 #[derive(Debug, Args)]
@@ -39,7 +42,7 @@ pub(super) struct Import {
     #[command(flatten)]
     pub(super) target: Target,
     /// RDB file, append-only file, or directory of append-only files; may be compressed with gzip; - for standard input.
-    /// Several must not have a key in common, like the shards of a cluster
+    /// Several must not have a key in common, like the shards of a cluster. Or one backup file, for its keys and libraries
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
     /// Replace the databases for which the files have keys, and libraries of the same name. Otherwise they must be empty
@@ -51,36 +54,73 @@ pub(super) struct Import {
     /// Accept an append-only file that ends within a command, as after a crash
     #[arg(long)]
     allow_truncated: bool,
+    /// The tenant to take from the backup of a cluster [default: the one that imports]
+    #[arg(long, value_name = "NAME", value_parser = parse_tenant)]
+    from: Option<String>,
+    #[command(flatten)]
+    point: PointInTime,
+}
+
+fn failed(why: String) -> Problem {
+    refused("bad_input", why, "nothing was changed")
+}
+
+/// Imports the commands that `read` sends from another thread.
+pub(super) fn upload(
+    target: &Target,
+    replaces: bool,
+    read: impl FnOnce(Batches) -> Result<Summary, String> + Send + 'static,
+) -> Result<Summary, Problem> {
+    let mut upload = Upload::new(target)?;
+    upload.step(if replaces { "replace" } else { "begin" }, &[])?;
+    let (sender, batches) = sync_channel(2);
+    // Not joined after an error, because it may wait for standard input.
+    let reader = std::thread::spawn(move || read(Batches(sender)));
+    let done = upload.send_all(batches).and_then(|()| {
+        let summary = reader.join().unwrap_or_else(|_| Err("cannot read the files".into())).map_err(failed)?;
+        upload.step("commit", &[]).map(|()| summary)
+    });
+    // If this fails, the group ends the import by itself.
+    upload.patience = Duration::ZERO;
+    let _ = upload.step("end", &[]);
+    done
 }
 
 impl Import {
     pub(super) fn run(&self) -> Result<(), Problem> {
-        let failed = |why: String| refused("bad_input", why, "nothing was changed");
+        let began = Instant::now();
+        let summary = match &self.paths[..] {
+            [path] if is_backup_file(path) => self.import_backup(path)?,
+            _ => self.import_files()?,
+        };
+        self.show(&summary, began.elapsed());
+        Ok(())
+    }
+
+    fn import_backup(&self, path: &Path) -> Result<Summary, Problem> {
+        let from = self.from.as_deref().or(self.target.access.tenant.as_deref()).unwrap_or(DEFAULT_TENANT);
+        let input = BackupInput::check(path, from, &self.point)?;
+        upload(&self.target, self.replace, move |sink| input.send(sink).map_err(|error| with_causes(&error)))
+    }
+
+    fn import_files(&self) -> Result<Summary, Problem> {
         let inputs = self
             .paths
             .iter()
             .map(|path| files_of(path).map_err(|error| failed(format!("cannot read {}: {error}", path.display()))));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
-        let (began, mut upload) = (Instant::now(), Upload::new(&self.target)?);
-        upload.step(if self.replace { "replace" } else { "begin" }, &[])?;
-        let (sender, batches) = sync_channel(2);
+        if self.from.is_some() || self.point.changes.is_some() {
+            return Err(failed(
+                "--from and --changes need one backup of Quorate, as a file without compression".into(),
+            ));
+        }
         let options = Options {
             skips_unsupported: self.skip_unsupported,
             now_ms: Some(SystemEnv.wall_ms()),
             replaces_functions: self.replace,
         };
         let allows_truncated = self.allow_truncated;
-        // Not joined after an error, because it may wait for standard input.
-        let reader = std::thread::spawn(move || read_all(&inputs, options, allows_truncated, Batches(sender)));
-        let done = upload.send_all(batches).and_then(|()| {
-            let summary = reader.join().unwrap_or_else(|_| Err("cannot read the files".into())).map_err(failed)?;
-            upload.step("commit", &[]).map(|()| summary)
-        });
-        // If this fails, the group ends the import by itself.
-        upload.patience = Duration::ZERO;
-        let _ = upload.step("end", &[]);
-        self.show(&done?, began.elapsed());
-        Ok(())
+        upload(&self.target, self.replace, move |sink| read_all(&inputs, options, allows_truncated, sink))
     }
 
     fn show(&self, summary: &Summary, took: Duration) {
@@ -138,7 +178,7 @@ impl Source for Blocking {
     }
 }
 
-struct Batches(SyncSender<Vec<u8>>);
+pub(super) struct Batches(SyncSender<Vec<u8>>);
 
 impl Sink for Batches {
     async fn send(&mut self, commands: &[u8]) -> Result<(), Error> {

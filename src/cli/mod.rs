@@ -7,6 +7,7 @@
 
 mod admin;
 mod backup;
+mod backup_input;
 mod dev;
 mod export;
 mod flags;
@@ -29,6 +30,7 @@ mod status;
 mod summary;
 mod table;
 mod tenant;
+mod tenant_restore;
 mod variables;
 
 use std::io::Write;

@@ -2,7 +2,7 @@
 
 use super::progress::Line;
 use quorate_shard::backup::changes::{Until, replay};
-use quorate_shard::backup::utc;
+use quorate_shard::backup::{load, load_for_changes, utc};
 use std::fmt::Write;
 use std::fs::File;
 use std::io::Read;
@@ -37,7 +37,7 @@ pub(super) struct Restore {
     json: bool,
 }
 
-fn until(text: &str) -> Result<Until, &'static str> {
+pub(super) fn until(text: &str) -> Result<Until, &'static str> {
     let time = || chrono::DateTime::parse_from_rfc3339(&text.trim().replace(" UTC", "Z")).ok();
     let time = || u64::try_from(time()?.timestamp_millis()).ok().map(Until::Time);
     text.parse()
@@ -58,7 +58,8 @@ impl Restore {
                 self.file.display()
             );
         }
-        let (made, facts) = offline::restore_with(&self.file, &self.dir, |view, index| {
+        let loaded = if self.changes.is_some() { load_for_changes(&self.file)? } else { load(&self.file)? };
+        let (made, facts) = offline::restore_loaded(&self.file, loaded, &self.dir, |view, index| {
             let Some(changes) = &self.changes else { return Ok((view, index)) };
             let mut line = Line::new();
             let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));

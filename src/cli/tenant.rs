@@ -9,13 +9,16 @@ use clap::{Args, Subcommand};
 use quorate_cluster::api::{TenantOptions, TenantView};
 use quorate_common::config::{parse_size, read_secret};
 use quorate_keyspace::colocation::advice::quoted;
+use quorate_keyspace::level;
 use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::{Value, json};
 
 use super::Target;
+use super::backup_input::{BackupInput, PointInTime, is_backup_file};
 use super::http::{self, Client, Problem, parse_tenant, refused};
 use super::progress::Line;
 use super::table::{bytes, table};
+use super::tenant_restore::{self, query_of};
 
 /// Create, list, change, delete and restore tenants
 ///
@@ -59,7 +62,7 @@ enum Action {
     /// Create a tenant from a backup
     ///
     /// It gets the data, users and settings of the backup. The tenant must not exist: delete it first, or choose another
-    /// name.
+    /// name. With several --shards or with --changes, a file is streamed, so no member needs memory for the whole tenant.
     Restore {
         /// Name of the new tenant
         #[arg(value_parser = parse_tenant)]
@@ -69,6 +72,8 @@ enum Action {
         /// The tenant to take from the backup of a cluster [default: NAME]
         #[arg(long, value_name = "NAME", value_parser = parse_tenant)]
         from: Option<String>,
+        #[command(flatten)]
+        point: PointInTime,
         #[command(flatten)]
         limits: Limits,
     },
@@ -190,8 +195,8 @@ impl TenantCommand {
                 let done = format!("Cleared {} idempotency keys of the tenant {name}.\n", answer["cleared"]);
                 (answer, done)
             }
-            Action::Restore { name, file, from, limits } => {
-                let answer = self.restore(name, file, from.as_deref().unwrap_or(name), limits)?;
+            Action::Restore { name, file, from, point, limits } => {
+                let answer = self.restore(name, file, from.as_deref().unwrap_or(name), point, limits)?;
                 (answer, format!("Restored the tenant {name}.\n\n"))
             }
         };
@@ -225,16 +230,51 @@ impl TenantCommand {
         Ok(())
     }
 
-    fn restore(&self, name: &str, file: &Path, from: &str, limits: &Limits) -> Result<Value, Problem> {
+    /// Whether a restore imports the keys, instead of sending the whole backup to one member.
+    fn streams(&self, name: &str, file: &Path, point: &PointInTime, limits: &Limits) -> Result<bool, Problem> {
+        if point.changes.is_none() && limits.shards.is_none_or(|shards| shards < 2) {
+            return Ok(false);
+        }
+        let (client, needed) = (self.target.client()?, level::STREAMED_RESTORES);
+        let (code, lacks) = if !is_backup_file(file) {
+            ("bad_backup", "a backup of Quorate in a regular file".to_owned())
+        } else if client.get("/v1/status")?["feature_level"].as_u64() < Some(needed.into()) {
+            ("too_old", format!("version {} on all members", level::required_version(needed)))
+        } else if client.get(&format!("/v1/tenants/{name}/status")).is_ok() {
+            // The member would refuse only after the whole file was checked.
+            return Err(refused("tenant_exists", format!("the name {name} is in use"), "nothing was changed"));
+        } else {
+            return Ok(true);
+        };
+        match point.changes {
+            Some(_) => Err(refused(code, format!("--changes needs {lacks}"), "nothing was changed")),
+            None => Ok(false),
+        }
+    }
+
+    fn restore(
+        &self,
+        name: &str,
+        file: &Path,
+        from: &str,
+        point: &PointInTime,
+        limits: &Limits,
+    ) -> Result<Value, Problem> {
         let unreadable =
             |error| refused("file", format!("cannot read {}: {error}", file.display()), "nothing was changed");
         let input: Box<dyn Read> = match file == "-" {
             true => Box::new(io::stdin().lock()),
             false => Box::new(File::open(file).map_err(unreadable)?),
         };
-        let options = json!(limits.options());
-        let given = options.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-        let query: String = given.map(|(option, value)| format!("&{option}={value}")).collect();
+        if self.streams(name, file, point, limits)? {
+            return tenant_restore::restore(
+                &self.target,
+                name,
+                BackupInput::check(file, from, point)?,
+                limits.options(),
+            );
+        }
+        let query = query_of(&limits.options());
         let mut upload = Upload { input, sent: 0, line: Line::new() };
         let path = format!("/v1/tenants/{name}/restore?from={from}{query}");
         let answer = self.target.client_for_long_requests()?.upload(&path, &mut upload);

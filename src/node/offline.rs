@@ -131,7 +131,16 @@ pub fn restore_with(
     change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
 ) -> anyhow::Result<(CreatedGroup, Facts)> {
     // First, so that an unloadable file does not become a group.
-    let (view, mut facts) = backup::load(file)?;
+    restore_loaded(file, backup::load(file)?, dir, change)
+}
+
+/// The same with the first state of the file.
+pub(crate) fn restore_loaded(
+    file: &Path,
+    (view, mut facts): (View, Facts),
+    dir: &Path,
+    change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
+) -> anyhow::Result<(CreatedGroup, Facts)> {
     let (view, index) = change(view, facts.index)?;
     let view = backup::changes::without_link(view)?;
     facts.keys = view.keys();

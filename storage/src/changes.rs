@@ -63,6 +63,18 @@ impl Record {
             }
     }
 
+    /// Encodes records as in a segment.
+    pub fn encode_all(records: &[Self]) -> Bytes {
+        let mut out = Vec::new();
+        records.iter().for_each(|record| record.put(&mut out));
+        out.into()
+    }
+
+    /// Decodes them up to the first damaged one.
+    pub fn decode_all(mut bytes: Bytes) -> Vec<Self> {
+        std::iter::from_fn(|| Self::take(&mut bytes)).collect()
+    }
+
     fn put(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.put_u32_le(0);
@@ -96,17 +108,29 @@ impl Record {
     }
 }
 
+/// Records that a store lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gap {
+    /// The index of the record before them; 0 if there is none.
+    pub after: u64,
+    /// The record after them, without its commands.
+    pub next: Record,
+}
+
 struct Segment {
     number: u64,
     /// Its first record, without the commands. Only a hint, because no checksum was verified.
     first: Record,
     bytes: u64,
+    /// The index of its last record once that is known; 0 if it has none.
+    last: Option<u64>,
 }
 
 /// A directory of segments. It is created with the first record. All methods block.
 pub struct Store {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// In the order of their records. Invariant: if a full segment is followed by the next number, no record is missing between them.
     segments: Vec<Segment>,
     /// The last segment, if this process has written all of it.
     file: Option<Arc<dyn DiskFile>>,
@@ -125,8 +149,9 @@ impl Store {
         for number in names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()) {
             let (file, mut start) = (store.disk.open(&store.path(number))?, [0; MAGIC.len() + HEAD_BYTES]);
             let head = file.read_at(&mut start, 0).ok().and_then(|()| Record::head(start.strip_prefix(MAGIC)?));
-            store.segments.push(Segment { number, first: head.unwrap_or_default().0, bytes: file.size()? });
+            store.segments.push(Segment { number, first: head.unwrap_or_default().0, bytes: file.size()?, last: None });
         }
+        store.segments.sort_by_key(|segment| (segment.first.index, segment.number));
         for segment in store.segments.iter().rev() {
             if let Some(last) = store.records_of(segment)?.pop() {
                 store.end = Some((last.series, last.index));
@@ -144,8 +169,11 @@ impl Store {
     fn records_of(&self, segment: &Segment) -> io::Result<Vec<Record>> {
         let mut bytes = vec![0; segment.bytes as usize];
         self.disk.open(&self.path(segment.number))?.read_at(&mut bytes, 0)?;
-        let mut rest = if bytes.starts_with(MAGIC) { Bytes::from(bytes).slice(MAGIC.len()..) } else { Bytes::new() };
-        Ok(std::iter::from_fn(|| Record::take(&mut rest)).collect())
+        Ok(if bytes.starts_with(MAGIC) {
+            Record::decode_all(Bytes::from(bytes).slice(MAGIC.len()..))
+        } else {
+            Vec::new()
+        })
     }
 
     /// The series and the index of the last record.
@@ -177,13 +205,32 @@ impl Store {
         self.write(&mut pending)
     }
 
+    /// Adds consecutive records that the store lacks, at its end or in a gap.
+    pub fn insert(&mut self, records: &[Record]) -> io::Result<()> {
+        let Some(first) = records.first().filter(|first| self.end.is_some_and(|(_, end)| first.index < end)) else {
+            return self.append(records);
+        };
+        let ((segment, file), bytes) = (self.create_segment(first)?, [MAGIC, &Record::encode_all(records)].concat());
+        let at = self.segments.partition_point(|other| other.first.index <= first.index);
+        self.segments.insert(at, segment);
+        file.write_at(&bytes, 0)?;
+        self.segments[at].bytes = bytes.len() as u64;
+        file.sync_data().and_then(|()| self.disk.sync_dir(&self.dir))
+    }
+
+    fn create_segment(&self, first: &Record) -> io::Result<(Segment, Arc<dyn DiskFile>)> {
+        let step = if self.end == Some((first.series, first.previous)) { 1 } else { 2 };
+        let number = self.segments.iter().map(|segment| segment.number + step).max().unwrap_or(1);
+        self.disk.create_dir_all(&self.dir)?;
+        let first = Record { commands: Bytes::new(), ..first.clone() };
+        Ok((Segment { number, first, bytes: 0, last: None }, self.disk.create(&self.path(number))?))
+    }
+
     fn begin_segment(&mut self, first: &Record) -> io::Result<()> {
         self.sync()?;
         self.file = None;
-        let number = self.segments.last().map_or(1, |last| last.number + 1);
-        self.disk.create_dir_all(&self.dir)?;
-        let file = self.disk.create(&self.path(number))?;
-        self.segments.push(Segment { number, first: Record { commands: Bytes::new(), ..first.clone() }, bytes: 0 });
+        let (segment, file) = self.create_segment(first)?;
+        self.segments.push(segment);
         self.disk.sync_dir(&self.dir)?;
         self.file = Some(file);
         Ok(())
@@ -209,7 +256,8 @@ impl Store {
         let mut total = self.bytes();
         while let [oldest, rest @ ..] = &self.segments[..] {
             total -= oldest.bytes;
-            if total < bytes && rest.first().is_none_or(|next| next.first.series == 0 || next.first.previous > index) {
+            let next = rest.iter().find(|next| next.first.series != 0);
+            if total < bytes && next.is_none_or(|next| next.first.previous > index) {
                 break;
             }
             self.disk.remove(&self.path(oldest.number))?;
@@ -217,6 +265,43 @@ impl Store {
             self.file.take_if(|_| self.segments.is_empty());
         }
         Ok(())
+    }
+
+    /// Whether it has records of a series.
+    pub fn has_series(&self, series: u64) -> bool {
+        self.segments.iter().any(|segment| segment.first.series == series)
+    }
+
+    /// The gaps within its series, and before its first record. Reads only segments that may end at one, and each only once.
+    pub fn gaps(&mut self) -> io::Result<Vec<Gap>> {
+        let (mut gaps, mut after) = (Vec::new(), 0);
+        for at in 0..self.segments.len() {
+            let segment = &self.segments[at];
+            if segment.first.offset > 0 && segment.first.previous > after {
+                gaps.push(Gap { after, next: segment.first.clone() });
+            }
+            let Some(next) = self.segments.get(at + 1) else { break };
+            let last = match segment.last {
+                Some(last) => last,
+                None if segment.bytes >= SEGMENT_BYTES && next.number == segment.number + 1 => next.first.previous,
+                None => self.records_of(segment)?.last().map_or(0, |last| last.index),
+            };
+            (self.segments[at].last, after) = (Some(last), after.max(last));
+        }
+        Ok(gaps)
+    }
+
+    /// The earliest records between two indexes, up to the end of their segment.
+    pub fn between(&self, after: u64, before: u64) -> io::Result<Vec<Record>> {
+        let start = self.segments.iter().rposition(|segment| segment.first.previous <= after).unwrap_or(0);
+        for segment in self.segments[start..].iter().filter(|segment| segment.first.index < before) {
+            let mut records = self.records_of(segment)?;
+            records.retain(|record| after < record.index && record.index < before);
+            if !records.is_empty() {
+                return Ok(records);
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// The next records of a series, up to the end of their segment. Empty if the store lacks them.
@@ -249,6 +334,27 @@ mod tests {
             found.extend(records.iter().map(|record| record.index));
         }
         found
+    }
+
+    #[test]
+    fn gaps_are_found_after_a_restart_and_can_be_filled() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Store::open(Arc::new(OsDisk), dir.path().join("changes")).unwrap();
+        let gaps =
+            |store: &mut Store| Vec::from_iter(store.gaps().unwrap().iter().map(|gap| (gap.after, gap.next.index)));
+        // The second gap follows a full segment.
+        open().append(&[2, 3, 4, 5, 8, 10].map(|index| record(7, index))).unwrap();
+        let mut store = open();
+        assert_eq!(gaps(&mut store), [(0, 2), (5, 8), (8, 10)]);
+        assert!(store.between(5, 10).unwrap() == [record(7, 8)] && store.between(5, 8).unwrap().is_empty());
+        for index in [7, 11, 9, 1, 12] {
+            store.insert(&[record(7, index)]).unwrap();
+        }
+        assert_eq!([gaps(&mut store), gaps(&mut open())], [[(5, 7)]; 2]);
+        store.insert(&[record(7, 6)]).unwrap();
+        assert_eq!((gaps(&mut store), after(&open(), 7, 0)), (vec![], Vec::from_iter(1..=12)));
+        OsDisk.remove(&store.path(1)).unwrap();
+        assert_eq!(gaps(&mut open()), [(1, 6)]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! Tests wait for conditions with one generous timeout, and assert nothing about speed.
 
 mod answers;
+mod archives;
 mod backup;
 mod binding;
 mod blocking;
@@ -60,6 +61,7 @@ mod references;
 mod relay;
 #[path = "../releases/mod.rs"]
 mod releases;
+mod restores;
 mod scripts;
 mod sentinel;
 mod shards;

@@ -91,7 +91,9 @@ pub const CRATES: &[Crate] = &[
             "catalog",
             "tenant::router",
             "tenant::cross_shard tenant::relay",
-            "backup::archive backup::changes backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
+            "backup::changes backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
+            "backup::peer_changes backup::scan",
+            "backup::archive",
             "tenant",
             // The member.
             "member",
@@ -207,7 +209,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "load options subscribers",
             "sides",
-            "checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
+            "backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
             "change_log placement plot sentinel shards sites bullmq",
             "report",
         ],

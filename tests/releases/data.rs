@@ -2,7 +2,7 @@
 
 use super::{home, succeed, two_members};
 use crate::BINARY;
-use crate::tenants::log_in;
+use crate::tenants::{log_in, run};
 use quorate_testkit::resp::{decode, encode, reply_length, split_line};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
 use std::collections::BTreeSet;
@@ -164,12 +164,12 @@ fn unpack(release: &Path) -> Cluster {
 pub fn check_directory(release: &Path) {
     let mut cluster = unpack(release);
     succeed(Path::new(BINARY), &["log", "verify", "--dir", &cluster.members[0].dir.display().to_string()]);
-    compare(&mut cluster, release, false);
+    compare(&mut cluster, release, Origin::Directory);
     let output = cluster.members[0].output();
     assert!(output.contains("checkpoint loaded") && output.contains("replayed the log after"), "{output}");
     // Once more, from a checkpoint that this build has written on top of the old one.
     assert!(cluster.members[0].stop().success());
-    compare(&mut cluster, release, false);
+    compare(&mut cluster, release, Origin::Directory);
 }
 
 pub fn check_backup(release: &Path) {
@@ -178,12 +178,32 @@ pub fn check_backup(release: &Path) {
     let [backup, dir] =
         [&cluster.root().join("backup"), &cluster.members[0].dir].map(|path| path.display().to_string());
     succeed(Path::new(BINARY), &["restore", &backup, "--dir", &dir]);
-    compare(&mut cluster, release, true);
+    compare(&mut cluster, release, Origin::Restore);
+
+    // Once more, with all keys from imports.
+    let member = &mut cluster.members[0];
+    assert_eq!(member.conn().cmd("FLUSHALL").unwrap(), Value::ok());
+    run(member, &format!("import {backup}"));
+    for tenant in &member.ask("/v1/tenants").unwrap().json()["tenants"].as_array().unwrap()[1..] {
+        let name = tenant["name"].as_str().unwrap();
+        run(member, &format!("tenant delete {name} --yes"));
+        run(member, &format!("tenant restore {name} {backup} --shards 2"));
+    }
+    assert!(member.stop().success());
+    compare(&mut cluster, release, Origin::Import);
+}
+
+/// How a member has got the data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Directory,
+    Restore,
+    Import,
 }
 
 /// Starts the member, and compares its replies with those of the release. A restored backup has no change log, and lists the
-/// keys of several shards in another order.
-fn compare(cluster: &mut Cluster, release: &Path, is_restored: bool) {
+/// keys of several shards in another order. An import chooses encodings anew, as a restart of Redis does.
+fn compare(cluster: &mut Cluster, release: &Path, origin: Origin) {
     let contents = fs::read(cluster.root().join("contents")).unwrap();
     let member = &mut cluster.members[0];
     member.start();
@@ -203,9 +223,10 @@ fn compare(cluster: &mut Cluster, release: &Path, is_restored: bool) {
             leaves(&expected).into_iter().all(|leaf| found.any(|other| other == leaf))
         };
         let sorted = |keys: &Value| keys.items().iter().map(|key| format!("{key:?}")).collect::<BTreeSet<_>>();
-        let is_excused = is_restored
+        let is_excused = origin != Origin::Directory
             && match request.items()[0].as_text().as_deref() {
                 Some("CHANGES") => true,
+                Some("OBJECT") => origin == Origin::Import,
                 Some("KEYS") => sorted(&found) == sorted(&expected),
                 _ => false,
             };

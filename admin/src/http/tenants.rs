@@ -14,10 +14,10 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
-use quorate_keyspace::{Setting, View};
-use quorate_shard::backup::changes::{with_flash_ram, without_link};
-use quorate_shard::backup::load_tenants_in;
-use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord, check_name};
+use quorate_keyspace::{Setting, View, level};
+use quorate_shard::backup::changes::{for_import, with_flash_ram, without_link};
+use quorate_shard::backup::{self, load_tenants_in};
+use quorate_shard::catalog::{DEFAULT_TENANT, Importing, TenantRecord, check_name};
 use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -33,6 +33,8 @@ use quorate_cluster::tenants::{generate_password, no_such_tenant};
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often it tries again to finish, while the cluster has no leader or is busy.
 const ACTIVATIONS: u32 = 30;
+/// Maximum size that a restore can announce, so that the placer's sums do not overflow.
+const MAX_IMPORT_BYTES: u64 = 1 << 50;
 /// How often it checks whether the other members have the data.
 const COPIED_EVERY: Duration = Duration::from_millis(50);
 
@@ -94,6 +96,7 @@ pub(super) async fn set(
 #[derive(Deserialize)]
 pub(super) struct DeleteQuery {
     confirm: Option<String>,
+    group: Option<u64>,
 }
 
 pub(super) async fn delete(
@@ -102,14 +105,15 @@ pub(super) async fn delete(
     query: Result<Query<DeleteQuery>, QueryRejection>,
 ) -> Response {
     let delete = async {
-        if read_query(query)?.confirm.as_ref() != Some(&name) {
+        let DeleteQuery { confirm, group } = read_query(query)?;
+        if confirm.as_ref() != Some(&name) {
             let hint = "nothing was changed: repeat the tenant's name as ?confirm=NAME";
             return Err(ApiError::bad_request(
                 "deleting a tenant destroys all its data, so it needs a confirmation",
                 hint,
             ));
         }
-        change(&app, TenantRequest::Delete { name, group: None }).await
+        change(&app, TenantRequest::Delete { name, group }).await
     };
     answer(delete.await)
 }
@@ -150,6 +154,7 @@ pub(super) struct RestoreQuery {
     allow_migrate: Option<bool>,
     replicas: Option<usize>,
     shards: Option<usize>,
+    import_bytes: Option<u64>,
 }
 
 /// A request's body for a thread that may block.
@@ -187,19 +192,42 @@ pub(super) async fn restore(
     body: Body,
 ) -> Response {
     let restore = async {
-        let RestoreQuery { from, maxmemory, ram, local_memory, enforce, port, tls, allow_migrate, replicas, shards } =
-            read_query(query)?;
+        let RestoreQuery {
+            from,
+            maxmemory,
+            ram,
+            local_memory,
+            enforce,
+            port,
+            tls,
+            allow_migrate,
+            replicas,
+            shards,
+            import_bytes,
+        } = read_query(query)?;
         app.service.cluster()?.supports_tenants()?;
+        let default = app.service.cluster()?.meta()?.engine().known(View::outline);
+        if import_bytes.is_some() && default.level() < level::STREAMED_RESTORES {
+            let message = format!(
+                "this restore needs version {} on all members",
+                level::required_version(level::STREAMED_RESTORES)
+            );
+            return Err(ApiError::new(409, "too_old", message, "nothing was changed: upgrade all members"));
+        }
         check_name(&name).map_err(|why| ApiError::bad_request(why, "nothing was changed"))?;
         let (runtime, metrics) = (tokio::runtime::Handle::current(), app.service.cluster()?.member.metrics.clone());
         let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };
         let wanted = from.unwrap_or_else(|| name.clone());
         let flash_dir = app.service.cluster()?.member.settings.flash_dir();
-        let loaded = tokio::task::spawn_blocking(move || load(upload, &wanted, &flash_dir, ram))
-            .await
-            .map_err(|error| error.to_string());
+        let prepare = move || {
+            let (view, record) = load(upload, &wanted, &flash_dir, ram)?;
+            let Some(bytes) = import_bytes else { return Ok((view, record, None)) };
+            let (view, settings) = for_import(&view, &default).map_err(|error| error.to_string())?;
+            Ok((view, record, Some(Importing { bytes: bytes.min(MAX_IMPORT_BYTES), settings })))
+        };
+        let loaded = tokio::task::spawn_blocking(prepare).await.map_err(|error| error.to_string());
         let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
-        let (view, record) = loaded.and_then(|loaded| loaded).map_err(bad)?;
+        let (view, record, importing) = loaded.and_then(|loaded| loaded).map_err(bad)?;
         // Without a record, the tenant gets the limits of a new one.
         let enforced = app.service.cluster()?.can_enforce();
         let record = record.unwrap_or_else(|| TenantRecord { enforced, ..TenantRecord::default() });
@@ -216,9 +244,32 @@ pub(super) async fn restore(
             ..TenantOptions::default()
         };
         let service = app.service.clone();
-        detached(async move { service.restore_tenant(name, options, view).await }).await
+        detached(async move { service.restore_tenant(name, options, view, importing).await }).await
     };
     answer(restore.await)
+}
+
+#[derive(Deserialize)]
+pub(super) struct ActivateQuery {
+    group: u64,
+}
+
+/// Ends a restore after its import.
+pub(super) async fn activate(
+    Extension(app): Extension<App>,
+    Path(name): Path<String>,
+    query: Result<Query<ActivateQuery>, QueryRejection>,
+) -> Response {
+    let activate = async move {
+        let ActivateQuery { group } = read_query(query)?;
+        let tenant = app.service.cluster()?.member.tenants.get(&name).ok_or_else(|| not_found(&app.service, &name))?;
+        if tenant.record().is_seeding() {
+            let message = format!("the replicas of {name} still receive the backup");
+            return Err(ApiError::new(409, "refused", message, "nothing was changed: wait, or delete the tenant"));
+        }
+        app.service.insist_on(TenantRequest::Activate { name, group }).await
+    };
+    answer(detached(activate).await)
 }
 
 /// Returns the state and the record of one tenant. The backup of a single tenant has no record.
@@ -238,15 +289,19 @@ fn load(
         Ok::<(), quorate_shard::backup::FileError>(())
     })
     .map_err(|error| error.to_string())?;
-    let missing =
-        || format!("the backup has no tenant {wanted:.80?}; choose one with --from: {:.2000}", names.join(", "));
-    let (view, record) = found.ok_or_else(missing)?;
+    let (view, record) = found.ok_or_else(|| backup::no_such_tenant(wanted, &names))?;
     let view = without_link(view).and_then(|view| ram.into_iter().try_fold(view, with_flash_ram));
-    Ok((view.map_err(|error| error.to_string())?, record))
+    Ok((view.map_err(|error| error.to_string())?.without_change_position(), record))
 }
 
 impl AdminService {
-    async fn restore_tenant(&self, name: String, options: TenantOptions, view: View) -> Result<Value, ApiError> {
+    async fn restore_tenant(
+        &self,
+        name: String,
+        options: TenantOptions,
+        view: View,
+        importing: Option<Importing>,
+    ) -> Result<Value, ApiError> {
         let cluster = self.cluster()?;
         let (member, meta) = (&cluster.member, cluster.meta()?);
         let default = view.users().by_name.get(DEFAULT.as_bytes());
@@ -272,17 +327,25 @@ impl AdminService {
             let _ = self.respond(Request::Tenant(TenantRequest::Delete { name, group: Some(group) })).await;
             return Err(error);
         }
-        let (activate, mut attempts) = (Request::Tenant(TenantRequest::Activate { group, name }), 0);
-        // This can be repeated, and giving up would waste the whole copy.
-        let mut done = loop {
-            match self.respond(activate.clone()).await {
-                Err(error) if error.status != 404 && attempts < ACTIVATIONS => attempts += 1,
-                done => break done?,
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+        let next = match importing {
+            Some(importing) => TenantRequest::Import { name, group, importing },
+            None => TenantRequest::Activate { name, group },
         };
+        let mut done = self.insist_on(next).await?;
         done["password"] = json!(password);
         Ok(done)
+    }
+
+    /// For a step of a restore that can be repeated. Giving up would waste the whole copy.
+    async fn insist_on(&self, request: TenantRequest) -> Result<Value, ApiError> {
+        let mut attempts = 0;
+        loop {
+            match self.respond(Request::Tenant(request.clone())).await {
+                Err(error) if error.status != 404 && attempts < ACTIVATIONS => attempts += 1,
+                done => return done,
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
     }
 }
 

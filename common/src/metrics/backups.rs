@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::histogram::{Counter, Gauge};
 use super::text::Page;
 
@@ -19,6 +21,8 @@ pub struct Backups {
     pub last_bytes: Gauge,
     /// Its duration in milliseconds.
     pub last_took_ms: Gauge,
+    /// The gaps in the archives of changes: the tenant, and a description.
+    gaps: Mutex<Vec<(String, String)>>,
     requested: AtomicBool,
     running: AtomicBool,
     last_failed: AtomicBool,
@@ -32,6 +36,7 @@ impl Backups {
             last_s: Gauge::new(),
             last_bytes: Gauge::new(),
             last_took_ms: Gauge::new(),
+            gaps: Mutex::default(),
             requested: AtomicBool::new(false),
             running: AtomicBool::new(false),
             last_failed: AtomicBool::new(false),
@@ -81,6 +86,19 @@ impl Backups {
         self.last_failed.load(Relaxed)
     }
 
+    /// Records the gaps in the archives of changes, each with its tenant.
+    pub fn set_gaps(&self, gaps: Vec<(String, String)>) {
+        *self.gaps.lock() = gaps;
+    }
+
+    /// A warning for each gap of one tenant, or of all.
+    pub fn warnings(&self, tenant: Option<&str>) -> Vec<String> {
+        let gaps = self.gaps.lock();
+        let own = gaps.iter().filter(|(name, _)| tenant.is_none_or(|tenant| tenant == name));
+        own.map(|(name, gap)| format!("the archive of {name} has a gap, so a recovery cannot reach that time: {gap}"))
+            .collect()
+    }
+
     pub(super) fn write(&self, page: &mut Page) {
         let gauge = |value: &Gauge| value.get() as f64;
         page.counter("quorate_backups_total", "Completed and verified automatic backups.", self.made.get());
@@ -88,5 +106,7 @@ impl Backups {
         page.gauge("quorate_backup_running", "1 if an automatic backup is running.", f64::from(self.running()));
         page.gauge("quorate_backup_last_time_seconds", "Unix time of the last successful backup.", gauge(&self.last_s));
         page.gauge("quorate_backup_last_bytes", "Size of the last successful backup.", gauge(&self.last_bytes));
+        let gaps = self.gaps.lock().len() as f64;
+        page.gauge("quorate_archive_gaps", "Gaps in the changes that continue the automatic backups.", gaps);
     }
 }

@@ -211,6 +211,11 @@ impl<'s> Dump<'s> {
         self.end_file();
     }
 
+    /// What was written without a sink.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.out
+    }
+
     /// Ends a payload that has no sink, and returns it.
     pub(crate) fn finish(mut self) -> Vec<u8> {
         self.end_payload();

@@ -7,6 +7,7 @@ mod restore;
 mod sections;
 
 pub use self::chunks::digest_of;
+pub use self::restore::stream::{KeyStream, StreamedKey};
 pub use self::restore::{Decoded, Decoder, Restore};
 pub use crate::chunking::Change;
 pub use crate::state::call_report::CallReport;

@@ -1,5 +1,7 @@
 //! Restores a view from its header and chunks.
 
+pub(super) mod stream;
+
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -195,12 +197,22 @@ impl Restore {
         Decoder { hasher: *hasher, colocation, revision: *revision, databases, counts, tier: self.tier.clone() }
     }
 
-    /// Adds a decoded chunk.
-    pub fn place(&mut self, Decoded { address, part }: Decoded) -> Result<(), Corrupt> {
-        if self.last.is_some_and(|last| last >= address.id()) {
+    fn advance_to(&mut self, chunk: u128) -> Result<(), Corrupt> {
+        if self.last.is_some_and(|last| last >= chunk) {
             return Err(corrupt("a chunk comes twice, or out of order"));
         }
-        self.last = Some(address.id());
+        self.last = Some(chunk);
+        Ok(())
+    }
+
+    /// The end of the state's change log.
+    pub fn change_position(&self) -> crate::effects::ChangePosition {
+        self.view.change_position
+    }
+
+    /// Adds a decoded chunk.
+    pub fn place(&mut self, Decoded { address, part }: Decoded) -> Result<(), Corrupt> {
+        self.advance_to(address.id())?;
         let (db, slot) = (address.db, address.slot);
         if self.open.as_ref().is_none_or(|open| (open.db, open.slot) != (db, slot)) {
             self.close()?;

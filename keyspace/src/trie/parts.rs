@@ -253,6 +253,11 @@ impl<I: Items> Subtree<I> {
         Iter::over(&self.node).map(|(_, item)| item)
     }
 
+    /// Only its position and totals, with which [`Trie::assemble`] checks the boundaries. That trie is of no other use.
+    pub(crate) fn without_items(self) -> Self {
+        Self { node: Node::Empty, ..self }
+    }
+
     /// The items of each leaf. The caller must keep their order and their weights.
     pub(crate) fn leaves_mut(&mut self) -> Vec<&mut I> {
         let mut all = Vec::new();

@@ -1,65 +1,153 @@
-//! Keeps the change log beside the automatic backups.
+//! Keeps one tenant's change log beside the automatic backups.
+//!
+//! The files alone say what an archive lacks, so a restart loses nothing. It continues past records that no connected member has,
+//! and keeps asking for them.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
+use quorate_keyspace::{ChangePosition, View};
 use quorate_raft::{Throttle, blocking};
+use quorate_storage::changes::Gap;
 use quorate_storage::disk::OsDisk;
 
-use crate::shard::changes::{ChangeLog, Cursor, Store, Trimmed};
+use super::file::{Start, utc};
+use super::peer_changes::fetch;
+use crate::shard::changes::Store;
+use crate::shard::executor::Executor;
 
-const COPY_EVERY: Duration = Duration::from_secs(10);
+/// The number of rounds between two attempts to fill the gaps.
+const FILL_EVERY: u64 = 5;
+/// Maximum number of reads for one range in a round, so that a large backlog does not delay other tenants.
+const READS: usize = 64;
 
-/// Copies new records to `dir`, and removes those up to the index of the `oldest` backup. Sets `gap` if the copy cannot continue
-/// where it has ended: the later records then need a new backup.
-pub(super) async fn archive(
-    log: Arc<ChangeLog>,
+/// The archive of one tenant.
+pub(super) struct Archive {
     dir: PathBuf,
-    gap: Arc<AtomicBool>,
-    oldest: impl Fn() -> u64 + Clone + Send + 'static,
-) {
-    let (mut store, mut at, mut failures) = (None::<Store>, None, Throttle::default());
-    // The index up to which this round copies.
-    let mut due = 0;
-    loop {
-        // While the log is off, its series is 0.
-        log.until_after(0, Cursor::Index(u64::MAX)).await;
-        let records = match at {
-            Some((series, index)) => log.read(series, Cursor::Index(index)).await,
-            None => Ok(Vec::new()),
+    /// `None` before the first round, and after a failure.
+    store: Option<Store>,
+    gaps: Vec<Gap>,
+    /// The index of its last record.
+    end: u64,
+    /// A series before which it has all that the replicas had.
+    complete_before: u64,
+    rounds: u64,
+    failures: Throttle<io::ErrorKind>,
+}
+
+/// The state of an archive after a round.
+#[derive(Default)]
+pub(super) struct Coverage {
+    /// What it lacks, for operators.
+    pub(super) gaps: Vec<String>,
+    /// Its latest records continue no backup.
+    pub(super) needs_backup: bool,
+}
+
+impl Archive {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self {
+            dir,
+            store: None,
+            gaps: Vec::new(),
+            end: 0,
+            complete_before: 0,
+            rounds: 0,
+            failures: Throttle::default(),
+        }
+    }
+
+    /// Copies the records that it lacks. `backups` are the positions of the backups that have this change log.
+    pub(super) async fn round(&mut self, primary: &Executor, backups: &[Start]) -> Coverage {
+        let end = primary.engine().known(View::change_position);
+        let copied = self.copy(primary, end, backups).await;
+        let needed = || self.gaps.iter().filter(|gap| first_needed(gap, backups).is_some());
+        let describe = |gap: &Gap| {
+            let after = first_needed(gap, backups).unwrap_or_default();
+            format!("it lacks the changes after entry {after} and before {}", utc(gap.next.time_ms))
         };
-        let records = records.unwrap_or_else(|Trimmed| {
-            at = Some((log.end().id, log.end().index));
-            gap.store(true, Ordering::SeqCst);
-            Vec::new()
-        });
-        let last = records.last().map(|last| (last.series, last.index));
-        let (open, dir, oldest) = (store.take(), dir.clone(), oldest.clone());
+        let mut gaps: Vec<String> = needed().map(describe).collect();
+        match copied {
+            Ok(true) => {}
+            Ok(false) => gaps.push(format!("no connected member has the changes after entry {}", self.end)),
+            Err(error) => {
+                if self.failures.is_due(error.kind()) {
+                    tracing::error!(%error, dir = %self.dir.display(), "cannot copy the change log, retrying");
+                }
+                gaps.push(format!("cannot write to {}: {error}", self.dir.display()));
+            }
+        }
+        let unbroken_from = needed().map(|gap| gap.next.previous).max().unwrap_or(0);
+        // After a start, this member's position may be older than a backup's.
+        let is_base = |start: &Start| start.index >= if start.series == end.id { unbroken_from } else { end.index + 1 };
+        let needs_backup = end.id != 0 && !backups.iter().any(is_base);
+        if needs_backup && gaps.is_empty() {
+            gaps.push("its change log has no backup yet".to_owned());
+        }
+        Coverage { gaps, needs_backup }
+    }
+
+    /// Returns false if the latest records are not available.
+    async fn copy(&mut self, primary: &Executor, end: ChangePosition, backups: &[Start]) -> io::Result<bool> {
+        let oldest = backups.iter().map(|start| start.index).min().unwrap_or(0);
+        if self.store.is_none() {
+            self.write(|_| Ok(())).await?;
+        }
+        let (fills, after) = (self.rounds.is_multiple_of(FILL_EVERY), self.end.max(oldest));
+        self.rounds += 1;
+        for gap in if fills { self.gaps.clone() } else { Vec::new() } {
+            if let Some(after) = first_needed(&gap, backups) {
+                self.copy_range(primary, after, gap.next.previous, oldest).await?;
+            }
+        }
+        if end.offset > 0 {
+            return self.copy_range(primary, after, end.index, oldest).await;
+        }
+        // The series has no record yet, and nothing says where the one before has ended.
+        if fills && self.complete_before != end.id {
+            let group = primary.group();
+            let asks_all =
+                group.voters().iter().all(|id| *id == group.member_id() || group.connected_run(*id).is_some());
+            if !self.copy_range(primary, after, end.index, oldest).await? && asks_all {
+                self.complete_before = end.id;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Copies the records after one index up to another, and removes those up to `oldest`. Returns false if the last are missing.
+    async fn copy_range(&mut self, primary: &Executor, mut after: u64, last: u64, oldest: u64) -> io::Result<bool> {
+        for _ in 0..READS {
+            if after >= last {
+                break;
+            }
+            let records = fetch(primary, after, last + 1).await;
+            let Some(newest) = records.last() else { return Ok(false) };
+            after = newest.index;
+            self.write(move |store| store.insert(&records).and_then(|()| store.trim(u64::MAX, oldest))).await?;
+        }
+        Ok(true)
+    }
+
+    async fn write(&mut self, change: impl FnOnce(&mut Store) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+        let (open, dir) = (self.store.take(), self.dir.clone());
         let write = move || {
             let mut store = open.map_or_else(|| Store::open(Arc::new(OsDisk), dir), Ok)?;
-            store
-                .append(&records)
-                .and_then(|()| store.sync())
-                .and_then(|()| store.trim(u64::MAX, oldest()))
-                .map(|()| store)
+            change(&mut store)?;
+            store.sync()?;
+            Ok((store.gaps()?, store))
         };
-        match blocking(write).await.flatten() {
-            Ok(written) => {
-                let is_first = at.is_none();
-                at = last.or(at).or(written.end()).or(Some((0, 0)));
-                store = Some(written);
-                if is_first || last.is_some_and(|(_, index)| index < due) {
-                    continue;
-                }
-            }
-            Err(error) if failures.is_due(error.kind()) => {
-                tracing::error!(%error, "cannot copy the change log to backup-dir, retrying")
-            }
-            Err(_) => {}
-        }
-        tokio::time::sleep(COPY_EVERY).await;
-        due = log.end().index;
+        let (gaps, store) = blocking(write).await.flatten()?;
+        (self.gaps, self.end) = (gaps, store.end().map_or(0, |(_, index)| index));
+        self.store = Some(store);
+        Ok(())
     }
+}
+
+/// The index after which a backup needs the records of a gap, if any does.
+fn first_needed(gap: &Gap, backups: &[Start]) -> Option<u64> {
+    let earlier = backups.iter().filter(|start| start.series == gap.next.series && start.index < gap.next.previous);
+    // In a tenant that version 0.3.0 has restored, the first record follows an index of the former log.
+    earlier.map(|start| start.index.max(gap.after)).min().filter(|_| gap.next.previous < gap.next.index)
 }

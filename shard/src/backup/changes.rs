@@ -1,19 +1,24 @@
 //! Applies the change log to a backup, for recovery to a point in time.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::entry::{encode_level_unit, encode_link_unit};
 use quorate_keyspace::{
-    Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit, level,
+    ChangePosition, Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit,
+    level,
 };
 use quorate_storage::disk::OsDisk;
 
 use super::utc;
-use crate::shard::changes::{Cursor, Store};
+use crate::catalog::MAX_SHARDS;
+use crate::shard::changes::{Cursor, Record, Store};
 use crate::shard::flash::least_ram;
+
+/// Changes of settings are not recorded, so these may have been higher when a key was written.
+const LIMITS: [&str; 2] = ["proto-max-bulk-len", "write-memory-limit"];
 
 /// The last change that a recovery applies.
 #[derive(Clone, Copy, Debug)]
@@ -24,76 +29,154 @@ pub enum Until {
     Time(u64),
 }
 
+impl Until {
+    fn includes(self, index: u64, time_ms: u64) -> bool {
+        match self {
+            Self::Index(last) => index <= last,
+            Self::Time(last) => time_ms <= last,
+        }
+    }
+}
+
+/// The records that continue a backup, as far as their directory had them when it was opened.
+pub struct Changes {
+    store: Store,
+    dir: PathBuf,
+    start: ChangePosition,
+    /// The log index and the time of the backup.
+    taken: (u64, u64),
+    until: Until,
+}
+
+impl Changes {
+    /// `view` and `index` are the state and the log index of the backup.
+    ///
+    /// # Errors
+    /// If the directory cannot continue the backup. The text is for operators.
+    pub fn open(dir: &Path, view: &View, index: u64, until: Option<Until>) -> anyhow::Result<Self> {
+        let (start, until) = (view.change_position(), until.unwrap_or(Until::Time(u64::MAX)));
+        ensure!(
+            start.id != 0,
+            "the change log was off when this backup was taken; nothing was changed. Use a later backup"
+        );
+        ensure!(
+            until.includes(start.index, view.now_ms()),
+            "the backup (entry {index}, {}) is later than --until; nothing was changed. Use an earlier one",
+            utc(view.now_ms())
+        );
+        let store =
+            Store::open(Arc::new(OsDisk), dir.to_owned()).with_context(|| format!("cannot read {}", dir.display()))?;
+        ensure!(store.end().is_some(), "{} holds no change log; nothing was changed", dir.display());
+        ensure!(
+            store.has_series(start.id),
+            "{} has no changes that continue this backup; nothing was changed. Use the folder of the same tenant, or a later \
+             backup, or omit --changes",
+            dir.display()
+        );
+        Ok(Self { store, dir: dir.to_owned(), start, taken: (index, view.now_ms()), until })
+    }
+
+    /// Passes the records to `take`, a few megabytes at a time. Returns the log index and the time that they lead to.
+    ///
+    /// # Errors
+    /// If they have a gap or end too early, or `take` fails. The text is for operators.
+    pub fn read(&self, mut take: impl FnMut(&[Record]) -> anyhow::Result<()>) -> anyhow::Result<(u64, u64)> {
+        let ((mut index, mut time_ms), mut last, dir) = (self.taken, self.start.index, self.dir.display());
+        while !matches!(self.until, Until::Index(wanted) if wanted <= index) {
+            if self.store.end().is_none_or(|(_, end)| last >= end) {
+                ensure!(
+                    matches!(self.until, Until::Time(_)),
+                    "the changes in {dir} end with entry {index}; nothing was changed. Pass --until {index}, or use those of \
+                     another member"
+                );
+                break;
+            }
+            let records =
+                self.store.read(self.start.id, Cursor::Index(last)).with_context(|| format!("cannot read {dir}"))?;
+            ensure!(
+                !records.is_empty(),
+                "the changes after entry {index} ({}) are missing in {dir}; nothing was changed. Pass --until {index}, or use a \
+                 later backup or the changes of another member",
+                utc(time_ms)
+            );
+            let wanted = records.iter().take_while(|record| self.until.includes(record.index, record.time_ms)).count();
+            if let Some(newest) = records[..wanted].last() {
+                (last, index, time_ms) = (newest.index, newest.index, newest.time_ms);
+                take(&records[..wanted])?;
+            }
+            if wanted < records.len() {
+                break;
+            }
+        }
+        Ok((index, time_ms))
+    }
+}
+
 /// Applies the records in `dir` to the state of a backup with its log index, and returns the new ones. `show` gets the index and
 /// the time of some records.
 ///
 /// # Errors
 /// If the records do not continue the backup without a gap. The text is for operators.
 pub fn replay(
-    (view, mut index): (View, u64),
+    (view, index): (View, u64),
     dir: &Path,
     until: Option<Until>,
     mut show: impl FnMut(u64, u64),
 ) -> anyhow::Result<(View, u64)> {
-    let is_wanted = |index: u64, time_ms: u64| match until {
-        Some(Until::Index(last)) => index <= last,
-        Some(Until::Time(last)) => time_ms <= last,
-        None => true,
-    };
-    let start = view.change_position();
-    if start.id == 0 {
-        bail!("the change log was off when this backup was taken; nothing was changed. Use a later backup");
-    } else if !is_wanted(start.index, view.now_ms()) {
-        bail!(
-            "the backup (entry {index}, {}) is later than --until; nothing was changed. Use an earlier one",
-            utc(view.now_ms())
-        );
-    }
-    let store =
-        Store::open(Arc::new(OsDisk), dir.to_owned()).with_context(|| format!("cannot read {}", dir.display()))?;
-    let (_, end) =
-        store.end().with_context(|| format!("{} holds no change log; nothing was changed", dir.display()))?;
+    let changes = Changes::open(dir, &view, index, until)?;
     let mut keyspace = Keyspace::from_view(&without_link(view)?);
     let link =
         Link { id: 1, follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
     apply(&mut keyspace, 0, &LinkStep::Set(link))?;
-    // Changes of settings are not recorded, and the group may have raised its limits.
-    let limits = [("proto-max-bulk-len", i64::MAX), ("write-memory-limit", i64::MAX)];
-    let former = limits.map(|(name, _)| (name, keyspace.get_setting(name).unwrap_or(0)));
-    limits.iter().try_for_each(|(name, value)| apply_unit(&mut keyspace, 0, encode_setting_unit(name, *value)))?;
-    let mut last = start.index;
-    'all: while last < end && !matches!(until, Some(Until::Index(wanted)) if wanted <= index) {
-        let records = store.read(start.id, Cursor::Index(last))?;
-        if records.is_empty() {
-            bail!(
-                "the changes after entry {index} ({}) are missing in {}; nothing was changed. Pass --until {index}, or use a later \
-                 backup or the changes of another member",
-                utc(keyspace.now_ms()),
-                dir.display()
-            );
-        }
-        for record in &records {
-            if !is_wanted(record.index, record.time_ms) {
-                break 'all;
-            }
+    let former = LIMITS.map(|name| (name, keyspace.get_setting(name).unwrap_or(0)));
+    LIMITS.iter().try_for_each(|name| apply_unit(&mut keyspace, 0, encode_setting_unit(name, i64::MAX)))?;
+    let (index, _) = changes.read(|records| {
+        for record in records {
             let step = LinkStep::Commands { shard: 0, is_partial: false, bytes: &record.commands };
             apply(&mut keyspace, record.time_ms, &step)
                 .with_context(|| format!("cannot apply entry {}", record.index))?;
-            (last, index) = (record.index, record.index);
         }
-        show(index, keyspace.now_ms());
-    }
-    if let Some(Until::Index(wanted)) = until.filter(|_| last >= end)
-        && wanted > index
-    {
-        bail!(
-            "the changes in {} end with entry {index}; nothing was changed. Pass --until {index}, or use those of another member",
-            dir.display()
-        );
-    }
+        records.last().inspect(|last| show(last.index, last.time_ms));
+        Ok(())
+    })?;
     former.iter().try_for_each(|(name, value)| apply_unit(&mut keyspace, 0, encode_setting_unit(name, *value)))?;
     apply(&mut keyspace, 0, &LinkStep::End)?;
     Ok((keyspace.view(), index))
+}
+
+/// Prepares a restored state for the import of its keys: it gets the feature level and at least the limits of `default`, and no
+/// change log. Also returns the former values of the changed settings.
+///
+/// # Errors
+/// Never for a state that was loaded.
+pub fn for_import(view: &View, default: &View) -> anyhow::Result<(View, Vec<(String, i64)>)> {
+    let (mut keyspace, mut former) = (Keyspace::from_view(view), Vec::new());
+    if keyspace.level() < default.level() {
+        apply_unit(&mut keyspace, 0, encode_level_unit(default.level()))?;
+    }
+    let limits = LIMITS.map(|name| (name, default.get_setting(name).max(view.get_setting(name)).unwrap_or(0)));
+    for (name, value) in limits.into_iter().chain([("change-log", 0)]) {
+        if let Some(before) = view.get_setting(name).filter(|before| *before != value) {
+            former.push((name.to_owned(), before));
+            apply_unit(&mut keyspace, 0, encode_setting_unit(name, value))?;
+        }
+    }
+    Ok((keyspace.view(), former))
+}
+
+/// Checks a `flash-ram` for a state, and for further keys whose index has this size.
+///
+/// # Errors
+/// If the value cannot work. The text is for operators.
+pub fn check_ram(view: &View, ram: u64, shards: usize, index_bytes: u64) -> anyhow::Result<()> {
+    let usage = view.flash_usage();
+    let least = least_ram(view, shards.min(MAX_SHARDS) as u64, usage.index + usage.fixed + index_bytes);
+    ensure!(
+        !(1..least).contains(&ram),
+        "the backup needs more RAM: the smallest value that works is --ram {}mb",
+        least >> 20
+    );
+    Ok(())
 }
 
 /// Takes a step of the keyspace's link, or creates the one with id 1.
@@ -122,13 +205,7 @@ pub fn with_flash_ram(view: View, ram: u64) -> anyhow::Result<View> {
         return Ok(view);
     }
     let mut keyspace = Keyspace::from_view(&view);
-    let usage = keyspace.flash_usage();
-    let least = least_ram(&keyspace, 1, usage.index + usage.fixed);
-    ensure!(
-        !(1..least).contains(&ram),
-        "the backup needs more RAM: the smallest value that works is --ram {}mb",
-        least >> 20
-    );
+    check_ram(&keyspace, ram, 1, 0)?;
     if keyspace.level() < level::FLASH {
         apply_unit(&mut keyspace, 0, encode_level_unit(level::FLASH))?;
     }

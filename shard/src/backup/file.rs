@@ -8,7 +8,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quorate_keyspace::{Keyspace, Layout};
+use quorate_keyspace::{Keyspace, Layout, Restore, View};
 use quorate_storage::backup::{BackupError, Head, Reader};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -93,26 +93,52 @@ fn io_error<'p>(what: &'static str, path: &'p Path) -> impl FnOnce(io::Error) ->
     move |source| FileError::Io { what, path: path.to_owned(), source }
 }
 
-/// Reads and verifies a whole backup, and loads its states as a restored member would. Needs memory for the largest one.
-/// The keys of a tenant with flash go to a nameless file beside the backup instead.
-pub fn verify(path: &Path) -> Result<Facts, FileError> {
-    load_tenants(path, File::open(path).map_err(io_error("open", path))?, |_| true, |_, _, _| Ok(()))
+impl FileError {
+    pub(super) fn broken(path: &Path) -> impl Fn(BackupError) -> Self + Copy {
+        move |source| Self::Backup { path: path.to_owned(), source }
+    }
+
+    pub(super) fn unloadable(path: &Path, why: impl ToString) -> Self {
+        Self::Unloadable { path: path.to_owned(), why: why.to_string() }
+    }
 }
 
-/// Like [`verify`], but loads only the first state, and returns it.
+pub(super) const WRONG_KEYS: &str = "the number of keys does not match the header";
+
+/// The message for a backup that has only the tenants `names`.
+pub fn no_such_tenant(wanted: &str, names: &[String]) -> String {
+    format!("the backup has no tenant {wanted:.80?}; choose one with --from: {:.2000}", names.join(", "))
+}
+
+pub(super) fn open(path: &Path) -> Result<File, FileError> {
+    File::open(path).map_err(io_error("open", path))
+}
+
+/// Verifies a backup, and loads its first tenant. With flash, its keys go to a nameless file beside the backup.
 ///
 /// # Errors
-/// As [`verify`].
-pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
-    let (file, mut first) = (File::open(path).map_err(io_error("open", path))?, None);
-    let facts = load_tenants(
+/// If the file cannot be restored.
+pub fn load(path: &Path) -> Result<(View, Facts), FileError> {
+    load_first(path, |view| view)
+}
+
+/// The same for a state that the change log continues. It drops the elements that are held for blocked clients, because the changes
+/// put back those that were not delivered.
+///
+/// # Errors
+/// As [`load`].
+pub fn load_for_changes(path: &Path) -> Result<(View, Facts), FileError> {
+    load_first(path, View::without_calls)
+}
+
+fn load_first(path: &Path, prepare: fn(View) -> View) -> Result<(View, Facts), FileError> {
+    let mut first = None;
+    let facts = read_tenants(
         path,
-        file,
+        open(path)?,
         |name| name.is_none_or(|name| name == DEFAULT_TENANT),
-        |_, _, view| {
-            first = Some(view);
-            Ok::<(), FileError>(())
-        },
+        |reader| load_shard(path.parent().unwrap_or(path), None, path, reader).map(prepare),
+        |_, _, shards| join(path, shards).map(|view| first = Some(view)),
     )?;
     Ok((first.expect("every backup has a first state"), facts))
 }
@@ -121,12 +147,12 @@ pub fn load(path: &Path) -> Result<(quorate_keyspace::View, Facts), FileError> {
 /// the name of each tenant, or `None` if the backup has only one.
 ///
 /// # Errors
-/// As [`verify`], and those of `take`.
+/// As [`load`], and those of `take`.
 pub fn load_tenants<E: From<FileError>>(
     path: &Path,
     input: impl Read,
     is_wanted: impl FnMut(Option<&str>) -> bool,
-    take: impl FnMut(Option<&TenantRecord>, &Head, quorate_keyspace::View) -> Result<(), E>,
+    take: impl FnMut(Option<&TenantRecord>, &Head, View) -> Result<(), E>,
 ) -> Result<Facts, E> {
     load_tenants_in(path.parent().unwrap_or(path), None, path, input, is_wanted, take)
 }
@@ -141,13 +167,54 @@ pub fn load_tenants_in<E: From<FileError>>(
     ram: Option<u64>,
     path: &Path,
     input: impl Read,
-    mut is_wanted: impl FnMut(Option<&str>) -> bool,
-    mut take: impl FnMut(Option<&TenantRecord>, &Head, quorate_keyspace::View) -> Result<(), E>,
+    is_wanted: impl FnMut(Option<&str>) -> bool,
+    mut take: impl FnMut(Option<&TenantRecord>, &Head, View) -> Result<(), E>,
 ) -> Result<Facts, E> {
-    let broken = |source| FileError::Backup { path: path.to_owned(), source };
-    let unloadable = |why: String| FileError::Unloadable { path: path.to_owned(), why };
+    read_tenants(
+        path,
+        input,
+        is_wanted,
+        |reader| Ok(load_shard(flash_dir, ram, path, reader)?),
+        |tenant, head, shards| take(tenant.as_ref(), &head, join(path, shards)?),
+    )
+}
+
+fn load_shard(
+    flash_dir: &Path,
+    ram: Option<u64>,
+    path: &Path,
+    reader: &mut Reader<impl Read>,
+) -> Result<View, FileError> {
+    let unloadable = |error| FileError::unloadable(path, error);
+    let mut restore = scratch_restore(flash_dir, ram, &reader.head().state).map_err(unloadable)?;
+    while let Some((chunk, bytes)) = reader.next_chunk().map_err(FileError::broken(path))? {
+        restore.add(chunk, &bytes).map_err(unloadable)?;
+    }
+    let view = restore.finish().map_err(unloadable)?;
+    if view.keys_by_database().ne(reader.head().databases.iter().copied()) {
+        return Err(FileError::unloadable(path, WRONG_KEYS));
+    }
+    Ok(view)
+}
+
+fn join(path: &Path, shards: Vec<View>) -> Result<View, FileError> {
+    match &shards[..] {
+        [only] if only.layout() == Layout::default() && only.lock_holders().next().is_none() => Ok(only.clone()),
+        shards => Keyspace::join(shards).map_err(|error| FileError::unloadable(path, error)),
+    }
+}
+
+/// Lets `read` read each shard of the wanted tenants to its end, and passes the results for each tenant to `take`.
+pub(super) fn read_tenants<R: Read, S, E: From<FileError>>(
+    path: &Path,
+    input: R,
+    mut is_wanted: impl FnMut(Option<&str>) -> bool,
+    mut read: impl FnMut(&mut Reader<BufReader<R>>) -> Result<S, E>,
+    mut take: impl FnMut(Option<TenantRecord>, Head, Vec<S>) -> Result<(), E>,
+) -> Result<Facts, E> {
+    let broken = FileError::broken(path);
     let reader = Reader::open(BufReader::with_capacity(1 << 20, input)).map_err(broken)?;
-    let (mut views, mut first, mut wants) = (Vec::new(), None, false);
+    let (mut shards, mut first, mut wants) = (Vec::new(), None, false);
     read_files(
         reader,
         |source| broken(source).into(),
@@ -160,25 +227,26 @@ pub fn load_tenants_in<E: From<FileError>>(
                 while reader.next_chunk().map_err(broken)?.is_some() {}
                 return Ok(());
             }
-            let mut restore =
-                scratch_restore(flash_dir, ram, &reader.head().state).map_err(|error| unloadable(error.to_string()))?;
-            while let Some((chunk, bytes)) = reader.next_chunk().map_err(broken)? {
-                restore.add(chunk, &bytes).map_err(|error| unloadable(error.to_string()))?;
-            }
-            let view = restore.finish().map_err(|error| unloadable(error.to_string()))?;
-            if view.keys_by_database().ne(reader.head().databases.iter().copied()) {
-                return Err(unloadable("the number of keys does not match the header".to_owned()).into());
-            }
-            views.push(view);
+            shards.push(read(reader)?);
             let Some((tenant, head)) = first.take_if(|_| is_last) else { return Ok(()) };
-            let whole = match <[_; 1]>::try_from(std::mem::take(&mut views)) {
-                Ok([only]) if only.layout() == Layout::default() && only.lock_holders().next().is_none() => Ok(only),
-                Ok(only) => Keyspace::join(&only),
-                Err(shards) => Keyspace::join(&shards),
-            };
-            take(tenant.as_ref(), &head, whole.map_err(|error| unloadable(error.to_string()))?)
+            take(tenant, head, std::mem::take(&mut shards))
         },
     )
+}
+
+/// The position in a tenant's change log at which a backup was taken.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Start {
+    pub(super) series: u64,
+    pub(super) index: u64,
+}
+
+impl Start {
+    /// `None` if the log was off.
+    pub(super) fn of(head: &Head) -> Option<Self> {
+        let position = Restore::new(&head.state).ok()?.change_position();
+        (position.id != 0).then_some(Self { series: position.id, index: position.index })
+    }
 }
 
 /// A backup within a file.
@@ -300,6 +368,9 @@ pub struct Saved {
     part: PathBuf,
     path: PathBuf,
     facts: Facts,
+    /// By the names of the tenants.
+    #[cfg_attr(madsim, expect(dead_code, reason = "the simulator takes no automatic backups"))]
+    pub(super) starts: BTreeMap<String, Start>,
     named: bool,
 }
 
@@ -383,7 +454,8 @@ pub fn save(path: &Path, input: impl Read, mut progress: impl FnMut(u64, u64, u6
     let file = options.open(&part).map_err(io_error("write", &part))?;
     let guard = Unfinished(&part);
     let mut tee = Tee { input, output: BufWriter::with_capacity(1 << 20, file), failed: None };
-    let read = read_through(&mut tee, &mut progress);
+    let mut starts = BTreeMap::new();
+    let read = read_through(&mut tee, &mut starts, &mut progress);
     if let Some(error) = tee.failed.take() {
         return Err(io_error("write", &part)(error));
     }
@@ -391,14 +463,20 @@ pub fn save(path: &Path, input: impl Read, mut progress: impl FnMut(u64, u64, u6
     let file = tee.output.into_inner().map_err(|error| io_error("write", &part)(error.into_error()))?;
     file.sync_all().map_err(io_error("sync", &part))?;
     std::mem::forget(guard);
-    Ok(Saved { part, path: path.to_owned(), facts, named: false })
+    Ok(Saved { part, path: path.to_owned(), facts, starts, named: false })
 }
 
-fn read_through(input: impl Read, progress: &mut impl FnMut(u64, u64, u64)) -> Result<Facts, BackupError> {
+fn read_through(
+    input: impl Read,
+    starts: &mut BTreeMap<String, Start>,
+    progress: &mut impl FnMut(u64, u64, u64),
+) -> Result<Facts, BackupError> {
     read_files(
         Reader::open(input)?,
         |error| error,
-        |reader, _| {
+        |reader, Listed { tenant, .. }| {
+            let name = tenant.map_or(DEFAULT_TENANT, |tenant| &tenant.name);
+            starts.extend(Start::of(reader.head()).map(|start| (name.to_owned(), start)));
             let mut chunks = 0;
             while reader.next_chunk()?.is_some() {
                 chunks += 1;
@@ -450,7 +528,7 @@ mod tests {
     use quorate_keyspace::{Keyspace, Proto, Stamp, UnitHead, UnitKind, encode_create_unit, encode_entry, encode_unit};
     use quorate_raft::Capture;
 
-    use super::super::Source;
+    use super::super::{Source, verify};
     use super::*;
     use crate::shard::engine::state_of;
 

@@ -7,19 +7,26 @@
 //! | `remote` | holds the view of a tenant for a member that has no replica of it |
 //! | `rdb` | encodes the part of an RDB file that one view has |
 //! | `schedule` | periodic backups by the member itself |
-//! | `archive`, `changes` | the change log beside these backups, and recovery to a point in time |
-//! | `file` | writes, reads, verifies and loads backup files |
+//! | `archives`, `archive` | each tenant's change log beside these backups |
+//! | `peer_changes` | reads a change log from any member |
+//! | `changes` | recovery to a point in time, and other changes of a restored state |
+//! | `file` | writes, reads and loads backup files |
+//! | `scan` | verifies them, and reads them key by key |
 //!
 //! `quorate_storage::backup` defines the format; see also `docs/formats.md`.
 
 #[cfg(not(madsim))]
 mod archive;
+#[cfg(not(madsim))]
+mod archives;
 pub mod changes;
 mod cluster;
 mod compat;
 mod file;
+mod peer_changes;
 pub(crate) mod rdb;
 mod remote;
+mod scan;
 #[cfg(not(madsim))]
 pub mod schedule;
 mod shards;
@@ -31,11 +38,13 @@ pub use cluster::ClusterCut;
 #[allow(deprecated, reason = "the paths of earlier releases")]
 pub use compat::{Cut, load_each};
 pub use file::{
-    Existing, Facts, FileError, Saved, facts, load, load_tenants, load_tenants_in, run_at_low_priority, save, utc,
-    verify,
+    Existing, Facts, FileError, Saved, facts, load, load_for_changes, load_tenants, load_tenants_in, no_such_tenant,
+    run_at_low_priority, save, utc,
 };
+pub(crate) use peer_changes::serve_changes;
 pub use remote::HeldState;
 pub(crate) use remote::serve_states;
+pub use scan::{Scanned, scan, verify};
 pub(crate) use shards::states;
 pub use source::Source;
 pub use state::State;

@@ -3,25 +3,29 @@
 //! Failures are logged, counted and retried, and never affect clients. Only files of this member and group, recognised
 //! by their names, are removed, and never the one just written. Backups are ordered by log position and not by time,
 //! because the clock may have been wrong.
+//!
+//! An *extra* backup gives an archive its start. Tenants can cause those, so they neither displace nor delay the regular ones.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::io::Read;
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use parking_lot::Mutex;
 use quorate_common::config::Settings;
 use quorate_common::env::Env;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
-use quorate_raft::{Group, spawn};
+use quorate_raft::{Group, blocking, spawn};
+use quorate_storage::backup::Reader;
 
-use super::archive::archive;
+use super::archives::{self, CHANGES, Kept, Starts, folder_of, has_change_log};
+use super::file::Start;
 use super::{ClusterCut, Existing, Facts, Source, save, utc};
 use crate::member::Member;
-use crate::shard::changes::ChangeLog;
 use crate::tenant::Tenant;
 
 /// Polling interval for a due backup.
@@ -33,48 +37,64 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The first backups of members that start together are spread over this time, or a quarter of the interval if that is
 /// shorter. Each backup is test-loaded, which should not happen on all members at once.
 const SPREAD: Duration = Duration::from_secs(600);
+/// The pause after an extra backup. It doubles with each one, until the next regular backup.
+const EXTRA_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum number of extra backups, and what their names have before the index.
+const EXTRAS_KEPT: usize = 2;
+const EXTRA: &str = "-extra";
+/// The extension of the file beside a backup that has its position in each archive.
+const POSITIONS: &str = "positions";
 
 /// Takes backups according to the settings for the rest of the process.
 pub fn start(group: Group, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {
-    run(group, Arc::default(), None, settings, env, metrics);
+    run(group, None, settings, env, metrics);
 }
 
-/// The same for all tenants of a member. Keeps the changes of `default` since the oldest backup beside them.
+/// The same for all tenants of a member. Keeps their changes since the oldest backup beside them.
 pub fn start_for_cluster(default: &Arc<Tenant>) {
     let member = default.member();
     let Some(meta) = member.meta() else { return };
     let (settings, env, metrics) = (member.settings.clone(), member.env.clone(), member.metrics.clone());
-    run(meta.group().clone(), meta.engine().changes().clone(), Some(member.clone()), settings, env, metrics);
+    run(meta.group().clone(), Some(member.clone()), settings, env, metrics);
 }
 
-fn run(
-    group: Group,
-    changes: Arc<ChangeLog>,
-    member: Option<Arc<Member>>,
-    settings: Settings,
-    env: Arc<dyn Env>,
-    metrics: Arc<Metrics>,
-) {
+fn run(group: Group, member: Option<Arc<Member>>, settings: Settings, env: Arc<dyn Env>, metrics: Arc<Metrics>) {
     let Some(dir) = settings.backup_dir() else { return };
     spawn(async move {
         let names = BackupFiles::new(&group, dir);
         let mut rhythm = Schedule::new(group.member_id(), Instant::now(), names.age_of_newest());
-        let (gap, files) = (Arc::new(AtomicBool::new(false)), names.clone());
-        let oldest = move || files.indexed().first().map_or(0, |(index, _)| *index);
-        spawn(archive(changes, names.dir.join(format!("{}changes", names.prefix)), gap.clone(), oldest));
+        let kept = Arc::<Mutex<Kept>>::default();
+        let list = async |files: BackupFiles, kept: Arc<Mutex<Kept>>| {
+            let starts = blocking(move || files.starts().0).await.unwrap_or_default();
+            *kept.lock() = Kept { starts: starts.into(), needs_backup: false };
+        };
+        list(names.clone(), kept.clone()).await;
+        if let Some(member) = member.clone() {
+            let BackupFiles { dir, prefix } = names.clone();
+            spawn(archives::run(member, kept.clone(), move |folder| dir.join(format!("{prefix}{folder}"))));
+        }
+        let (mut next_extra, mut extra_pause) = (Instant::now(), EXTRA_PAUSE);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Read the setting each time, because it can change meanwhile.
             let interval = settings.backup_interval();
             let begun = Instant::now();
-            // After a failure, the retry is due anyway.
-            let closes_gap = gap.swap(false, Ordering::SeqCst) && rhythm.failed.is_none();
-            if begun < rhythm.due(interval) && !closes_gap && !metrics.backups.is_requested() {
+            let is_due = begun >= rhythm.due(interval) || metrics.backups.is_requested();
+            if !is_due && (begun < next_extra || !kept.lock().needs_backup) {
                 continue;
             }
-            rhythm.begin(begun, interval);
+            let is_extra = !is_due && rhythm.last.is_some();
+            if !is_extra {
+                rhythm.begin(begun, interval);
+            }
             metrics.backups.begun();
-            match take(&group, member.as_deref(), &names, &settings, &*env).await {
+            let taken = take(&group, member.as_deref(), (&names, is_extra), &settings, &*env).await;
+            list(names.clone(), kept.clone()).await;
+            (next_extra, extra_pause) = match is_extra || taken.is_err() {
+                true => (Instant::now() + extra_pause, interval.min(extra_pause * 2)),
+                false => (begun, EXTRA_PAUSE),
+            };
+            match taken {
                 Ok((path, facts)) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
                     tracing::info!(file = %path.display(), facts.keys, facts.bytes, facts.index, took_ms,
@@ -84,7 +104,9 @@ fn run(
                 Err(error) => {
                     tracing::error!("backup failed, retrying later: {}", with_causes(&error));
                     metrics.backups.failed();
-                    rhythm.failed = Some(Instant::now());
+                    if !is_extra {
+                        rhythm.failed = Some(Instant::now());
+                    }
                 }
             }
         }
@@ -140,9 +162,9 @@ impl BackupFiles {
         Self { dir, prefix: format!("quorate-{group_id}-m{}-", group.member_id()) }
     }
 
-    fn path(&self, taken_ms: u64, index: u64) -> PathBuf {
+    fn path(&self, taken_ms: u64, is_extra: bool, index: u64) -> PathBuf {
         let when: String = utc(taken_ms).chars().filter(|c| !matches!(c, '-' | ':')).collect();
-        self.dir.join(format!("{}{when}-{index}.backup", self.prefix))
+        self.dir.join(format!("{}{when}{}-{index}.backup", self.prefix, if is_extra { EXTRA } else { "" }))
     }
 
     /// Names and paths of this member's backup files.
@@ -155,23 +177,55 @@ impl BackupFiles {
     /// The complete backups, oldest first: ordered by log position, which only grows, because the clock in a name may
     /// have been wrong.
     fn all(&self) -> Vec<PathBuf> {
-        self.indexed().into_iter().map(|(_, path)| path).collect()
-    }
-
-    /// The same, each with its log index.
-    fn indexed(&self) -> Vec<(u64, PathBuf)> {
         let age = |name: &str| {
             let (when, index) = name.strip_prefix(&self.prefix)?.strip_suffix(".backup")?.rsplit_once('-')?;
             Some((index.parse::<u64>().ok()?, when.to_owned()))
         };
         let mut found: Vec<_> = self.ours().filter_map(|(name, path)| Some((age(&name)?, path))).collect();
         found.sort();
-        found.into_iter().map(|((index, _), path)| (index, path)).collect()
+        found.into_iter().map(|(_, path)| path).collect()
     }
 
-    /// Age of the newest backup.
+    /// The positions of all backups, and whether all could be read. Blocks.
+    fn starts(&self) -> (Starts, bool) {
+        let of = |path: &PathBuf| match fs::read(path.with_extension(POSITIONS)) {
+            // Earlier releases wrote no such file, and archived only `default`.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let start = Start::of(Reader::open(fs::File::open(path).ok()?).ok()?.head());
+                Some(BTreeMap::from_iter(start.map(|start| (CHANGES.to_owned(), start))))
+            }
+            json => serde_json::from_slice(&json.ok()?).ok(),
+        };
+        let (found, mut starts): (Vec<_>, _) = (self.all().iter().map(of).collect(), Starts::new());
+        let is_complete = !found.is_empty() && found.iter().all(Option::is_some);
+        for (folder, start) in found.into_iter().flatten().flatten() {
+            starts.entry(folder).or_default().push(start);
+        }
+        (starts, is_complete)
+    }
+
+    /// Removes the positions of deleted backups, and those of the `idle` folders that continue no backup.
+    fn remove_unused(&self, idle: &[String]) {
+        let (starts, is_complete) = self.starts();
+        for (name, path) in self.ours().filter(|_| is_complete) {
+            let folder = name[self.prefix.len()..].to_owned();
+            let removed = if path.extension() == Some(POSITIONS.as_ref()) && !path.with_extension("backup").exists() {
+                fs::remove_file(&path)
+            } else if idle.contains(&folder) && !starts.contains_key(&folder) {
+                tracing::info!(dir = %path.display(), "deleting changes that continue no backup");
+                fs::remove_dir_all(&path)
+            } else {
+                continue;
+            };
+            if let Err(error) = removed {
+                tracing::warn!(path = %path.display(), %error, "cannot delete what belongs to an old backup");
+            }
+        }
+    }
+
+    /// Age of the newest regular backup.
     fn age_of_newest(&self) -> Option<Duration> {
-        self.all().last()?.metadata().ok()?.modified().ok()?.elapsed().ok()
+        self.all().iter().rfind(|path| !is_extra(path))?.metadata().ok()?.modified().ok()?.elapsed().ok()
     }
 
     /// Removes incomplete files.
@@ -179,13 +233,21 @@ impl BackupFiles {
         self.ours().filter(|(name, _)| name.ends_with(".part")).for_each(|(_, path)| remove(&path));
     }
 
-    /// Removes all but the newest `keep` backups. Always keeps `just`, the one just written.
+    /// Removes all but the newest `keep` regular backups, and the newest extra ones after the first of those. Always keeps `just`, the
+    /// one just written.
     fn retain(&self, keep: usize, just: &Path) {
-        let mut others = self.all();
-        others.retain(|path| path != just);
-        let old = &others[..others.len().saturating_sub(keep.saturating_sub(1))];
-        old.iter().for_each(|path| remove(path));
+        let (others, mut regular, mut extra) = (self.all(), 0, 0);
+        for path in [just].into_iter().chain(others.iter().rev().map(PathBuf::as_path).filter(|path| *path != just)) {
+            if regular >= keep.max(1) || is_extra(path) && extra >= EXTRAS_KEPT {
+                remove(path);
+            }
+            *(if is_extra(path) { &mut extra } else { &mut regular }) += 1;
+        }
     }
+}
+
+fn is_extra(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().contains(EXTRA))
 }
 
 fn remove(path: &Path) {
@@ -198,10 +260,12 @@ fn remove(path: &Path) {
 async fn take(
     group: &Group,
     member: Option<&Member>,
-    names: &BackupFiles,
+    (names, is_extra): (&BackupFiles, bool),
     settings: &Settings,
     env: &dyn Env,
 ) -> anyhow::Result<(PathBuf, Facts)> {
+    let tenants = || member.into_iter().flat_map(|member| member.tenants.all());
+    let folders = tenants().filter_map(|tenant| Some((tenant.name().to_owned(), folder_of(&tenant)?))).collect();
     let cut = match member {
         Some(member) => ClusterCut::of_member(member).await?,
         None => None,
@@ -211,19 +275,38 @@ async fn take(
         None => ClusterCut::alone(group.capture(None, TIMEOUT).await?)?,
     };
     let (taken_ms, keep) = (env.wall_ms(), settings.backup_keep());
-    let path = names.path(taken_ms, cut.main.index);
+    let path = names.path(taken_ms, is_extra, cut.main.index);
     let source = cut.into_source(*group.cluster().as_bytes(), group.member_id(), taken_ms);
     let (job_names, job_path) = (names.clone(), path.clone());
-    let facts = tokio::task::spawn_blocking(move || write(&job_names, &job_path, source, keep)).await??;
+    let write = move || anyhow::Ok((job_names.starts().0, write(&job_names, &job_path, source, &folders, keep)?));
+    let (mut idle, facts) = tokio::task::spawn_blocking(write).await??;
+    for folder in tenants().filter(|tenant| has_change_log(tenant)).filter_map(|tenant| folder_of(&tenant)) {
+        idle.remove(&folder);
+    }
+    let names = names.clone();
+    blocking(move || names.remove_unused(&Vec::from_iter(idle.into_keys()))).await?;
     Ok((path, facts))
 }
 
-/// Writes a backup. Blocks.
-fn write(names: &BackupFiles, path: &Path, source: Source, keep: usize) -> anyhow::Result<Facts> {
+/// Writes a backup. `folders` has the archive of each tenant. Blocks.
+fn write(
+    names: &BackupFiles,
+    path: &Path,
+    source: Source,
+    folders: &BTreeMap<String, String>,
+    keep: usize,
+) -> anyhow::Result<Facts> {
     fs::create_dir_all(&names.dir).with_context(|| format!("cannot create {}", names.dir.display()))?;
     names.remove_parts();
+    let saved = save(path, Paced(source.into_read()), |_, _, _| ())?;
+    let starts = BTreeMap::from_iter(saved.starts.iter().filter_map(|(name, start)| Some((folders.get(name)?, start))));
+    if !starts.is_empty() {
+        let (path, json) = (path.with_extension(POSITIONS), serde_json::to_vec(&starts)?);
+        let written = fs::File::create(&path).and_then(|mut file| file.write_all(&json).and_then(|()| file.sync_all()));
+        written.with_context(|| format!("cannot write {}", path.display()))?;
+    }
     // An existing file of this name has the same member, position and second.
-    let facts = save(path, Paced(source.into_read()), |_, _, _| ())?.commit(Existing::Replaced)?;
+    let facts = saved.commit(Existing::Replaced)?;
     names.retain(keep, path);
     if !path.is_file() {
         bail!("{} disappeared after it was written: check what else deletes files in this directory", path.display());
@@ -258,7 +341,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let names = BackupFiles { dir: dir.path().to_owned(), prefix: PREFIX.to_owned() };
         for (taken, index) in [(3_000_000, 7), (1_000_000, 5), (2_000_000, 6), (4_000_000, 8)] {
-            fs::write(names.path(taken, index), "x").unwrap();
+            fs::write(names.path(taken, false, index), "x").unwrap();
         }
         let others = [
             "quorate-abcd0123-m1-19700101T000000Z-1.backup",
@@ -273,7 +356,7 @@ mod tests {
             fs::write(dir.path().join(format!("{PREFIX}19700101T000000Z-{part}")), "x").unwrap();
         }
         names.remove_parts();
-        names.retain(2, &names.path(4_000_000, 8));
+        names.retain(2, &names.path(4_000_000, false, 8));
         let newest = ["quorate-abcd0123-m2-19700101T005000Z-7.backup", "quorate-abcd0123-m2-19700101T010640Z-8.backup"];
         assert_eq!(left(&names), newest);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), newest.len() + others.len());
@@ -285,18 +368,38 @@ mod tests {
         let names = BackupFiles { dir: dir.path().to_owned(), prefix: PREFIX.to_owned() };
         let in_2036 = 2_095_000_000_000;
         for index in 90..100 {
-            fs::write(names.path(in_2036 + index * 1000, index), "x").unwrap();
+            fs::write(names.path(in_2036 + index * 1000, false, index), "x").unwrap();
         }
-        let just = names.path(1_763_697_401_000, 100);
+        let just = names.path(1_763_697_401_000, false, 100);
         fs::write(&just, "x").unwrap();
         assert_eq!(names.all().last(), Some(&just));
         names.retain(2, &just);
-        assert_eq!(names.all(), [names.path(in_2036 + 99_000, 99), just]);
+        assert_eq!(names.all(), [names.path(in_2036 + 99_000, false, 99), just]);
         // The latest backup stays, whatever the names say.
-        let just = names.path(1_763_697_402_000, 1);
+        let just = names.path(1_763_697_402_000, false, 1);
         fs::write(&just, "x").unwrap();
         names.retain(1, &just);
         assert_eq!(names.all(), [just]);
+    }
+
+    #[test]
+    fn extra_backups_displace_no_regular_ones_and_an_archive_goes_with_its_last_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = BackupFiles { dir: dir.path().to_owned(), prefix: PREFIX.to_owned() };
+        let path = |index: u64| names.path(0, (3..=5).contains(&index), index);
+        let (folder, archive) = ("g2-changes-a", dir.path().join(format!("{PREFIX}g2-changes-a")));
+        fs::create_dir(&archive).unwrap();
+        for (index, kept) in
+            (1..).zip([&[1][..], &[1, 2], &[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 4, 5], &[2, 4, 5, 6], &[6, 7]])
+        {
+            let positions = if index < 5 { r#"{"g2-changes-a":{"series":7,"index":9}}"# } else { "{}" };
+            fs::write(path(index), "x").unwrap();
+            fs::write(path(index).with_extension(POSITIONS), positions).unwrap();
+            names.retain(2, &path(index));
+            names.remove_unused(&[folder.to_owned()]);
+            assert_eq!(names.all(), Vec::from_iter(kept.iter().copied().map(path)));
+            assert_eq!((archive.exists(), names.ours().count()), (index < 7, 2 * kept.len() + usize::from(index < 7)));
+        }
     }
 
     const HOUR: Duration = Duration::from_secs(3600);

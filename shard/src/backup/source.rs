@@ -13,6 +13,9 @@ use tokio::sync::{mpsc, oneshot};
 use crate::catalog::TenantRecord;
 use crate::shard::engine;
 
+/// The number of chunks whose ids a source lists at once.
+const LISTED_CHUNKS: usize = 4096;
+
 /// Who takes a backup, and when.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Label {
@@ -45,6 +48,8 @@ pub struct Source {
     encoder: Option<Encoder>,
     view: Arc<dyn View>,
     chunks: std::vec::IntoIter<u128>,
+    /// The last chunk that was encoded.
+    last: Option<u128>,
     chunk: Vec<u8>,
     /// The start of a bundle, and its further backups.
     bundle: Option<Bytes>,
@@ -59,7 +64,6 @@ impl Source {
 
     pub(super) fn labelled(Label { group_uuid, member, taken_ms }: Label, state: Capture) -> Self {
         let Capture { index, term, leader, view } = state;
-        let chunks: Vec<u128> = view.chunks().map(|(id, _)| id).collect();
         let head = Head {
             program: concat!("quorate ", env!("CARGO_PKG_VERSION")).to_owned(),
             group_uuid,
@@ -69,14 +73,15 @@ impl Source {
             index,
             taken_ms,
             databases: engine::keys_by_database(&*view),
-            chunks: chunks.len() as u64,
+            chunks: view.chunks().count() as u64,
             state: view.header(),
         };
         Self {
             head: Some(head),
             encoder: None,
             view,
-            chunks: chunks.into_iter(),
+            chunks: Default::default(),
+            last: None,
             chunk: Vec::new(),
             bundle: None,
             others: Default::default(),
@@ -91,6 +96,18 @@ impl Source {
         let (tenants, others): (Vec<TenantRecord>, VecDeque<Part>) = others.into_iter().unzip();
         let bundle = begin_bundle(1 + others.len() as u32, &serde_json::to_vec(&tenants).unwrap_or_default());
         Self { bundle: Some(bundle.into()), others, ..self }
+    }
+
+    fn next_chunk(&mut self) -> Option<u128> {
+        if self.chunks.as_slice().is_empty() {
+            let ids = match engine::keyspace_of(&*self.view) {
+                Some(view) => view.next_chunks(self.last, LISTED_CHUNKS),
+                None => self.view.chunks().map(|(id, _)| id).filter(|id| Some(*id) > self.last).collect(),
+            };
+            self.chunks = ids.into_iter();
+        }
+        self.last = next_id(&*self.view, &mut self.chunks);
+        self.last
     }
 
     /// Converts the iterator to a reader of the same bytes.
@@ -148,19 +165,17 @@ impl Iterator for Source {
             self.encoder = Some(Encoder::begin(&head, &mut out));
         }
         let mut encoder = self.encoder.take()?;
-        let mut done = None;
         while out.len() < PIECE_BYTES {
-            let Some(id) = next_id(&*self.view, &mut self.chunks) else {
+            let Some(id) = self.next_chunk() else {
                 let _ = encoder.end(&mut out);
                 return Some(out.into());
             };
             self.chunk.clear();
             self.view.encode(id, &mut self.chunk);
             encoder.chunk(id, &self.chunk, &mut out);
-            done = Some(id);
         }
         // Release each chunk after it is encoded, so that concurrent writes do not keep the whole old state in memory.
-        if let (Some(id), Some(view)) = (done, Arc::get_mut(&mut self.view)) {
+        if let (Some(id), Some(view)) = (self.last, Arc::get_mut(&mut self.view)) {
             view.release(id);
         }
         // Return the memory of an exceptionally large slot.

@@ -44,6 +44,9 @@ pub struct TenantRecord {
     pub founders: Vec<MemberId>,
     /// The member that restores it from a backup. Clients cannot use the tenant meanwhile.
     pub restoring_on: Option<MemberId>,
+    /// Set while a tenant that is being restored is split, and imports its keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub importing: Option<Importing>,
     /// How many replicas it should have. It has fewer while the cluster has fewer members.
     pub replicas: usize,
     /// The members that should have them, each with the [placement number](quorate_raft::Placement).
@@ -59,6 +62,16 @@ pub struct TenantRecord {
     pub shard_of: Option<GroupId>,
 }
 
+/// The import that completes a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Importing {
+    /// The estimated size of the keys, so that the placer spreads the shards while they are empty.
+    pub bytes: u64,
+    /// The settings of the backup that take effect afterwards.
+    pub settings: Vec<(String, i64)>,
+}
+
 impl Default for TenantRecord {
     fn default() -> Self {
         Self {
@@ -71,6 +84,7 @@ impl Default for TenantRecord {
             allow_migrate: false,
             founders: Vec::new(),
             restoring_on: None,
+            importing: None,
             replicas: 3,
             placement: Vec::new(),
             moved_because: String::new(),
@@ -85,6 +99,11 @@ impl TenantRecord {
     pub fn local_limit(&self) -> Option<u64> {
         let (least, most) = DEFAULT_LOCAL_BYTES;
         self.local_memory.or((self.maxmemory > 0).then_some(self.maxmemory.clamp(least, most)))
+    }
+
+    /// Whether a restore still copies the first state to its replicas. Its placement and its shards must stay meanwhile.
+    pub fn is_seeding(&self) -> bool {
+        self.restoring_on.is_some() && self.importing.is_none()
     }
 
     /// Its placement, according to this version of the catalog.

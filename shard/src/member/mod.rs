@@ -173,7 +173,9 @@ impl Member {
             let shared = self.settings.advertise_client();
             let own = shared.rsplit_once(':').filter(|_| record.port != 0).map(|(host, _)| format!("{host}:{port}"));
             tenant.metrics.set_limits(record.enforced, record.local_limit().unwrap_or(0));
-            tenant.settings.assign(Id::Maxmemory, &record.maxmemory.to_string());
+            // The backup of a cache that was full must fit.
+            let quota = if record.importing.is_some() { 0 } else { record.maxmemory };
+            tenant.settings.assign(Id::Maxmemory, &quota.to_string());
             tenant.settings.assign(Id::Port, &port.to_string());
             tenant.settings.assign(Id::AdvertiseClient, &own.unwrap_or(shared));
             tenant.change_facts(|facts| facts.port = port);

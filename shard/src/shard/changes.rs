@@ -140,6 +140,20 @@ impl ChangeLog {
         stored.ok().flatten().filter(|records| !records.is_empty()).ok_or(Trimmed)
     }
 
+    /// This member's earliest consecutive records between two indexes, of any series.
+    pub(crate) async fn between(self: &Arc<Self>, after: u64, before: u64) -> Vec<Record> {
+        let (end, log) = (self.end(), self.clone());
+        let mut records = match self.read(end.id, Cursor::Index(after)).await {
+            Ok(records) => records,
+            Err(Trimmed) => {
+                let stored = blocking(move || log.files.lock().as_ref()?.store.between(after, before).ok());
+                stored.await.ok().flatten().unwrap_or_default()
+            }
+        };
+        records.retain(|record| record.index < before);
+        records
+    }
+
     /// Writes the new records, and removes old ones. Blocks.
     pub(crate) fn flush(&self, syncs: bool) {
         let mut files = self.files.lock();

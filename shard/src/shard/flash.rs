@@ -37,14 +37,16 @@ pub fn budget(ram: u64, own_data: u64, tenant_data: u64) -> u64 {
 /// A tenant is in trouble if its index exceeds this percentage of its `flash-ram`.
 pub const INDEX_PERCENT: u64 = 75;
 
+/// The index of this many keys on flash, and of their TTLs. That of a key was measured between 22 and 42 bytes.
+pub(crate) fn index_bytes(keys: u64, expires: u64) -> u64 {
+    32 * keys + 28 * expires
+}
+
 /// The smallest `flash-ram` that works for a tenant with these totals, in whole megabytes. `known_index`: the size of the index of
 /// those shards that already use flash.
 pub(crate) fn least_ram(totals: &View, shards: u64, known_index: u64) -> u64 {
-    /// The index of a key on flash, and of its TTL. The first was measured between 22 and 42 bytes.
-    const KEY_BYTES: u64 = 32;
-    const EXPIRY_BYTES: u64 = 28;
     let expires: u64 = (0..totals.databases()).map(|db| totals.keyspace_info(db, 0).expires).sum();
-    let index = KEY_BYTES * totals.keys() + EXPIRY_BYTES * expires + totals.table_bytes() + totals.flash_usage().fixed;
+    let index = index_bytes(totals.keys(), expires) + totals.table_bytes() + totals.flash_usage().fixed;
     (index.max(known_index).div_ceil(INDEX_PERCENT) * 100).max(shards * MIN_FLASH_BUDGET).next_multiple_of(1 << 20)
 }
 

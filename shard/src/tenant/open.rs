@@ -9,7 +9,7 @@ use quorate_storage::changes::Store;
 use super::cross_shard::recovery;
 use super::init::Initializer;
 use super::{Router, Tenant, begin_metrics, moves, pops, quota, relay, subscribers, users};
-use crate::backup::serve_states;
+use crate::backup::{serve_changes, serve_states};
 use crate::shard::roster::Roster;
 use crate::shard::{Replica, Resources, Shard, ShardConfig};
 use crate::task::Task;
@@ -29,6 +29,7 @@ impl Tenant {
         let (shard, tasks) = Shard::start(node, config, Resources { users: Some(self.users.clone()), ..resources });
         let router = Router::of(shard.executor().clone());
         self.set_router(router.clone());
+        serve_changes(shard.executor());
         if !shard.group().is_dependent() {
             self.meta.get_or_init(|| shard.executor().clone());
         }

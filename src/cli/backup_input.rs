@@ -1,0 +1,135 @@
+//! Turns one tenant of a backup, and the changes after it, into the commands of an import.
+//!
+//! The files are read twice: first to check them before anything changes, and then to send them.
+
+use std::fs::File;
+use std::io::{Read, Seek};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::Args;
+use quorate_common::errors::with_causes;
+use quorate_link::import::read_file;
+use quorate_link::input::{Input, Sink};
+use quorate_link::rdb::{Options, Summary};
+use quorate_shard::backup::changes::{Changes, Until};
+use quorate_shard::backup::{FileError, Scanned, no_such_tenant, scan, utc};
+
+use super::http::{Problem, refused};
+use super::progress::Line;
+
+/// Keys go to the importer in RDB files of about this size, and changes in append-only files. It cuts large values into pieces.
+const FILE_BYTES: usize = 4 << 20;
+const HEADER: &[u8] = b"REDIS0012";
+/// The number of keys between two reports of progress.
+const SHOW_EVERY: u64 = 1 << 14;
+
+/// The options for a recovery to a point in time.
+#[derive(Debug, Args)]
+pub(super) struct PointInTime {
+    /// Also apply the changes after the backup: the tenant's folder beside automatic backups, or 'changes' of one of its replicas
+    #[arg(long, value_name = "DIR")]
+    pub(super) changes: Option<PathBuf>,
+    /// Apply changes up to this time (2026-01-31T12:00:00Z) or log index, inclusive
+    #[arg(long, value_name = "TIME|INDEX", requires = "changes", value_parser = super::recover::until)]
+    until: Option<Until>,
+}
+
+/// A backup that was checked.
+pub(super) struct BackupInput {
+    path: PathBuf,
+    /// It stays open, because a member may delete it as too old.
+    file: File,
+    from: String,
+    pub(super) tenant: Scanned,
+    changes: Option<Changes>,
+}
+
+/// Whether this is a backup that can be read twice.
+pub(super) fn is_backup_file(path: &Path) -> bool {
+    let mut start = [0; 7];
+    let is_file = path != "-" && path.is_file();
+    is_file && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"QUORBAK"
+}
+
+impl BackupInput {
+    /// Checks the tenant `from` of a backup, and that the changes continue it.
+    pub(super) fn check(path: &Path, from: &str, point: &PointInTime) -> Result<Self, Problem> {
+        let file = File::open(path).map_err(|source| FileError::Io { what: "open", path: path.to_owned(), source })?;
+        let (mut line, mut names, mut keys) = (Line::new(), Vec::new(), 0_u64);
+        let is_wanted = |name: Option<&str>| {
+            names.extend(name.map(str::to_owned));
+            name.is_none_or(|name| name == from)
+        };
+        let (_, tenant) = scan::<Problem>(path, &file, is_wanted, |_| {
+            keys += 1;
+            if keys.is_multiple_of(SHOW_EVERY) {
+                line.show(&format!("checking the backup: {keys} keys"));
+            }
+            Ok(())
+        })?;
+        let tenant =
+            tenant.ok_or_else(|| refused("bad_backup", no_such_tenant(from, &names), "nothing was changed"))?;
+        let check = |dir: &Path| {
+            let changes = Changes::open(dir, &tenant.metadata, tenant.head.index, point.until)?;
+            let (index, time_ms) = changes.read(|records| {
+                records.last().inspect(|last| line.show(&format!("checking the changes: {}", utc(last.time_ms))));
+                Ok(())
+            })?;
+            line.end(&format!("The last change is that of entry {index}, at {}.", utc(time_ms)));
+            anyhow::Ok(changes)
+        };
+        let changes =
+            point.changes.as_deref().map(check).transpose().map_err(|error| {
+                refused("bad_changes", with_causes(&error), "check the backup, --changes and --until")
+            })?;
+        Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, changes })
+    }
+
+    /// Sends the libraries, all keys including the expired ones, and the changes.
+    pub(super) fn send(mut self, mut sink: impl Sink) -> anyhow::Result<Summary> {
+        let (runtime, mut summary) = (tokio::runtime::Builder::new_current_thread().build()?, Summary::default());
+        // The commit still rejects a change of a library, unless the import may replace it.
+        let options = Options { replaces_functions: true, ..Options::default() };
+        let mut send = |file: &mut Vec<u8>| {
+            if file.starts_with(HEADER) {
+                // The end, and no checksum.
+                file.extend([255, 0, 0, 0, 0, 0, 0, 0, 0]);
+            }
+            let mut input = Input::new((&file[..], 1 << 20));
+            runtime.block_on(read_file(&mut input, &mut sink, (options, true), &mut summary))?;
+            file.clear();
+            anyhow::Ok(())
+        };
+        let (mut file, mut db) = (HEADER.to_vec(), 0);
+        for source in self.tenant.metadata.library_code() {
+            file.extend([&[245, 0x81][..], &(source.len() as u64).to_be_bytes(), &source].concat());
+        }
+        self.file.rewind().context("cannot read the backup again")?;
+        let is_wanted = |name: Option<&str>| name.is_none_or(|name| name == self.from);
+        scan(&self.path, &self.file, is_wanted, |key| {
+            if file.len() >= FILE_BYTES {
+                send(&mut file)?;
+                file.extend(HEADER);
+                db = 0;
+            }
+            if std::mem::replace(&mut db, key.db()) != db {
+                file.extend([254, 0x80].into_iter().chain(u32::from(db).to_be_bytes()));
+            }
+            key.put_rdb(&mut file);
+            anyhow::Ok(())
+        })?;
+        send(&mut file)?;
+        match &self.changes {
+            // They put back a held element themselves, unless its client has received it.
+            Some(changes) => {
+                changes.read(|records| {
+                    records.iter().for_each(|record| file.extend_from_slice(&record.commands));
+                    send(&mut file)
+                })?;
+            }
+            None => send(&mut self.tenant.undo_pops)?,
+        }
+        Ok(summary)
+    }
+}

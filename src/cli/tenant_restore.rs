@@ -1,0 +1,96 @@
+//! The way of `quorate tenant restore` that streams: it creates the tenant without keys, waits for its shards, and imports the keys.
+
+use std::time::Duration;
+
+use quorate_cluster::api::{ApiError, ShardsView, TenantOptions, TenantView};
+use quorate_common::errors::with_causes;
+use quorate_raft::Capture;
+use quorate_shard::backup::changes::check_ram;
+use quorate_shard::backup::{Scanned, Source};
+use quorate_shard::shard::engine::state_of;
+use serde_json::{Value, json};
+
+use super::Target;
+use super::backup_input::BackupInput;
+use super::http::{self, Client, Problem, refused};
+use super::import::upload;
+use super::progress::Line;
+use super::shard::follow_resharding;
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// The options as the end of a URL's query.
+pub(super) fn query_of(options: &TenantOptions) -> String {
+    let options = json!(options);
+    let given = options.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    given.map(|(option, value)| format!("&{option}={value}")).collect()
+}
+
+/// Returns the response about the new tenant. Deletes that again if the import fails.
+pub(super) fn restore(
+    target: &Target,
+    name: &str,
+    input: BackupInput,
+    options: TenantOptions,
+) -> Result<Value, Problem> {
+    let (client, shards) = (target.client_for_long_requests()?, options.shards.unwrap_or(1));
+    let mut created = create(&client, name, &input.tenant, options)?;
+    let TenantView { group, .. } = http::view(&client, created["tenant"].clone())?;
+    let fill = || {
+        follow_resharding(&client, &created, shards)?;
+        follow_placement(&client, name)?;
+        let mut target = target.clone();
+        target.access.tenant = Some(name.to_owned());
+        upload(&target, true, move |sink| input.send(sink).map_err(|error| with_causes(&error)))
+    };
+    if let Err(problem) = fill() {
+        let hint = match client.delete(&format!("/v1/tenants/{name}?confirm={name}&group={group}")) {
+            Ok(_) => "the new tenant was deleted again: remove the cause, and repeat the command".to_owned(),
+            Err(_) => format!("if {name} is still in the state 'restoring', delete it; then repeat the command"),
+        };
+        return Err(Problem::Refused(ApiError { hint, ..problem.as_api() }));
+    }
+    let path = format!("/v1/tenants/{name}/activate?group={group}");
+    let mut done = client.post(&path, &json!({})).map_err(|problem| {
+        let hint = format!("the tenant has all its data: to let clients use it, send POST {path} to any member");
+        Problem::Refused(ApiError { hint, ..problem.as_api() })
+    })?;
+    done["password"] = created["password"].take();
+    Ok(done)
+}
+
+/// Sends a backup without keys.
+fn create(client: &Client, name: &str, tenant: &Scanned, mut options: TenantOptions) -> Result<Value, Problem> {
+    let Scanned { record, head, metadata, bytes, index_bytes, .. } = tenant;
+    check_ram(metadata, options.ram.unwrap_or(0), options.shards.unwrap_or(1), *index_bytes)
+        .map_err(|error| refused("ram_too_small", error.to_string(), "nothing was changed"))?;
+    if let Some(record) = record {
+        options.maxmemory = options.maxmemory.or(Some(record.maxmemory));
+        options.local_memory = options.local_memory.or(record.local_memory);
+        options.enforce = options.enforce.or(Some(record.enforced));
+    }
+    let state = Capture { index: head.index, term: head.term, leader: head.leader, view: state_of(metadata.clone()) };
+    let mut backup = Source::new(head.group_uuid, head.member, head.taken_ms, state).into_read();
+    client.upload(&format!("/v1/tenants/{name}/restore?import_bytes={bytes}{}", query_of(&options)), &mut backup)
+}
+
+/// Waits until the shards have spread over the members. A split leaves them all on those of the primary group.
+fn follow_placement(client: &Client, name: &str) -> Result<(), Problem> {
+    let mut line = Line::new();
+    loop {
+        match client.get("/v1/shards") {
+            Ok(answer) => {
+                let ShardsView { shards, .. } = http::view(client, answer)?;
+                let mut own = shards.iter().filter(|shard| shard.tenant_name() == name);
+                let Some(shard) = own.find(|shard| ["moving", "no leader"].contains(&&*shard.state)) else {
+                    return Ok(());
+                };
+                line.show(&format!("placing shard {}: {}", shard.group, shard.why.as_ref().unwrap_or(&shard.state)));
+            }
+            // The next leader continues.
+            Err(Problem::Refused(error)) if error.status >= 500 => {}
+            Err(problem) => return Err(problem),
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}

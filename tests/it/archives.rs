@@ -1,0 +1,146 @@
+//! The changes beside automatic backups: through restarts and snapshots, and with gaps.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use quorate_storage::changes::Store;
+use quorate_storage::disk::OsDisk;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, wait_until};
+
+use crate::flash::{refuses, wait_for_level};
+use crate::tenants::{create, has, log_in, log_in_with, run};
+use crate::{BINARY, ok};
+
+/// Restarts a member with a `backup-dir`.
+pub fn take_backups(cluster: &mut Cluster, at: usize) {
+    let member = &mut cluster.members[at];
+    let dir = member.dir.with_extension("backups").display().to_string();
+    member.stop();
+    member.command_mut().extend(["--backup-dir".to_owned(), dir]);
+    member.start();
+    cluster.wait_settled();
+}
+
+/// The files and folders in a member's `backup-dir` whose names have this end, the oldest backup first.
+fn files(member: &Member, suffix: &str) -> Vec<String> {
+    let all = fs::read_dir(member.dir.with_extension("backups")).into_iter().flatten();
+    let mut found = Vec::from_iter(all.map(|file| file.unwrap().path().display().to_string()));
+    found.retain(|path| path.ends_with(suffix));
+    found.sort();
+    found
+}
+
+pub fn wait_file(member: &Member, suffix: &str) -> String {
+    wait_until(suffix, || files(member, suffix).into_iter().next())
+}
+
+/// Waits until an archive has the write of a key, and returns the archive and the index of that record.
+pub fn wait_archived(member: &Member, suffix: &str, key: &str) -> (String, u64) {
+    let (dir, mut after) = (wait_file(member, suffix), 0);
+    let index = wait_until("the archive has the write", || {
+        let records = Store::open(Arc::new(OsDisk), PathBuf::from(&dir)).ok()?.between(after, u64::MAX).ok()?;
+        after = records.last()?.index;
+        records.iter().find(|record| String::from_utf8_lossy(&record.commands).contains(key)).map(|record| record.index)
+    });
+    (dir, index)
+}
+
+fn count(conn: &mut Conn, times: usize) {
+    (0..times).for_each(|_| assert!(conn.cmd("INCR n").unwrap().as_int().is_some()));
+}
+
+fn wait_gaps(member: &Member, gaps: usize) {
+    wait_until("status and metric have that many gaps", || {
+        let is_counted = member.ask("/metrics").ok()?.body.contains(&format!("\nquorate_archive_gaps {gaps}\n"));
+        (is_counted && run(member, "status").matches("it lacks the changes").count() == gaps).then_some(())
+    });
+}
+
+#[test]
+fn restarts_right_after_the_start_of_a_change_log_leave_no_gap() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    take_backups(&mut cluster, 0);
+    let member = &mut cluster.members[0];
+    ok(&mut member.conn(), "CONFIG SET change-log yes");
+    let backup = wait_file(member, ".backup");
+    for _ in 0..3 {
+        count(&mut member.conn(), 5);
+        member.kill();
+        member.start();
+        member.wait_ready();
+    }
+    ok(&mut member.conn(), "MSET n lost mistake 1");
+    let (changes, index) = wait_archived(member, "-changes", "mistake");
+    assert_eq!(files(member, ".backup").len(), 1, "no restart has needed another one");
+    run(member, &format!("import {backup} --replace --changes {changes} --until {}", index - 1));
+    has(&mut member.conn(), "n", "15");
+    wait_until("the new series after the import gets a backup", || (files(member, ".backup").len() == 2).then_some(()));
+}
+
+#[test]
+fn a_gap_is_reported_until_a_member_with_the_changes_returns() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(3));
+    wait_for_level(&cluster.members[0]);
+    take_backups(&mut cluster, 2);
+    ok(&mut cluster.members[0].conn(), "CONFIG SET change-log yes");
+    let backup = wait_file(&cluster.members[2], ".backup");
+    ok(&mut cluster.members[0].conn(), "SET first 1");
+    let (changes, _) = wait_archived(&cluster.members[2], "-changes", "first");
+    count(&mut cluster.members[0].conn(), 5);
+    cluster.wait_caught_up();
+
+    // Only member 0 keeps these changes.
+    for member in &mut cluster.members {
+        run(member, "snapshot");
+    }
+    cluster.members.iter_mut().for_each(Member::kill);
+    fs::remove_dir_all(&changes).unwrap();
+    for member in &mut cluster.members[1..] {
+        fs::remove_dir_all(member.dir.join("changes")).unwrap();
+        member.start();
+    }
+    cluster.members[2].wait_ready();
+    let member = &cluster.members[2];
+    ok(&mut member.conn(), "SET last 1");
+    wait_archived(member, "-changes", "last");
+    wait_gaps(member, 1);
+    let import = format!("import {backup} --replace --changes {changes}");
+    refuses(member, &import, "are missing");
+    wait_until("a backup follows the gap", || (files(member, ".backup").len() == 2).then_some(()));
+
+    cluster.members[2].kill();
+    cluster.members[2].start();
+    wait_gaps(&cluster.members[2], 1);
+    cluster.members[0].start();
+    wait_gaps(&cluster.members[2], 0);
+    create(&cluster.members[2], "copy");
+    run(&cluster.members[2], &format!("{import} --tenant copy"));
+    has(&mut log_in(&cluster.members[2], "copy"), "n", "5");
+}
+
+#[test]
+fn a_member_without_a_replica_archives_each_tenant_of_a_name_separately() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(3));
+    wait_for_level(&cluster.members[0]);
+    create(&cluster.members[0], "shop");
+    let dir = cluster.root().join("m4.backups");
+    let at = cluster.grow(&format!("--backup-dir {}", dir.display()));
+    let member = &cluster.members[at];
+    let mut conn = log_in(member, "shop");
+    ok(&mut conn, "CONFIG SET change-log yes");
+    let backup = wait_file(member, ".backup");
+    count(&mut conn, 10);
+    ok(&mut conn, "SET last 1");
+    let (changes, _) = wait_archived(member, "g2-changes-shop", "last");
+
+    // This one begins a new log with the old position in its state.
+    run(member, "tenant delete shop --yes");
+    run(&cluster.members[0], &format!("tenant restore shop {backup}"));
+    wait_until("it gets a backup", || (files(member, ".backup").len() == 2).then_some(()));
+    ok(&mut log_in(member, "shop"), "SET other 1");
+    let (other, _) = wait_archived(member, "g3-changes-shop", "other");
+    refuses(member, &format!("tenant restore copy {backup} --from shop --changes {other}"), "no changes that continue");
+    run(member, &format!("tenant restore copy {backup} --from shop --changes {changes}"));
+    has(&mut log_in_with(member, "copy", "shop"), "n", "10");
+}
