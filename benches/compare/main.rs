@@ -4,6 +4,7 @@
 //! writes. Quorate is three `quorate serve` processes with default settings. Only the ratios matter: absolute figures depend
 //! on the machine.
 
+mod backups;
 mod bullmq;
 mod change_log;
 mod checkpoint;
@@ -112,6 +113,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "flash") {
         report.tenants += &flash::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "backups") {
+        report.tenants += &backups::measure(&options)?;
     }
     if options.wants("kill") {
         let Side::Ours(mut cluster) = Side::start_ours(&options.binary) else {

@@ -79,12 +79,21 @@ pub struct Options {
     /// Sizes of its values in bytes; throughput is measured with 500
     #[arg(long, value_delimiter = ',', default_value = "100,4000,500")]
     pub flash_values: Vec<u64>,
+    /// Number of keys for a backup, a restore and an export; a second run has ten times as many
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..))]
+    pub backup_keys: u64,
+    /// Number of members for these
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    pub backup_members: u8,
+    /// RAM of their tenant, such as 600mb; 0 means no flash
+    #[arg(long, default_value = "0")]
+    pub backup_ram: String,
     /// Binary of Kvrocks, for flash
     #[arg(long, default_value = "kvrocks")]
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
-    /// flash
+    /// flash, backups
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents and rows of neighbours whose name contains it; repeatable
@@ -116,6 +125,7 @@ impl Options {
             options.slow_keys = options.slow_keys.min(200_000);
             options.slow_fields = options.slow_fields.min(500_000);
             options.cache_keys = options.cache_keys.min(200_000);
+            options.backup_keys = options.backup_keys.min(20_000);
             options.site_keys = options.site_keys.min(50_000);
             options.flash_mb = options.flash_mb.min(160);
             options.idle_seconds = options.idle_seconds.min(10);
