@@ -58,9 +58,8 @@ struct Mark {
 impl Mark {
     async fn read(connection: &mut Connection, id: &str) -> Result<Self> {
         let offset = connection.section("replication").await?.position().1;
-        let stats = connection.section("commandstats").await?;
-        let calls = stats.get("cmdstat_migrate").split(',').find_map(|pair| pair.strip_prefix("calls=")?.parse().ok());
-        Ok(Self { slots: slots_of(&owners(connection).await?, id), migrations: calls.unwrap_or(0), offset })
+        let migrations = connection.section("commandstats").await?.calls("migrate");
+        Ok(Self { slots: slots_of(&owners(connection).await?, id), migrations, offset })
     }
 }
 

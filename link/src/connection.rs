@@ -76,6 +76,17 @@ impl Info {
         self.0.contains_key("quorate_version")
     }
 
+    /// Such a server has neither PEXPIRETIME nor functions.
+    pub(crate) fn is_before_7(&self) -> bool {
+        self.get("redis_version").split('.').next().and_then(|major| major.parse().ok()) < Some(7u32)
+    }
+
+    /// How often a command has run, according to the section `commandstats`.
+    pub(crate) fn calls(&self, command: &str) -> u64 {
+        let mut fields = self.get(&format!("cmdstat_{command}")).split(',');
+        fields.find_map(|pair| pair.strip_prefix("calls=")?.parse().ok()).unwrap_or(0)
+    }
+
     /// The id of the node's replication stream, and its end.
     pub(crate) fn position(&self) -> (&str, u64) {
         let [id, offset] = if self.is_quorate() {
@@ -94,6 +105,8 @@ impl Info {
 pub(crate) struct Connection {
     pub(crate) address: String,
     pub(crate) input: Input<Stream>,
+    /// The last database of [`Connection::select`].
+    db: u16,
 }
 
 impl Connection {
@@ -102,8 +115,11 @@ impl Connection {
         let open = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            let mut connection =
-                Self { address: address.to_owned(), input: Input::new(secured(address, stream, credentials).await?) };
+            let mut connection = Self {
+                address: address.to_owned(),
+                input: Input::new(secured(address, stream, credentials).await?),
+                db: 0,
+            };
             if let Some(password) = &credentials.password {
                 let words = [Some("AUTH"), credentials.user.as_deref(), Some(password)];
                 if let Reply::Error(error) = connection.ask(&words.into_iter().flatten().collect::<Vec<_>>()).await? {
@@ -150,6 +166,32 @@ impl Connection {
     /// One section of INFO.
     pub(crate) async fn section(&mut self, name: &str) -> Result<Info> {
         Ok(Info::of(&self.call(&["INFO", name]).await?))
+    }
+
+    pub(crate) async fn select(&mut self, db: u16) -> Result<()> {
+        if self.db != db {
+            self.call(&["SELECT", &db.to_string()]).await?;
+            self.db = db;
+        }
+        Ok(())
+    }
+
+    /// A page of keys, and the next cursor.
+    pub(crate) async fn scan(&mut self, cursor: u64, count: usize) -> Result<(Vec<Vec<u8>>, u64)> {
+        let reply = self.call(&["SCAN", &cursor.to_string(), "COUNT", &count.to_string()]).await?;
+        let invalid = || Error::Temporary("the reply to SCAN is invalid".into());
+        let [next, keys] = reply.items() else { return Err(invalid()) };
+        Ok((keys.items().iter().map(|key| key.bytes().to_vec()).collect(), next.text().parse().map_err(|_| invalid())?))
+    }
+
+    /// The next reply, after that to ASKING if `is_asking`.
+    pub(crate) async fn reply_after(&mut self, is_asking: bool) -> Result<Reply> {
+        if is_asking && let Reply::Error(error) = self.reply().await? {
+            return Err(Error::Fatal(format!(
+                "the source answers ASKING with: {error}; grant the link's user +asking"
+            )));
+        }
+        self.reply().await
     }
 
     pub(crate) async fn reply(&mut self) -> Result<Reply> {

@@ -21,6 +21,7 @@ use crate::error::{Error, Result, shown};
 use crate::input::{Input, Sink};
 use crate::links::{Links, Progress};
 use crate::rdb::{self, Options, Summary};
+use crate::scan;
 use crate::source::{REFUSES, continues, discover, have_same_slots, is_related, refusal};
 use crate::spool::Spool;
 use crate::state::{Description, Shard, Writer, set_error};
@@ -71,7 +72,8 @@ async fn attend(links: &Links, leads: bool) {
             None if links.credentials.owner() == links.site_credentials_id() => std::future::pending().await,
             Some(link) if leads && link.follows && link.error.is_empty() => {
                 let Err(error) = replicate(links).await;
-                let was_connected = !std::mem::take(&mut links.progress.lock().spools).is_empty();
+                let was_scanning = links.progress.lock().scan.take().is_some();
+                let was_connected = was_scanning || !std::mem::take(&mut links.progress.lock().spools).is_empty();
                 let needs_load = links.link().is_some_and(|link| link.is_loading);
                 pause = match (was_connected, needs_load) {
                     (true, false) => PAUSES[0],
@@ -129,6 +131,14 @@ async fn replicate(links: &Links) -> Result<Infallible> {
     let mut link = links.following().await?;
     let (credentials, mut description) = (links.credentials_of(&link).await?, Description::of(&link));
     let topology = discover(&description, &credentials).await?;
+    if description.scan_rate.is_some() {
+        description.shards = topology.shards;
+        return tokio::select! {
+            biased;
+            ended = Box::pin(scan::run(links, link, description.clone(), &credentials)) => ended,
+            changed = watch(links, &description, &credentials) => changed,
+        };
+    }
     let (mut shards, mut writer) = (topology.shards.clone(), Writer::of(&links.router, &link));
     let is_same = continues(&topology, &description.shards, &credentials).await;
     if is_same {
@@ -165,8 +175,10 @@ async fn replicate(links: &Links) -> Result<Infallible> {
         writer.step(&LinkStep::Set(Link { error: error.clone(), is_loading: true, ..link.clone() })).await?;
     }
     let mut syncs = syncs?;
-    *links.progress.lock() =
-        Progress { spools: syncs.iter().map(|sync| sync.input.source.counters.clone()).collect(), error: None };
+    *links.progress.lock() = Progress {
+        spools: syncs.iter().map(|sync| sync.input.source.counters.clone()).collect(),
+        ..Progress::default()
+    };
     description.shards = shards;
     if full > 0 {
         load(&mut writer, &mut link, &mut description, &mut syncs, (&topology, &credentials)).await?;

@@ -10,6 +10,7 @@
 //! | `cluster` | the masters of a Redis Cluster, and keys that move between them |
 //! | [`state`], [`links`] | the link's replicated state, and what operators do with it |
 //! | [`follow`] | the leader's task that acts as a replica |
+//! | `scan`, `notifications` | what that task does if the source refuses replicas |
 //! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
 //! | [`sites`], `site_status` | what operators do with a site, and what they see of it |
 //! | [`site_verify`] | the comparison of sites |
@@ -24,9 +25,11 @@ pub mod follow;
 pub mod import;
 pub mod input;
 pub mod links;
+mod notifications;
 mod peer;
 pub mod promote;
 pub mod rdb;
+mod scan;
 pub mod sender;
 mod site_status;
 pub mod site_verify;

@@ -14,12 +14,14 @@ use quorate_raft::services::CREDENTIALS;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{Router, Tenant};
 use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::address::{Credentials, host_of};
 use crate::connection::greet;
 use crate::credentials::CredentialStore;
 use crate::error::{Error, Result};
+use crate::notifications::subscribe;
 use crate::peer::{SenderStatus, Traffic};
 use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
@@ -37,6 +39,9 @@ pub struct Origin {
     pub replace: bool,
     /// Leave out values of modules and arrays.
     pub skip_unsupported: bool,
+    /// Copy with SCAN and DUMP instead of PSYNC, and read at most this many keys and kilobytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scan_rate: Option<u32>,
 }
 
 /// How a link continues.
@@ -52,7 +57,7 @@ pub struct Resume {
 /// The state of a link, for operators.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LinkView {
-    /// `importing`, `connecting`, `loading`, `following` or `stopped`.
+    /// `importing`, `connecting`, `loading`, `rescanning`, `following` or `stopped`.
     pub state: String,
     /// The nodes that it replicates, or else those that the operator has given.
     pub sources: Vec<String>,
@@ -72,6 +77,20 @@ pub struct LinkView {
     pub age_ms: u64,
     /// Advice about the source's settings.
     pub warnings: Vec<String>,
+    /// Only for a link that scans.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scan: Option<ScanView>,
+}
+
+/// The progress of a link that scans.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct ScanView {
+    /// Whether a scan runs.
+    pub is_scanning: bool,
+    /// The keys of the source that the present or last scan has read.
+    pub scanned_keys: u64,
+    /// The changed keys that wait for their copy.
+    pub pending_keys: u64,
 }
 
 impl LinkView {
@@ -104,6 +123,9 @@ pub enum ImportStep {
 pub(crate) struct Progress {
     pub(crate) spools: Vec<Arc<Counters>>,
     pub(crate) error: Option<String>,
+    pub(crate) scan: Option<ScanView>,
+    /// See [`Links::catch_up_scan`].
+    pub(crate) scan_requests: Option<mpsc::Sender<(bool, oneshot::Sender<Option<u64>>)>>,
 }
 
 /// See the module's documentation.
@@ -198,7 +220,18 @@ impl Links {
         }
     }
 
-    /// Waits until the link has applied these histories up to these offsets.
+    /// Waits until a link that scans has all changes so far. If it then `compares` all keys, returns how many it has repaired.
+    pub(crate) async fn catch_up_scan(&self, compares: bool) -> Result<u64> {
+        let lost = || Error::Temporary("the link has no connection to its source: see 'quorate follow status'".into());
+        let (requests, (answer, answered)) = (self.progress.lock().scan_requests.clone(), oneshot::channel());
+        requests.ok_or_else(lost)?.send((compares, answer)).await.map_err(|_| lost())?;
+        answered
+            .await
+            .map_err(|_| lost())?
+            .ok_or_else(|| Error::Fatal("the source still has writers: stop them".into()))
+    }
+
+    /// Waits until the link has applied these histories up to these offsets, which the source has reached.
     pub(crate) async fn reach(&self, positions: &[(String, u64)], limit: Duration) -> Result<()> {
         let has_reached = |link: Link| {
             let reached = Description::of(&link).shards.into_iter().zip(&link.positions).zip(positions);
@@ -208,6 +241,9 @@ impl Links {
         };
         let reached = self.executor.engine().progress().until(|| self.link().is_some_and(has_reached));
         let late = || format!("the link has not caught up with the source within {} s", limit.as_secs());
+        if self.link().is_some_and(|link| Description::of(&link).scan_rate.is_some()) {
+            return timeout(limit, self.catch_up_scan(false)).await.map_err(|_| Error::Temporary(late()))?.map(drop);
+        }
         timeout(limit, reached).await.map_err(|_| Error::Temporary(late()))
     }
 
@@ -223,13 +259,25 @@ impl Links {
         if origin.sources.is_empty() || !origin.sources.iter().all(|address| host_of(address).is_some()) {
             return Err(Error::Fatal("each source must be HOST:PORT".into()));
         }
-        let Origin { sources, credentials, skip_unsupported, .. } = origin;
+        let Origin { sources, credentials, skip_unsupported, scan_rate, .. } = origin;
+        if scan_rate == Some(0) {
+            return Err(Error::Fatal("the rate of a scan must be above 0".into()));
+        }
+        description.scan_rate = scan_rate.or(description.scan_rate);
         let given = Description { sources: sources.clone(), ..Description::default() };
         let topology = discover(&given, &credentials).await?;
         let node = &topology.shards[0].nodes[0];
         let (_, info) = greet(node, &credentials).await?;
         let (number, mut warnings) = (|name: &str| info.get(name).parse::<f64>().unwrap_or(0.0), Vec::new());
-        if info.is_quorate() && info.get("change_log_id").is_empty() {
+        if description.scan_rate.is_some() {
+            self.check_level(level::ROUTED_LINKS)?;
+            if info.get("role") != "master" {
+                return Err(Error::Fatal(format!("{node} is a replica: pass the address of its master")));
+            }
+            for shard in &topology.shards {
+                subscribe(shard, &credentials, self.tenant.env.random()).await?;
+            }
+        } else if info.is_quorate() && info.get("change_log_id").is_empty() {
             return Err(Error::Fatal(format!("the change log of {node} is off: run CONFIG SET change-log yes there")));
         } else if info.is_quorate()
             && info.get("change_log_id").starts_with(&self.tenant.facts().group.replace('-', "")[..24])
@@ -244,7 +292,11 @@ impl Links {
             ));
         }
         let mut checks = Vec::new();
-        topology.shards.iter().for_each(|shard| checks.push(check_replication(&shard.nodes[0], &credentials)));
+        topology
+            .shards
+            .iter()
+            .filter(|_| description.scan_rate.is_none())
+            .for_each(|shard| checks.push(check_replication(&shard.nodes[0], &credentials)));
         try_join_all(checks).await?;
         warnings.extend(topology.blindness);
         description.sources = sources;
@@ -286,7 +338,9 @@ impl Links {
         }
         created?;
         tracing::info!(sources = ?description.sources, "the group now follows a source");
-        Ok(LinkView { warnings, ..self.view().unwrap_or_default() })
+        let mut view = self.view().unwrap_or_default();
+        view.warnings.extend(warnings);
+        Ok(view)
     }
 
     /// Lets a link that has stopped go on, or gives a link another origin.
@@ -296,7 +350,8 @@ impl Links {
     pub async fn resume(&self, resume: Resume) -> Result<LinkView> {
         let _changing = self.changing.lock().await;
         let link = self.following().await?;
-        let is_at_command = ![0, Link::BETWEEN_COMMANDS].contains(&link.failed_shard);
+        let is_at_command =
+            ![0, Link::BETWEEN_COMMANDS].contains(&link.failed_shard) && Description::of(&link).scan_rate.is_none();
         if resume.skip && (!is_at_command || link.is_loading || link.error.is_empty()) {
             return Err(Error::Fatal("the link has not stopped at a command that it could skip".into()));
         }
@@ -388,11 +443,14 @@ impl Links {
         let state = match () {
             () if !link.error.is_empty() => "stopped",
             () if !link.follows => "importing",
-            () if progress.spools.is_empty() => "connecting",
+            () if progress.spools.is_empty() && progress.scan.is_none() => "connecting",
             () if link.is_loading => "loading",
+            () if progress.scan.is_some_and(|scan| scan.is_scanning) => "rescanning",
             () => "following",
         };
         let nodes: Vec<_> = description.shards.iter().filter_map(|shard| shard.nodes.first().cloned()).collect();
+        let scan = description.scan_rate.map(|_| progress.scan.unwrap_or_default());
+        let inconsistent = "the link copies key by key, so the group has no consistent view of its source until 'quorate follow promote'";
         Some(LinkView {
             state: state.to_owned(),
             sources: if nodes.is_empty() { description.sources } else { nodes },
@@ -400,10 +458,11 @@ impl Links {
             has_copy: link.has_loaded,
             loaded_keys: self.router.totals().staged_keys(),
             skipped_keys: description.skipped_keys,
-            offsets: link.positions.iter().filter(|_| !link.is_loading).map(|at| at.offset).collect(),
+            offsets: link.positions.iter().filter(|_| !link.is_loading && scan.is_none()).map(|at| at.offset).collect(),
             lag_bytes: progress.spools.iter().map(|spool| spool.waiting.load(Relaxed)).sum(),
             age_ms: self.executor.engine().now_ms().saturating_sub(link.changed_ms),
-            warnings: Vec::new(),
+            warnings: Vec::from_iter(scan.map(|_| inconsistent.to_owned())),
+            scan,
         })
     }
 }

@@ -33,6 +33,9 @@ pub struct Promoted {
     pub fenced: Vec<(String, Vec<String>)>,
     /// Replicas that could not be fenced, with the reason.
     pub warnings: Vec<String>,
+    /// For a link that scans: the keys that differed in its last comparison, and were copied again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repaired_keys: Option<u64>,
 }
 
 /// A node that rejects writes, and the former values of its settings.
@@ -51,7 +54,7 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
     if !link.has_loaded || !how.force && (link.is_loading || !link.error.is_empty()) {
         return Err(Error::Fatal("the link has no current copy of the source: see 'quorate follow status'".into()));
     }
-    let (mut fences, mut warnings) = (Vec::new(), Vec::new());
+    let (mut fences, mut warnings, mut repaired_keys) = (Vec::new(), Vec::new(), None);
     if !how.force {
         let (credentials, description) = (links.credentials_of(&link).await?, Description::of(&link));
         let caught_up = async {
@@ -64,6 +67,9 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
                 fence_shard(shard, &credentials, &mut fences, &mut warnings).await?;
             }
             links.reach(&positions(shards, &credentials).await?, CATCH_UP).await?;
+            if description.scan_rate.is_some() {
+                repaired_keys = Some(links.catch_up_scan(true).await?);
+            }
             // Meanwhile a replica may have become the master, or slots may have moved.
             let now = discover(&description, &credentials).await?;
             now.check_complete()?;
@@ -97,6 +103,7 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
         link,
         fenced: fences.iter().map(|fence| (fence.connection.address.clone(), fence.commands())).collect(),
         warnings,
+        repaired_keys,
     })
 }
 

@@ -78,7 +78,7 @@ pub(crate) fn refusal(address: &str, command: &str, error: &str) -> String {
     match error.split(' ').next() {
         Some("ERR" | "NOPERM") => format!(
             "{address} {REFUSES}: it answers {command} with: {error}; grant the link's user +psync +replconf, or use \
-             'quorate import' with an RDB file"
+             'quorate follow start --scan'"
         ),
         _ => format!("{address} answers {command} with: {error}"),
     }

@@ -33,6 +33,9 @@ pub(crate) struct Description {
     pub(crate) skips_unsupported: bool,
     /// The number of keys that the last load has skipped.
     pub(crate) skipped_keys: u64,
+    /// See [`Origin::scan_rate`](crate::links::Origin::scan_rate).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scan_rate: Option<u32>,
     /// One for each position.
     pub(crate) shards: Vec<Shard>,
 }

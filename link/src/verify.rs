@@ -89,8 +89,7 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
         Comparison { links, nodes: Vec::new(), targets, has_db: false, db: 0, is_old: false, page: Page::default() };
     for shard in shards {
         let (connection, info) = greet(&shard.nodes[0], &credentials).await?;
-        comparison.is_old |=
-            info.get("redis_version").split('.').next().and_then(|major| major.parse().ok()) < Some(7u32);
+        comparison.is_old |= info.is_before_7();
         comparison.nodes.push(connection);
     }
     let engine = links.executor.engine();
@@ -106,15 +105,10 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
             }
             next
         } else if comparison.has_db {
-            let reply = comparison.nodes[at.side]
-                .call(&["SCAN", &at.scan.to_string(), "COUNT", &SCAN_KEYS.to_string()])
-                .await?;
-            let [next, keys] = reply.items() else {
-                return Err(Error::Temporary("the reply to SCAN is invalid".into()));
-            };
-            comparison.page.keys += keys.items().len() as u64;
-            comparison.compare(at.side, keys.items().iter().map(|key| key.bytes().to_vec()).collect(), false).await?;
-            next.text().parse().unwrap_or(0)
+            let (keys, next) = comparison.nodes[at.side].scan(at.scan, SCAN_KEYS).await?;
+            comparison.page.keys += keys.len() as u64;
+            comparison.compare(at.side, keys, false).await?;
+            next
         } else {
             0
         };
@@ -223,14 +217,8 @@ impl Comparison<'_> {
 
     /// The reply to the next command on a key.
     async fn reply(&mut self, shard: usize, key: &[u8]) -> Result<Reply> {
-        if self.target_of(key) == Some(shard)
-            && let Reply::Error(error) = self.nodes[shard].reply().await?
-        {
-            return Err(Error::Fatal(format!(
-                "the source answers ASKING with: {error}; grant the link's user +asking"
-            )));
-        }
-        self.nodes[shard].reply().await
+        let is_asking = self.target_of(key) == Some(shard);
+        self.nodes[shard].reply_after(is_asking).await
     }
 
     async fn catch_up(&mut self) -> Result<()> {

@@ -81,6 +81,13 @@ struct Source {
     /// Leave out values of modules and arrays in the first copy
     #[arg(long)]
     skip_unsupported: bool,
+    /// For a source that refuses PSYNC: copy with SCAN and DUMP, and follow its keyspace notifications. The copy is not a
+    /// consistent view until 'promote'
+    #[arg(long, requires = "urls")]
+    scan: bool,
+    /// Maximum number of keys, and of kilobytes, that --scan reads per second
+    #[arg(long, value_name = "N", requires = "scan", default_value_t = 20_000)]
+    scan_rate: u32,
 }
 
 impl Source {
@@ -92,7 +99,13 @@ impl Source {
             identity: self.source_cert.as_deref().zip(self.source_key.as_deref()),
         };
         let (sources, credentials) = login.with_urls(&self.urls)?;
-        Ok(Origin { sources, credentials, replace, skip_unsupported: self.skip_unsupported })
+        Ok(Origin {
+            sources,
+            credentials,
+            replace,
+            skip_unsupported: self.skip_unsupported,
+            scan_rate: self.scan.then_some(self.scan_rate),
+        })
     }
 }
 
@@ -209,16 +222,18 @@ fn show(link: &LinkView) {
     if !link.sources.is_empty() {
         println!("  source      {}", link.sources.join(", "));
     }
-    if link.offsets.is_empty() {
+    if let Some(scan) = link.scan {
+        println!("  scanned     {} keys", scan.scanned_keys);
+    } else if link.offsets.is_empty() {
         println!("  loaded      {} keys, which clients do not see yet", link.loaded_keys);
     } else {
         println!("  offset      {}", link.offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(", "));
     }
-    println!(
-        "  lag         {} received and not applied; last progress {:.1} s ago",
-        bytes(link.lag_bytes),
-        link.age_ms as f64 / 1e3
-    );
+    let lag = match link.scan {
+        Some(scan) => format!("{} changed keys to copy", scan.pending_keys),
+        None => format!("{} received and not applied", bytes(link.lag_bytes)),
+    };
+    println!("  lag         {lag}; last progress {:.1} s ago", link.age_ms as f64 / 1e3);
     if link.skipped_keys > 0 {
         println!("  left out    {} keys with unsupported values", link.skipped_keys);
     }
@@ -234,6 +249,7 @@ fn show_promoted(promoted: &Promoted, is_forced: bool) {
         ),
         false => println!("The group has all changes of its source, and accepts writes."),
     }
+    promoted.repaired_keys.inspect(|count| println!("  Compared all keys with the source, and repaired {count}."));
     for (node, commands) in &promoted.fenced {
         println!("  {node} rejects writes now. To lift that, run there: {}", commands.join(", "));
     }

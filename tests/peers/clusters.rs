@@ -218,3 +218,26 @@ fn a_link_that_may_not_list_the_nodes_is_not_promoted_after_a_migration() {
     source.run_everywhere("ACL SETUSER ann +cluster|nodes");
     wait_for_keys(&late, 100);
 }
+
+#[test]
+fn a_scan_follows_a_migration_and_promote_repairs_what_it_has_missed() {
+    let (mut source, group) = (Source::with_keys(&["0 16000", "16001 16383"]), group(1, ""));
+    source.run_everywhere("CONFIG SET notify-keyspace-events KA");
+    source.run_everywhere("ACL SETUSER mover on >pw ~* &* +@all -config -psync");
+    follow(&group, &format!("--scan redis://mover:pw@{}", source.nodes[0].addr));
+    source.open_migration();
+    source.migrate(50, "");
+    run(&mut source.conns[1], &["ASKING", "SET {b}new 1"]);
+    wait_for_keys(&group, 101);
+    source.move_slots("3300 3300");
+    run(&mut source.conns[1], &["DEL {b}98 {b}99"]);
+    wait_for_keys(&group, 99);
+    wait_until("the link has the new slots", || quorate(&group, "follow verify").ok());
+    wait_for_status(&group, "following");
+    run(
+        &mut source.conns[1],
+        &["CONFIG SET notify-keyspace-events K", "DEL {b}0", "RPUSH {b}1 y", "MSET {b}x 1 {b}y 1"],
+    );
+    let said = quorate(&group, "follow promote --writers-stopped").unwrap();
+    assert!(said.contains("repaired 4.") && keys(&group) == 100, "{said}");
+}

@@ -11,7 +11,9 @@ use super::calls::{Call, Generator, version};
 use super::copies::{exchange, may_not_replicate, run_without};
 use super::rules::KEYS;
 use super::{extent, report};
-use crate::links::{SOURCE, StopOnDrop, fill, follow, quorate, reshard, sharded, wait_for_status};
+use crate::links::{
+    SOURCE, StopOnDrop, contents, fill, follow, group, quorate, reshard, run, sharded, wait_for_status,
+};
 
 fn mentions(call: &Call, words: &[&str]) -> bool {
     let text = String::from_utf8_lossy(&call.words.concat()).to_lowercase();
@@ -88,4 +90,57 @@ fn shards_follow_random_commands_through_kills_and_moves() {
     assert!(said.contains(": 0 differ, 0 kept changing"), "{said}");
     assert_eq!(redis.conn().info("stats", "sync_full"), "1");
     quorate(&group, "check").unwrap();
+}
+
+/// A Redis like that of a hosted service, which keeps its data when it is killed.
+fn hosted(ports: &mut PortBlock, events: &str) -> RedisServer {
+    let disabled = ["PSYNC ", "SYNC ", "CONFIG "].map(|name| ("rename-command", name));
+    RedisServer::start(
+        ports,
+        &[&disabled[..], &[("notify-keyspace-events", events), ("appendonly", "yes"), ("hz", "500")]].concat(),
+    )
+}
+
+#[test]
+fn a_scan_needs_all_notifications_and_leaves_nothing_to_repair() {
+    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    for redis in [RedisServer::start(&mut ports, &[]), hosted(&mut ports, ""), hosted(&mut ports, "Kg$lshzxe")] {
+        let said = quorate(&group, &format!("follow start --scan {}", redis.addr)).unwrap_err();
+        assert!(said.contains("does not send all keyspace notifications") && contents(redis.addr).is_empty(), "{said}");
+    }
+    let redis = hosted(&mut ports, "EAm");
+    with_writer(redis.addr, |_| false, || follow(&group, &format!("--scan {}", redis.addr)));
+    assert!(quorate(&group, "follow status").unwrap().contains("no consistent view"));
+    run(&mut redis.conn(), &["SWAPDB 0 1", "FLUSHDB"]);
+    assert!(quorate(&group, "follow verify").unwrap().contains(": 0 differ"));
+    fill(&mut redis.conn());
+    with_writer(redis.addr, |call| mentions(call, &["flush", "swapdb"]), || ());
+    assert!(quorate(&group, "follow verify").unwrap().contains(": 0 differ"));
+    run(&mut redis.conn(), &["XACK X g 2-1"]);
+    let said = quorate(&group, "follow promote --writers-stopped").unwrap();
+    assert!(said.contains("repaired 0."), "{said}");
+    assert_eq!(group.members[0].conn().cmd("FCALL one 0").unwrap().as_int(), Some(1));
+}
+
+#[test]
+fn a_scan_converges_after_kills_on_both_sides() {
+    let (mut ports, mut group) = (PortBlock::take(), sharded(3, 4, ""));
+    let mut redis = hosted(&mut ports, "KA");
+    fill(&mut redis.conn());
+    with_writer(
+        redis.addr,
+        |call| mentions(call, &["flush", "swapdb"]),
+        || {
+            follow(&group, &format!("--scan {}", redis.addr));
+            redis.restart(&[]);
+            restart_leader(&mut group);
+        },
+    );
+    // No link hears of these changes.
+    group.members.iter_mut().for_each(|member| member.kill());
+    run(&mut redis.conn(), &["DEL 1", "INCR 2", "PERSIST ttl"]);
+    group.members.iter_mut().for_each(|member| member.start());
+    wait_for_status(&group, "following");
+    let said = quorate(&group, "follow verify").unwrap();
+    assert!(said.contains(": 0 differ, 0 kept changing"), "{said}");
 }
