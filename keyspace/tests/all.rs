@@ -30,6 +30,7 @@ mod panics;
 mod quota;
 mod reads;
 mod replies;
+mod routed_links;
 mod scripts;
 mod sets;
 mod sites;

@@ -26,7 +26,7 @@ fn release(source: &mut Member, buckets: u128) -> String {
 }
 
 /// Moves the bucket of these bytes to a new shard, and returns that.
-fn split(source: &mut Member, hashed: &str) -> Member {
+pub fn split(source: &mut Member, hashed: &str) -> Member {
     let mut target = Member::over(Keyspace::new(16, [7, 11]).without_buckets());
     target.apply(source.keyspace.founding().unwrap().encode());
     assert_eq!(release(source, bucket_of(slot_of(hashed.as_bytes()))), OK);

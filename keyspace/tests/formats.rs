@@ -27,6 +27,7 @@ const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcome
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
 const OUTBOX_V7: &str = include_str!("../../tests/formats/outbox-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
+const ROUTED_V7: &str = include_str!("../../tests/formats/routed-v7.hex");
 const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
@@ -348,6 +349,15 @@ fn outboxes_and_their_steps_are_written_unchanged() {
     for view in [member.keyspace.view(), member.restored().keyspace.view()] {
         golden::check("outbox", OUTBOX_V7, &[files.clone(), view_files(&view)].concat());
     }
+}
+
+#[test]
+fn the_routed_commands_of_a_link_are_written_unchanged() {
+    use quorate_keyspace::{LinkPosition, LinkRoute, LinkStep, entry::encode_link_unit};
+    let route =
+        LinkRoute { buckets: 3, from: 4, to: LinkPosition { offset: 5, db: 6 }, progress: 8, needs_trial: true };
+    let unit = encode_link_unit(7, 1, &LinkStep::Routed { shard: 2, route, bytes: b"\n" });
+    golden::check("routed commands", ROUTED_V7, &[("unit".to_owned(), unit.to_vec())]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::common::{Member, fingerprint, words};
 
 const LIBRARY: &str = "FUNCTION LOAD \"#!lua name=a\\nredis.register_function('f', function() return 1 end)\"";
 
-fn resp(lines: &[&str]) -> Vec<u8> {
+pub fn resp(lines: &[&str]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for line in lines {
         put_command(&mut bytes, &words(line).iter().map(Vec::as_slice).collect::<Vec<_>>());

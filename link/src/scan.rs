@@ -32,7 +32,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Commands without notifications: those that need a scan, a copy of all streams, and one of the functions.
 const SILENT: [&str; 3] = [
     "flushall flushdb swapdb",
-    "xreadgroup xack xackdel xnack xclaim xautoclaim",
+    "xreadgroup xack xackdel xdelex xnack xclaim xautoclaim",
     "function|load function|delete function|flush function|restore",
 ];
 /// The RDB types of streams, and those of modules and arrays.

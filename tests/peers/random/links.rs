@@ -109,6 +109,8 @@ fn a_scan_needs_all_notifications_and_leaves_nothing_to_repair() {
         assert!(said.contains("does not send all keyspace notifications") && contents(redis.addr).is_empty(), "{said}");
     }
     let redis = hosted(&mut ports, "EAm");
+    assert!(quorate(&group, &format!("follow start {}", redis.addr)).unwrap_err().contains("--scan"));
+    assert!(redis.conn().cmd("CONFIG GET port").unwrap().error().is_some());
     with_writer(redis.addr, |_| false, || follow(&group, &format!("--scan {}", redis.addr)));
     assert!(quorate(&group, "follow status").unwrap().contains("no consistent view"));
     run(&mut redis.conn(), &["SWAPDB 0 1", "FLUSHDB"]);
