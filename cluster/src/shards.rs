@@ -276,8 +276,8 @@ impl Cluster {
         for (group, shard) in &mut survey.shards {
             shard.is_pinned = busy.contains(&survey.tenants[group].shard_of.unwrap_or(*group));
             shard.wanted = shard.wanted.max(if shard.is_pinned { shard.placed.len() } else { 0 });
-            shard.bytes = shard.bytes.max(expected_bytes(&survey.tenants, *group).unwrap_or(0));
         }
+        survey.expect_imports();
         Ok(survey)
     }
 
@@ -381,6 +381,27 @@ fn shard_of(tenant: &TenantRecord, lead: Option<&(MemberId, Lead)>) -> Shard {
 }
 
 impl Survey {
+    /// Gives the shards of restored tenants their final sizes. Once keys arrive, the members' use also includes the rest, so that
+    /// full shards do not move to members whose own are still empty. Before that, it would keep the shards from spreading evenly.
+    fn expect_imports(&mut self) {
+        let with_keys = self.shards.iter().filter(|(_, shard)| shard.bytes > 0);
+        let begun: Vec<_> = with_keys.map(|(group, _)| self.tenants[group].shard_of).collect();
+        for (group, shard) in &mut self.shards {
+            let Some(expected) = expected_bytes(&self.tenants, *group) else { continue };
+            let rest = expected.saturating_sub(shard.bytes);
+            shard.bytes += rest;
+            if !begun.contains(&self.tenants[group].shard_of) {
+                continue;
+            }
+            // The placer itself counts the replicas that are being copied.
+            let holders = if shard.leader.is_some() { &shard.voters } else { &shard.placed };
+            for (_, host) in self.hosts.iter_mut().filter(|(id, _)| holders.contains(id) || shard.leaving.contains(id))
+            {
+                *(if shard.ram.is_some() { &mut host.flash } else { &mut host.used }) += rest;
+            }
+        }
+    }
+
     pub(crate) fn leader_of(&self, group: GroupId) -> Option<MemberId> {
         self.leads.get(&group).map(|(id, _)| *id)
     }
