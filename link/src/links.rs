@@ -116,6 +116,9 @@ pub enum ImportStep {
     Commit,
     /// Ends the import, and discards its data unless that was committed.
     End,
+    /// Begins an import that replaces all databases.
+    #[serde(rename = "replace-all")]
+    ReplaceAll,
 }
 
 /// What the leader knows of its connections to the source.
@@ -407,6 +410,13 @@ impl Links {
         let unit = match step {
             ImportStep::Begin | ImportStep::Replace => {
                 LinkStep::Set(Link { id, replaces, is_loading: true, positions, ..Link::default() })
+            }
+            ImportStep::ReplaceAll => {
+                if self.router.groups().iter().any(|group| group.engine().level() < level::STREAMED_RESTORES) {
+                    return Err(Error::Fatal("not all members run a version that supports this: upgrade them".into()));
+                }
+                let description = Link::REPLACES_ALL.to_vec();
+                LinkStep::Set(Link { id, replaces: true, is_loading: true, positions, description, ..Link::default() })
             }
             ImportStep::Partial | ImportStep::Commands => {
                 LinkStep::Commands { shard: 0, is_partial: step == ImportStep::Partial, bytes }

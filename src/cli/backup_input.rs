@@ -42,6 +42,8 @@ pub(super) struct BackupInput {
     file: File,
     from: String,
     pub(super) tenant: Scanned,
+    /// The file has only one tenant, whose name it does not know.
+    pub(super) is_unnamed: bool,
     changes: Option<Changes>,
 }
 
@@ -76,19 +78,22 @@ impl BackupInput {
                 records.last().inspect(|last| line.show(&format!("checking the changes: {}", utc(last.time_ms))));
                 Ok(())
             })?;
-            line.end(&format!("The last change is that of entry {index}, at {}.", utc(time_ms)));
+            line.end(&changes.describe_end(index, time_ms));
             anyhow::Ok(changes)
         };
         let changes =
             point.changes.as_deref().map(check).transpose().map_err(|error| {
                 refused("bad_changes", with_causes(&error), "check the backup, --changes and --until")
             })?;
-        Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, changes })
+        Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, is_unnamed: names.is_empty(), changes })
     }
 
-    /// Sends the libraries, all keys including the expired ones, and the changes.
-    pub(super) fn send(mut self, mut sink: impl Sink) -> anyhow::Result<Summary> {
+    /// Sends the libraries, all keys including the expired ones, and the changes. `replaces`: it first deletes all libraries.
+    pub(super) fn send(mut self, mut sink: impl Sink, replaces: bool) -> anyhow::Result<Summary> {
         let (runtime, mut summary) = (tokio::runtime::Builder::new_current_thread().build()?, Summary::default());
+        if replaces {
+            runtime.block_on(sink.send(b"*2\r\n$8\r\nFUNCTION\r\n$5\r\nFLUSH\r\n"))?;
+        }
         // The commit still rejects a change of a library, unless the import may replace it.
         let options = Options { replaces_functions: true, ..Options::default() };
         let mut send = |file: &mut Vec<u8>| {

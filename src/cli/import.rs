@@ -45,7 +45,7 @@ pub(super) struct Import {
     /// Several must not have a key in common, like the shards of a cluster. Or one backup file, for its keys and libraries
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Replace the databases for which the files have keys, and libraries of the same name. Otherwise they must be empty
+    /// Replace the databases for which the files have keys, and libraries of the same name; for a backup, all of both. Otherwise they must be empty
     #[arg(long)]
     replace: bool,
     /// Leave out values of modules and arrays, and list their keys
@@ -65,14 +65,14 @@ fn failed(why: String) -> Problem {
     refused("bad_input", why, "nothing was changed")
 }
 
-/// Imports the commands that `read` sends from another thread.
+/// Imports the commands that `read` sends from another thread. `first` is the step that begins the import.
 pub(super) fn upload(
     target: &Target,
-    replaces: bool,
+    first: &str,
     read: impl FnOnce(Batches) -> Result<Summary, String> + Send + 'static,
 ) -> Result<Summary, Problem> {
     let mut upload = Upload::new(target)?;
-    upload.step(if replaces { "replace" } else { "begin" }, &[])?;
+    upload.step(first, &[])?;
     let (sender, batches) = sync_channel(2);
     // Not joined after an error, because it may wait for standard input.
     let reader = std::thread::spawn(move || read(Batches(sender)));
@@ -100,7 +100,14 @@ impl Import {
     fn import_backup(&self, path: &Path) -> Result<Summary, Problem> {
         let from = self.from.as_deref().or(self.target.access.tenant.as_deref()).unwrap_or(DEFAULT_TENANT);
         let input = BackupInput::check(path, from, &self.point)?;
-        upload(&self.target, self.replace, move |sink| input.send(sink).map_err(|error| with_causes(&error)))
+        // The backup of a cluster without other tenants is such a file.
+        if input.is_unnamed && self.from.is_some() && from != DEFAULT_TENANT {
+            return Err(failed(format!(
+                "the backup has only one tenant, and not its name: if that is {from}, omit --from"
+            )));
+        }
+        let (replaces, first) = (self.replace, if self.replace { "replace-all" } else { "begin" });
+        upload(&self.target, first, move |sink| input.send(sink, replaces).map_err(|error| with_causes(&error)))
     }
 
     fn import_files(&self) -> Result<Summary, Problem> {
@@ -120,7 +127,8 @@ impl Import {
             replaces_functions: self.replace,
         };
         let allows_truncated = self.allow_truncated;
-        upload(&self.target, self.replace, move |sink| read_all(&inputs, options, allows_truncated, sink))
+        let first = if self.replace { "replace" } else { "begin" };
+        upload(&self.target, first, move |sink| read_all(&inputs, options, allows_truncated, sink))
     }
 
     fn show(&self, summary: &Summary, took: Duration) {

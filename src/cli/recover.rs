@@ -1,7 +1,7 @@
 //! `quorate restore` and `quorate recover`: work on the directory of a stopped member.
 
 use super::progress::Line;
-use quorate_shard::backup::changes::{Until, replay};
+use quorate_shard::backup::changes::{Changes, Until, replay};
 use quorate_shard::backup::{load, load_for_changes, utc};
 use std::fmt::Write;
 use std::fs::File;
@@ -61,10 +61,10 @@ impl Restore {
         let loaded = if self.changes.is_some() { load_for_changes(&self.file)? } else { load(&self.file)? };
         let (made, facts) = offline::restore_loaded(&self.file, loaded, &self.dir, |view, index| {
             let Some(changes) = &self.changes else { return Ok((view, index)) };
-            let mut line = Line::new();
+            let (mut line, opened) = (Line::new(), Changes::open(changes, &view, index, self.until)?);
             let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));
             let (view, index) = replay((view, index), changes, self.until, show)?;
-            line.end(&format!("The last change is that of entry {index}, at {}.", utc(view.now_ms())));
+            line.end(&opened.describe_end(index, view.now_ms()));
             Ok((view, index))
         })?;
         if self.json {

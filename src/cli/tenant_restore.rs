@@ -41,7 +41,7 @@ pub(super) fn restore(
         follow_placement(&client, name)?;
         let mut target = target.clone();
         target.access.tenant = Some(name.to_owned());
-        upload(&target, true, move |sink| input.send(sink).map_err(|error| with_causes(&error)))
+        upload(&target, "replace", move |sink| input.send(sink, false).map_err(|error| with_causes(&error)))
     };
     if let Err(problem) = fill() {
         let hint = match client.delete(&format!("/v1/tenants/{name}?confirm={name}&group={group}")) {

@@ -267,6 +267,22 @@ impl Store {
         Ok(())
     }
 
+    /// Whether the directory still has as many segments as the store knows.
+    pub fn has_its_files(&self) -> bool {
+        let names = self.disk.list(&self.dir).unwrap_or_default();
+        names.iter().filter(|name| name.ends_with(SUFFIX)).count() >= self.segments.len()
+    }
+
+    /// Whether a record that is complete but damaged follows the last one. An incomplete one may still be written.
+    pub fn ends_at_damage(&self) -> io::Result<bool> {
+        let Some(segment) = self.segments.last() else { return Ok(false) };
+        let intact: usize = self.records_of(segment)?.iter().map(|record| HEAD_BYTES + record.commands.len()).sum();
+        let (at, mut head) = ((MAGIC.len() + intact) as u64, [0; HEAD_BYTES]);
+        let Some(rest) = segment.bytes.checked_sub(at + HEAD_BYTES as u64) else { return Ok(false) };
+        self.disk.open(&self.path(segment.number))?.read_at(&mut head, at)?;
+        Ok(Record::head(&head).is_none_or(|(head, _, size)| size as u64 <= rest || head.series != segment.first.series))
+    }
+
     /// Whether it has records of a series.
     pub fn has_series(&self, series: u64) -> bool {
         self.segments.iter().any(|segment| segment.first.series == series)
@@ -375,6 +391,7 @@ mod tests {
         last.set_len(last.size().unwrap() - 1).unwrap();
         let mut store = open();
         assert_eq!(after(&store, 7, 2), [3, 4, 5]);
+        assert!(!store.ends_at_damage().unwrap());
         store.append(&[record(7, 5), record(7, 6), record(7, 8), record(9, 9)]).unwrap();
         assert_eq!((after(&store, 7, 0), after(&store, 7, 7)), (vec![1, 2, 3, 4, 5, 6], vec![8]));
         assert_eq!((after(&store, 9, 8), after(&store, 9, 7)), (vec![9], vec![]));

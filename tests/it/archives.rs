@@ -70,10 +70,24 @@ fn restarts_right_after_the_start_of_a_change_log_leave_no_gap() {
         member.start();
         member.wait_ready();
     }
+    ok(&mut member.conn(), "SET good 1");
+    let (_, before) = wait_archived(member, "-changes", "good");
     ok(&mut member.conn(), "MSET n lost mistake 1");
     let (changes, index) = wait_archived(member, "-changes", "mistake");
     assert_eq!(files(member, ".backup").len(), 1, "no restart has needed another one");
-    run(member, &format!("import {backup} --replace --changes {changes} --until {}", index - 1));
+
+    fs::remove_dir_all(&changes).unwrap();
+    assert_eq!(wait_archived(member, "-changes", "mistake").1, index, "a deleted archive is written again");
+    let import = format!("import {backup} --replace --changes {changes}");
+    create(member, "copy");
+    assert!(run(member, &format!("{import} --tenant copy --until 2999-01-01T00:00:00Z")).contains("before --until"));
+    let segment = fs::read_dir(&changes).unwrap().map(|file| file.unwrap().path()).max().unwrap();
+    let mut bytes = fs::read(&segment).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(segment, bytes).unwrap();
+    refuses(member, &format!("{import} --from other --until {before}"), "omit --from");
+    refuses(member, &import, &format!("damaged after entry {before}"));
+    run(member, &format!("{import} --until {before}"));
     has(&mut member.conn(), "n", "15");
     wait_until("the new series after the import gets a backup", || (files(member, ".backup").len() == 2).then_some(()));
 }

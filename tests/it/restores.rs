@@ -127,7 +127,7 @@ fn a_sharded_default_is_recovered_to_a_point_in_time_in_three_ways() {
     reshard(member, "default 3");
     all(&mut conn, "LMOVE a b LEFT LEFT; SWAPDB 0 1; SET last 1");
     let (changes, index) = wait_archived(member, "-changes", "last");
-    let reads = "DBSIZE; SELECT 1; DBSIZE; LRANGE a 0 -1; LRANGE b 0 -1; MGET c d e f; TTL renewed";
+    let reads = "DBSIZE; SELECT 1; DBSIZE; LRANGE a 0 -1; LRANGE b 0 -1; MGET c d e f; TTL renewed; FUNCTION LIST";
     let expected = all(&mut conn, reads);
     ok(&mut conn, "FLUSHALL");
     wait_archived(member, "-changes", "FLUSHALL");
@@ -147,24 +147,29 @@ fn a_sharded_default_is_recovered_to_a_point_in_time_in_three_ways() {
     new.members[0].wait_ready();
     assert_eq!(all(&mut new.members[0].conn(), reads), expected);
 
-    run(member, &format!("import {source} --from default"));
+    all(
+        &mut conn,
+        "SELECT 0; SET later 1; FUNCTION LOAD \"#!lua name=l\\nredis.register_function('f', function() end)\"",
+    );
+    run(member, &format!("import {source} --from default --replace"));
     assert_eq!(all(&mut member.conn(), reads), expected);
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn large_data_six_members_restore_more_than_their_maxmemory_to_before_a_flushall() {
-    const MAXMEMORY: usize = 200 << 20;
+    const MAXMEMORY: usize = 100 << 20;
     let keys = MAXMEMORY * 12 / 10 / crate::flash::value(0).len();
     let (mut source, file) = start(1);
     take_backups(&mut source, 0);
     let member = &source.members[0];
-    create(member, "shop --shards 2");
+    create(member, "shop");
     let mut conn = log_in(member, "shop");
     ok(&mut conn, "CONFIG SET change-log yes");
     wait_file(member, ".backup");
     fill(&mut conn, 0..keys * 9 / 10);
     run(member, &format!("backup {file}"));
+    reshard(member, "shop 2");
     fill(&mut conn, keys * 9 / 10..keys);
     ok(&mut conn, "SET last 1");
     wait_archived(member, "-changes-shop", "last");

@@ -103,7 +103,7 @@ pub(crate) const NEWER_RULES: Level = 5;
 /// From this level on, a tenant's catalog record can enforce both accounts of its memory, and limit the local one.
 pub const ENFORCED_LIMITS: Level = 5;
 
-/// Tenants that are split and import their keys while they are restored.
+/// Tenants that are split and import their keys while they are restored, and imports that replace all databases.
 pub const STREAMED_RESTORES: Level = 5;
 
 /// From this level on, a tenant can have colocation rules, and the `-CROSSSLOT` error of a script suggests one.

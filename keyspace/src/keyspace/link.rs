@@ -484,7 +484,7 @@ impl KeyspaceState {
         }
         self.revision += 1;
         for (db, flags) in (0..self.databases()).zip(self.use_of_databases()) {
-            if link.follows || flags & HAS_STAGED != 0 {
+            if link.follows || link.description == Link::REPLACES_ALL || flags & HAS_STAGED != 0 {
                 let (view, at) = (&mut self.view, usize::from(db));
                 view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
                 swap(&mut self.due[at], &mut self.staged_due[at]);

@@ -98,6 +98,9 @@ pub enum LinkStep<'a> {
 }
 
 impl Link {
+    /// The description of an import that also replaces the databases for which it has no keys.
+    pub const REPLACES_ALL: &[u8] = b"all";
+
     /// In [`Link::failed_shard`]: all shards of the tenant have stopped at the same position, for another reason than a command.
     pub const BETWEEN_COMMANDS: u64 = u64::MAX;
 

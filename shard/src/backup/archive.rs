@@ -91,10 +91,14 @@ impl Archive {
     /// Returns false if the latest records are not available.
     async fn copy(&mut self, primary: &Executor, end: ChangePosition, backups: &[Start]) -> io::Result<bool> {
         let oldest = backups.iter().map(|start| start.index).min().unwrap_or(0);
+        let fills = self.rounds.is_multiple_of(FILL_EVERY);
+        if let Some(store) = self.store.take_if(|_| fills) {
+            self.store = blocking(move || Some(store).filter(Store::has_its_files)).await?;
+        }
         if self.store.is_none() {
             self.write(|_| Ok(())).await?;
         }
-        let (fills, after) = (self.rounds.is_multiple_of(FILL_EVERY), self.end.max(oldest));
+        let after = self.end.max(oldest);
         self.rounds += 1;
         for gap in if fills { self.gaps.clone() } else { Vec::new() } {
             if let Some(after) = first_needed(&gap, backups) {

@@ -66,7 +66,11 @@ impl Changes {
         );
         let store =
             Store::open(Arc::new(OsDisk), dir.to_owned()).with_context(|| format!("cannot read {}", dir.display()))?;
-        ensure!(store.end().is_some(), "{} holds no change log; nothing was changed", dir.display());
+        ensure!(
+            store.end().is_some(),
+            "{} holds no change log; nothing was changed. If the tenant has had no write since the backup, omit --changes",
+            dir.display()
+        );
         ensure!(
             store.has_series(start.id),
             "{} has no changes that continue this backup; nothing was changed. Use the folder of the same tenant, or a later \
@@ -74,6 +78,19 @@ impl Changes {
             dir.display()
         );
         Ok(Self { store, dir: dir.to_owned(), start, taken: (index, view.now_ms()), until })
+    }
+
+    /// Describes the result of [`Changes::read`] for operators.
+    pub fn describe_end(&self, index: u64, time_ms: u64) -> String {
+        let last = format!("The last change is that of entry {index}, at {}.", utc(time_ms));
+        let is_early = matches!(self.until, Until::Time(wanted) if (time_ms + 1..u64::MAX).contains(&wanted));
+        if !is_early || self.store.end().is_some_and(|(_, end)| end > index) {
+            return last;
+        }
+        format!(
+            "{last}\nWarning: the changes end there, before --until. Later writes are missing if the change log was turned off or \
+             replaced, or if this folder has not received them."
+        )
     }
 
     /// Passes the records to `take`, a few megabytes at a time. Returns the log index and the time that they lead to.
@@ -84,6 +101,11 @@ impl Changes {
         let ((mut index, mut time_ms), mut last, dir) = (self.taken, self.start.index, self.dir.display());
         while !matches!(self.until, Until::Index(wanted) if wanted <= index) {
             if self.store.end().is_none_or(|(_, end)| last >= end) {
+                ensure!(
+                    !self.store.ends_at_damage()?,
+                    "the changes in {dir} are damaged after entry {index}; nothing was changed. Pass --until {index}, or use those \
+                     of another member"
+                );
                 ensure!(
                     matches!(self.until, Until::Time(_)),
                     "the changes in {dir} end with entry {index}; nothing was changed. Pass --until {index}, or use those of \

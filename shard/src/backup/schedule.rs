@@ -6,7 +6,7 @@
 //!
 //! An *extra* backup gives an archive its start. Tenants can cause those, so they neither displace nor delay the regular ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -37,9 +37,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The first backups of members that start together are spread over this time, or a quarter of the interval if that is
 /// shorter. Each backup is test-loaded, which should not happen on all members at once.
 const SPREAD: Duration = Duration::from_secs(600);
-/// The pause after an extra backup. It doubles with each one, until the next regular backup.
+/// The pause after an extra backup. It doubles with each one up to [`RETRY`], and starts again after that long without a need.
 const EXTRA_PAUSE: Duration = Duration::from_secs(5);
-/// Maximum number of extra backups, and what their names have before the index.
+/// The number of extra backups that each archive keeps, and what their names have before the index.
 const EXTRAS_KEPT: usize = 2;
 const EXTRA: &str = "-extra";
 /// The extension of the file beside a backup that has its position in each archive.
@@ -83,6 +83,9 @@ fn run(group: Group, member: Option<Arc<Member>>, settings: Settings, env: Arc<d
             if !is_due && (begun < next_extra || !kept.lock().needs_backup) {
                 continue;
             }
+            if begun > next_extra + RETRY {
+                extra_pause = EXTRA_PAUSE;
+            }
             let is_extra = !is_due && rhythm.last.is_some();
             if !is_extra {
                 rhythm.begin(begun, interval);
@@ -91,7 +94,7 @@ fn run(group: Group, member: Option<Arc<Member>>, settings: Settings, env: Arc<d
             let taken = take(&group, member.as_deref(), (&names, is_extra), &settings, &*env).await;
             list(names.clone(), kept.clone()).await;
             (next_extra, extra_pause) = match is_extra || taken.is_err() {
-                true => (Instant::now() + extra_pause, interval.min(extra_pause * 2)),
+                true => (Instant::now() + extra_pause, RETRY.min(extra_pause * 2)),
                 false => (begun, EXTRA_PAUSE),
             };
             match taken {
@@ -188,15 +191,8 @@ impl BackupFiles {
 
     /// The positions of all backups, and whether all could be read. Blocks.
     fn starts(&self) -> (Starts, bool) {
-        let of = |path: &PathBuf| match fs::read(path.with_extension(POSITIONS)) {
-            // Earlier releases wrote no such file, and archived only `default`.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let start = Start::of(Reader::open(fs::File::open(path).ok()?).ok()?.head());
-                Some(BTreeMap::from_iter(start.map(|start| (CHANGES.to_owned(), start))))
-            }
-            json => serde_json::from_slice(&json.ok()?).ok(),
-        };
-        let (found, mut starts): (Vec<_>, _) = (self.all().iter().map(of).collect(), Starts::new());
+        let (found, mut starts): (Vec<_>, _) =
+            (self.all().iter().map(|path| positions_of(path)).collect(), Starts::new());
         let is_complete = !found.is_empty() && found.iter().all(Option::is_some);
         for (folder, start) in found.into_iter().flatten().flatten() {
             starts.entry(folder).or_default().push(start);
@@ -233,16 +229,41 @@ impl BackupFiles {
         self.ours().filter(|(name, _)| name.ends_with(".part")).for_each(|(_, path)| remove(&path));
     }
 
-    /// Removes all but the newest `keep` regular backups, and the newest extra ones after the first of those. Always keeps `just`, the
-    /// one just written.
+    /// Removes all but the newest `keep` regular backups, and each archive's newest extra ones after the first of those. Always keeps
+    /// `just`, the one just written.
     fn retain(&self, keep: usize, just: &Path) {
-        let (others, mut regular, mut extra) = (self.all(), 0, 0);
-        for path in [just].into_iter().chain(others.iter().rev().map(PathBuf::as_path).filter(|path| *path != just)) {
-            if regular >= keep.max(1) || is_extra(path) && extra >= EXTRAS_KEPT {
-                remove(path);
-            }
-            *(if is_extra(path) { &mut extra } else { &mut regular }) += 1;
+        let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
+        for path in self.all().into_iter().filter(|path| path != just).chain([just.to_owned()]) {
+            // An extra backup belongs to the archives in which it is the first of a series. Without one, it follows a gap.
+            let mut owners = positions_of(&path).unwrap_or_default();
+            owners.retain(|folder, start| seen.insert((folder.clone(), start.series)));
+            all.push((path, if owners.is_empty() { vec![String::new()] } else { owners.into_keys().collect() }));
         }
+        let (mut regular, mut extras) = (0, BTreeMap::<String, usize>::new());
+        for (path, owners) in all.into_iter().rev() {
+            let mut is_needed = !is_extra(&path);
+            for owner in owners.into_iter().filter(|_| is_extra(&path)) {
+                let newer = extras.entry(owner).or_default();
+                is_needed |= *newer < EXTRAS_KEPT;
+                *newer += 1;
+            }
+            if regular >= keep.max(1) || !is_needed {
+                remove(&path);
+            }
+            regular += usize::from(!is_extra(&path));
+        }
+    }
+}
+
+/// A backup's position in each archive. `None` if they cannot be read.
+fn positions_of(path: &Path) -> Option<BTreeMap<String, Start>> {
+    match fs::read(path.with_extension(POSITIONS)) {
+        // Earlier releases wrote no such file, and archived only `default`.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let start = Start::of(Reader::open(fs::File::open(path).ok()?).ok()?.head());
+            Some(BTreeMap::from_iter(start.map(|start| (CHANGES.to_owned(), start))))
+        }
+        json => serde_json::from_slice(&json.ok()?).ok(),
     }
 }
 
@@ -400,6 +421,21 @@ mod tests {
             assert_eq!(names.all(), Vec::from_iter(kept.iter().copied().map(path)));
             assert_eq!((archive.exists(), names.ours().count()), (index < 7, 2 * kept.len() + usize::from(index < 7)));
         }
+    }
+
+    #[test]
+    fn the_extra_backups_of_one_tenant_do_not_displace_those_of_another() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = BackupFiles { dir: dir.path().to_owned(), prefix: PREFIX.to_owned() };
+        let path = |index| names.path(0, true, index);
+        for index in 1..=5 {
+            let positions =
+                BTreeMap::from([("calm", Start { series: 9, index }), ("busy", Start { series: index, index })]);
+            fs::write(path(index), "x").unwrap();
+            fs::write(path(index).with_extension(POSITIONS), serde_json::to_vec(&positions).unwrap()).unwrap();
+            names.retain(1, &path(index));
+        }
+        assert_eq!(names.all(), [1, 4, 5].map(path));
     }
 
     const HOUR: Duration = Duration::from_secs(3600);
