@@ -95,3 +95,11 @@ fn only_a_failure_without_a_trial_needs_a_new_load() {
     assert!(commit(&mut shard, &LinkStep::Set(following())).is_err() && shard.keyspace.why_unsplittable().is_some());
     commit(&mut shard, &LinkStep::Set(Link { is_loading: true, ..following() })).unwrap();
 }
+
+#[test]
+fn a_command_across_shards_ignores_its_keys_in_other_databases() {
+    let mut shards = shards();
+    send(&mut shards, resp(&["SETRANGE a 40000000 x"]));
+    send(&mut shards, resp(&["APPEND a x", "SELECT 1", "SET a small", "RENAME a {q}c"]));
+    assert_eq!(shards[1].keyspace.stored(1, b"{q}c").unwrap().outline(), ("string", 5, None));
+}

@@ -76,9 +76,23 @@ impl Info {
         self.0.contains_key("quorate_version")
     }
 
-    /// Such a server has neither PEXPIRETIME nor functions.
+    /// Such a server lacks PEXPIRETIME.
     pub(crate) fn is_before_7(&self) -> bool {
         self.get("redis_version").split('.').next().and_then(|major| major.parse().ok()) < Some(7u32)
+    }
+
+    pub(crate) fn check_master(&self, address: &str) -> Result<()> {
+        match (self.get("role"), self.get("loading")) {
+            (_, "1") => Err(Error::Temporary(format!("{address} is loading its data"))),
+            ("master", _) => Ok(()),
+            _ => Err(Error::Temporary(format!("{address} is a replica, and the link needs its master"))),
+        }
+    }
+
+    /// The number of keys in all databases.
+    pub(crate) fn keys(&self) -> u64 {
+        let counts = self.0.values().filter_map(|line| line.strip_prefix("keys=")?.split(',').next()?.parse().ok());
+        counts.fold(0, u64::saturating_add)
     }
 
     /// How often a command has run, according to the section `commandstats`.
@@ -174,6 +188,17 @@ impl Connection {
             self.db = db;
         }
         Ok(())
+    }
+
+    /// The payload of FUNCTION DUMP, unless the node lacks that command.
+    pub(crate) async fn libraries(&mut self) -> Result<Option<Reply>> {
+        match self.ask(&["FUNCTION", "DUMP"]).await? {
+            Reply::Error(error) if error.starts_with("ERR unknown") => Ok(None),
+            Reply::Error(error) => {
+                Err(Error::Temporary(format!("{} answers FUNCTION DUMP with: {error}", self.address)))
+            }
+            payload => Ok(Some(payload)),
+        }
     }
 
     /// A page of keys, and the next cursor.

@@ -21,7 +21,7 @@ use crate::address::{Credentials, host_of};
 use crate::connection::greet;
 use crate::credentials::CredentialStore;
 use crate::error::{Error, Result};
-use crate::notifications::subscribe;
+use crate::notifications::check_scan;
 use crate::peer::{SenderStatus, Traffic};
 use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
@@ -121,14 +121,16 @@ pub enum ImportStep {
     ReplaceAll,
 }
 
+/// See [`Links::catch_up_scan`].
+pub(crate) type ScanRequest = (bool, oneshot::Sender<Option<u64>>);
+
 /// What the leader knows of its connections to the source.
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) spools: Vec<Arc<Counters>>,
     pub(crate) error: Option<String>,
     pub(crate) scan: Option<ScanView>,
-    /// See [`Links::catch_up_scan`].
-    pub(crate) scan_requests: Option<mpsc::Sender<(bool, oneshot::Sender<Option<u64>>)>>,
+    pub(crate) scan_requests: Option<mpsc::Sender<ScanRequest>>,
 }
 
 /// See the module's documentation.
@@ -274,11 +276,8 @@ impl Links {
         let (number, mut warnings) = (|name: &str| info.get(name).parse::<f64>().unwrap_or(0.0), Vec::new());
         if description.scan_rate.is_some() {
             self.check_level(level::ROUTED_LINKS)?;
-            if info.get("role") != "master" {
-                return Err(Error::Fatal(format!("{node} is a replica: pass the address of its master")));
-            }
             for shard in &topology.shards {
-                subscribe(shard, &credentials, self.tenant.env.random()).await?;
+                check_scan(shard, &credentials, self.tenant.env.random()).await?;
             }
         } else if info.is_quorate() && info.get("change_log_id").is_empty() {
             return Err(Error::Fatal(format!("the change log of {node} is off: run CONFIG SET change-log yes there")));

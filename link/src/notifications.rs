@@ -118,8 +118,13 @@ fn is_pong(reply: &Reply) -> Result<bool> {
     }
 }
 
-/// Subscribes to the notifications of a master. Fails unless it sends all that the link needs.
-pub(crate) async fn subscribe(shard: &Shard, credentials: &Credentials, random: u64) -> Result<Connection> {
+/// Subscribes to the notifications of a master. Fails unless it sends all that the link needs. Also returns their
+/// kind, `K` or `E`. If the master accepts no probe at present, there is none, and the subscription covers both.
+pub(crate) async fn subscribe(
+    shard: &Shard,
+    credentials: &Credentials,
+    random: u64,
+) -> Result<(Connection, Option<char>)> {
     let (mut node, info) = greet(&shard.nodes[0], credentials).await?;
     if info.is_quorate() {
         return Err(Error::Fatal(format!("{} is Quorate: follow it without --scan", node.address)));
@@ -129,22 +134,22 @@ pub(crate) async fn subscribe(shard: &Shard, credentials: &Credentials, random: 
         let mut subscription = Connection::open(&node.address, credentials).await?;
         subscription.call(&["PSUBSCRIBE", pattern]).await?;
         let is_complete = match setting.items().get(1).map(Reply::text) {
-            Some(on) => on.contains(flag) && (on.contains('A') || "g$lshztxe".chars().all(|class| on.contains(class))),
-            // A master without slots accepts no probe, so the link listens to both kinds.
-            None if shard.slots.is_empty() && !shard.id.is_empty() => {
-                subscription.call(&["PSUBSCRIBE", "__keyevent@*"]).await.is_ok()
+            Some(on) => {
+                Some(on.contains(flag) && (on.contains('A') || "g$lshztxe".chars().all(|class| on.contains(class))))
             }
-            None => {
-                let key =
-                    (0..).map(|nth| format!("quorate-probe-{random:x}-{nth}")).find(|key| shard.owns(key.as_bytes()));
-                let probed = probe(&mut node, &mut subscription, &key.unwrap_or_default()).await;
-                probed.map_err(|error| {
-                    Error::Temporary(format!("cannot test the notifications with a temporary key: {error}"))
-                })?
-            }
+            None if shard.slots.is_empty() && !shard.id.is_empty() => None,
+            None => probe(&mut node, &mut subscription, &unused_key(shard, random)).await.map_err(|error| {
+                Error::Temporary(format!("cannot test the notifications with a temporary key: {error}"))
+            })?,
         };
-        if is_complete {
-            return Ok(subscription);
+        match is_complete {
+            Some(true) => return Ok((subscription, Some(flag))),
+            Some(false) => {}
+            None => {
+                // The reply may follow notifications, and the listener ignores it.
+                subscription.ask(&["PSUBSCRIBE", if flag == 'K' { "__keyevent@*" } else { "__keyspace@*" }]).await?;
+                return Ok((subscription, None));
+            }
         }
     }
     Err(Error::Fatal(format!(
@@ -153,24 +158,50 @@ pub(crate) async fn subscribe(shard: &Shard, credentials: &Credentials, random: 
     )))
 }
 
-/// Whether a key causes the notifications of all types, and of its expiry.
-async fn probe(node: &mut Connection, subscription: &mut Connection, key: &str) -> Result<bool> {
+/// Fails unless a new link can scan this master.
+pub(crate) async fn check_scan(shard: &Shard, credentials: &Credentials, random: u64) -> Result<()> {
+    let ((mut node, info), key) = (greet(&shard.nodes[0], credentials).await?, unused_key(shard, random));
+    info.check_master(&node.address)?;
+    node.scan(0, 1).await?;
+    node.libraries().await?;
+    let (_, kind) = subscribe(shard, credentials, random).await?;
+    if shard.id.is_empty() || !shard.slots.is_empty() {
+        node.call(&["DUMP", &key]).await?;
+        let untested = format!("{} rejects writes, so the link cannot test its notifications", node.address);
+        kind.ok_or(Error::Temporary(untested))?;
+    }
+    Ok(())
+}
+
+fn unused_key(shard: &Shard, random: u64) -> String {
+    (0..)
+        .map(|nth| format!("quorate-probe-{random:x}-{nth}"))
+        .find(|key| shard.owns(key.as_bytes()))
+        .unwrap_or_default()
+}
+
+/// Whether a key causes the notifications of all types, and of its expiry. `None` if the master is full or fenced.
+async fn probe(node: &mut Connection, subscription: &mut Connection, key: &str) -> Result<Option<bool>> {
     let mut missing = vec!["del", "expired"];
-    node.call(&["MULTI"]).await?;
+    let mut commands = vec![vec!["MULTI"]];
     for mut words in PROBES.map(|line| Vec::from_iter(line.split(' '))) {
         words.insert(1, key);
         missing.push(words[0]);
-        node.call(&["DEL", key]).await?;
-        node.call(&words).await?;
+        commands.extend([vec!["DEL", key], words]);
     }
-    node.call(&["EXEC"]).await?;
+    for words in commands.into_iter().chain([vec!["EXEC"]]) {
+        if let Reply::Error(error) = node.ask(&words).await? {
+            let rejects_writes = error.split(' ').any(|word| matches!(word, "OOM" | "NOREPLICAS" | "MISCONF" | "ASK"));
+            return if rejects_writes { Ok(None) } else { Err(Error::Temporary(format!("{}: {error}", node.address))) };
+        }
+    }
     sleep(Duration::from_millis(10)).await;
     node.call(&["EXISTS", key]).await?;
     subscription.send(PING).await?;
     loop {
         let reply = subscription.reply().await?;
         if is_pong(&reply)? {
-            return Ok(missing.is_empty());
+            return Ok(Some(missing.is_empty()));
         }
         missing.retain(|event| notification(&reply) != Some((0, key.as_bytes(), event.as_bytes())));
     }

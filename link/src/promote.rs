@@ -8,6 +8,7 @@ use crate::address::Credentials;
 use crate::connection::{Connection, Reply, greet};
 use crate::error::{Error, Result};
 use crate::links::{LinkView, Links};
+use crate::notifications::subscribe;
 use crate::source::{discover, have_same_slots};
 use crate::state::{Description, Shard};
 
@@ -61,6 +62,10 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
             let before = discover(&description, &credentials).await?;
             before.check_complete()?;
             let shards = &before.shards;
+            for shard in shards.iter().filter(|_| description.scan_rate.is_some()) {
+                // Without notifications, the comparison would not notice writers.
+                subscribe(shard, &credentials, links.tenant.env.random()).await?;
+            }
             // Before the fence, so that a link that lags costs the source no write.
             links.reach(&positions(shards, &credentials).await?, CATCH_UP).await?;
             for shard in shards.iter().chain(&before.empty).filter(|_| !how.writers_stopped) {
@@ -90,7 +95,9 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
                     );
                 }
             }
-            return Err(Error::Fatal(format!("{error}; the group still follows the source{stuck}")));
+            let state =
+                if links.link().is_some() { "the group still follows the source" } else { "the link was cancelled" };
+            return Err(Error::Fatal(format!("{error}; {state}{stuck}")));
         }
     }
     let unknown = |error| {

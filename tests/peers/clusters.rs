@@ -236,7 +236,15 @@ fn a_scan_follows_a_migration_and_promote_repairs_what_it_has_missed() {
     wait_for_status(&group, "following");
     run(
         &mut source.conns[1],
-        &["CONFIG SET notify-keyspace-events K", "DEL {b}0", "RPUSH {b}1 y", "MSET {b}x 1 {b}y 1"],
+        &[
+            "MULTI",
+            "CONFIG SET notify-keyspace-events K",
+            "DEL {b}0",
+            "RPUSH {b}1 y",
+            "MSET {b}x 1 {b}y 1",
+            "CONFIG SET notify-keyspace-events KA",
+            "EXEC",
+        ],
     );
     let said = quorate(&group, "follow promote --writers-stopped").unwrap();
     assert!(said.contains("repaired 4.") && keys(&group) == 100, "{said}");

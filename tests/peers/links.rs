@@ -391,3 +391,33 @@ fn a_link_uses_tls_and_verifies_the_source() {
     follow(&group, &source("localhost", &cert));
     assert_same(redis.addr, group.members[0].client);
 }
+
+#[test]
+fn a_scan_endangers_neither_its_source_nor_its_copy() {
+    let (mut ports, group) = (PortBlock::take(), group(1, ""));
+    let settings = [("notify-keyspace-events", "KA"), ("rename-command", "FUNCTION "), ("rdbcompression", "no")];
+    let mut redis = RedisServer::start(&mut ports, &settings);
+    let (mut theirs, keys) = (redis.conn(), || group.members[0].conn().cmd("DBSIZE").unwrap().as_int());
+    run(
+        &mut theirs,
+        &["ACL SETUSER ann on >pw ~* &* +@all -dump", "EVAL \"for n = 1, 500 do redis.call('set', n, n) end\" 0"],
+    );
+    assert!(
+        quorate(&group, &format!("follow start --scan ann:pw@{}", redis.addr)).unwrap_err().contains("answers DUMP")
+    );
+    follow(&group, &format!("--scan {}", redis.addr));
+    let large = "EVAL \"for n = 501, 540 do redis.call('setrange', n, 200000, 'x') end\" 0";
+    run(&mut theirs, &["CONFIG SET client-output-buffer-limit \"normal 3mb 0 0\"", large]);
+    wait_until("it has the large values", || (keys() == Some(540)).then_some(()));
+    assert_eq!(group.members[0].output().matches("the link scans its source").count(), 1, "replies have piled up");
+
+    redis.restart(&[]);
+    wait_for_status(&group, "has lost most of its keys");
+    assert_eq!(keys(), Some(540));
+    quorate(&group, "follow resume").unwrap();
+    wait_for_status(&group, "following");
+    assert_eq!(keys(), Some(0));
+
+    run(&mut redis.conn(), &["CONFIG SET notify-keyspace-events K"]);
+    assert!(quorate(&group, "follow promote --writers-stopped").is_err());
+}

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::mem::{replace, swap, take};
 
 pub use self::batch::{Batch, Cut, Division, Part, ROUTED_BYTES, prefix_len, transactions_len};
-pub use self::queries::{KeyPage, KeySummary, LinkState, Query};
+pub use self::queries::{KeyPage, KeySummary, LinkState, Need, Query};
 use crate::base::args::{Args, is};
 use crate::base::buckets::bucket_of;
 use crate::base::error::{CmdError, Corrupt};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::copies::{Copies, extents};
+use super::copies::{Copies, first_dependent_move, needs};
 use super::queries::Query;
 use super::routed::FailedTrial;
 use super::{CACHE, failure, is_ignored};
@@ -162,11 +162,11 @@ impl Batch {
             Ok(read) => read,
             Err(cut) => return Ok(Division::Cut(cut)),
         };
-        let extents = extents(&mut calls);
-        if answers.is_empty() && !extents.is_empty() {
+        let needs = needs(&mut calls);
+        if answers.is_empty() && !needs.is_empty() {
             let mut by_owner = BTreeMap::<usize, Vec<_>>::new();
-            for (key, extent) in extents {
-                by_owner.entry(self.owner(key)).or_default().push((key.to_vec(), extent));
+            for (key, need) in needs {
+                by_owner.entry(self.owner(key)).or_default().push((key.to_vec(), need));
             }
             let script = calls.iter().find(|call| call.target == Target::Across && call.is_script());
             let script = Vec::from_iter(script.iter().flat_map(|call| call.args[1]).copied().take(40));
@@ -179,7 +179,8 @@ impl Batch {
             Ok(Division::Cut(self.halved().unwrap_or_else(fails)))
         };
         if answers.iter().any(Bytes::is_empty) {
-            return too_large();
+            return first_dependent_move(&calls)
+                .map_or_else(too_large, |call| Ok(Division::Cut(self.ending_by(call.at))));
         }
         let (mut parts, mut effect_bytes) = (vec![Part::default(); self.owners.len()], 0);
         let mut copies = Copies::of(answers)?;

@@ -8,7 +8,7 @@ use std::mem::take;
 use bytes::Bytes;
 
 use super::batch::{Call, Target};
-use super::queries::{EXISTENCE, Extent, WHOLE};
+use super::queries::{EXISTENCE, Extent, Need, WHOLE};
 use crate::base::args::{Args, is};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
@@ -29,32 +29,58 @@ use crate::trie::Keyed;
 type KeyEffects<'a> = Vec<(&'a [u8], Vec<u8>)>;
 
 /// Marks the calls on which a later one across shards depends, and leaves each only the keys that matter. Returns the keys to copy.
-pub(super) fn extents<'a>(calls: &mut [Call<'a>]) -> BTreeMap<&'a [u8], Extent> {
-    let mut extents = BTreeMap::<&[u8], Extent>::new();
+pub(super) fn needs<'a>(calls: &mut [Call<'a>]) -> BTreeMap<&'a [u8], Need> {
+    let mut needs = BTreeMap::<&[u8], Need>::new();
     for call in calls.iter_mut().rev().skip_while(|call| call.target != Target::Across) {
+        let db = only_database(call);
+        let is_needed = |key: &&[u8]| needs.get(key).is_some_and(|need| need.db.zip(db).is_none_or(|(a, b)| a == b));
         call.runs_on_copies = match call.target {
             Target::All => call.row.is_some_and(|(command, _)| command.meta.group != Group::Scripting),
-            Target::Owner(_) => call.keys.iter().any(|key| extents.contains_key(key)),
+            Target::Owner(_) => call.keys.iter().any(is_needed),
             Target::Across => true,
         };
         if !call.runs_on_copies {
             continue;
         }
         if call.width().is_some() {
-            call.keys.retain(|key| extents.contains_key(key));
+            call.keys.retain(is_needed);
             continue;
         }
         if is_move(call) {
-            call.keys.retain(|key| *key == call.args[1] || extents.contains_key(key));
+            call.keys.retain(|key| *key == call.args[1] || is_needed(key));
+        }
+        if call.target == Target::All && db.is_none() {
+            needs.values_mut().for_each(|need| need.db = None);
         }
         let overwritten = overwritten(call);
         for key in &call.keys {
             let more = if overwritten.contains(key) { EXISTENCE } else { list_ends(call).unwrap_or(WHOLE) };
-            let extent = extents.entry(key).or_default();
-            *extent = extent.saturating_add(more);
+            let need = needs.entry(key).or_insert(Need { extent: EXISTENCE, db });
+            *need = Need { extent: need.extent.saturating_add(more), db: db.filter(|_| need.db == db) };
         }
     }
-    extents
+    needs
+}
+
+/// The database of a call, unless it can reach others.
+fn only_database(call: &Call<'_>) -> Option<u16> {
+    let reaches_others = match call.row.map(|(command, _)| command.meta.name) {
+        Some("move" | "swapdb") => true,
+        Some("copy") => call.args[3..].iter().any(|arg| is(arg, "db")),
+        _ => call.is_script(),
+    };
+    (!reaches_others).then_some(call.db)
+}
+
+/// The first move across shards that needs its whole source list only because of an earlier call, such as LREM.
+pub(super) fn first_dependent_move<'c, 'a>(calls: &'c [Call<'a>]) -> Option<&'c Call<'a>> {
+    let mut whole = BTreeSet::new();
+    calls.iter().find(|call| {
+        if call.runs_on_copies && call.width().is_none() && list_ends(call).is_none() {
+            whole.extend(call.keys.iter().copied());
+        }
+        call.target == Target::Across && is_move(call) && whole.contains(call.args[1])
+    })
 }
 
 fn is_move(call: &Call<'_>) -> bool {

@@ -19,6 +19,14 @@ pub(super) type Extent = u64;
 pub(super) const EXISTENCE: Extent = 0;
 pub(super) const WHOLE: Extent = u64::MAX;
 
+/// What a batch needs of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Need {
+    pub(super) extent: Extent,
+    /// `None`: all databases.
+    pub(super) db: Option<u16>,
+}
+
 /// A question to a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
@@ -30,8 +38,8 @@ pub enum Query {
         limit: usize,
         /// The start of the first argument of a script that will run on them; otherwise empty.
         script: Vec<u8>,
-        /// Each with the extent of its copies.
-        keys: Vec<(Vec<u8>, Extent)>,
+        /// The keys.
+        keys: Vec<(Vec<u8>, Need)>,
     },
     /// A [`KeyPage`] of this database, from this cursor on.
     Keys(u16, u64),
@@ -83,9 +91,10 @@ impl Query {
             Self::Copies { limit, script, keys } => {
                 begin(&[1, *limit as u64]);
                 wire::put_bytes(&mut out, script);
-                for (key, extent) in keys {
+                for (key, need) in keys {
                     wire::put_bytes(&mut out, key);
-                    wire::put_u64(&mut out, *extent);
+                    wire::put_u64(&mut out, need.extent);
+                    wire::put_u64(&mut out, need.db.unwrap_or(u16::MAX).into());
                 }
             }
             Self::Keys(db, cursor) => begin(&[2, (*db).into(), *cursor]),
@@ -105,7 +114,9 @@ impl Query {
             1 => Self::Copies {
                 limit: from.u64()? as usize,
                 script: owned(from)?,
-                keys: from.rest(|from| Ok((owned(from)?, from.u64()?)))?,
+                keys: from.rest(|from| {
+                    Ok((owned(from)?, Need { extent: from.u64()?, db: Some(from.u16()?).filter(|db| *db != u16::MAX) }))
+                })?,
             },
             2 => Self::Keys(from.u16()?, from.u64()?),
             3 => Self::Summaries(from.u16()?, from.u8()? != 0, from.rest(owned)?),
@@ -173,14 +184,15 @@ fn owned(from: &mut Reader<'_>) -> Result<Vec<u8>, Corrupt> {
 }
 
 impl View {
-    /// Packs these keys of all databases to which the link writes.
-    fn pack_copies(&self, keys: &[(Vec<u8>, Extent)], has_scripts: bool, limit: usize) -> Option<Vec<u8>> {
+    /// Packs these keys from the databases to which the link writes.
+    fn pack_copies(&self, keys: &[(Vec<u8>, Need)], has_scripts: bool, limit: usize) -> Option<Vec<u8>> {
         let dbs = if self.link().is_some_and(|link| link.is_loading) { &self.staged } else { &self.dbs };
         let (mut copies, mut left) = (Vec::new(), limit as u64);
-        for (key, extent) in keys {
+        for (key, need) in keys {
             let place = self.place(key);
-            for (db, item) in (0..).zip(dbs).filter_map(|(db, slots)| Some((db, slots.get(place)?))) {
-                let copy = match *extent {
+            let wanted = (0..).zip(dbs).filter(|(db, _)| need.db.is_none_or(|only| only == *db));
+            for (db, item) in wanted.filter_map(|(db, slots)| Some((db, slots.get(place)?))) {
+                let copy = match need.extent {
                     EXISTENCE => Item::string(Head { note: 0, ..item.head() }, key, b""),
                     ends if ends >= item.elements() as u64 / 2 => item.clone(),
                     ends => excerpt(item, 0, ends as usize),
