@@ -26,6 +26,7 @@ pub mod base;
 mod chunking;
 pub mod commands;
 mod compat;
+pub mod cuts;
 pub mod cx;
 pub mod effects;
 pub mod entry;

@@ -6,6 +6,7 @@ mod charges;
 mod chunking;
 mod colocation;
 mod common;
+mod cuts;
 mod determinism;
 mod effects;
 mod eviction;

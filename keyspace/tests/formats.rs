@@ -25,6 +25,7 @@ const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.he
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
+const LEDGER_V7: &str = include_str!("../../tests/formats/ledger-v7.hex");
 const OUTBOX_V7: &str = include_str!("../../tests/formats/outbox-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const ROUTED_V7: &str = include_str!("../../tests/formats/routed-v7.hex");
@@ -312,6 +313,21 @@ fn users_records_and_evictions_are_written_unchanged() {
     }
     for view in [member.keyspace.view(), member.restored().keyspace.view()] {
         golden::check("users and records", USERS_V6, &[files.clone(), view_files(&view)].concat());
+    }
+}
+
+#[test]
+fn a_ledger_is_written_unchanged() {
+    use quorate_keyspace::{Decision, ShardLock, entry::encode_ping_unit, steps::Step};
+    let (mut member, part) = (Member::at_level(5), encode_ping_unit());
+    let decision = Decision { participants: vec![4, 300], ..Decision::default() };
+    for (id, end) in [(7, Step::Decide(7, decision.clone(), Vec::new())), (9, Step::Commit(9, decision))] {
+        let lock = ShardLock { coordinator: 2, part: &part, lifetime_ms: Some(1), ..ShardLock::default() };
+        member.apply(Step::TakeLock(id, lock, Vec::new()).encode());
+        member.apply(end.encode());
+    }
+    for view in [member.keyspace.view(), member.restored().keyspace.view()] {
+        golden::check("ledger", LEDGER_V7, &[("header".to_owned(), view.header())]);
     }
 }
 

@@ -31,7 +31,7 @@ use crate::placement::ReplicaId;
 use crate::placement::listing;
 use crate::skips::Skips;
 use crate::types::{
-    Entry, GroupId, LeaderId, LogId, Member, MemberId, Membership, SnapshotMeta, StoredMembership, Vote,
+    Data, Entry, GroupId, LeaderId, LogId, Member, MemberId, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
 };
 
 /// A node's data directory, and the configuration of its files.
@@ -158,6 +158,18 @@ impl Surveyor {
         group: GroupId,
         machine: Arc<dyn StateMachine>,
     ) -> Result<Option<Survey>, NodeError> {
+        self.survey_only(dir, copy, group, machine, &mut |_| true)
+    }
+
+    /// The same, but asks `applies` before each entry of the state machine, with its index. The others count as empty entries.
+    pub fn survey_only(
+        &self,
+        dir: &Path,
+        copy: &Path,
+        group: GroupId,
+        machine: Arc<dyn StateMachine>,
+        applies: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<Option<Survey>, NodeError> {
         let (place, log, cluster, mut lost_log) = (&self.place, &self.log, self.cluster, self.lost_log.clone());
         if log.groups.get(&group).and_then(|held| held.purged.as_ref()).is_some_and(|(upto, _)| *upto == DELETED) {
             return Ok(None);
@@ -182,7 +194,13 @@ impl Surveyor {
             // Skips belong to a tenant, whose directory holds those of its replicas.
             let (home, id) = (dir.parent().filter(|_| dir != place.dir).unwrap_or(dir), ReplicaId::of_key(group).group);
             let skips = Skips::read(place.disk.clone(), home, id, Arc::default()).map_err(storage)?;
-            let entries = entries_behind(log, group, durable.index()).map(|entry| Ok(skips.amend(&*machine, entry?)));
+            let entries = entries_behind(log, group, durable.index()).map(|entry| {
+                let mut entry = skips.amend(&*machine, entry?);
+                if matches!(entry.payload, Payload::Normal(Data::App(_))) && !applies(entry.log_id.index()) {
+                    entry.payload = Payload::Blank;
+                }
+                Ok(entry)
+            });
             adapter.replay(entries).map_err(storage)?;
             committed = held.committed.clone().map(inspect::committed).transpose().map_err(storage)?.flatten();
         }

@@ -106,6 +106,9 @@ pub const ENFORCED_LIMITS: Level = 5;
 /// Tenants that are split and import their keys while they are restored, and imports that replace all databases.
 pub const STREAMED_RESTORES: Level = 5;
 
+/// From this level on, a tenant's catalog record can have its shards balanced by size.
+pub const REBALANCING: Level = 5;
+
 /// From this level on, a tenant can have colocation rules, and the `-CROSSSLOT` error of a script suggests one.
 pub const COLOCATION: Level = 5;
 

@@ -239,6 +239,7 @@ impl KeyspaceState {
             } else {
                 self.run_part((id, &lock), &mut decision, values, sender, &mut replies)?;
             }
+            self.tally_commit(id, lock.coordinator, values.map(|_| &decision.participants[..]));
             match values {
                 Some(_) if !decision.participants.is_empty() => self.add_decision(id, &decision),
                 _ => decision = Decision::default(),

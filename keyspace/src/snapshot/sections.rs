@@ -13,6 +13,7 @@ use crate::effects::ChangePosition;
 use crate::state::db::Slots;
 use crate::state::hidden::{OUTGOING_SHADOWS, SHADOWS};
 use crate::state::layout::{LAYOUT, Layout, RELEASED};
+use crate::state::ledger::Ledger;
 use crate::state::link::{Link, STAGED};
 use crate::state::outbox::Outbox;
 use crate::state::sites::{ShadowState, Sites};
@@ -27,6 +28,7 @@ const OUTBOX: u8 = 0x7c;
 enum Section {
     Outbox,
     Colocation,
+    Ledger,
     Sites,
     OutgoingShadows,
     Layout,
@@ -41,6 +43,7 @@ impl Section {
             SITES => (Self::Sites, level::SITES),
             OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
+            Ledger::TAG => (Self::Ledger, level::SHARED_TRANSACTIONS),
             LAYOUT.. => (Self::Layout, level::SHARDS),
             _ => return None,
         };
@@ -81,6 +84,7 @@ impl View {
             wire::put_len(&mut sections, self.outbox_items.len());
         }
         self.colocation.put(&mut sections);
+        self.ledger.put(&mut sections);
         if let Some(sites) = &self.sites {
             sections.push(SITES);
             sites.put(&mut sections);
@@ -124,6 +128,7 @@ impl View {
                     (self.outbox, expected.outbox_items) = (Some(Outbox::read(reader)?), reader.u64()?);
                 }
                 Section::Colocation => self.colocation = Colocation::read(reader)?,
+                Section::Ledger => self.ledger = Ledger::read(reader)?,
                 Section::Sites => {
                     reader.u8()?;
                     self.sites = Some(Sites::read(reader)?.into());

@@ -187,6 +187,10 @@ impl Slots {
         self.totals.stored = bytes;
     }
 
+    pub(crate) fn bucket_bytes(&self, bucket: u8) -> u64 {
+        self.root.rows[usize::from(bucket)].as_ref().map_or(0, |row| row.totals.stored)
+    }
+
     pub(crate) fn row_bytes(&self) -> u64 {
         self.row_bytes
     }

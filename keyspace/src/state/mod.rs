@@ -10,6 +10,7 @@ pub(crate) mod hidden;
 pub(crate) mod keys;
 pub(crate) mod keyspace_state;
 pub(crate) mod layout;
+pub(crate) mod ledger;
 pub(crate) mod link;
 mod lock_items;
 pub(crate) mod locks;

@@ -14,6 +14,7 @@ use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
 use crate::state::layout::Layout;
+use crate::state::ledger::Ledger;
 use crate::state::link::Link;
 use crate::state::locks::Locks;
 use crate::state::outbox::Outbox;
@@ -61,6 +62,7 @@ pub struct View {
     pub(crate) outbox: Option<Outbox>,
     pub(crate) outbox_items: Slot,
     pub(crate) hasher: Hasher,
+    pub(crate) ledger: Ledger,
     pub(crate) colocation: Colocation,
     pub(crate) settings: Settings,
     pub(crate) level: Level,
@@ -102,6 +104,7 @@ impl View {
             outbox: None,
             outbox_items: Slot::default(),
             hasher: Hasher::new(seed),
+            ledger: Ledger::default(),
             colocation: Colocation::NONE,
             settings: Settings::default(),
             level: 0,
@@ -264,6 +267,12 @@ impl View {
     /// A rough estimate of the memory of all keys and values, in bytes. Not part of the state: members may differ.
     pub fn footprint(&self) -> u64 {
         self.charged().map(Slots::footprint).sum()
+    }
+
+    /// The stored bytes of each bucket that this shard owns, by its number. They include keys on flash, and a site's shadows.
+    pub fn bucket_bytes(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
+        let owned = (0..128).filter(|bucket| self.layout.buckets >> bucket & 1 == 1);
+        owned.map(|bucket| (bucket, self.charged().map(|slots| slots.bucket_bytes(bucket)).sum()))
     }
 
     /// The size of the tables of slots. Removing keys does not free them.
