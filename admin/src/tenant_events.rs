@@ -65,10 +65,14 @@ impl Records {
         let further = if sharding.wanted == 1 { 0 } else { sharding.wanted };
         let owners = sharding.buckets(primary);
         let has_share = |buckets: u32| buckets.abs_diff(128 / sharding.wanted.max(1) as u32) <= 1;
+        let is_divided = match &self.tenant.plan {
+            plan if plan.is_empty() || further == 0 => owners.values().all(|buckets| has_share(buckets.count_ones())),
+            plan => sharding.as_plan(primary).as_ref() == Some(plan),
+        };
         sharding.moving.is_some()
             || self.shards.len() != further
             || owners.keys().filter(|owner| **owner != primary).count() != further
-            || !owners.values().all(|buckets| has_share(buckets.count_ones()))
+            || !is_divided
     }
 }
 
@@ -83,6 +87,7 @@ fn changed_options(before: &TenantRecord, now: &TenantRecord) -> Vec<String> {
             format!("limits {}", if tenant.enforced { "enforced" } else { "not enforced" }),
             if tenant.port == 0 { "no port".into() } else { format!("port {}", tenant.port) },
             format!("{} replicas", tenant.replicas),
+            format!("rebalancing {}", if tenant.rebalance { "on" } else { "off" }),
             format!("TLS {}", if tenant.tls { "on" } else { "off" }),
             format!("MIGRATE {}", if tenant.allow_migrate { "allowed" } else { "forbidden" }),
         ]
@@ -108,6 +113,9 @@ fn describe(primary: GroupId, before: Option<&Records>, now: &Records) -> Vec<St
     let is_new_target = before.map_or(1, |before| before.tenant.sharding.wanted) != wanted;
     if is_new_target {
         texts.push(format!("began resharding to {shards}"));
+    }
+    if before.is_some_and(|before| before.tenant.planned_at_ms != now.tenant.planned_at_ms) {
+        texts.push("began to balance its shards by size".to_owned());
     }
     if (is_new_target || before.is_some_and(|before| before.is_resharding(primary))) && !now.is_resharding(primary) {
         texts.push(format!("finished resharding, and has {shards}"));

@@ -680,6 +680,9 @@ pub struct TenantOptions {
     /// Whether both accounts of its memory are enforced. Earlier versions reject the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enforce: Option<bool>,
+    /// Whether its shards are balanced by size. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebalance: Option<bool>,
     /// The memory for one copy of it in bytes; its other keys move to flash. 0: no flash. Earlier versions reject the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ram: Option<u64>,
@@ -730,6 +733,9 @@ pub struct TenantView {
     /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`.
     #[serde(default)]
     pub enforced: bool,
+    /// Whether its shards are balanced by size.
+    #[serde(default)]
+    pub rebalance: bool,
     /// The memory for one copy of it in bytes; null without flash.
     pub ram: Option<u64>,
     /// Where its data is; null without flash, and in the response to a change.

@@ -11,11 +11,12 @@
 //! | `flash` | checks and sets the RAM of a tenant with flash |
 //! | `limits` | warns when the limits of the tenants cannot keep them apart |
 //! | `placer`, `shards` | decide where replicas belong, and move them |
-//! | `resharder`, `resharding` | decide which buckets move between shards, and move them |
+//! | `balance`, `resharder`, `resharding` | decide which buckets move between shards, and move them |
 //!
 //! [`Cluster`] answers the requests about tenants and shards.
 
 pub mod api;
+mod balance;
 mod cluster;
 mod colocation;
 mod flash;

@@ -1,15 +1,16 @@
 //! Decides the next step towards the number of shards that a tenant should have. A pure function of a survey of the cluster.
 //!
-//! Buckets move from a shard with too many to one with too few, one move at a time. Before a move, the smaller of the two shards gets
-//! its replicas on the members of the other. Every step can be repeated, so a new leader continues where the last one stopped.
+//! A *plan* names the shard of each bucket. It gives all shards equal numbers, unless the catalog has one that goes by their sizes.
+//! Buckets follow it, one move at a time. Before a move, the smaller of the two shards gets its replicas on the members of the other.
+//! Every step can be repeated, so a new leader continues where the last one stopped.
 
 use std::collections::BTreeMap;
 
-use quorate_keyspace::Buckets;
 use quorate_raft::{GroupId, MemberId};
-use quorate_shard::catalog::{MAX_SHARDS, Moving, Sharding};
+use quorate_shard::catalog::{MAX_SHARDS, Moving, TenantRecord};
 use serde::{Deserialize, Serialize};
 
+use crate::balance;
 use crate::placer::{Health, Host, Placer, Shard};
 
 /// A move brings no member above this percentage of its `maxmemory`. The rest is for the writes that arrive meanwhile.
@@ -21,6 +22,12 @@ const ROUNDING_PARTS: u64 = 4;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Ownership {
+    /// The bytes in each of its buckets, if the tenant is balanced by size.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) sizes: BTreeMap<u8, u64>,
+    /// Its revision, for [`TenantRecord::floors`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) floor: Option<u64>,
     /// It has had its first entry.
     pub(crate) is_created: bool,
     /// The number of its last move.
@@ -36,6 +43,8 @@ pub(crate) struct Ownership {
 /// What has to happen next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
+    /// Record a [plan](TenantRecord::plan) in the catalog.
+    Plan(Vec<u8>),
     /// Create a shard on these members, or anywhere.
     Create(Option<Vec<MemberId>>),
     /// Put the replicas of a shard on these members.
@@ -59,7 +68,8 @@ pub(crate) struct Resharder<'a> {
     pub(crate) primary: GroupId,
     /// Every member has a replica of the primary group.
     pub(crate) is_default: bool,
-    pub(crate) sharding: &'a Sharding,
+    pub(crate) tenant: &'a TenantRecord,
+    pub(crate) now_ms: u64,
     /// Its other groups, in ascending order.
     pub(crate) others: Vec<GroupId>,
     pub(crate) hosts: &'a BTreeMap<MemberId, Host>,
@@ -69,27 +79,59 @@ pub(crate) struct Resharder<'a> {
 }
 
 impl Resharder<'_> {
-    /// The groups that stay, each with the number of buckets that it should have; `None` for a shard that does not exist yet.
-    fn quotas(&self, owned: &BTreeMap<GroupId, Buckets>) -> Vec<(Option<GroupId>, u32)> {
-        let wanted = self.sharding.wanted.clamp(1, MAX_SHARDS);
+    fn owner(&self, bucket: usize) -> GroupId {
+        self.tenant.sharding.owners.get(bucket).copied().unwrap_or(self.primary)
+    }
+
+    /// The groups that stay, in ascending order; `None` for a shard that does not exist yet.
+    fn kept(&self) -> Vec<Option<GroupId>> {
+        let wanted = self.tenant.sharding.wanted.clamp(1, MAX_SHARDS);
         let mut kept = if wanted == 1 { vec![self.primary] } else { self.others.clone() };
-        kept.sort_by_key(|group| !owned.contains_key(group));
+        kept.sort_by_cached_key(|group| !self.tenant.sharding.owners.contains(group));
         kept.truncate(wanted);
         kept.sort_unstable();
-        let quota = |nth: usize| (MAX_SHARDS / wanted + usize::from(nth < MAX_SHARDS % wanted)) as u32;
-        (0..wanted).map(|nth| (kept.get(nth).copied(), quota(nth))).collect()
+        (0..wanted).map(|nth| kept.get(nth).copied()).collect()
+    }
+
+    /// For each bucket, a position in `kept`.
+    fn plan(&self, kept: &[Option<GroupId>]) -> Vec<u8> {
+        let (stored, wanted) = (&self.tenant.plan, kept.len());
+        if stored.len() == MAX_SHARDS && stored.iter().max() == Some(&(wanted as u8 - 1)) {
+            return stored.clone();
+        }
+        let quota = |nth: usize| MAX_SHARDS / wanted + usize::from(nth < MAX_SHARDS % wanted);
+        let (mut room, mut plan, mut rest) = (Vec::from_iter((0..wanted).map(quota)), vec![0; MAX_SHARDS], Vec::new());
+        // A shard that stays keeps its first buckets, so that shards own few ranges of slots.
+        for (bucket, planned) in plan.iter_mut().enumerate() {
+            match kept.iter().position(|group| *group == Some(self.owner(bucket))).filter(|nth| room[*nth] > 0) {
+                Some(nth) => (*planned, room[nth]) = (nth as u8, room[nth] - 1),
+                None => rest.push(bucket),
+            }
+        }
+        rest.sort_by_key(|bucket| self.owner(*bucket));
+        for (bucket, nth) in rest.into_iter().zip((0..wanted).flat_map(|nth| std::iter::repeat_n(nth, room[nth]))) {
+            plan[bucket] = nth as u8;
+        }
+        plan
+    }
+
+    fn misplaced(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Vec<usize> {
+        (0..MAX_SHARDS).filter(|bucket| kept[usize::from(plan[*bucket])] != Some(self.owner(*bucket))).collect()
     }
 
     /// The number of buckets that have yet to reach their shard.
     pub(crate) fn buckets_left(&self) -> u32 {
-        let owned = self.sharding.buckets(self.primary);
-        let has = |group: Option<GroupId>| group.and_then(|group| owned.get(&group)).map_or(0, |set| set.count_ones());
-        self.quotas(&owned).into_iter().map(|(group, quota)| quota.saturating_sub(has(group))).sum()
+        let kept = self.kept();
+        self.misplaced(&kept, &self.plan(&kept)).len() as u32
     }
 
     /// `None` if the tenant has its shards, and no others.
     pub(crate) fn next_step(&self) -> Option<Step> {
-        self.sharding
+        if self.others.is_empty() && self.tenant.sharding.wanted <= 1 {
+            return None;
+        }
+        self.tenant
+            .sharding
             .moving
             .as_ref()
             .map(|open| self.continue_move(open))
@@ -105,7 +147,7 @@ impl Resharder<'_> {
     }
 
     fn continue_move(&self, open: &Moving) -> Result<Step, String> {
-        let (source, number) = (self.report(open.from)?, self.sharding.moves);
+        let (source, number) = (self.report(open.from)?, self.tenant.sharding.moves);
         match (source.moves >= number, source.is_source) {
             (true, false) => Ok(Step::End),
             (false, false) => source.refusal.clone().map_or(Ok(Step::Release(open.clone())), Err),
@@ -116,22 +158,55 @@ impl Resharder<'_> {
     }
 
     fn next_move(&self) -> Option<Result<Step, String>> {
-        let owned = self.sharding.buckets(self.primary);
-        let quotas = self.quotas(&owned);
-        let has = |group: Option<GroupId>| group.and_then(|group| owned.get(&group)).map_or(0, |set| set.count_ones());
-        let quota_of = |group| quotas.iter().find(|(kept, _)| *kept == Some(group)).map_or(0, |(_, quota)| *quota);
-        let Some((to, quota)) = quotas.iter().copied().find(|(group, quota)| has(*group) < *quota) else {
-            let empty = *self.others.iter().find(|group| quota_of(**group) == 0)?;
+        let kept = self.kept();
+        let plan = self.plan(&kept);
+        let Some(step) = self.follow(&kept, &plan) else {
+            let Some(&empty) = self.others.iter().find(|group| !kept.contains(&Some(**group))) else {
+                return self.rebalance(&kept, &plan).map(Ok);
+            };
             return Some(self.report(empty).and_then(|report| match report.has_decisions || report.is_source {
                 true => Err(format!("other shards still need shard {empty}")),
                 false => Ok(Step::Delete(empty)),
             }));
         };
-        let (&from, &set) = owned.iter().find(|(group, set)| set.count_ones() > quota_of(**group))?;
-        // A shard that stays keeps its first buckets, so that shards own few ranges of slots.
-        let numbers = (0..MAX_SHARDS as u8).filter(|bucket| set >> bucket & 1 == 1).skip(quota_of(from) as usize);
-        let buckets = numbers.take((quota - has(to)) as usize).collect();
-        Some(self.prepare(from, to, has(to) <= has(Some(from)), buckets))
+        // Buckets move anyway, so they go straight to where their sizes would bring them.
+        let by_size = self.sizes().filter(|_| self.tenant.plan.is_empty()).and_then(|sizes| {
+            std::iter::successors(balance::improve(&plan, &sizes), |plan| balance::improve(plan, &sizes)).last()
+        });
+        Some(by_size.map_or(step, |plan| Ok(Step::Plan(plan))))
+    }
+
+    /// The next step towards a plan. `None` if each bucket is in its shard.
+    fn follow(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Option<Result<Step, String>> {
+        let (misplaced, route) = (self.misplaced(kept, plan), |bucket: &usize| (plan[*bucket], self.owner(*bucket)));
+        let (nth, from) = misplaced.iter().map(route).min()?;
+        let buckets = misplaced.iter().filter(|bucket| route(bucket) == (nth, from)).map(|bucket| *bucket as u8);
+        let (to, sizes) = (kept[usize::from(nth)], self.sizes().unwrap_or_else(|| vec![0; MAX_SHARDS]));
+        let size_of = |group: Option<GroupId>| {
+            let own = (0..MAX_SHARDS).filter(|bucket| Some(self.owner(*bucket)) == group);
+            (own.clone().map(|bucket| sizes[bucket]).sum::<u64>() >> 20, own.count())
+        };
+        Some(self.prepare(from, to, size_of(to) <= size_of(Some(from)), buckets.collect()))
+    }
+
+    /// The bytes in each bucket, if the tenant is balanced by size and all its leaders have reported them.
+    fn sizes(&self) -> Option<Vec<u64>> {
+        if !self.tenant.rebalance || self.tenant.restoring_on.is_some() {
+            return None;
+        }
+        (0..MAX_SHARDS)
+            .map(|bucket| self.reports.get(&self.owner(bucket))?.sizes.get(&(bucket as u8)).copied())
+            .collect()
+    }
+
+    /// A better plan than the one that is fulfilled. Its move must be possible now, because a tenant that waits keeps its placement.
+    fn rebalance(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Option<Step> {
+        // The clock of a former leader may have been far ahead.
+        if self.tenant.planned_at_ms.is_some_and(|at_ms| at_ms.abs_diff(self.now_ms) < balance::PAUSE_MS) {
+            return None;
+        }
+        let better = balance::improve(plan, &self.sizes()?)?;
+        self.follow(kept, &better)?.is_ok().then_some(Step::Plan(better))
     }
 
     /// The members with a replica of a group, if all are up and have it. `None` for the group that all members have.
@@ -219,10 +294,23 @@ impl Resharder<'_> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_shard::catalog::Sharding;
+
     use super::*;
 
     /// Takes steps until none is left, and returns the number of buckets of each shard, and of those that have moved.
-    fn reshard(sharding: &mut Sharding, shards: &mut BTreeMap<GroupId, Shard>, wanted: usize) -> (Vec<u32>, usize) {
+    fn reshard(tenant: &mut TenantRecord, shards: &mut BTreeMap<GroupId, Shard>, wanted: usize) -> (Vec<u32>, usize) {
+        tenant.sharding.wanted = wanted;
+        reshard_at(0, tenant, shards, 0..0)
+    }
+
+    /// The same at a time when these buckets have a gigabyte each.
+    fn reshard_at(
+        now_ms: u64,
+        tenant: &mut TenantRecord,
+        shards: &mut BTreeMap<GroupId, Shard>,
+        full: std::ops::Range<u8>,
+    ) -> (Vec<u32>, usize) {
         let hosts = (1..=6).map(|id| (id, Host::default())).collect();
         let settled = |placed: Vec<MemberId>| Shard {
             leader: Some(placed[0]),
@@ -231,14 +319,24 @@ mod tests {
             ..Shard::default()
         };
         let (mut moved, primary) = (0, 1);
-        sharding.wanted = wanted;
         loop {
-            let report = Ownership { is_created: true, moves: sharding.moves, ..Ownership::default() };
+            let sizes = (0..128).map(|bucket| (bucket, u64::from(full.contains(&bucket)) << 30)).collect();
+            let report = Ownership { is_created: true, moves: tenant.sharding.moves, sizes, ..Ownership::default() };
             let reports = shards.keys().chain([&primary]).map(|group| (*group, report.clone())).collect();
             let others = shards.keys().copied().collect();
-            let resharder =
-                Resharder { primary, is_default: true, sharding, others, hosts: &hosts, shards, reports: &reports };
-            match resharder.next_step() {
+            let resharder = Resharder {
+                primary,
+                is_default: true,
+                tenant,
+                now_ms,
+                others,
+                hosts: &hosts,
+                shards,
+                reports: &reports,
+            };
+            let (step, sharding) = (resharder.next_step(), &mut tenant.sharding);
+            match step {
+                Some(Step::Plan(plan)) => (tenant.plan, tenant.planned_at_ms) = (plan, Some(now_ms)),
                 None => return (sharding.buckets(primary).values().map(|set| set.count_ones()).collect(), moved),
                 Some(Step::Create(members)) => {
                     let (id, first) = (sharding.moves + 1000, sharding.moves % 2 * 3);
@@ -272,11 +370,12 @@ mod tests {
             let shards =
                 [(2, on(vec![1, 2, 3], vec![1, 2, 3], 400 * MB)), (3, on(vec![1, 4], vec![1], incoming))].into();
             let reports = [1, 2].map(|group| (group, Ownership { is_created: true, ..Ownership::default() })).into();
-            let (sharding, others) = (&Sharding { owners: vec![2; MAX_SHARDS], ..Sharding::default() }, vec![2]);
+            let (sharding, others) = (Sharding { owners: vec![2; MAX_SHARDS], ..Sharding::default() }, vec![2]);
             Resharder {
                 primary: 1,
                 is_default: true,
-                sharding,
+                tenant: &TenantRecord { sharding, ..TenantRecord::default() },
+                now_ms: 0,
                 others,
                 hosts: &hosts,
                 shards: &shards,
@@ -299,12 +398,24 @@ mod tests {
     }
 
     #[test]
+    fn a_split_goes_by_size_and_later_moves_keep_their_distance() {
+        let sharding = Sharding { wanted: 4, ..Sharding::default() };
+        let (tenant, shards) =
+            (&mut TenantRecord { rebalance: true, sharding, ..TenantRecord::default() }, &mut BTreeMap::new());
+        assert_eq!(reshard_at(0, tenant, shards, 0..8), (vec![26, 34, 34, 34], 128));
+        let moved = [9, 10, 19, 20, 30, 40].map(|minute| reshard_at(minute * 60_000, tenant, shards, 120..128).1);
+        assert_eq!(moved, [0, 4, 0, 2, 2, 0]);
+        tenant.rebalance = false;
+        assert_eq!(reshard_at(u64::MAX, tenant, shards, 40..48).1, 0);
+    }
+
+    #[test]
     fn shards_get_equal_parts_and_no_bucket_moves_twice() {
-        let (sharding, shards) = (&mut Sharding::default(), &mut BTreeMap::new());
-        assert_eq!(reshard(sharding, shards, 4), (vec![32; 4], 128));
-        assert_eq!(reshard(sharding, shards, 3), (vec![43, 43, 42], 32));
-        assert_eq!(reshard(sharding, shards, 128), (vec![1; 128], 125));
-        assert_eq!(reshard(sharding, shards, 1), (vec![128], 128));
-        assert!(shards.is_empty() && sharding.owners.is_empty());
+        let (tenant, shards) = (&mut TenantRecord::default(), &mut BTreeMap::new());
+        assert_eq!(reshard(tenant, shards, 4), (vec![32; 4], 128));
+        assert_eq!(reshard(tenant, shards, 3), (vec![43, 43, 42], 32));
+        assert_eq!(reshard(tenant, shards, 128), (vec![1; 128], 125));
+        assert_eq!(reshard(tenant, shards, 1), (vec![128], 128));
+        assert!(shards.is_empty() && tenant.sharding.owners.is_empty());
     }
 }

@@ -36,7 +36,7 @@ fn record_of(catalog: &Catalog, meta: GroupId, group: GroupId) -> Option<TenantR
 }
 
 impl Survey {
-    /// The tenants that do not have their number of shards, each with its next step.
+    /// The tenants whose shards or buckets have to change, each with its next step.
     pub(crate) fn resharding(&self) -> Vec<(GroupId, &TenantRecord, Step, u32)> {
         let mut others: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
         self.tenants.iter().for_each(|(id, record)| {
@@ -50,7 +50,8 @@ impl Survey {
             let resharder = Resharder {
                 primary: *primary,
                 is_default: *primary == self.meta,
-                sharding: &tenant.sharding,
+                tenant,
+                now_ms: self.now_ms,
                 others,
                 hosts,
                 shards,
@@ -80,6 +81,7 @@ impl Survey {
                 format!("moving {} buckets from shard {} to shard {}", open.buckets.len(), open.from, open.to)
             };
             let state = match step {
+                Step::Plan(_) => "dividing its buckets by size".to_owned(),
                 Step::Create(_) => "creating a shard".to_owned(),
                 Step::Place(group, _) => format!("moving replicas of shard {group}"),
                 Step::Begin(open) | Step::Release(open) => moving(open),
@@ -140,6 +142,11 @@ impl Cluster {
             changed.await.map(drop)
         };
         match step {
+            Step::Plan(plan) => {
+                tracing::info!(tenant = name, "balancing shards by size");
+                (next.plan, next.planned_at_ms) = (plan, Some(survey.now_ms));
+                change(&|_| CatalogChange::Update(primary, next.encode())).await
+            }
             Step::Create(members) => {
                 let mut hosts = survey.hosts.clone();
                 hosts.retain(|_, host| !host.is_draining);
@@ -195,6 +202,15 @@ impl Cluster {
             }
             Step::End => {
                 next.sharding.end_move(primary);
+                let owners = next.sharding.buckets(primary);
+                if tenant.sharding.moving.iter().any(|open| open.from != primary && !owners.contains_key(&open.from)) {
+                    // The source's ledger will be deleted with it.
+                    let floor = |group| {
+                        let reported = survey.reports.get(&group).and_then(|report| report.floor);
+                        Some((group, reported.or(tenant.floors.get(&group).copied())?))
+                    };
+                    next.floors = owners.into_keys().chain([primary]).filter_map(floor).collect();
+                }
                 change(&|_| CatalogChange::Update(primary, next.encode())).await
             }
             Step::Delete(group) => {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_keyspace::View;
+use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, Role, Trouble};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
 use quorate_shard::shard::executor::Executor;
@@ -79,6 +80,8 @@ struct Listed {
 /// The cluster at one moment.
 pub(crate) struct Survey {
     catalog: Catalog,
+    /// In milliseconds since 1970.
+    pub(crate) now_ms: u64,
     /// The meta group, which is the primary group of `default`, and its record.
     pub(crate) meta: GroupId,
     pub(crate) default: TenantRecord,
@@ -97,7 +100,7 @@ fn ram_of(executor: &Executor) -> Option<u64> {
     (stats.budget > 0).then(|| stats.budget.min(bytes).max(stats.index + stats.fixed))
 }
 
-async fn lead_of(executor: &Executor) -> Option<Lead> {
+async fn lead_of(executor: &Executor, with_sizes: bool) -> Option<Lead> {
     let status = executor.group().is_leader().then(|| executor.group().status())?.await;
     let listed = |member: &quorate_raft::MemberStatus| Listed {
         member: member.id,
@@ -112,7 +115,7 @@ async fn lead_of(executor: &Executor) -> Option<Lead> {
         bytes: executor.engine().with(View::footprint),
         ram: ram_of(executor),
         is_changing: status.membership_changing,
-        ownership: executor.engine().with(ownership_of),
+        ownership: executor.engine().with(|view| ownership_of(view, with_sizes)),
         replicas: status.members.iter().map(listed).collect(),
     })
 }
@@ -150,10 +153,13 @@ impl Cluster {
 
     async fn report_shards(&self) -> Report {
         let (member, meta, mut leads, mut unsaved) = (&self.member, self.meta().ok(), Vec::new(), Vec::new());
-        for shard in member.tenants.all().iter().flat_map(|tenant| tenant.shards()).collect::<Vec<_>>() {
-            leads.extend(lead_of(shard.executor()).await);
-            if shard.group().lacks_room_for_checkpoint() {
-                unsaved.push(shard.id());
+        for tenant in member.tenants.all() {
+            let TenantRecord { rebalance, sharding, .. } = tenant.record();
+            for shard in tenant.shards() {
+                leads.extend(lead_of(shard.executor(), rebalance && sharding.wanted > 1).await);
+                if shard.group().lacks_room_for_checkpoint() {
+                    unsaved.push(shard.id());
+                }
             }
         }
         let is_fit = match meta {
@@ -271,7 +277,9 @@ impl Cluster {
             .map(|(group, tenant)| (*group, shard_of(&with_replicas(tenant), leads.get(group))))
             .collect();
         let reports = leads.iter().map(|(group, (_, lead))| (*group, lead.ownership.clone())).collect();
-        let mut survey = Survey { catalog, meta: group.id(), default, tenants, reports, leads, silent, hosts, shards };
+        let now_ms = member.env.wall_ms();
+        let mut survey =
+            Survey { catalog, now_ms, meta: group.id(), default, tenants, reports, leads, silent, hosts, shards };
         let busy: Vec<GroupId> = survey.resharding().into_iter().map(|(primary, ..)| primary).collect();
         for (group, shard) in &mut survey.shards {
             shard.is_pinned = busy.contains(&survey.tenants[group].shard_of.unwrap_or(*group));
@@ -486,8 +494,10 @@ impl Survey {
 }
 
 /// What the leader of a group reports about its buckets.
-fn ownership_of(view: &View) -> Ownership {
+fn ownership_of(view: &View, with_sizes: bool) -> Ownership {
     Ownership {
+        sizes: if with_sizes { view.bucket_bytes().collect() } else { BTreeMap::new() },
+        floor: (view.layout().moves > 0 && view.level() >= SHARED_TRANSACTIONS).then(|| view.revision()),
         is_created: view.founding().is_some(),
         moves: view.layout().moves,
         is_source: view.layout().outgoing.is_some(),

@@ -113,7 +113,10 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
         return invalid(format!("a tenant has 1 to {MAX_SHARDS} shards"));
     }
     check_rules(options.colocate.as_deref().unwrap_or_default()).map_err(|why| refused(400, "bad_request", why))?;
+    let keeps_shards = options.shards.is_none_or(|shards| shards == tenant.sharding.wanted);
     Ok(TenantRecord {
+        plan: if keeps_shards { tenant.plan } else { Vec::new() },
+        rebalance: options.rebalance.unwrap_or(tenant.rebalance),
         sharding: Sharding { wanted: options.shards.unwrap_or(tenant.sharding.wanted), ..tenant.sharding },
         replicas: options.replicas.unwrap_or(tenant.replicas),
         maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
@@ -189,6 +192,7 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         local_bytes: accounts.map(|metrics| metrics.local_bytes()),
         local_memory: tenant.local_limit(),
         enforced: tenant.enforced,
+        rebalance: tenant.rebalance,
         ram: whole.map(|whole| whole.flash_ram()).filter(|bytes| *bytes > 0),
         flash: None,
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
@@ -235,6 +239,7 @@ impl Cluster {
         for (is_used, needed, what) in [
             (options.colocate.is_some(), level::COLOCATION, "colocation rules"),
             (has_limits, level::ENFORCED_LIMITS, "enforcement and a limit of local memory"),
+            (options.rebalance.is_some(), level::REBALANCING, "shards that are balanced by size"),
             (options.ram.is_some(), level::FLASH, "tenants with flash"),
         ] {
             if is_used && self.meta()?.engine().level() < needed {
@@ -333,7 +338,11 @@ impl Cluster {
                 self.change_catalog(|catalog, voters| {
                     check_replicas(&options, catalog, &voters)?;
                     let (id, tenant) = find_for(catalog, meta.group().id(), &name, &options)?;
-                    let tenant = amend(tenant, &options)?;
+                    let mut tenant = amend(tenant, &options)?;
+                    if options.rebalance == Some(false) && !tenant.plan.is_empty() {
+                        // The buckets stay where they are.
+                        tenant.plan = tenant.sharding.as_plan(id).unwrap_or(tenant.plan);
+                    }
                     check_groups(catalog, &tenant)?;
                     check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
                 })
@@ -398,7 +407,7 @@ impl Cluster {
         // For a restored tenant, the member that has read the backup decides.
         let enforced = restoring_on.is_none() && self.can_enforce();
         let new = TenantRecord { name: name.to_owned(), enforced, restoring_on, ..TenantRecord::default() };
-        let tenant = amend(new, options)?;
+        let tenant = amend(TenantRecord { rebalance: meta.engine().level() >= level::REBALANCING, ..new }, options)?;
         check_least(name, options.ram.unwrap_or(0), tenant.sharding.wanted, 0)?;
         check(&meta.group().catalog(), &tenant)?;
         self.check_port(&tenant, true).await?;

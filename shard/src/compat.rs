@@ -271,8 +271,8 @@ impl Tenant {
 
     #[deprecated = "use `Member::apply_record`"]
     pub fn set_record(&self, record: ReleasedRecord) {
-        let TenantRecord { local_memory, enforced, .. } = self.record();
-        let record = TenantRecord { local_memory, enforced, ..record.current() };
+        let TenantRecord { local_memory, enforced, rebalance, .. } = self.record();
+        let record = TenantRecord { local_memory, enforced, rebalance, ..record.current() };
         if self.shard_of().is_some() { self.store_record(record) } else { self.member().apply_record(self, record) }
     }
 

@@ -95,6 +95,9 @@ struct Change {
     /// Add shards even if recent requests would then fail with -CROSSSLOT
     #[arg(long, requires = "shards")]
     force: bool,
+    /// Move buckets from large shards to small ones, as for a new tenant
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    rebalance: Option<bool>,
     /// Keep keys with this prefix in one slot, such as 'bull:*:'; repeat it for each rule. Replaces all rules, and needs one shard
     #[arg(long, value_name = "RULE")]
     colocate: Vec<String>,
@@ -160,6 +163,7 @@ impl Change {
             force: self.force.then_some(true),
             colocate: (self.no_colocate || !self.colocate.is_empty()).then(|| self.colocate.clone()),
             maxmemory_policy: self.maxmemory_policy.clone(),
+            rebalance: self.rebalance,
             ..self.limits.options()
         })
     }

@@ -48,7 +48,7 @@ pub const CRATES: &[Crate] = &[
             "acl chunking flash rdb sequence",
             "types item",
             "state",
-            "compat cx",
+            "compat cuts cx",
             "spec",
             "commands types::*::commands",
             "entry export keyspace inspect panics portable read relay scripts sites snapshot steps work",
@@ -145,7 +145,7 @@ pub const CRATES: &[Crate] = &[
             "quorate_link",
         ],
         layers: &[
-            "api placer resharder",
+            "api balance placer resharder",
             "join peers",
             "cluster forming leave moved waiting",
             "colocation flash idempotency limits resharding shards tenants",

@@ -56,6 +56,18 @@ pub struct TenantRecord {
     /// Its shards.
     #[serde(skip_serializing_if = "Sharding::is_default")]
     pub sharding: Sharding,
+    /// Whether its shards are balanced by size.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rebalance: bool,
+    /// The shard that should own each bucket, by its position among the shards that stay. Empty: all get equal numbers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub plan: Vec<u8>,
+    /// When sizes have last changed that plan, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub planned_at_ms: Option<u64>,
+    /// The revisions of its groups after a shard has last lost all buckets. See [`quorate_keyspace::cuts::find`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub floors: BTreeMap<GroupId, u64>,
     /// Set if the record is not a tenant's, but that of a shard of the tenant with this primary group. Its name is that of
     /// the tenant, a colon and its own group.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,6 +101,10 @@ impl Default for TenantRecord {
             placement: Vec::new(),
             moved_because: String::new(),
             sharding: Sharding::default(),
+            rebalance: false,
+            plan: Vec::new(),
+            planned_at_ms: None,
+            floors: BTreeMap::new(),
             shard_of: None,
         }
     }
@@ -169,6 +185,7 @@ mod tests {
         let files = [
             (include_str!("../../../tests/formats/tenant-v1.json"), false, 1 << 30),
             (include_str!("../../../tests/formats/tenant-enforced-v1.json"), true, 64 << 20),
+            (include_str!("../../../tests/formats/tenant-balanced-v1.json"), false, 1 << 30),
         ];
         for (stored, enforced, local_limit) in files {
             let record = TenantRecord::decode(stored.as_bytes());

@@ -55,6 +55,15 @@ impl Sharding {
         all
     }
 
+    /// The [plan](super::TenantRecord::plan) that needs no move after the open one, if the tenant then has its number of shards.
+    pub fn as_plan(&self, primary: GroupId) -> Option<Vec<u8>> {
+        let mut after = self.clone();
+        after.end_move(primary);
+        let shards = after.buckets(primary);
+        let plan = after.owners.iter().map(|owner| shards.range(..owner).count() as u8);
+        (shards.len() == self.wanted && !shards.contains_key(&primary)).then(|| plan.collect())
+    }
+
     /// Records that the open move has ended.
     pub fn end_move(&mut self, primary: GroupId) {
         let Some(Moving { to, buckets, .. }) = self.moving.take() else { return };

@@ -173,6 +173,12 @@ pub const ALL: &[Scenario] = &[
         plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
         plan.use_no_extras();
     }),
+    scenario!(shards::skewed_hash_tags_end_balanced, |plan| {
+        with_random_faults(plan);
+        plan.databases = 2;
+        plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
+        plan.use_no_extras();
+    }),
     scenario!(relay::changes_continue_an_export_through_moves, |plan| {
         with_random_faults(plan);
         plan.databases = 4;

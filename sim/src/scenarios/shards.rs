@@ -2,6 +2,7 @@
 //!
 //! The bank is a tenant that the oracles do not watch, so its scripts check it themselves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use madsim::net::NetSim;
 use quorate::cluster::api::{Request, ShardRequest, TenantOptions, TenantRequest};
 use quorate::resp::Reply;
+use quorate_keyspace::cuts::{self, History};
 use quorate_keyspace::slot_of;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -68,8 +70,50 @@ impl Bank {
         let keys = insist(s, &mut client, "DBSIZE").await?;
         expect(keys == Reply::Int(KEYS), format!("the bank has {keys:?} keys"))?;
         // This locks each shard as a whole.
-        insist(s, &mut client, "FUNCTION FLUSH").await.map(drop)
+        insist(s, &mut client, "FUNCTION FLUSH").await?;
+        s.until("the ledgers of the shards agree", || ledgers_agree(s)).await
     }
+}
+
+/// Whether `quorate recover` would accept the states of the bank's leaders.
+fn ledgers_agree(s: &Stage) -> bool {
+    let (mut groups, mut histories) = (1, BTreeMap::<_, History>::new());
+    for router in s.run.machines().into_iter().filter_map(|machine| machine.router(BANK)) {
+        for shard in router.groups().into_iter().filter(|shard| shard.group().is_leader()) {
+            groups = groups.max(router.groups().len());
+            shard.engine().with(|view| histories.entry(shard.group().id()).or_default().observe(view, None));
+        }
+    }
+    histories.len() == groups && cuts::find(histories, &BTreeMap::new()).is_ok()
+}
+
+/// All large keys have hash tags of the first shard. Its buckets move during the faults, while the bank works.
+pub async fn skewed_hash_tags_end_balanced(s: Stage) -> ScenarioResult {
+    let (mut bank, mut client) = (Bank::open(&s, 3).await?, s.caller());
+    let keys = (0..).map(|tag| format!("{{{tag}}}large")).filter(|key| slot_of(key.as_bytes()) < 16384 / 3);
+    let keys: Vec<String> = keys.take(60).collect();
+    for key in &keys {
+        let value = "v".repeat(client.chance.between(40_000, 70_000) as usize);
+        insist(&s, &mut client, &format!("SELECT 1; SET {key} {value}")).await?;
+    }
+    s.random_faults().await;
+    bank.stop_clients().await?;
+    let deadline = s.deadline() + Duration::from_secs(120);
+    loop {
+        let list = s.admin(s.leader().await?, Request::Shards(ShardRequest::List)).await.unwrap_or_default();
+        let shards = list["shards"].as_array().into_iter().flatten();
+        let own = shards.filter(|shard| shard["tenant"] == format!("{BANK}:{}", shard["group"]));
+        let sizes: Vec<u64> = own.filter_map(|shard| shard["bytes"].as_u64()).collect();
+        let (mean, is_calm) = (sizes.iter().sum::<u64>() / 3, list["resharding"].as_array().is_none_or(Vec::is_empty));
+        if is_calm && mean > 0 && sizes.iter().all(|size| *size <= mean * 13 / 10) {
+            break;
+        }
+        expect(s.run.trace.now() < deadline, format!("the shards keep the sizes {sizes:?}"))?;
+        s.wait(500).await;
+    }
+    let found = insist(&s, &mut client, &format!("SELECT 1; EXISTS {}", keys.join(" "))).await?;
+    expect(found == Reply::Int(keys.len() as i64), format!("{found:?} large keys are left"))?;
+    bank.inspect(&s).await
 }
 
 /// No read and no backup sees half of a transfer, and no transfer is lost or runs twice.
