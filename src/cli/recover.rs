@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::http;
-use crate::node::offline::{self, CreatedGroup, Report};
+use crate::node::offline::{self, CreatedGroup, Dropped, Report};
 
 /// Create a new group from a backup
 ///
@@ -93,6 +93,9 @@ pub(super) struct Recover {
     /// Rebuild the group, although acknowledged writes may be lost
     #[arg(long)]
     accept_data_loss: bool,
+    /// Keep all entries of all shards, even if a cross-shard write is then in some shards only
+    #[arg(long)]
+    allow_partial: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -113,7 +116,7 @@ impl Recover {
             return Ok(());
         }
         if !self.accept_data_loss {
-            let report = offline::examine(&self.dir)?;
+            let report = offline::examine_with(&self.dir, self.allow_partial)?;
             if self.json {
                 http::print_json(&json!({ "found": report }));
             } else {
@@ -124,7 +127,7 @@ impl Recover {
                  to date, run the command again with --accept-data-loss"
             );
         }
-        let (made, report) = offline::recover(&self.dir)?;
+        let (made, report) = offline::recover_with(&self.dir, self.allow_partial)?;
         if self.json {
             http::print_json(&json!({ "found": report, "made": made }));
             return Ok(());
@@ -169,15 +172,32 @@ fn words(report: &Report, dir: &Path) -> String {
             dir.display()
         );
     }
+    if !report.dropped.is_empty() {
+        out.push_str(
+            "\nSome shards lack their part of a cross-shard write. To keep such writes whole, the recovery drops these\n\
+             entries, with all writes in them. --allow-partial keeps them.\n",
+        );
+    }
+    for (name, Dropped { first_index, last_index, span_ms }) in &report.dropped {
+        let seconds = *span_ms as f64 / 1e3;
+        let _ = writeln!(out, "  DROPPED     {name}: entries {first_index} to {last_index}, the last {seconds:.1} s");
+    }
+    for name in &report.partial {
+        let _ = writeln!(
+            out,
+            "\nIn {name}, a cross-shard write, or a change of users or settings, may be in some shards only."
+        );
+    }
     out.push_str("\nWhat this directory cannot show:\n");
     let _ = writeln!(out, "  - Whether the group acknowledged writes after entry {last}. Such writes are lost.");
     let committed = report.committed.unwrap_or(0);
     if committed < last {
         let _ = writeln!(
             out,
-            "  - Whether the last {} entries ({} to {last}) were committed. They are kept, and count as committed.",
+            "  - Whether the last {} entries ({} to {last}) were committed. {} count as committed.",
             last - committed,
-            committed + 1
+            committed + 1,
+            if report.dropped.is_empty() { "They are kept, and" } else { "Those that are kept" }
         );
     }
     let _ = writeln!(
@@ -187,12 +207,6 @@ fn words(report: &Report, dir: &Path) -> String {
     );
     if !report.tenants.is_empty() {
         out.push_str("  - The same for each tenant, whose log is its own: another directory may have more of it.\n");
-    }
-    if report.tenants.keys().any(|name| name.contains(':')) {
-        out.push_str(
-            "  - Whether the logs of a tenant's shards end at the same instant. If this member lagged, a write across\n    \
-             shards, or a change of users or settings, may be in some shards only. A backup has no such gaps.\n",
-        );
     }
     out.push_str(
         "  - Whether a majority of the old group is still running. If it is, do not recover: both groups would\n    \

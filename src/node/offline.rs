@@ -17,6 +17,8 @@ use quorate_common::env::SystemEnv;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
+use quorate_keyspace::cuts::{self, Gap, History};
+use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, Keyspace, Restore, View};
 use quorate_raft::{
     Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId, Survey, Surveyor,
@@ -83,6 +85,23 @@ pub struct Report {
     /// The other tenants; `None` if this member has no data of one, which is then lost.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tenants: BTreeMap<String, Option<TenantReport>>,
+    /// By the name of a shard: the end of its log that is dropped, because another shard lacks its part of a transaction.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub dropped: BTreeMap<String, Dropped>,
+    /// The tenants whose cross-shard writes may be in some shards only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub partial: Vec<String>,
+}
+
+/// The entries at the end of a log that a recovery does not apply.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Dropped {
+    /// Index of the first.
+    pub first_index: u64,
+    /// Index of the last.
+    pub last_index: u64,
+    /// The time from the last entry that is kept to the end of the log.
+    pub span_ms: u64,
 }
 
 /// What a directory has of a tenant.
@@ -102,6 +121,19 @@ pub struct TenantReport {
 struct Found {
     main: Survey,
     tenants: Vec<(GroupId, TenantRecord, Option<Survey>)>,
+    dropped: BTreeMap<String, Dropped>,
+    partial: Vec<String>,
+}
+
+impl Found {
+    /// All groups, the meta group first.
+    fn groups(&self) -> Vec<(GroupId, TenantRecord, Option<&Survey>)> {
+        let others = self.tenants.iter().map(|(id, tenant, data)| (*id, tenant.clone(), data.as_ref()));
+        [(META_GROUP, TenantRecord::of_default(self.main.catalog()), Some(&self.main))]
+            .into_iter()
+            .chain(others)
+            .collect()
+    }
 }
 
 fn place(dir: &Path) -> NodeDir {
@@ -192,10 +224,13 @@ pub(crate) fn restore_loaded(
 /// # Errors
 /// If it holds no member or only a part of a tenant, is in use, or is damaged. The text is for operators.
 pub fn examine(dir: &Path) -> anyhow::Result<Report> {
+    examine_with(dir, false)
+}
+
+/// The same. `allow_partial` keeps all logs to their ends, even if that leaves a transaction in some shards only.
+pub(crate) fn examine_with(dir: &Path, allow_partial: bool) -> anyhow::Result<Report> {
     let (lock, found) = member_of(dir)?;
-    let all = look(&lock, &found)?;
-    check_shards(&all)?;
-    Ok(report(dir, &found, &all))
+    Ok(report(dir, &found, &look(&lock, &found, allow_partial)?))
 }
 
 /// Creates a single-member group from a member's directory.
@@ -203,9 +238,14 @@ pub fn examine(dir: &Path) -> anyhow::Result<Report> {
 /// # Errors
 /// As [`examine`].
 pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
+    recover_with(dir, false)
+}
+
+/// The same; see [`examine_with`].
+pub(crate) fn recover_with(dir: &Path, allow_partial: bool) -> anyhow::Result<(CreatedGroup, Report)> {
     let (lock, old) = member_of(dir)?;
-    let all = look(&lock, &old)?;
-    check_shards(&all)?;
+    let all = look(&lock, &old, allow_partial)?;
+    let states = recovered_states(&all);
     let (report, survey) = (report(dir, &old, &all), &all.main);
     let found = identity::of_new_group(old.member);
     let others = survey.members.iter().map(|(id, ..)| *id).filter(|id| *id != old.member);
@@ -219,6 +259,11 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     };
     let part = begin(dir, |node, part| {
         let mut catalog = Catalog { draining: BTreeSet::new(), ..survey.catalog().clone() };
+        let mut default = TenantRecord::of_default(&catalog);
+        if !default.floors.is_empty() {
+            default.floors.clear();
+            catalog.main = default.encode();
+        }
         if dir.join(TENANTS).exists() {
             // So that the old one is set aside, even if no tenant is left.
             OsDisk.create_dir_all(&part.join(TENANTS))?;
@@ -229,27 +274,66 @@ pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
                 continue;
             };
             let new = NewGroup::dependent(found.identity(), survey.last);
-            node.add(&first_replica_dir(part, *id), *id, &new, Catalog::default(), &*recovered_state(survey))?;
+            node.add(&first_replica_dir(part, *id), *id, &new, Catalog::default(), &*states[id])?;
             catalog.apply(&CatalogChange::Update(*id, only_on(old.member, tenant)));
         }
-        Ok(node.add(part, META_GROUP, &new, catalog, &*recovered_state(survey))?)
+        Ok(node.add(part, META_GROUP, &new, catalog, &*states[&META_GROUP])?)
     })?;
     let (group, member) = (found.cluster.to_string(), found.member);
     let kept = finish(dir, &part, found)?;
     Ok((CreatedGroup { group, member, index: report.last_index, kept }, report))
 }
 
-/// The state of a recovered group. It has no sites: they may know later writes of it, and its revisions must never go back.
-fn recovered_state(survey: &Survey) -> Arc<dyn quorate_raft::View> {
-    let site = keyspace_of(&*survey.view).filter(|view| view.sites().is_some() || view.has_whole_lock());
-    site.map_or_else(|| survey.view.clone(), |view| state_of(view.clone().without_sites()))
+/// The states of the recovered groups. They have no sites: those may know later writes, and revisions must never go back.
+fn recovered_states(all: &Found) -> BTreeMap<GroupId, Arc<dyn quorate_raft::View>> {
+    let view = |data: Option<&Survey>| Some(keyspace_of(&*data?.view)?.clone().without_sites());
+    let mut views = all.groups().into_iter().filter_map(|(id, _, data)| Some((id, view(data)?))).collect();
+    cuts::restart(&mut views);
+    views.into_iter().map(|(id, view)| (id, state_of(view))).collect()
+}
+
+/// Returns the first entry to drop from each log that must end early, and notes the tenants that may stay partial.
+fn find_cuts(
+    all: &mut Found,
+    mut histories: BTreeMap<GroupId, History>,
+    allow_partial: bool,
+) -> anyhow::Result<BTreeMap<GroupId, u64>> {
+    let (groups, mut ends, mut partial) = (all.groups(), BTreeMap::new(), Vec::new());
+    for (primary, tenant, data) in groups.iter().filter(|(_, tenant, _)| tenant.shard_of.is_none()) {
+        let own = groups.iter().filter(|(id, one, _)| one.shard_of.unwrap_or(*id) == *primary);
+        let own: BTreeMap<_, _> = own.filter_map(|(id, ..)| histories.remove_entry(id)).collect();
+        let Some(view) = data.and_then(|data| keyspace_of(&*data.view)).filter(|_| own.len() > 1) else { continue };
+        let found = cuts::find(own, &tenant.floors);
+        if view.level() < SHARED_TRANSACTIONS || allow_partial && !found.as_ref().is_ok_and(BTreeMap::is_empty) {
+            partial.push(tenant.name.clone());
+        }
+        let why = match found {
+            _ if allow_partial => continue,
+            Ok(more) => {
+                ends.extend(more);
+                continue;
+            }
+            Err(Gap::Between(ahead, behind)) => format!(
+                "shard {behind} lacks its part of a cross-shard write, and shard {ahead} cannot drop that write, because a \
+                 checkpoint or a move has followed it"
+            ),
+            Err(Gap::BeforeMerge(behind)) => {
+                format!("shard {behind} may lack its part of a cross-shard write with a shard that a merge has deleted")
+            }
+        };
+        bail!(
+            "in the tenant {}, {why}; nothing was changed: use the directory of another member, restore a backup, or accept \
+             partial writes with --allow-partial",
+            tenant.name
+        );
+    }
+    all.partial = partial;
+    Ok(ends)
 }
 
 /// Fails if the directory has only a part of a tenant. Each shard has its own log, so they may also end on both sides of a move.
 fn check_shards(all: &Found) -> anyhow::Result<()> {
-    let default = TenantRecord::of_default(all.main.catalog());
-    let others = all.tenants.iter().map(|(id, tenant, data)| (*id, tenant, data.as_ref()));
-    let groups: Vec<_> = others.chain([(META_GROUP, &default, Some(&all.main))]).collect();
+    let groups = all.groups();
     for (home, tenant, _) in groups.iter().filter(|(_, tenant, _)| tenant.shard_of.is_none()) {
         let buckets_of = |id: GroupId, data: &Survey| {
             let view = keyspace_of(&*data.view).filter(|view| id == *home || view.is_created());
@@ -278,7 +362,8 @@ fn incomplete(tenant: &TenantRecord) -> String {
 
 /// The record of a tenant whose group begins with a state on one member.
 fn only_on(member: MemberId, tenant: &TenantRecord) -> Bytes {
-    TenantRecord { founders: Vec::new(), placement: vec![(member, 0)], ..tenant.clone() }.encode()
+    let (founders, floors) = Default::default();
+    TenantRecord { founders, floors, placement: vec![(member, 0)], ..tenant.clone() }.encode()
 }
 
 fn first_replica_dir(dir: &Path, group: GroupId) -> PathBuf {
@@ -349,14 +434,18 @@ fn member_of(dir: &Path) -> anyhow::Result<(DataDir, MemberIdentity)> {
 }
 
 /// Reads all data without changing it.
-fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
+fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: bool) -> anyhow::Result<Found> {
     let (metrics, path) = (Arc::new(Metrics::new(catalog().names())), dir.path());
     let unusable = |data: &Path| {
         let data = data.display();
         format!("the data in {data} cannot be recovered; nothing was changed. Try the directory of another member")
     };
     let log = Surveyor::new(&place(path), log_problem(dir)?, member.cluster).with_context(|| unusable(path))?;
-    let survey = |data: &Path, group: GroupId| {
+    let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
+    let replica_of = |id: GroupId| replicas.iter().rfind(|replica| replica.group == id);
+    // Applies the entries before `end`.
+    let survey = |id: GroupId, end: u64| {
+        let (data, group) = &replica_of(id).map_or((path.to_owned(), id), |one| (replica_dir(path, *one), one.key()));
         let engine = Arc::new(
             Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics.clone()).with_scratch_flash(path),
         );
@@ -364,25 +453,50 @@ fn look(dir: &DataDir, member: &MemberIdentity) -> anyhow::Result<Found> {
         let copy = part.join(CHECKPOINT);
         let copied = copy_store(&data.join(CHECKPOINT), &copy)
             .with_context(|| format!("cannot copy the checkpoint to {}", copy.display()));
-        let found = copied.and_then(|()| log.survey(data, &copy, group, engine).with_context(|| unusable(data)));
+        let mut history = History::default();
+        let applies = &mut |index| {
+            engine.with(|view| history.observe(view, Some(index)));
+            index < end
+        };
+        let found = copied.and_then(|()| {
+            log.survey_only(data, &copy, *group, engine.clone(), applies).with_context(|| unusable(data))
+        });
+        engine.with(|view| history.observe(view, None));
         fs::remove_dir_all(&part).with_context(|| format!("cannot delete {}", part.display()))?;
-        found
+        found.map(|found| (found, history))
     };
     let empty = || format!("{} belongs to a member that never received data from its group", path.display());
-    let main = survey(path, META_GROUP)?.with_context(empty)?;
-    let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
+    let (main, history) = survey(META_GROUP, u64::MAX)?;
+    let (main, mut histories) = (main.with_context(empty)?, BTreeMap::from([(META_GROUP, history)]));
     let (records, default) = (TenantRecord::all(main.catalog()), TenantRecord::of_default(main.catalog()));
     // The log of a move's target cannot be replayed without its source.
     ensure!(default.sharding.moving.is_none(), incomplete(&default));
     let tenants = records.clone().into_iter().map(|(id, tenant)| {
-        let replica = replicas.iter().rfind(|replica| replica.group == id && tenant.restoring_on.is_none());
-        if let Some(home) = replica.and(records.get(&tenant.shard_of.unwrap_or(id))) {
+        let home = records.get(&tenant.shard_of.unwrap_or(id));
+        let replica = replica_of(id).filter(|_| home.is_none_or(|home| home.restoring_on.is_none()));
+        if let Some(home) = replica.and(home) {
             ensure!(home.sharding.moving.is_none(), incomplete(home));
         }
-        let found = replica.map(|replica| survey(&replica_dir(path, *replica), replica.key())).transpose()?.flatten();
+        let (found, history) = replica.map(|_| survey(id, u64::MAX)).transpose()?.unwrap_or_default();
+        histories.insert(id, history);
         Ok((id, tenant, found))
     });
-    Ok(Found { tenants: tenants.collect::<anyhow::Result<_>>()?, main })
+    let tenants = tenants.collect::<anyhow::Result<_>>()?;
+    let mut all = Found { main, tenants, dropped: BTreeMap::new(), partial: Vec::new() };
+    check_shards(&all)?;
+    let ends = find_cuts(&mut all, histories, allow_partial)?;
+    let others = all.tenants.iter_mut().filter_map(|(id, tenant, data)| Some((*id, &*tenant, data.as_mut()?)));
+    for (id, record, data) in others.chain([(META_GROUP, &default, &mut all.main)]) {
+        let Some(&first_index) = ends.get(&id) else { continue };
+        let time_of = |data: &Survey| keyspace_of(&*data.view).map_or(0, View::now_ms);
+        let end_ms = time_of(data);
+        // Frees the keys before they are loaded again.
+        data.view = state_of(Keyspace::new(1, [0, 0]).view());
+        *data = survey(id, first_index)?.0.with_context(empty)?;
+        let span_ms = end_ms.saturating_sub(time_of(data));
+        all.dropped.insert(record.name.clone(), Dropped { first_index, last_index: data.last.2, span_ms });
+    }
+    Ok(all)
 }
 
 /// Copies a store, because opening it would change it.
@@ -423,6 +537,8 @@ fn report(dir: &Path, found: &MemberIdentity, all: &Found) -> Report {
         lost_log: survey.lost_log.clone(),
         damaged: damage_noted(dir),
         keys: keys(survey),
+        dropped: all.dropped.clone(),
+        partial: all.partial.clone(),
         tenants: all.tenants.iter().map(|(_, tenant, data)| (tenant.name.clone(), of_tenant(tenant, data))).collect(),
         members: survey.members.iter().map(|(id, member, votes)| (*id, member.peer.clone(), *votes)).collect(),
     }

@@ -19,7 +19,7 @@ use crate::{BINARY, fails, ok, three_members};
 /// Two in each of four shards.
 const ACCOUNTS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
-fn one_member() -> Cluster {
+pub fn one_member() -> Cluster {
     Cluster::start(ClusterOptions::new(BINARY).members(1))
 }
 
@@ -62,14 +62,14 @@ fn fill(conn: &mut Conn, keys: usize) {
 }
 
 /// The sum of the accounts and the number of transfers. `None` after a failure.
-fn audit(conn: &mut Conn) -> Option<(i64, i64)> {
+pub fn audit(conn: &mut Conn) -> Option<(i64, i64)> {
     let reply = conn.cmd(&format!("MGET transfers {}", ACCOUNTS.join(" "))).ok().filter(|r| r.error().is_none())?;
     let numbers: Vec<i64> = texts(&reply).iter().map(|text| text.parse().unwrap()).collect();
     Some((numbers[1..].iter().sum(), numbers[0]))
 }
 
 /// Returns whether the transfer was acknowledged.
-fn transfer(conn: &mut Conn, turn: usize) -> bool {
+pub fn transfer(conn: &mut Conn, turn: usize) -> bool {
     let (from, to) = (ACCOUNTS[turn % 8], ACCOUNTS[turn / 8 % 8]);
     let script = "redis.call('decr', KEYS[1]); redis.call('incr', KEYS[2]); return redis.call('incr', KEYS[3])";
     let lines = match turn % 3 {
@@ -409,14 +409,16 @@ fn shards_spread_over_members_and_return() {
 }
 
 #[test]
-fn a_recovery_keeps_all_shards_and_says_what_their_logs_cannot_show() {
+fn a_recovery_keeps_all_shards_after_a_merge() {
     let mut cluster = one_member();
     let member = &mut cluster.members[0];
+    fill(&mut member.conn(), 100);
+    reshard(member, "default 4");
     fill(&mut member.conn(), 100);
     reshard(member, "default 3");
     member.kill();
     let report = said(&quorate(&["recover", "--accept-data-loss", "--dir", member.dir.to_str().unwrap()]));
-    assert!(report.contains("may be in some shards only"), "{report}");
+    assert!(report.contains("Created") && !report.contains("some shards only"), "{report}");
     member.start();
     member.wait_ready();
     assert_eq!(int(&mut member.conn(), "DBSIZE"), 100);
