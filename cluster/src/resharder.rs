@@ -162,7 +162,7 @@ impl Resharder<'_> {
         let plan = self.plan(&kept);
         let Some(step) = self.follow(&kept, &plan) else {
             let Some(&empty) = self.others.iter().find(|group| !kept.contains(&Some(**group))) else {
-                return self.rebalance(&kept, &plan).map(Ok);
+                return self.rebalance(&kept, &plan).filter(Result::is_ok);
             };
             return Some(self.report(empty).and_then(|report| match report.has_decisions || report.is_source {
                 true => Err(format!("other shards still need shard {empty}")),
@@ -179,7 +179,10 @@ impl Resharder<'_> {
     /// The next step towards a plan. `None` if each bucket is in its shard.
     fn follow(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Option<Result<Step, String>> {
         let (misplaced, route) = (self.misplaced(kept, plan), |bucket: &usize| (plan[*bucket], self.owner(*bucket)));
-        let (nth, from) = misplaced.iter().map(route).min()?;
+        // A shard gives before it takes, so that it does not grow beyond its final size.
+        let sources: Vec<_> = misplaced.iter().map(|bucket| Some(self.owner(*bucket))).collect();
+        let order = |(nth, from): &(u8, GroupId)| (sources.contains(&kept[usize::from(*nth)]), *nth, *from);
+        let (nth, from) = misplaced.iter().map(route).min_by_key(order)?;
         let buckets = misplaced.iter().filter(|bucket| route(bucket) == (nth, from)).map(|bucket| *bucket as u8);
         let (to, sizes) = (kept[usize::from(nth)], self.sizes().unwrap_or_else(|| vec![0; MAX_SHARDS]));
         let size_of = |group: Option<GroupId>| {
@@ -200,13 +203,19 @@ impl Resharder<'_> {
     }
 
     /// A better plan than the one that is fulfilled. Its move must be possible now, because a tenant that waits keeps its placement.
-    fn rebalance(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Option<Step> {
+    fn rebalance(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Option<Result<Step, String>> {
         // The clock of a former leader may have been far ahead.
         if self.tenant.planned_at_ms.is_some_and(|at_ms| at_ms.abs_diff(self.now_ms) < balance::PAUSE_MS) {
             return None;
         }
         let better = balance::improve(plan, &self.sizes()?)?;
-        self.follow(kept, &better)?.is_ok().then_some(Step::Plan(better))
+        Some(self.follow(kept, &better)?.map(|_| Step::Plan(better)))
+    }
+
+    /// Why a move that the sizes call for does not begin.
+    pub(crate) fn why_unbalanced(&self) -> Option<String> {
+        let kept = self.kept();
+        self.rebalance(&kept, &self.plan(&kept))?.err()
     }
 
     /// The members with a replica of a group, if all are up and have it. `None` for the group that all members have.
@@ -407,6 +416,17 @@ mod tests {
         assert_eq!(moved, [0, 4, 0, 2, 2, 0]);
         tenant.rebalance = false;
         assert_eq!(reshard_at(u64::MAX, tenant, shards, 40..48).1, 0);
+    }
+
+    #[test]
+    fn a_shard_gives_before_it_takes() {
+        let sharding = Sharding { wanted: 3, owners: [[2; 64], [3; 64]].concat(), ..Sharding::default() };
+        let plan = [[0; 32], [2; 32], [0; 32], [1; 32]].concat();
+        let tenant = &TenantRecord { sharding, plan, ..TenantRecord::default() };
+        let reports = &[2, 3].map(|group| (group, Ownership { is_created: true, ..Ownership::default() })).into();
+        let (hosts, shards, others) = (&BTreeMap::new(), &BTreeMap::new(), vec![2, 3]);
+        let resharder = Resharder { primary: 1, is_default: true, tenant, now_ms: 0, others, hosts, shards, reports };
+        assert_eq!(resharder.next_step(), Some(Step::Create(None)));
     }
 
     #[test]

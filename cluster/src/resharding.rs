@@ -36,6 +36,17 @@ fn record_of(catalog: &Catalog, meta: GroupId, group: GroupId) -> Option<TenantR
 }
 
 impl Survey {
+    fn resharder<'a>(&'a self, primary: GroupId, tenant: &'a TenantRecord, others: Vec<GroupId>) -> Resharder<'a> {
+        let Self { hosts, shards, reports, now_ms, .. } = self;
+        Resharder { primary, is_default: primary == self.meta, tenant, now_ms: *now_ms, others, hosts, shards, reports }
+    }
+
+    /// [`Resharder::why_unbalanced`] for operators.
+    pub(crate) fn why_unbalanced(&self, primary: GroupId, tenant: &TenantRecord) -> Option<String> {
+        let owners = tenant.sharding.buckets(primary).into_keys().filter(|group| *group != primary).collect();
+        Some(format!("cannot rebalance: {}", self.resharder(primary, tenant, owners).why_unbalanced()?))
+    }
+
     /// The tenants whose shards or buckets have to change, each with its next step.
     pub(crate) fn resharding(&self) -> Vec<(GroupId, &TenantRecord, Step, u32)> {
         let mut others: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
@@ -45,18 +56,7 @@ impl Survey {
         let tenants = [(&self.meta, &self.default)].into_iter().chain(&self.tenants);
         let tenants = tenants.filter(|(_, tenant)| tenant.shard_of.is_none() && !tenant.is_seeding());
         let next = |(primary, tenant): (&GroupId, &'_ TenantRecord)| {
-            let (others, Self { hosts, shards, reports, .. }) =
-                (others.get(primary).cloned().unwrap_or_default(), self);
-            let resharder = Resharder {
-                primary: *primary,
-                is_default: *primary == self.meta,
-                tenant,
-                now_ms: self.now_ms,
-                others,
-                hosts,
-                shards,
-                reports,
-            };
+            let resharder = self.resharder(*primary, tenant, others.get(primary).cloned().unwrap_or_default());
             Some((resharder.next_step()?, resharder.buckets_left()))
         };
         tenants

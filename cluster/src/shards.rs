@@ -485,7 +485,7 @@ impl Survey {
             group,
             tenant: tenant.name.clone(),
             state: state.to_owned(),
-            why,
+            why: why.or_else(|| self.why_unbalanced(group, tenant)),
             leader: lead.map(|(id, _)| *id),
             bytes: lead.map_or(0, |(_, lead)| lead.bytes),
             replicas,

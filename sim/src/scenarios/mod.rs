@@ -175,7 +175,8 @@ pub const ALL: &[Scenario] = &[
     }),
     scenario!(shards::skewed_hash_tags_end_balanced, |plan| {
         with_random_faults(plan);
-        plan.databases = 2;
+        // At the rate of some seeds, a copy of the large shard would take minutes.
+        (plan.databases, plan.tuning.snapshot_rate, plan.tuning.snapshot_frame_bytes) = (2, 0, 64 << 10);
         plan.tuning.follower_mode = Plan::calm().tuning.follower_mode;
         plan.use_no_extras();
     }),

@@ -98,7 +98,7 @@ pub async fn skewed_hash_tags_end_balanced(s: Stage) -> ScenarioResult {
     }
     s.random_faults().await;
     bank.stop_clients().await?;
-    let deadline = s.deadline() + Duration::from_secs(120);
+    let deadline = s.deadline() + Duration::from_secs(60);
     loop {
         let list = s.admin(s.leader().await?, Request::Shards(ShardRequest::List)).await.unwrap_or_default();
         let shards = list["shards"].as_array().into_iter().flatten();
@@ -108,7 +108,7 @@ pub async fn skewed_hash_tags_end_balanced(s: Stage) -> ScenarioResult {
         if is_calm && mean > 0 && sizes.iter().all(|size| *size <= mean * 13 / 10) {
             break;
         }
-        expect(s.run.trace.now() < deadline, format!("the shards keep the sizes {sizes:?}"))?;
+        expect(s.run.trace.now() < deadline, format!("the shards keep the sizes {sizes:?}: {list}"))?;
         s.wait(500).await;
     }
     let found = insist(&s, &mut client, &format!("SELECT 1; EXISTS {}", keys.join(" "))).await?;
