@@ -12,6 +12,23 @@ use crate::state::ledger::{Ledger, Partner, Tally};
 use crate::state::locks::TransactionId;
 use crate::state::view::View;
 
+impl View {
+    /// Whether the ledger counts the transaction of a lock. Shards reach feature level 5 at different times, but either all locks
+    /// of a transaction state a lifetime, or none does. The locks of a backup change nothing.
+    fn is_tallied(&self, id: TransactionId) -> bool {
+        self.lock_lifetime_ms(id).is_some() && !self.is_frozen_by(id)
+    }
+
+    /// Counts the commit of a lock. Only the coordinator passes the participants.
+    pub(crate) fn tally_commit(&mut self, id: TransactionId, coordinator: u64, participants: Option<&[u64]>) {
+        match participants {
+            _ if !self.is_tallied(id) => {}
+            Some(groups) => groups.iter().for_each(|group| self.ledger.add(Partner::Participant(*group), id)),
+            None => self.ledger.add(Partner::Coordinator(coordinator), id),
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fact {
     /// With its coordinator.

@@ -179,3 +179,12 @@ fn no_log_ends_before_a_move_or_a_merge() {
     let without_coordinator = [0, 1, 2].map(|end| cuts::find([bank.history(1, 0, end)].into(), &floors).err());
     assert_eq!(without_coordinator, [Some(Gap::BeforeMerge(1)), Some(Gap::BeforeMerge(1)), None]);
 }
+
+#[test]
+fn a_shard_may_lack_the_locks_of_a_backup() {
+    let (mut bank, part) = (Bank::after(&[]), quorate_keyspace::entry::encode_ping_unit());
+    let lock = ShardLock { part: &part, lifetime_ms: Some(1), ..ShardLock::default() };
+    bank.step(0, &Step::TakeLock(1, lock, Vec::new()));
+    bank.act(0, (0, Act::Decide(&[1, 2])));
+    assert_eq!(bank.cut(bank.ends(), bank.ends()), Ok(bank.ends()));
+}

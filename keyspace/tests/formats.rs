@@ -322,7 +322,13 @@ fn a_ledger_is_written_unchanged() {
     let (mut member, part) = (Member::at_level(5), encode_ping_unit());
     let decision = Decision { participants: vec![4, 300], ..Decision::default() };
     for (id, end) in [(7, Step::Decide(7, decision.clone(), Vec::new())), (9, Step::Commit(9, decision))] {
-        let lock = ShardLock { coordinator: 2, part: &part, lifetime_ms: Some(1), ..ShardLock::default() };
+        let lock = ShardLock {
+            coordinator: 2,
+            part: &part,
+            lifetime_ms: Some(1),
+            slots: Some(vec![0]),
+            ..ShardLock::default()
+        };
         member.apply(Step::TakeLock(id, lock, Vec::new()).encode());
         member.apply(end.encode());
     }

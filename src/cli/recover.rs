@@ -93,9 +93,9 @@ pub(super) struct Recover {
     /// Rebuild the group, although acknowledged writes may be lost
     #[arg(long)]
     accept_data_loss: bool,
-    /// Keep all entries of all shards, even if a cross-shard write is then in some shards only
-    #[arg(long)]
-    allow_partial: bool,
+    /// Keep all entries of these tenants, even if a cross-shard write is then in some shards only; without names, of those that cannot be recovered otherwise
+    #[arg(long, value_name = "TENANT", num_args = 0..)]
+    allow_partial: Option<Vec<String>>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -116,7 +116,7 @@ impl Recover {
             return Ok(());
         }
         if !self.accept_data_loss {
-            let report = offline::examine_with(&self.dir, self.allow_partial)?;
+            let report = offline::examine_with(&self.dir, self.allow_partial.as_deref())?;
             if self.json {
                 http::print_json(&json!({ "found": report }));
             } else {
@@ -127,7 +127,7 @@ impl Recover {
                  to date, run the command again with --accept-data-loss"
             );
         }
-        let (made, report) = offline::recover_with(&self.dir, self.allow_partial)?;
+        let (made, report) = offline::recover_with(&self.dir, self.allow_partial.as_deref())?;
         if self.json {
             http::print_json(&json!({ "found": report, "made": made }));
             return Ok(());
@@ -175,7 +175,7 @@ fn words(report: &Report, dir: &Path) -> String {
     if !report.dropped.is_empty() {
         out.push_str(
             "\nSome shards lack their part of a cross-shard write. To keep such writes whole, the recovery drops these\n\
-             entries, with all writes in them. --allow-partial keeps them.\n",
+             entries, with all writes in them. --allow-partial TENANT keeps them.\n",
         );
     }
     for (name, Dropped { first_index, last_index, span_ms }) in &report.dropped {

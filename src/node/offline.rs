@@ -19,7 +19,7 @@ use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
 use quorate_keyspace::cuts::{self, Gap, History};
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, Keyspace, Restore, View};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Keyspace, Parcel, Restore, View};
 use quorate_raft::{
     Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId, Survey, Surveyor,
 };
@@ -122,10 +122,19 @@ struct Found {
     main: Survey,
     tenants: Vec<(GroupId, TenantRecord, Option<Survey>)>,
     dropped: BTreeMap<String, Dropped>,
-    partial: Vec<String>,
+    partial: BTreeSet<String>,
 }
 
 impl Found {
+    /// The tenants with several shards, of which one is too old to count its transactions.
+    fn without_ledgers(&self) -> BTreeSet<String> {
+        let is_old =
+            |view: &View| view.is_created() && view.layout().is_sharded() && view.level() < SHARED_TRANSACTIONS;
+        let groups = self.groups().into_iter();
+        let old = groups.filter(|(.., data)| data.and_then(|data| keyspace_of(&*data.view)).is_some_and(is_old));
+        old.filter_map(|(_, record, _)| record.name.split(':').next().map(str::to_owned)).collect()
+    }
+
     /// All groups, the meta group first.
     fn groups(&self) -> Vec<(GroupId, TenantRecord, Option<&Survey>)> {
         let others = self.tenants.iter().map(|(id, tenant, data)| (*id, tenant.clone(), data.as_ref()));
@@ -224,11 +233,12 @@ pub(crate) fn restore_loaded(
 /// # Errors
 /// If it holds no member or only a part of a tenant, is in use, or is damaged. The text is for operators.
 pub fn examine(dir: &Path) -> anyhow::Result<Report> {
-    examine_with(dir, false)
+    examine_with(dir, None)
 }
 
-/// The same. `allow_partial` keeps all logs to their ends, even if that leaves a transaction in some shards only.
-pub(crate) fn examine_with(dir: &Path, allow_partial: bool) -> anyhow::Result<Report> {
+/// The same. `allow_partial` names tenants that keep all entries, even if that leaves a transaction in some shards only. An empty
+/// list stands for those whose transactions cannot be kept whole.
+pub(crate) fn examine_with(dir: &Path, allow_partial: Option<&[String]>) -> anyhow::Result<Report> {
     let (lock, found) = member_of(dir)?;
     Ok(report(dir, &found, &look(&lock, &found, allow_partial)?))
 }
@@ -238,11 +248,11 @@ pub(crate) fn examine_with(dir: &Path, allow_partial: bool) -> anyhow::Result<Re
 /// # Errors
 /// As [`examine`].
 pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
-    recover_with(dir, false)
+    recover_with(dir, None)
 }
 
 /// The same; see [`examine_with`].
-pub(crate) fn recover_with(dir: &Path, allow_partial: bool) -> anyhow::Result<(CreatedGroup, Report)> {
+pub(crate) fn recover_with(dir: &Path, allow_partial: Option<&[String]>) -> anyhow::Result<(CreatedGroup, Report)> {
     let (lock, old) = member_of(dir)?;
     let all = look(&lock, &old, allow_partial)?;
     let states = recovered_states(&all);
@@ -296,19 +306,26 @@ fn recovered_states(all: &Found) -> BTreeMap<GroupId, Arc<dyn quorate_raft::View
 fn find_cuts(
     all: &mut Found,
     mut histories: BTreeMap<GroupId, History>,
-    allow_partial: bool,
+    allow_partial: Option<&[String]>,
 ) -> anyhow::Result<BTreeMap<GroupId, u64>> {
-    let (groups, mut ends, mut partial) = (all.groups(), BTreeMap::new(), Vec::new());
+    let (groups, mut ends, mut partial) = (all.groups(), BTreeMap::new(), BTreeSet::new());
+    let named = allow_partial.unwrap_or_default();
+    for name in named {
+        let is_known = groups.iter().any(|(_, tenant, _)| tenant.shard_of.is_none() && tenant.name == *name);
+        ensure!(is_known, "--allow-partial names {name:?}, which is no tenant; nothing was changed");
+    }
     for (primary, tenant, data) in groups.iter().filter(|(_, tenant, _)| tenant.shard_of.is_none()) {
         let own = groups.iter().filter(|(id, one, _)| one.shard_of.unwrap_or(*id) == *primary);
         let own: BTreeMap<_, _> = own.filter_map(|(id, ..)| histories.remove_entry(id)).collect();
-        let Some(view) = data.and_then(|data| keyspace_of(&*data.view)).filter(|_| own.len() > 1) else { continue };
-        let found = cuts::find(own, &tenant.floors);
-        if view.level() < SHARED_TRANSACTIONS || allow_partial && !found.as_ref().is_ok_and(BTreeMap::is_empty) {
-            partial.push(tenant.name.clone());
+        if data.is_none() || own.len() == 1 {
+            continue;
         }
-        let why = match found {
-            _ if allow_partial => continue,
+        let why = match cuts::find(own, &tenant.floors) {
+            Ok(more) if more.is_empty() => continue,
+            found if named.contains(&tenant.name) || found.is_err() && allow_partial == Some(&[]) => {
+                partial.insert(tenant.name.clone());
+                continue;
+            }
             Ok(more) => {
                 ends.extend(more);
                 continue;
@@ -335,9 +352,16 @@ fn find_cuts(
 fn check_shards(all: &Found) -> anyhow::Result<()> {
     let groups = all.groups();
     for (home, tenant, _) in groups.iter().filter(|(_, tenant, _)| tenant.shard_of.is_none()) {
+        let (number, open) = (tenant.sharding.moves, tenant.sharding.moving.as_ref());
+        let target = groups.iter().find(|(id, ..)| open.is_some_and(|open| open.to == *id));
+        let target = target.and_then(|(.., data)| keyspace_of(&*(*data)?.view));
+        let awaits_adoption = target.is_some_and(|view| view.layout().moves < number);
         let buckets_of = |id: GroupId, data: &Survey| {
             let view = keyspace_of(&*data.view).filter(|view| id == *home || view.is_created());
-            view.map_or(0, |view| view.layout().buckets)
+            // The catalog must know all moves. The new cluster finishes the open one.
+            let Some(layout) = view.map(View::layout).filter(|layout| layout.moves <= number) else { return 0 };
+            let released = layout.released().filter(|released| awaits_adoption && released.number == number);
+            layout.buckets | released.map_or(0, |released| released.buckets)
         };
         let own = groups.iter().filter(|(id, one, _)| id == home || one.shard_of == Some(*home));
         let found: Vec<_> = own.map(|(id, _, data)| data.map(|data| buckets_of(*id, data))).collect();
@@ -354,7 +378,7 @@ fn is_whole(shards: &[Option<Buckets>]) -> bool {
 
 fn incomplete(tenant: &TenantRecord) -> String {
     format!(
-        "the tenant {} has several shards, and this directory lacks one of them or has an open move; nothing was changed: \
+        "the tenant {} has several shards, and this directory lacks one of them or a part of a move; nothing was changed: \
          use a member that holds all of them, or restore a backup",
         tenant.name
     )
@@ -434,7 +458,7 @@ fn member_of(dir: &Path) -> anyhow::Result<(DataDir, MemberIdentity)> {
 }
 
 /// Reads all data without changing it.
-fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: bool) -> anyhow::Result<Found> {
+fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: Option<&[String]>) -> anyhow::Result<Found> {
     let (metrics, path) = (Arc::new(Metrics::new(catalog().names())), dir.path());
     let unusable = |data: &Path| {
         let data = data.display();
@@ -444,7 +468,7 @@ fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: bool) -> anyhow::
     let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
     let replica_of = |id: GroupId| replicas.iter().rfind(|replica| replica.group == id);
     // Applies the entries before `end`.
-    let survey = |id: GroupId, end: u64| {
+    let survey = |id: GroupId, end: u64, mut parcel: Option<Parcel>| {
         let (data, group) = &replica_of(id).map_or((path.to_owned(), id), |one| (replica_dir(path, *one), one.key()));
         let engine = Arc::new(
             Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics.clone()).with_scratch_flash(path),
@@ -455,6 +479,9 @@ fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: bool) -> anyhow::
             .with_context(|| format!("cannot copy the checkpoint to {}", copy.display()));
         let mut history = History::default();
         let applies = &mut |index| {
+            if let Some(parcel) = parcel.take() {
+                engine.offer(parcel);
+            }
             engine.with(|view| history.observe(view, Some(index)));
             index < end
         };
@@ -466,23 +493,26 @@ fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: bool) -> anyhow::
         found.map(|found| (found, history))
     };
     let empty = || format!("{} belongs to a member that never received data from its group", path.display());
-    let (main, history) = survey(META_GROUP, u64::MAX)?;
+    let (main, history) = survey(META_GROUP, u64::MAX, None)?;
     let (main, mut histories) = (main.with_context(empty)?, BTreeMap::from([(META_GROUP, history)]));
     let (records, default) = (TenantRecord::all(main.catalog()), TenantRecord::of_default(main.catalog()));
-    // The log of a move's target cannot be replayed without its source.
-    ensure!(default.sharding.moving.is_none(), incomplete(&default));
+    // The log of a move's target cannot be replayed without the buckets that its source has released.
+    let parcel_for = |id: GroupId| -> anyhow::Result<Option<Parcel>> {
+        let mut moves = records.values().chain([&default]).filter_map(|one| Some((one, one.sharding.moving.as_ref()?)));
+        let Some((tenant, open)) = moves.find(|(_, open)| open.to == id) else { return Ok(None) };
+        ensure!(open.from == META_GROUP || replica_of(open.from).is_some(), incomplete(tenant));
+        let (source, number) = (survey(open.from, u64::MAX, None)?.0, tenant.sharding.moves);
+        Ok(source.and_then(|source| Some(Parcel::of(number, &keyspace_of(&*source.view)?.released(number)?))))
+    };
     let tenants = records.clone().into_iter().map(|(id, tenant)| {
         let home = records.get(&tenant.shard_of.unwrap_or(id));
         let replica = replica_of(id).filter(|_| home.is_none_or(|home| home.restoring_on.is_none()));
-        if let Some(home) = replica.and(home) {
-            ensure!(home.sharding.moving.is_none(), incomplete(home));
-        }
-        let (found, history) = replica.map(|_| survey(id, u64::MAX)).transpose()?.unwrap_or_default();
+        let (found, history) = replica.map(|_| survey(id, u64::MAX, parcel_for(id)?)).transpose()?.unwrap_or_default();
         histories.insert(id, history);
         Ok((id, tenant, found))
     });
     let tenants = tenants.collect::<anyhow::Result<_>>()?;
-    let mut all = Found { main, tenants, dropped: BTreeMap::new(), partial: Vec::new() };
+    let mut all = Found { main, tenants, dropped: BTreeMap::new(), partial: BTreeSet::new() };
     check_shards(&all)?;
     let ends = find_cuts(&mut all, histories, allow_partial)?;
     let others = all.tenants.iter_mut().filter_map(|(id, tenant, data)| Some((*id, &*tenant, data.as_mut()?)));
@@ -492,7 +522,7 @@ fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: bool) -> anyhow::
         let end_ms = time_of(data);
         // Frees the keys before they are loaded again.
         data.view = state_of(Keyspace::new(1, [0, 0]).view());
-        *data = survey(id, first_index)?.0.with_context(empty)?;
+        *data = survey(id, first_index, parcel_for(id)?)?.0.with_context(empty)?;
         let span_ms = end_ms.saturating_sub(time_of(data));
         all.dropped.insert(record.name.clone(), Dropped { first_index, last_index: data.last.2, span_ms });
     }
@@ -538,7 +568,7 @@ fn report(dir: &Path, found: &MemberIdentity, all: &Found) -> Report {
         damaged: damage_noted(dir),
         keys: keys(survey),
         dropped: all.dropped.clone(),
-        partial: all.partial.clone(),
+        partial: all.partial.union(&all.without_ledgers()).cloned().collect(),
         tenants: all.tenants.iter().map(|(_, tenant, data)| (tenant.name.clone(), of_tenant(tenant, data))).collect(),
         members: survey.members.iter().map(|(id, member, votes)| (*id, member.peer.clone(), *votes)).collect(),
     }

@@ -64,6 +64,9 @@ fn the_other_shards_drop_what_a_stalled_replica_lacks() {
     let mut cluster = one_member();
     let member = &mut cluster.members[0];
     stall(member, |member| create(member, "shop"));
+    assert!(recover(member, &["--allow-partial"]).contains("DROPPED"));
+    assert!(recover(member, &["--allow-partial", "default"]).contains("may be in some shards only"));
+    assert!(recover(member, &["--allow-partial", "shpo"]).contains("no tenant"));
     let report = recover(member, &["--accept-data-loss"]);
     assert!(report.contains("Created") && report.matches("DROPPED").count() == 3, "{report}");
     let found = audit_after_start(member, |member| {

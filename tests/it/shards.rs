@@ -425,6 +425,27 @@ fn a_recovery_keeps_all_shards_after_a_merge() {
 }
 
 #[test]
+fn a_recovered_member_finishes_an_open_move() {
+    let mut cluster = one_member();
+    let member = &mut cluster.members[0];
+    fill(&mut member.conn(), 100);
+    for (shards, step) in [(2, "buckets"), (3, "checkpoint")] {
+        begin_move(member, shards);
+        wait_until("the move reaches its step", || {
+            let list = member.ask("/v1/shards").ok()?.json();
+            list["resharding"][0]["state"].as_str().is_none_or(|state| state.contains(step)).then_some(())
+        });
+        member.kill();
+        let report = said(&quorate(&["recover", "--accept-data-loss", "--dir", member.dir.to_str().unwrap()]));
+        assert!(report.contains("Created"), "{report}");
+        member.start();
+        member.wait_ready();
+        reshard(member, &format!("default {shards}"));
+        assert_eq!(int(&mut member.conn(), "DBSIZE"), 100);
+    }
+}
+
+#[test]
 fn an_error_names_the_shard_that_has_no_majority() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 1s"));
     reshard(&cluster.members[0], "default 2");

@@ -48,10 +48,10 @@ pub const CRATES: &[Crate] = &[
             "acl chunking flash rdb sequence",
             "types item",
             "state",
-            "compat cuts cx",
+            "compat cx",
             "spec",
             "commands types::*::commands",
-            "entry export keyspace inspect panics portable read relay scripts sites snapshot steps work",
+            "cuts entry export keyspace inspect panics portable read relay scripts sites snapshot steps work",
         ],
     },
     Crate {

@@ -12,6 +12,7 @@ use crate::relay::{self, Append, CLOCK_START, Collected, LARGEST_CHANGE};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::locks::{ShardLock, TransactionId};
 use crate::state::outbox::{Outbox, Record};
+use crate::state::view::View;
 use crate::trie::Keyed;
 
 /// Further units begin another record after this size.
@@ -23,6 +24,20 @@ const BUCKET_BYTES: u64 = 2 << 20;
 /// Whether a lock only keeps the shard as it is, for a backup.
 pub(super) fn is_freeze(lock: &ShardLock<'_>) -> bool {
     lock.slots.is_none() && !lock.is_batch && matches!(Unit::read(lock.part), Ok(Unit::Ping))
+}
+
+impl View {
+    fn is_lock(&self, id: TransactionId, holds: impl FnOnce(&ShardLock<'_>) -> bool) -> bool {
+        let bytes = self.lock_of(id).unwrap_or_default();
+        ShardLock::read(&mut Reader::new("lock", &bytes)).is_ok_and(|lock| holds(&lock))
+    }
+
+    pub(crate) fn is_frozen_by(&self, id: TransactionId) -> bool {
+        /// Larger locks have commands, and are not worth a copy.
+        const FREEZE_BYTES: usize = 128;
+        let bytes = || Some(self.item_of_lock(id)?.as_str()?.len());
+        self.locks.whole == Some(id) && bytes() <= Some(FREEZE_BYTES) && self.is_lock(id, is_freeze)
+    }
 }
 
 impl KeyspaceState {
@@ -77,18 +92,9 @@ impl KeyspaceState {
         }
     }
 
-    fn is_lock(&self, id: TransactionId, holds: impl FnOnce(&ShardLock<'_>) -> bool) -> bool {
-        let bytes = self.lock_of(id).unwrap_or_default();
-        ShardLock::read(&mut Reader::new("lock", &bytes)).is_ok_and(|lock| holds(&lock))
-    }
-
     /// The lowest revision that the record of a transaction with a lock can get. `None` if it gets none.
     fn earliest_commit(&self, id: TransactionId) -> Option<u64> {
-        /// Larger locks have commands, and are not worth a copy.
-        const FREEZE_BYTES: usize = 128;
-        let item = self.item_of_lock(id)?;
-        let may_freeze = self.locks.whole == Some(id) && item.as_str()?.len() <= FREEZE_BYTES;
-        if may_freeze && self.is_lock(id, is_freeze) { None } else { Some(item.revision()) }
+        self.item_of_lock(id).filter(|_| !self.is_frozen_by(id)).map(|item| item.revision())
     }
 
     /// Whether the outbox has got a record since a lock was taken.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::state::locks::TransactionId;
-use crate::state::view::View;
 
 /// Another shard, by its role in a transaction and its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,22 +69,5 @@ impl Ledger {
             tallies.insert(partner, Tally { count: reader.u64()?, sum: reader.u64_le()? });
         }
         Ok(Self(Some(tallies.into())))
-    }
-}
-
-impl View {
-    /// Whether the ledger counts the transaction of a lock. Shards reach feature level 5 at different times, but either all locks
-    /// of a transaction state a lifetime, or none does.
-    pub(crate) fn is_tallied(&self, id: TransactionId) -> bool {
-        self.lock_lifetime_ms(id).is_some()
-    }
-
-    /// Counts the commit of a lock. Only the coordinator passes the participants.
-    pub(crate) fn tally_commit(&mut self, id: TransactionId, coordinator: u64, participants: Option<&[u64]>) {
-        match participants {
-            _ if !self.is_tallied(id) => {}
-            Some(groups) => groups.iter().for_each(|group| self.ledger.add(Partner::Participant(*group), id)),
-            None => self.ledger.add(Partner::Coordinator(coordinator), id),
-        }
     }
 }

@@ -91,7 +91,7 @@ impl Engine {
     }
 
     /// Provides the parcel for the next entry.
-    pub(crate) fn offer(&self, parcel: Parcel) {
+    pub fn offer(&self, parcel: Parcel) {
         let mut keyspace = self.keyspace.write();
         keyspace.offer(parcel);
         self.expect_stubs();
