@@ -6,6 +6,7 @@
 //! its own keys. None runs if the keys of one span shards. Any other failure stops only its shard, so the link then needs a new load.
 
 mod batch;
+mod call;
 mod copies;
 mod queries;
 mod routed;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::call::{Call, Target};
 use super::copies::{Copies, first_dependent_move, needs};
 use super::queries::Query;
 use super::routed::FailedTrial;
@@ -18,7 +19,7 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
 use crate::base::resp::{put_command, read_command};
 use crate::commands::{self, Reach};
-use crate::spec::{Command, Group, Handler, Sharding};
+use crate::spec::Group;
 use crate::state::link::{Link, LinkPosition};
 
 /// Maximum size of a batch's commands, of the values that it copies, and of its effects.
@@ -72,40 +73,6 @@ pub struct Part {
     db: Option<u16>,
     /// Offsets in the part, each with the offset in the batch that has caused the commands from there on.
     origins: Vec<(usize, usize)>,
-}
-
-/// A command of a batch, or its share for one shard.
-pub(super) struct Call<'a> {
-    /// Its offset in the batch.
-    at: usize,
-    pub(super) db: u16,
-    pub(super) args: Vec<&'a [u8]>,
-    /// `None` for the link's own commands, and for unknown ones.
-    pub(super) row: Option<(&'static Command<Handler>, usize)>,
-    pub(super) keys: Vec<&'a [u8]>,
-    pub(super) target: Target,
-    /// A later command across shards depends on it.
-    pub(super) runs_on_copies: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Target {
-    Owner(usize),
-    All,
-    Across,
-}
-
-impl Call<'_> {
-    /// The number of arguments for each key, if each shard can run the command for its own keys.
-    pub(super) fn width(&self) -> Option<usize> {
-        let (command, _) = self.row.filter(|(command, _)| matches!(command.handler, Handler::Write(_)))?;
-        let (Sharding::Split(width, _) | Sharding::SplitInLinks(width)) = command.meta.sharding else { return None };
-        (self.args.len() - 1).is_multiple_of(width).then_some(width)
-    }
-
-    pub(super) fn is_script(&self) -> bool {
-        self.row.is_some_and(|(command, _)| matches!(command.handler, Handler::Script(_)))
-    }
 }
 
 impl Part {

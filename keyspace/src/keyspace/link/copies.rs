@@ -7,7 +7,7 @@ use std::mem::take;
 
 use bytes::Bytes;
 
-use super::batch::{Call, Target};
+use super::call::{Call, Target};
 use super::queries::{EXISTENCE, Extent, Need, WHOLE};
 use crate::base::args::{Args, is};
 use crate::base::error::{CmdError, Corrupt};
