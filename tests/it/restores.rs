@@ -158,7 +158,7 @@ fn a_sharded_default_is_recovered_to_a_point_in_time_in_three_ways() {
 #[test]
 #[ignore = "takes minutes"]
 fn large_data_six_members_restore_more_than_their_maxmemory_to_before_a_flushall() {
-    const MAXMEMORY: usize = 100 << 20;
+    const MAXMEMORY: usize = 300 << 20;
     let keys = MAXMEMORY * 12 / 10 / crate::flash::value(0).len();
     let (mut source, file) = start(1);
     take_backups(&mut source, 0);
