@@ -16,6 +16,7 @@ mod lock_items;
 pub(crate) mod locks;
 pub(crate) mod notifiers;
 pub(crate) mod outbox;
+mod outbox_items;
 pub(crate) mod outcomes;
 pub(crate) mod prefetch;
 pub(crate) mod programs;
