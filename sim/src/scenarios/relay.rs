@@ -41,6 +41,7 @@ impl Copy {
             (b"MULTI" | b"EXEC", []) => self.is_atomic = !self.is_atomic,
             (b"INCR", [key]) => *keys.entry(key.to_vec()).or_default() += 1,
             (b"DECR", [key]) => *keys.entry(key.to_vec()).or_default() -= 1,
+            (b"PING", []) => {}
             (b"SWAPDB", _) => self.dbs.swap(2, 3),
             (b"RENAME", [from, to]) => {
                 let value = keys.remove(*from).ok_or_else(odd)?;
