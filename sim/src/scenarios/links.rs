@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use quorate::cluster::api::{LinkRequest, Request};
 use quorate::resp::Reply;
@@ -72,7 +73,8 @@ async fn operate(s: Stage) {
             0 if has_faults => {
                 (with_shards(TENANT, client.chance.between(1, 4) as usize), "changes of the number of shards")
             }
-            1 => (Request::Link(LinkRequest::Resume(resume(false))), "resumed links"),
+            // It also interrupts a link that runs.
+            1 if has_faults => (Request::Link(LinkRequest::Resume(resume(false))), "resumed links"),
             _ => (Request::Link(LinkRequest::Resume(resume(true))), "skipped commands"),
         };
         if s.admin(number, request).await.is_ok() {
@@ -84,7 +86,9 @@ async fn operate(s: Stage) {
 async fn follow_through_faults(s: &Stage, source: &Source, readers: &[JoinHandle<()>]) -> ScenarioResult {
     s.random_faults().await;
     source.stop();
-    let (last, deadline) = (source::data(source.steps(), Some(source.steps())), s.deadline());
+    // On a slow network, each command that fails costs the link several seconds.
+    let for_stops = Duration::from_millis(if source.sends_errors.load(Relaxed) { 150 * source.steps() } else { 0 });
+    let (last, deadline) = (source::data(source.steps(), Some(source.steps())), s.deadline() + for_stops);
     let mut client = s.caller();
     // A reader ends when it has reported a violation.
     let has_failed = || readers.iter().any(|reader| reader.is_finished());
